@@ -63,12 +63,12 @@ class Lock(LockBase):
     def cancel(self) -> None:
         """Abandon all calls of `acquire`, from any thread. Those that wait raise CancelledError.
 
-        A lock that was already granted is released, unless a `with` block uses it.
+        If the latest call was already granted, its lock is released, unless a `with` block uses it.
         """
         self._client._check_process()
         with self._table.mutex:
             for entry in self._acquisitions:
-                if not entry.is_in_block:
+                if not entry.token or (entry is self._acquisitions[-1] and not entry.is_in_block):
                     self._table.release(entry)
 
     def put(self, key: str | bytes, value: str | bytes) -> None:

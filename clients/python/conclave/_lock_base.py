@@ -52,10 +52,14 @@ class LockBase(ABC):
         """Return the running thread or task."""
 
     def _current(self) -> Acquisition | None:
-        """Return the caller's acquisition. Other callers, such as a holder's workers, get the oldest."""
+        """Return the caller's acquisition. A holder's workers get the holder's, but its rivals do not."""
         caller = self._caller()
-        granted = [entry for entry in self._acquisitions if entry.token]
+        granted = [entry for entry in self._acquisitions.copy() if entry.token and not self._is_rival(caller, entry)]
         return min(granted, key=lambda entry: (entry.is_released, entry.owner is not caller), default=None)
+
+    def _is_rival(self, caller: object, entry: Acquisition) -> bool:
+        # A guard has its own list, and serves whoever was given it.
+        return entry.siblings is self._acquisitions and entry.owner is not caller and caller in entry.rivals
 
     def _held(self) -> Acquisition:
         self._client._check_process()
@@ -72,14 +76,17 @@ class LockBase(ABC):
             raise ValueError("the timeout must be a number of seconds")
         request = AcquireLock(name=self._client._key(self._name), value=self._value, no_wait=timeout <= 0)
         limit = self._client._timeout if request.no_wait else timeout
-        return Acquisition(request, self._caller()), limit if limit < threading.TIMEOUT_MAX else None
+        entry = Acquisition(request, self._caller(), self._acquisitions)
+        return entry, limit if limit < threading.TIMEOUT_MAX else None
 
     def _enqueue(self, entry: Acquisition) -> None:
         with self._table.mutex:
             others = [other for other in self._acquisitions if not other.is_released]
             if any(other.owner is entry.owner for other in others):
                 raise RuntimeError(f"lock {self._name!r} is already acquired, and is not reentrant")
-            self._acquisitions = [*others, entry]
+            self._acquisitions[:] = [*others, entry]
+            if entry.request.no_wait and entry.local_holder():
+                raise HeldError(f"lock {self._name!r} is held by another thread or task")
             self._table.acquire(entry)
 
     def _give_up(self, entry: Acquisition) -> float:

@@ -3,6 +3,7 @@
 import threading
 import time
 from dataclasses import dataclass, field
+from weakref import WeakSet
 
 from ._errors import CancelledError, ConclaveError, HeldError, LostError
 from ._stream import Stream
@@ -27,6 +28,10 @@ class Acquisition:
     request: AcquireLock
     # The thread or task that asked.
     owner: object
+    # All acquisitions of the same Lock object.
+    siblings: list["Acquisition"]
+    # The threads and tasks that failed to acquire that object while this held it.
+    rivals: WeakSet[object] = field(default_factory=WeakSet)
     # Nonzero once the lock was granted.
     token: int = 0
     # Why it is over.
@@ -40,6 +45,10 @@ class Acquisition:
     lost: Signal = field(default_factory=Signal)
     # It has no key, or the session has ended.
     gone: Signal = field(default_factory=Signal)
+
+    def local_holder(self) -> "Acquisition | None":
+        """Return the sibling that was granted and is not yet released, even if it was lost."""
+        return next((other for other in self.siblings if other.token and not other.is_released), None)
 
     def stop(self, kind: type[ConclaveError], reason: str) -> None:
         self.error = self.error or kind(f"lock {self.request.name.decode(errors='replace')!r} {reason}")
@@ -87,6 +96,12 @@ class LockTable:
                 self._remove(entry)
             elif not entry.gone.is_set():
                 self._send(entry)
+
+            if entry.token:
+                for sibling in entry.siblings:
+                    self._grant(sibling)
+            elif (holder := entry.local_holder()) and entry.owner is not None:
+                holder.rivals.add(entry.owner)
 
     def attach(self, stream: Stream, start: StartSession, *, keeps_waiters: bool) -> None:
         """Resume on `stream`, and ignore all earlier streams from now on."""
@@ -160,7 +175,9 @@ class LockTable:
 
     def _grant(self, entry: Acquisition) -> None:
         # Just after an outage, the grant can arrive before the next heartbeat.
-        if not entry.settled.is_set() and entry.request.last.state == LockEvent.HELD and self.protected:
+        is_due = not entry.settled.is_set() and entry.request.last.state == LockEvent.HELD and self.protected
+        # A holder that lost the lock would otherwise write with its successor's token.
+        if is_due and not entry.local_holder():
             entry.token = entry.request.last.token
             entry.settled.set()
 

@@ -125,6 +125,35 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.wait_for_keys("lock", 1)
             self.assertTrue(self.lock.protected)
 
+    def test_cancel_spares_an_earlier_holder(self) -> None:
+        guard = self.lock.acquire()
+        waiter = self.pool.submit(self.lock.acquire)
+        self.wait_for_keys("lock", 2)
+        self.lock.cancel()
+        self.assertIsInstance(waiter.exception(), CancelledError)
+        self.assertTrue(guard.protected)
+
+    def test_a_refused_thread_cannot_act_as_the_holder(self) -> None:
+        guard = self.pool.submit(self.lock.acquire).result()
+        self.assertRaises(HeldError, self.lock.acquire, 0)
+        self.assertFalse(self.lock.protected)
+        self.assertRaises(RuntimeError, self.lock.put, "data", "")
+        self.assertRaises(RuntimeError, self.lock.release)
+        self.assertTrue(guard.protected)
+
+    async def test_a_lost_holder_keeps_its_turn_until_it_releases(self) -> None:
+        lock = aio.Lock(self.session, "lock")
+        await asyncio.create_task(lock.acquire())
+        await lock.write({lock.key: None})
+        await lock.lost.wait()
+        successor = asyncio.create_task(lock.acquire())
+        for timeout in 0, 0.2:
+            with self.assertRaises(ConclaveError):
+                await asyncio.create_task(lock.acquire(timeout))
+        self.assertFalse(successor.done())
+        await lock.release()
+        self.assertTrue((await successor).protected)
+
     def test_an_outage_is_not_reported_as_a_held_lock(self) -> None:
         self.client._connections = [Connection(ENDPOINTS.split(",")[0], None)]  # The dead member.
         self.client._timeout = 0.1
