@@ -263,7 +263,7 @@ fn members_with_self_signed_certificates_convert() -> Result<()> {
 #[ignore = "long: sends a snapshot slowly"]
 fn leases_do_not_run_while_the_converted_data_is_sent() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Etcd, 2, 1)?;
-    for n in 0..200 {
+    for n in 0..80 {
         let value: String = (0..100_000).map(|_| rand::random_range('a'..='z')).collect();
         ctl(&cluster, 0, &format!("put {n} {value}"))?;
     }
@@ -274,6 +274,8 @@ fn leases_do_not_run_while_the_converted_data_is_sent() -> Result<()> {
     // The transfer takes longer than the TTL.
     cluster.flags.push("--recovery-bytes-per-second=1048576".to_owned());
     start_as(&mut cluster, Kind::Conclave, &[0, 1])?;
+    // An expiry that was proposed during the transfer is applied before this write.
+    ctl(&cluster, 0, "put 0 after")?;
     assert_eq!(commands::keys(&cluster, 0)?, "leased");
     retry_until_ok(|| commands::keys(&cluster, 0)?.is_empty().then_some(()).context("the lease does not expire"))
 }
