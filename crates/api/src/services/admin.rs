@@ -73,6 +73,7 @@ fn encode_quorum_check(api: &Api, advice: QuorumCheck) -> Bytes {
 /// Responds once the old voter is removed. The replacement continues if the client cancels.
 pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ReplaceRequest = codec::decode(message)?;
+    super::upgrade::require_cluster_level(api, MemberId(request.new_id))?;
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
     cluster::changed(api, metadata, Kind::MemberReplace(command)).await?;
     let mut remaining = api.limits.election_timeout.as_millis() * 10 / POLL_INTERVAL.as_millis();

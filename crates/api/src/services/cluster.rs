@@ -123,6 +123,7 @@ pub(crate) async fn member_update(api: &Api, message: Bytes, metadata: Metadata)
 
 pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberPromoteRequest = codec::decode(message)?;
+    super::upgrade::require_cluster_level(api, MemberId(request.id))?;
     let command = MemberPromote { id: request.id, strict: api.limits.strict_reconfiguration, not_ready: false };
     let (term, members) = changed(api, metadata, Kind::MemberPromote(command)).await?;
     Ok(codec::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))

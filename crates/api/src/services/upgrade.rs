@@ -6,7 +6,7 @@ use conclave_state::{
     state::LEVEL,
     version,
 };
-use conclave_storage::engine::View;
+use conclave_storage::{engine::View, types::MemberId};
 use conclave_wire::conclave::{
     admin::v1 as pb,
     raft::v1::{AgreedLevel, command::Kind},
@@ -56,4 +56,15 @@ fn require_upgraded(view: &View, voters_only: bool) -> Result<(), Status> {
     };
     let text = format!("conclave: these members do not support feature level {LEVEL}: {}; {remedy}", names.join(", "));
     Err(Status::with(Code::FailedPrecondition, text))
+}
+
+/// Fails if a learner that is to become a voter cannot run at the cluster's level.
+pub(crate) fn require_cluster_level(api: &Api, learner: MemberId) -> Result<(), Status> {
+    let view = &api.handle.read_view().view;
+    let level = version::cluster(view).level;
+    if version::member(view, learner).is_some_and(|capabilities| capabilities.level < level) {
+        let text = format!("conclave: member {:x} does not support feature level {level}; upgrade it first", learner.0);
+        return Err(Status::with(Code::FailedPrecondition, text));
+    }
+    Ok(())
 }

@@ -29,7 +29,7 @@ use std::{
     future::pending,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -102,6 +102,8 @@ pub struct Handle {
     limits: Limits,
     /// The agreed feature level when it was last read. It is never lowered.
     known_level: Arc<AtomicU32>,
+    /// The second in which a proposal last checked for a finalization.
+    finalization_checked_s: Arc<AtomicU64>,
     level_deadline_ms: Arc<OnceLock<u64>>,
 }
 
@@ -126,6 +128,7 @@ impl Handle {
             log,
             limits,
             known_level: Arc::new(AtomicU32::new(1)),
+            finalization_checked_s: Arc::new(AtomicU64::new(u64::MAX)),
             level_deadline_ms: Arc::default(),
         };
         Some((handle, dispatcher))
@@ -139,6 +142,15 @@ impl Handle {
         let agreed = self.agreed_versions().level;
         self.known_level.fetch_max(agreed, Relaxed);
         agreed >= level
+    }
+
+    /// Returns whether the cluster is at this version's level. Reads the store at most once a second.
+    fn is_finalized(&self) -> bool {
+        if self.known_level.load(Relaxed) >= state::LEVEL {
+            return true;
+        }
+        let now_s = self.shared.coarse_ms() / 1_000;
+        self.finalization_checked_s.swap(now_s, Relaxed) != now_s && self.is_at_level(state::LEVEL)
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -309,6 +321,11 @@ impl Handle {
             size = entry.encoded_len();
         }
         encode::fit_to_cluster(&mut entry, size, |level| self.is_at_level(level))?;
+        // Earlier versions check the cluster's level only when they start. This stops one that joins later at the next
+        // write. Otherwise several could look healthy, and stop together at the first use of a new feature.
+        if self.is_finalized() {
+            entry.header.as_mut().expect("encode::entry makes a header").required_level = state::LEVEL;
+        }
         self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
             header.request_id.as_mut().expect("encode::entry makes a request id").sequence = token.0;

@@ -194,3 +194,32 @@ async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Re
     }
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn an_outdated_learner_stops_after_a_finalization_and_is_not_promoted() -> Result<()> {
+    let released = Release::Second.programs()?.join("conclave");
+    let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
+    cluster.members[0].program = Some(released.clone());
+    cluster.start_member(0).await?;
+    cluster.wait_for_feature_level(Release::Second.level()).await?;
+    let learner = cluster.plan_added(0, true).await?;
+    cluster.members[learner].program = Some(released);
+    cluster.spawn(learner)?;
+    let id = cluster.has_started(0, learner).await?;
+
+    cluster.stop(0).await?;
+    cluster.members[0].program = None;
+    cluster.start_member(0).await?;
+    let address = cluster.members[0].client;
+    let run = |line: &str| ctl(&root(), &format!("--endpoints={address} {line}"));
+    eventually("finalization", async || run("upgrade finalize --voters-only")).await?;
+
+    let refusal = run(&format!("member promote {id:x}")).err().context("promoted an outdated learner")?.to_string();
+    ensure!(refusal.contains("does not support feature level"), "{refusal}");
+
+    let _writers = Writers::throttled(vec![cluster.members[0].url()], 1, "w", Duration::from_millis(100));
+    let (status, log) = cluster.ended(learner).await?;
+    ensure!(status.code() == Some(70), "{status}: {log}");
+    Ok(())
+}
