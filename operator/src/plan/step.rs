@@ -77,6 +77,7 @@ impl Reason {
 
 /// One write, to Kubernetes or to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[expect(clippy::large_enum_variant, reason = "a reconcile pass makes only one step")]
 pub enum Step {
     /// Writes the status, provided the resource version is unchanged.
     WriteStatus(Status),

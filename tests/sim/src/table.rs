@@ -282,10 +282,8 @@ impl Table {
         let version = |major, minor| Version { major, minor, patch: 0 };
         match kind {
             Kind::ClusterVersion(r) if own_term => self.agreed.cluster = Some(version(r.major, r.minor)),
-            Kind::AgreedLevel(r) if own_term => {
-                if self.level_of_voters() >= Some(r.level) {
-                    self.agreed.level = self.agreed.level.max(r.level);
-                }
+            Kind::AgreedLevel(r) if own_term && self.level_of_voters() >= Some(r.level) => {
+                self.agreed.level = self.agreed.level.max(r.level);
             }
             Kind::Downgrade(r) if r.enabled => {
                 let cluster = self.agreed.cluster.ok_or(Error::ClusterVersionUnavailable)?;
