@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use conclave_node::handle::Handle;
+use conclave_state::members;
 use tokio::time::{Instant, sleep, timeout};
 
 const MAX_PROOF_INTERVAL: Duration = Duration::from_millis(250);
@@ -14,7 +15,7 @@ const MAX_PROOF_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) fn enforce(handle: &Handle, limit: Duration) {
     if !limit.is_zero() {
         // The data on disk can have any age.
-        handle.readiness().set_stale(handle.status().read_replica);
+        handle.readiness().set_stale(is_read_replica(handle));
         tokio::task::spawn_local(run(handle.clone(), limit));
     }
 }
@@ -23,10 +24,14 @@ async fn run(handle: Handle, limit: Duration) {
     let gate = handle.readiness();
     let interval = MAX_PROOF_INTERVAL.min(limit / 4);
     loop {
-        let mut current_at = prove_current(&handle, interval).await;
+        let Ok(mut current_at) = timeout(limit, prove_current(&handle, interval)).await else {
+            // A new replica starts open, and may lose its leader before the first proof.
+            gate.set_stale(is_read_replica(&handle));
+            continue;
+        };
 
         // Only now does a new member know its role, which never changes to or from that of a replica.
-        if !handle.status().read_replica {
+        if !is_read_replica(&handle) {
             return;
         }
 
@@ -39,6 +44,11 @@ async fn run(handle: Handle, limit: Duration) {
         }
         gate.set_stale(true);
     }
+}
+
+/// Reads the member table, which a proof has made current. The member's status can lag behind it.
+fn is_read_replica(handle: &Handle) -> bool {
+    members::get(&handle.read_view().view, handle.status().member).is_some_and(|member| member.read_replica)
 }
 
 /// Returns a time up to which this member has every acknowledged write.
