@@ -67,6 +67,13 @@ func get(ctx context.Context, kv clientv3.KV, key string, options ...clientv3.Op
 
 // commit applies a transaction once, however often it is sent, and returns whether its conditions held.
 func commit(ctx context.Context, kv clientv3.KV, conditions []clientv3.Cmp, ops ...clientv3.Op) (bool, error) {
+	// A transaction without operations is a serializable read, which a lagging member would answer from old data.
+	if len(ops) == 0 {
+		for _, condition := range conditions {
+			ops = append(ops, clientv3.OpGet(string(condition.KeyBytes()), clientv3.WithCountOnly()))
+		}
+	}
+
 	ctx = metadata.AppendToOutgoingContext(ctx, "conclave-idempotency-key", rand.Text())
 	response, err := retry(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return kv.Txn(ctx).If(conditions...).Then(ops...).Commit()

@@ -141,6 +141,10 @@ class LockBase(ABC):
             return entry, loss
 
     def _write(self, entry: Acquisition, changes: Changes) -> None:
+        # A lagging member would check the fence of an empty transaction against old data.
+        if not changes:
+            raise ValueError("a fenced write needs at least one change")
+
         fence = etcd.Compare(target=_COMPARE_CREATE_REVISION, key=entry.request.last.key, create_revision=entry.token)
         request = etcd.TxnRequest(compare=[fence])
         for key, value in changes.items():

@@ -104,6 +104,7 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         token = self.lock.acquire(5).token
         with self.lock:
             self.assertEqual(self.lock.token, token)
+            self.assertRaises(ValueError, self.lock.write, {})
         self.assertEqual(self.lock.token, 0)
 
     def test_a_guard_still_works_as_the_lock_of_version_0_1(self) -> None:
