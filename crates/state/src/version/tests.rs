@@ -125,10 +125,10 @@ fn a_learner_or_replica_holds_the_level_back_once_it_has_joined() {
     for read_replica in [false, true] {
         let next = |joined, published| {
             let member = Member { learner: true, read_replica, joined, ..Member::initial(MemberId(2), Vec::new()) };
-            decide(&agreed, &[(true, capabilities(4, ETCD)), (member.limits_level(), published)])
+            decide(&agreed, &[(true, capabilities(3, ETCD)), (member.limits_level(), published)])
         };
-        assert_eq!(next(Joined::Unclaimed, None), Some(Decision::Level(4)));
+        assert_eq!(next(Joined::Unclaimed, None), Some(Decision::Level(3)));
         assert_eq!(next(Joined::As(7), None), None);
-        assert_eq!(next(Joined::As(7), capabilities(3, ETCD)), Some(Decision::Level(3)));
+        assert_eq!(next(Joined::As(7), capabilities(2, ETCD)), Some(Decision::Level(2)));
     }
 }
