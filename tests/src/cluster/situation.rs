@@ -229,6 +229,10 @@ impl Cluster {
         for n in self.voters().filter(|n| self.members[*n].server.is_some()) {
             eventually("log truncation", async || {
                 self.commit_no_ops(n, 10).await?;
+                // A restore creates a first log segment of several megabytes, whatever the member's flags.
+                let filler = pb::DeleteRangeRequest { key: vec![b'x'; 512 << 10].into(), ..Default::default() };
+                self.client(n).await?.kv.delete_range(filler).await?;
+
                 let read = self.client(n).await?.admin.log(LogRequest { first }).await;
                 ensure!(read.is_err_and(|status| status.code() == Code::OutOfRange), "entry {first} still exists");
                 Ok(())
