@@ -75,6 +75,20 @@ fn a_sole_member_is_reverted_without_a_leader() {
 }
 
 #[test]
+fn an_update_that_cuts_a_member_off_does_not_spread_and_is_reverted_without_a_leader() {
+    let mut observed = with(halted(3, PodState::Running), make_unreachable);
+    pod_of(&mut observed, 3).failing = false;
+    fail(&mut observed, 2, PodState::Waiting);
+    assert!(matches!(plan(&observed), Plan::Blocked(_)), "the evicted member must keep the working revision");
+
+    observed.desired.template = 1;
+    assert_eq!(step(&observed), delete(3));
+
+    pod_of(&mut observed, 3).ready_since_s = Some(LONG_AGO_S);
+    assert!(matches!(plan(&observed), Plan::Blocked(_)), "a ready Pod may be part of a quorum");
+}
+
+#[test]
 fn a_working_revision_that_stops_working_can_be_corrected() {
     let mut observed = with(settled(3), make_unreachable);
     (1..=3).for_each(|serial| fail(&mut observed, serial, PodState::Waiting));

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    observed::{DiskState, Moved, Observed, Pod, PodState, Revision, Rollout, Serial, Status},
+    observed::{DiskState, Moved, Observed, PodState, Revision, Rollout, Serial, Status},
     running::Run,
     step::{Guard, Plan, Reason, Step},
 };
@@ -60,6 +60,20 @@ impl Observed {
         })
     }
 
+    /// Without a leader, only the disks tell which members vote.
+    fn voters_by_disk(&self) -> impl Iterator<Item = Serial> {
+        self.disks.iter().filter(|(_, disk)| !disk.retained && !disk.read_replica).map(|(serial, _)| *serial)
+    }
+
+    /// Returns whether a majority runs without electing a leader, and one of its members is on trial.
+    fn trial_may_block_election(&self) -> bool {
+        let runs = |serial: &Serial| self.pods.get(serial).is_some_and(|pod| pod.state == PodState::Running);
+        let running: Vec<_> = self.voters_by_disk().filter(runs).collect();
+        self.member_list().is_none()
+            && running.len() > self.voters_by_disk().count() / 2
+            && running.iter().any(|serial| self.is_on_trial(*serial))
+    }
+
     /// Returns whether the member is on trial and no member has passed. Its failure then says nothing about its disk.
     pub(super) fn is_unproven(&self, serial: Serial) -> bool {
         self.is_on_trial(serial) && !self.pods.keys().any(|other| self.is_on_trial(*other) && self.passes_trial(*other))
@@ -102,21 +116,28 @@ pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Pla
     // The working revision can stop working, for example when its image is deleted.
     let is_failing =
         pod.state == PodState::Waiting && (pod.failing || observed.has_passed(pod.since_s, START_TIMEOUT_S));
-    if !is_failing || pod.has(observed.desired.revision()) {
+    if !is_failing || pod.has(observed.desired.revision()) || observed.trial_may_block_election() {
         return None;
     }
     let status = observed.status_after_moving(serial)?;
     Some(Plan::act(Step::WriteStatus(status), format!("{serial} does not start, so it is updated next")))
 }
 
-/// Replaces the only voter's outdated Pod if it runs but does not respond. No leader could ever permit that restart.
-pub(super) fn replace_silent_sole_voter(observed: &Observed, silent_since_s: u64) -> Option<Plan> {
-    let mut voters = observed.disks.iter().filter(|(_, disk)| !disk.retained && !disk.read_replica);
-    let (Some((&serial, _)), None) = (voters.next(), voters.next()) else { return None };
-    let is_abandoned = |pod: &Pod| observed.is_off_revision(serial) && !pod.has(observed.desired.revision());
-    observed.pods.get(&serial).filter(|pod| observed.status.working.is_some() && is_abandoned(pod))?;
-    let reason = format!("the Pod of {serial} is outdated and does not respond");
-    observed.delete_pod(serial, reason).filter(|_| observed.has_passed(silent_since_s, STARTED_AFTER_S))
+/// Replaces a voter's running Pod whose revision was abandoned, once there has been no leader for a while. That revision
+/// may be the cause, and then no leader could ever permit the restart.
+pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> Option<Plan> {
+    if observed.status.working.is_none() || !observed.has_passed(silent_since_s, STARTED_AFTER_S) {
+        return None;
+    }
+    let is_sole_voter = observed.voters_by_disk().count() == 1;
+    observed.voters_by_disk().find_map(|serial| {
+        let pod = observed.pods.get(&serial)?;
+        let is_abandoned = observed.is_off_revision(serial) && !pod.has(observed.desired.revision());
+        // A Pod that is ready, or only lacks a sidecar, may be part of a quorum that the operator cannot reach.
+        let is_cut_off = pod.state == PodState::Running && pod.ready_since_s.is_none() && !pod.failing;
+        let reason = format!("the Pod of {serial} is outdated and does not respond");
+        observed.delete_pod(serial, reason).filter(|_| is_abandoned && (is_sole_voter || is_cut_off))
+    })
 }
 
 /// Makes the desired revision the working one once all voters are ready with it, and forgets an abandoned rollout.

@@ -57,7 +57,7 @@ pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option
         }
         Cluster::Silent { since_s } => {
             let next = maintenance::make_pods(observed, None)
-                .or_else(|| rollout::replace_silent_sole_voter(observed, *since_s))
+                .or_else(|| rollout::replace_silent_voter(observed, *since_s))
                 .or_else(|| recovery::begin(observed, cluster));
             next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| silent(observed, *since_s))
         }
