@@ -70,6 +70,8 @@ pub(super) async fn rollback(release: &Release) -> Result<()> {
     let sidecar = json!({ "name": "logs", "image": "localhost/mistyped:1", "imagePullPolicy": "Never", "securityContext": restricted });
     for broken in [json!({ "server": { "extraArgs": ["--mistyped"] } }), json!({ "pod": { "sidecars": [sidecar] } })] {
         release.install_chart("conclave-cluster", &broken, &[])?;
+        // The condition is also false while the old Pod ends.
+        release.until("to update a Pod", async || Ok(pods_with(release, "mistyped").await? > 0)).await?;
         release.kubectl("wait ccl/orders --for=condition=MembersReady=False --timeout=3m")?;
         writer.progress().await?;
 
