@@ -104,7 +104,7 @@ impl Upgrade {
     }
 
     fn finalize(&self) -> Result<String> {
-        ctl(&root(), &format!("--endpoints={} upgrade finalize", self.cluster.members[0].client))
+        ctl(root(), &format!("--endpoints={} upgrade finalize", self.cluster.members[0].client))
     }
 
     async fn upgrade_all(&mut self, old_level: u32) -> Result<()> {
@@ -212,7 +212,7 @@ async fn an_outdated_learner_stops_after_a_finalization_and_is_not_promoted() ->
     cluster.members[0].program = None;
     cluster.start_member(0).await?;
     let address = cluster.members[0].client;
-    let run = |line: &str| ctl(&root(), &format!("--endpoints={address} {line}"));
+    let run = |line: &str| ctl(root(), &format!("--endpoints={address} {line}"));
     eventually("finalization", async || run("upgrade finalize --voters-only")).await?;
 
     let refusal = run(&format!("member promote {id:x}")).err().context("promoted an outdated learner")?.to_string();
