@@ -2,9 +2,11 @@
 # Installs a program that the compatibility tests run, once, into the user's cache, and prints its path.
 #
 #   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6
-#   scripts/applications.sh consul | consul-go | consul-python | prometheus
+#   scripts/applications.sh consul | consul-go | consul-java | consul-python | consul-template
+#   scripts/applications.sh haproxy | prometheus | terraform | vault
 #
-# Consul, CoreDNS, Prometheus, Traefik and PostgreSQL come from conda-forge and need micromamba.
+# Consul, CoreDNS, Prometheus, Terraform, Traefik, Vault and PostgreSQL come from conda-forge and need micromamba.
+# Vault's licence (BUSL 1.1) permits testing. Nothing here is distributed with Conclave.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -30,12 +32,12 @@ etcd_from_debian() {
   rm -r "$out/apt"
 }
 
-# For a release that neither Debian nor conda-forge has. `go install` rejects etcd's module, which has replace directives.
-etcd_from_source() {
-  local go module=go.etcd.io/etcd/server/v3
+# For a release that neither Debian nor conda-forge has. `go install` rejects a module that has replace directives.
+from_go_module() {
+  local go module=$1
   go=$(scripts/setup.sh oracle)
   mkdir -p "$out/bin"
-  printf 'module etcd\ngo 1.26.0\nrequire %s %s\n' "$module" "$1" >"$out/go.mod"
+  printf 'module application\ngo 1.26.0\nrequire %s %s\n' "$module" "$2" >"$out/go.mod"
   CGO_ENABLED=0 "$go" build -C "$out" -mod=mod -trimpath -o "bin/$name" "$module"
 }
 
@@ -52,19 +54,35 @@ if ! [ -e "$out/complete" ]; then
       { echo "#!$out/bin/python" && cat "tests/foreign/$name/main.py"; } >"$out/bin/$name"
       chmod +x "$out/bin/$name"
       ;;
+    consul-java)
+      scripts/setup.sh java
+      mkdir -p "$out/bin"
+      cp "tests/foreign/$name/pom.xml" "$out"
+      mvn -q -B -f "$out/pom.xml" dependency:copy-dependencies
+      printf '#!/bin/sh\nexec java -XX:TieredStopAtLevel=1 -cp "%s/target/dependency/*" "$@"\n' "$out" >"$out/bin/$name"
+      chmod +x "$out/bin/$name"
+      ;;
+    consul-template) from_go_module github.com/hashicorp/consul-template v0.41.1 ;;
+    haproxy)
+      program=$(scripts/setup.sh haproxy)
+      mkdir -p "$out/bin"
+      ln -s "$program" "$out/bin/$name"
+      ;;
+    terraform) from_conda terraform=1.5.7 ;;
+    vault) from_conda vault=2.0.1 ;;
     coredns) from_conda coredns=1.8.4 ;;
     prometheus) from_conda prometheus=2.34.0 ;; # Debian's build omits Consul discovery.
     traefik) from_conda traefik=3.7.1 ;;
     patroni)
       from_conda postgresql=17
       python3 -m venv "$out/python"
-      "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[etcd3,psycopg2-binary]==4.1.5'
+      "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[consul,etcd3,psycopg2-binary]==4.1.5'
       ln -s ../python/bin/patroni "$out/bin/patroni"
       ;;
     go-client-3.5.0 | consul-go) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
     etcd-3.4) etcd_from_debian bookworm ;;
     etcd-3.5) etcd_from_debian trixie ;;
-    etcd-3.6) etcd_from_source v3.6.17 ;;
+    etcd-3.6) from_go_module go.etcd.io/etcd/server/v3 v3.6.17 ;;
     *) echo "applications: unknown program $name"; exit 2 ;;
   esac >&2
   touch "$out/complete"

@@ -18,6 +18,7 @@
 #   scripts/setup.sh helm     helm, for the charts
 #   scripts/setup.sh prometheus  Prometheus, for alerts and dashboards
 #   scripts/setup.sh dig      dig, for tests of DNS
+#   scripts/setup.sh haproxy  HAProxy, for tests of DNS
 #   scripts/setup.sh pictures    matplotlib, for pictures of dashboards
 #   scripts/setup.sh java     a JDK and Maven, for clients in Java
 #   scripts/setup.sh others   ZooKeeper and Consul to measure against, as far as they are to be had
@@ -235,6 +236,12 @@ setup_dig() {
   command -v dig
 }
 
+setup_haproxy() {
+  PATH=$PATH:/usr/sbin
+  has haproxy || apt_install HAProxy haproxy
+  command -v haproxy
+}
+
 setup_qemu() {
   has qemu-x86_64 || apt_install qemu qemu-user
 }
@@ -310,9 +317,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | linters | node | browser | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | linters | node | browser | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | haproxy | pictures | java | others | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,29s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,30s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac
