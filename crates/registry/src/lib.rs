@@ -15,6 +15,7 @@
 mod catalog;
 mod change;
 mod error;
+mod essential;
 mod follower;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -48,6 +49,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;
+pub use essential::propose_essential;
 pub use heartbeat::HEARTBEAT_VIEW_TIMEOUT;
 pub use host::Host;
 pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_of, service_prefix};

@@ -233,6 +233,8 @@ impl Model {
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
             | Kind::StorageQuotaSet(_)
+            | Kind::EssentialTxn(_)
+            | Kind::EssentialLeaseGrant(_)
             | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
     }

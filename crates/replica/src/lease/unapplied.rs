@@ -64,7 +64,7 @@ impl UnappliedEntries {
         let term = self.term;
 
         let subject = match entry.command.and_then(|command| command.kind) {
-            Some(Kind::LeaseGrant(grant)) => Subject::Lease(grant.id),
+            Some(Kind::LeaseGrant(grant) | Kind::EssentialLeaseGrant(grant)) => Subject::Lease(grant.id),
             Some(Kind::LeaseRevoke(revoke)) if !mutants::is(Mutant::RenewalOvertakesRevoke) => {
                 Subject::Lease(revoke.id)
             }

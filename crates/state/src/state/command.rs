@@ -60,11 +60,12 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
             Ok(Reply::Done)
         }
         Kind::DeleteRange(r) => Ok(Reply::DeleteRange(delete_range(work, r))),
-        Kind::Txn(r) => txn::apply(work, r).map(Reply::Txn),
+        Kind::Txn(r) => txn::apply(work, r, txn::Quotas::Enforced).map(Reply::Txn),
+        Kind::EssentialTxn(r) => txn::apply(work, r, txn::Quotas::Ignored).map(Reply::Txn),
         Kind::Compact(r) if r.automatic && terms.are_two() => Ok(Reply::Done),
         Kind::Compact(r) => compact(work, Revision(r.revision)),
         Kind::ReleaseValues(_) => Ok(release_values(work)),
-        Kind::LeaseGrant(r) => lease_grant(work, r, terms),
+        Kind::LeaseGrant(r) | Kind::EssentialLeaseGrant(r) => lease_grant(work, r, terms),
         Kind::LeaseRevoke(r) => lease_revoke(work, r),
         Kind::LeaseExpire(r) => Ok(lease_expire(work, r, terms)),
         Kind::LeaseCheckpoint(r) => Ok(lease_checkpoint(work, r, terms)),

@@ -4,7 +4,7 @@
 //! and apply both read that row.
 //!
 //! Costs and alarms follow etcd, because clients and dashboards depend on them. NOSPACE rejects commands that add keys
-//! or leases, but allows removals. CORRUPT rejects all changes to the key space.
+//! or leases, but allows removals and the server's own essential writes. CORRUPT rejects all changes to the key space.
 
 use conclave_storage::types::LeaseId;
 use conclave_wire::{
@@ -66,6 +66,7 @@ impl<'a> Properties<'a> {
             Kind::LeaseGrant(_) => data(AnyUser, LEASE_COST),
             Kind::LeaseRevoke(revoke) => data(Permission::WriteLease(LeaseId(revoke.id)), 0).urgent(),
             Kind::LeaseExpire(_) => data(Open, 0),
+            Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => data(Root, 0).since(4),
             Kind::Zookeeper(command) => Self::of_zookeeper(command),
 
             Kind::MemberAdd(add) if add.read_replica => membership(Root).since(READ_REPLICA_LEVEL),

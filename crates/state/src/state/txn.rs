@@ -71,11 +71,20 @@ pub fn read_txn(
     })
 }
 
-pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+/// Whether prefix quotas can reject a transaction. Its writes count towards them either way.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quotas {
+    Enforced,
+    Ignored,
+}
+
+pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest, quotas: Quotas) -> Result<pb::TxnResponse, Error> {
     if work.is_first() {
         work.outcome.path = compare::path(work.read(), work.at(), r);
         let puts = check(work.read(), work.at(), r, &work.outcome.path)?;
-        command::check_prefix_quotas(work, puts)?;
+        if quotas == Quotas::Enforced {
+            command::check_prefix_quotas(work, puts)?;
+        }
     }
     let path = work.outcome.path.clone();
     let mut reply = run(work, r, &mut path.iter());
