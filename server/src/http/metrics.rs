@@ -179,6 +179,9 @@ fn consensus(text: &mut Text, handle: &Handle) {
         &stats.snapshots_installed,
     );
     counter("etcd_debugging_server_lease_expired_total", "The total number of expired leases.", &stats.leases_expired);
+    counter("conclave_write_turns_total", "Expensive writes that were given a turn.", &stats.write_turns);
+    let help = "Expensive writes that wait for a turn.";
+    text.single("conclave_writes_waiting", Kind::Gauge, help, stats.writes_waiting.load(Relaxed));
     let pending = handle.proposals_pending();
     let help = "The current number of pending proposals to commit.";
     text.single("etcd_server_proposals_pending", Kind::Gauge, help, pending);

@@ -32,6 +32,7 @@ use conclave_replica::raft::{
     call::{CallState, Interest, Proposal},
     message::{LeaseOp, LeaseQuery, LeaseTime},
     request::{MAX_IN_FLIGHT_BYTES, RequestToken},
+    turns::Demand,
 };
 use conclave_state::error::Error;
 use conclave_storage::{
@@ -155,6 +156,8 @@ struct Slot {
     deadline_ms: u64,
     /// Tells the Raft thread whether a proposal may still be submitted.
     call: CallState,
+    /// The token of an expensive proposal, whose end the Raft thread must learn of.
+    turn: Option<RequestToken>,
 }
 
 #[derive(Debug, Default)]
@@ -164,6 +167,7 @@ struct WaiterTable {
     proposals: Vec<Proposal>,
     reads: Vec<RequestToken>,
     lease_queries: Vec<LeaseQuery>,
+    ended_turns: Vec<RequestToken>,
     dispatcher: Option<Waker>,
 }
 
@@ -203,6 +207,7 @@ impl Mailbox {
         self: &Arc<Self>,
         size: usize,
         urgency: Urgency,
+        demand: Option<Demand>,
         deadline_ms: u64,
         encode: impl FnOnce(RequestToken) -> Bytes,
     ) -> Result<Waiting, Error> {
@@ -214,10 +219,14 @@ impl Mailbox {
             self.in_flight.release(1, size);
             return Err(Error::RequestTooManyRequests);
         };
-        let data = encode(token);
-        let call = waiters.slots[token.slot()].call.clone();
-        call.set(token, Interest::Waiting);
-        waiters.proposals.push(Proposal::for_call(token, data, call));
+
+        let slot = &mut waiters.slots[token.slot()];
+        slot.turn = demand.is_some_and(|demand| !demand.cost.is_trivial()).then_some(token);
+        slot.call.set(token, Interest::Waiting);
+        let mut proposal = Proposal::for_call(token, encode(token), slot.call.clone());
+        proposal.demand = demand;
+
+        waiters.proposals.push(proposal);
         waiters.wake_dispatcher();
         Ok(Waiting { mailbox: Arc::clone(self), token })
     }
@@ -312,7 +321,8 @@ impl WaiterTable {
             Some(slot) => slot,
             None if self.slots.len() < SLOTS => {
                 let wait = Wait::Free;
-                self.slots.push(Slot { generation: 0, wait, kind, bytes: 0, deadline_ms, call: CallState::default() });
+                let call = CallState::default();
+                self.slots.push(Slot { generation: 0, wait, kind, bytes: 0, deadline_ms, call, turn: None });
                 u16::try_from(self.slots.len() - 1).expect("SLOTS fits 16 bits")
             }
             None => return None,
@@ -352,6 +362,7 @@ impl WaiterTable {
         }
         if slot.kind == Kind::Proposal {
             slot.call.set(token, Interest::Ended);
+            self.ended_turns.extend(slot.turn.take());
             freed.0 += 1;
             freed.1 += slot.bytes as usize;
         }
@@ -496,12 +507,14 @@ impl Dispatcher {
         let proposals = std::mem::take(&mut waiters.proposals);
         let reads = std::mem::take(&mut waiters.reads);
         let queries = std::mem::take(&mut waiters.lease_queries);
+        let ended_turns = std::mem::take(&mut waiters.ended_turns);
         drop(waiters);
         self.wakers.drain(..).for_each(Waker::wake);
         let events = [
             (!proposals.is_empty()).then_some(Event::Propose(proposals)),
             (!reads.is_empty()).then_some(Event::Read(reads)),
             (!queries.is_empty()).then_some(Event::LeaseQueries(queries)),
+            (!ended_turns.is_empty()).then_some(Event::TurnsEnded(ended_turns)),
         ];
         events.iter().all(Option::is_none)
             || self.raft.run_attended(|| events.into_iter().flatten().all(|event| self.raft.push(event)))

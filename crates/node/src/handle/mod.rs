@@ -19,6 +19,7 @@
 //!
 //! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`).
 
+mod cost;
 pub mod encode;
 pub mod leases;
 pub mod mailbox;
@@ -326,7 +327,10 @@ impl Handle {
         if self.is_finalized() {
             entry.header.as_mut().expect("encode::entry makes a header").required_level = state::LEVEL;
         }
-        self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
+
+        let command = entry.command.as_ref().and_then(|command| command.kind.as_ref());
+        let demand = command.and_then(|command| cost::demand(command, size, &shared.published));
+        self.mailbox.propose(size, urgency, demand, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
             header.request_id.as_mut().expect("encode::entry makes a request id").sequence = token.0;
             Bytes::from(entry.encode_to_vec())

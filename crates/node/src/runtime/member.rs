@@ -186,6 +186,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
 
     let raft = RaftThread {
         driver,
+        turns: Default::default(),
         shared: Arc::clone(&shared),
         events: Arc::clone(&events),
         log: Arc::clone(&batches),

@@ -38,6 +38,10 @@ impl Histogram {
         self.sum_us.fetch_add(us, Relaxed);
     }
 
+    pub(crate) fn total_us(&self) -> u64 {
+        self.sum_us.load(Relaxed)
+    }
+
     /// Counts by bucket (the last above all bounds), not cumulative, and the sum in microseconds.
     #[must_use]
     pub fn read(&self) -> ([u64; BUCKETS_US.len() + 1], u64) {
@@ -49,6 +53,9 @@ impl Histogram {
 #[derive(Debug, Default)]
 pub struct Stats {
     pub proposals_failed: AtomicU64,
+    /// Expensive writes that were given a turn, and the number that now wait for one.
+    pub write_turns: AtomicU64,
+    pub writes_waiting: AtomicU64,
     pub leader_changes: AtomicU64,
     pub zookeeper_sessions_expired: AtomicU64,
     /// Durations of Raft log syncs.
@@ -147,6 +154,15 @@ impl Stats {
     /// Returns the statistics for one peer.
     pub(crate) fn traffic_with(&self, member: MemberId) -> Arc<Traffic> {
         Arc::clone(self.traffic.write().unwrap_or_else(PoisonError::into_inner).entry(member).or_default())
+    }
+
+    /// Returns the mean round trip to the nearest connected peer, or 0 if there is none.
+    pub(crate) fn nearest_peer_us(&self) -> u64 {
+        let mean = |(_, peer): (MemberId, Arc<Traffic>)| {
+            let (counts, total_us) = peer.round_trips();
+            peer.connected_for().and(total_us.checked_div(counts.iter().sum()))
+        };
+        self.traffic().into_iter().filter_map(mean).min().unwrap_or(0)
     }
 
     /// Returns the statistics for each peer.

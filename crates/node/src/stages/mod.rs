@@ -14,4 +14,5 @@ pub(crate) mod poison;
 pub(crate) mod raft;
 pub mod reclaim;
 pub(crate) mod watch;
+mod write_turns;
 mod znode_feed;

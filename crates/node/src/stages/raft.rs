@@ -20,6 +20,7 @@ use conclave_replica::{
         driver::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
         message::{LeaseQuery, Message, MessageKind},
         request::RequestToken,
+        turns::Turns,
     },
 };
 use conclave_state::{alarm::Alarm, error::Error, snapshot::SnapshotMeta, state::Reconfigured};
@@ -70,6 +71,8 @@ const SWEEP_MS: u64 = 500;
 #[derive(Debug)]
 pub(crate) enum Event {
     Propose(Vec<Proposal>),
+    /// These expensive writes have an outcome.
+    TurnsEnded(Vec<RequestToken>),
     Read(Vec<RequestToken>),
     Persisted(Persisted),
     Message(Message),
@@ -108,6 +111,7 @@ pub(crate) enum Event {
 
 pub(crate) struct RaftThread<Io: LogIo> {
     pub(crate) driver: Driver<Io>,
+    pub(crate) turns: Turns,
     pub(crate) shared: Arc<Shared>,
     pub(crate) events: Arc<Queue<Event>>,
     pub(crate) log: Arc<Queue<Persist>>,
@@ -224,6 +228,7 @@ impl<Io: LogIo> RaftThread<Io> {
         if periodic {
             self.periodic(now_ms, &mut inputs);
         }
+        inputs.extend(self.release_writes());
         let applied = self.shared.applied();
         if applied > self.clock.applied {
             self.clock.applied = applied;
@@ -242,7 +247,14 @@ impl<Io: LogIo> RaftThread<Io> {
     /// Converts an event to driver input, if it has any.
     fn input(&mut self, now_ms: u64, event: Event) -> Option<Input> {
         Some(match event {
-            Event::Propose(proposals) => Input::Propose(proposals),
+            Event::Propose(mut proposals) => {
+                self.turns.hold_expensive(now_ms, &mut proposals);
+                Input::Propose(proposals)
+            }
+            Event::TurnsEnded(tokens) => {
+                self.turns.finish(&tokens, self.shared.stats.applies.total_us());
+                return None;
+            }
             Event::Read(tokens) => Input::Read(tokens),
             Event::Persisted(persisted) => Input::Persisted(persisted),
             Event::Message(message) => Input::Message(self.unless_compared(now_ms, message)?),
@@ -289,6 +301,8 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         if now_ms >= self.clock.next_sweep_ms {
             self.clock.next_sweep_ms = now_ms + SWEEP_MS;
+            self.turns.set_round_trip_us(self.shared.stats.nearest_peer_us());
+            self.expire_writes(now_ms);
             self.shared.sweep();
         }
     }

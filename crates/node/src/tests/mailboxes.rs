@@ -69,7 +69,7 @@ impl World {
     }
 
     fn propose(&self, size: usize) -> Result<Waiting, Error> {
-        self.mailbox.propose(size, Urgency::Bulk, 100, |_| Bytes::new())
+        self.mailbox.propose(size, Urgency::Bulk, None, 100, |_| Bytes::new())
     }
 
     fn poll(&self, waiting: &mut Waiting) -> Poll<Outcome> {

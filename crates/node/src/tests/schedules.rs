@@ -48,7 +48,7 @@ fn every_handler_gets_a_response() {
             move || serve(&raft, &mailbox)
         });
         let dispatcher = future::spawn(Dispatcher::new(Arc::clone(&mailbox), Arc::clone(&raft), Arc::new(|| 0)));
-        let send = || mailbox.propose(1, Urgency::Bulk, 100, |_| Bytes::new()).expect("the queue has capacity");
+        let send = || mailbox.propose(1, Urgency::Bulk, None, 100, |_| Bytes::new()).expect("the queue has capacity");
         // One handler cancels immediately, so its result has no waiter.
         drop(send());
         let handlers: Vec<_> = (0..HANDLERS).map(|_| future::spawn(send())).collect();

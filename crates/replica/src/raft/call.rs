@@ -11,7 +11,7 @@ use std::sync::{
 use bytes::Bytes;
 use conclave_storage::mutants::{self, Mutant};
 
-use super::request::RequestToken;
+use super::{request::RequestToken, turns::Demand};
 
 /// Whether a caller still wants its proposal submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,11 @@ impl CallState {
 pub struct Proposal {
     pub token: RequestToken,
     pub data: Bytes,
+    /// Set if it may have to wait for a turn.
+    pub demand: Option<Demand>,
     call: Option<CallState>,
+    /// When it began to wait for a turn.
+    pub(crate) queued_ms: Option<u64>,
     /// Since when it has waited for a leader that takes it. Batching does not count.
     pub(crate) delayed_since_ms: Option<u64>,
 }
@@ -57,7 +61,7 @@ impl Proposal {
     /// Creates a proposal that no local call can withdraw.
     #[must_use]
     pub fn new(token: RequestToken, data: Bytes) -> Self {
-        Self { token, data, call: None, delayed_since_ms: None }
+        Self { token, data, demand: None, call: None, queued_ms: None, delayed_since_ms: None }
     }
 
     #[must_use]

@@ -49,3 +49,4 @@ mod proposals;
 pub mod quorum_check;
 pub mod reads;
 pub mod request;
+pub mod turns;

@@ -144,7 +144,7 @@ impl Proposals {
         if !proposal.is_wanted() {
             return Some(Error::Canceled);
         }
-        self.isolation.may_be_overtaken(proposal.delayed_since_ms?).then_some(Error::NoLeader)
+        self.isolation.may_be_overtaken(proposal.queued_ms.or(proposal.delayed_since_ms)?).then_some(Error::NoLeader)
     }
 
     /// Rejects the proposals that have been parked for the whole request timeout.

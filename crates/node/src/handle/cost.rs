@@ -1,0 +1,140 @@
+//! Estimates how long a command will take to apply, so that expensive ones can take turns (`raft::turns`).
+//!
+//! A request does not show how many keys its ranges or its lease hold, so the first few are counted in the store.
+
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    ops::ControlFlow,
+};
+
+use conclave_replica::raft::turns::{Cost, Demand};
+use conclave_state::{lease, mvcc::Published};
+use conclave_storage::{
+    engine::{Family, Read, View},
+    types::LeaseId,
+};
+use conclave_wire::{
+    conclave::raft::v1::{ZkCommand, command::Kind, zk_command::Action},
+    etcdserverpb::{self as pb, request_op::Request},
+};
+
+const WRITE_US: u64 = 10;
+const LOOKUP_US: u64 = 4;
+/// Reading the next key of a range.
+const STEP_US: u64 = 1;
+const BYTES_PER_US: usize = 1_024;
+/// The time that counting may take for one command. It runs on the thread that serves the client.
+const COUNTING_US: u64 = 256;
+
+/// Returns the demand of a command whose entry has `bytes`, or `None` if it never has to wait.
+pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Option<Demand> {
+    let mut estimator = Estimator { published, counting_us: Some(COUNTING_US), signature: DefaultHasher::new() };
+    let (work_us, order) = match command {
+        Kind::DeleteRange(delete) => (estimator.delete(delete), None),
+        Kind::Txn(txn) => (estimator.txn(txn), None),
+        Kind::LeaseRevoke(revoke) => (estimator.revoke(LeaseId(revoke.id)), None),
+        Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) => {
+            (write.ops.len() as u64 * WRITE_US, write.order)
+        }
+        Kind::Zookeeper(ZkCommand { action: Some(Action::Close(order)), .. }) => (WRITE_US, Some(*order)),
+        _ => (WRITE_US, None),
+    };
+    let cost = match estimator.counting_us {
+        Some(_) => Cost::Micros(work_us + (bytes / BYTES_PER_US) as u64),
+        None => Cost::Scan { signature: estimator.signature.finish() },
+    };
+
+    match order {
+        Some(order) => Some(Demand { client: order.session.cast_unsigned(), cost, is_ordered: true }),
+        None => (!cost.is_trivial()).then(|| Demand { client: connection(), cost, is_ordered: false }),
+    }
+}
+
+/// The server runs all calls of a connection in one task, whatever its protocol.
+fn connection() -> u64 {
+    let mut hasher = DefaultHasher::new();
+    tokio::task::try_id().hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Its methods return microseconds.
+struct Estimator<'a> {
+    published: &'a Published,
+    /// The time left for counting, or `None` once that has given up.
+    counting_us: Option<u64>,
+    signature: DefaultHasher,
+}
+
+impl Estimator<'_> {
+    /// Validation bounds the recursion.
+    fn txn(&mut self, txn: &pb::TxnRequest) -> u64 {
+        let compares: u64 =
+            txn.compare.iter().map(|compare| self.range(&compare.key, &compare.range_end, STEP_US)).sum();
+        let mut branch = |ops: &[pb::RequestOp]| ops.iter().map(|op| self.operation(op)).sum::<u64>();
+        compares + branch(&txn.success).max(branch(&txn.failure))
+    }
+
+    fn operation(&mut self, op: &pb::RequestOp) -> u64 {
+        match &op.request {
+            Some(Request::RequestRange(range)) => self.read(range),
+            Some(Request::RequestDeleteRange(delete)) => self.delete(delete),
+            Some(Request::RequestTxn(txn)) => self.txn(txn),
+            Some(Request::RequestPut(_)) | None => WRITE_US,
+        }
+    }
+
+    fn read(&mut self, range: &pb::RangeRequest) -> u64 {
+        if !range.range_end.is_empty() {
+            (range.limit, range.revision, range.sort_target, range.count_only).hash(&mut self.signature);
+            // The current keys say nothing about a past revision.
+            self.counting_us = self.counting_us.filter(|_| range.revision <= 0);
+        }
+        self.range(&range.key, &range.range_end, STEP_US)
+    }
+
+    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> u64 {
+        self.range(&delete.key, &delete.range_end, WRITE_US)
+    }
+
+    fn range(&mut self, from: &[u8], range_end: &[u8], per_key_us: u64) -> u64 {
+        let to = match range_end {
+            [0] => None,
+            // A single key, or an empty range.
+            end if end <= from => return per_key_us.max(LOOKUP_US),
+            end => Some(end),
+        };
+        (from, to, per_key_us).hash(&mut self.signature);
+
+        self.count(per_key_us, |view, visit| {
+            let mut cursor = view.scan(Family::Cur, from, to);
+            while cursor.valid() {
+                visit(cursor.value())?;
+                cursor.next();
+            }
+            ControlFlow::Continue(())
+        })
+    }
+
+    fn revoke(&mut self, id: LeaseId) -> u64 {
+        id.0.hash(&mut self.signature);
+        WRITE_US + self.count(WRITE_US, |view, visit| lease::visit_keys(view, id, visit))
+    }
+
+    /// Returns the cost of the records that `walk` visits, as far as there is time to count them.
+    fn count(&mut self, per_key_us: u64, walk: impl FnOnce(&View, &mut Visitor<'_>) -> ControlFlow<()>) -> u64 {
+        let Some(available_us) = self.counting_us else { return 0 };
+        let mut spent_us = LOOKUP_US;
+        let mut keys = 0;
+        let mut visit = |record: &[u8]| {
+            keys += 1;
+            spent_us += STEP_US + (record.len() / BYTES_PER_US) as u64;
+            if spent_us > available_us { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+
+        let walked = self.published.load().view.with_bounded_scans(|view| walk(&view, &mut visit));
+        self.counting_us = walked.and(available_us.checked_sub(spent_us));
+        LOOKUP_US + keys * per_key_us
+    }
+}
+
+type Visitor<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;

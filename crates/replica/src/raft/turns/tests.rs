@@ -1,0 +1,124 @@
+//! Tests the order in which writes reach the log.
+
+use bytes::Bytes;
+
+use super::*;
+use crate::raft::call::{CallState, Interest};
+
+const PUT: Cost = Cost::Micros(10);
+const SORT: Cost = Cost::Scan { signature: 1 };
+
+#[derive(Default)]
+struct Member {
+    turns: Turns,
+    /// Proposed and not yet applied.
+    log: VecDeque<Proposal>,
+    calls: Vec<(RequestToken, CallState)>,
+    is_ordered: bool,
+    now_ms: u64,
+    busy_us: u64,
+}
+
+impl Member {
+    fn send(&mut self, count: usize, client: u64, cost: Cost) {
+        for _ in 0..count {
+            let token = RequestToken::new(self.calls.len() as u64 + 1, 0, 0);
+            let call = CallState::default();
+            call.set(token, Interest::Waiting);
+            self.calls.push((token, call.clone()));
+
+            let mut proposals = vec![Proposal::for_call(token, Bytes::new(), call)];
+            proposals[0].demand = Some(Demand { client, cost, is_ordered: self.is_ordered });
+            self.turns.hold_expensive(self.now_ms, &mut proposals);
+            self.log.extend(proposals.into_iter().chain(self.turns.release(self.busy_us)));
+        }
+    }
+
+    fn apply_next(&mut self, elapsed_us: u64) -> Demand {
+        let proposal = self.log.pop_front().expect("a write is in the log");
+        self.busy_us += elapsed_us;
+        self.turns.finish(&[proposal.token], self.busy_us);
+        self.log.extend(self.turns.release(self.busy_us).into_iter().filter(Proposal::is_wanted));
+        proposal.demand.expect("every write here has one")
+    }
+
+    /// Applies all writes, and checks that they leave nothing behind.
+    fn drain(&mut self, each_us: u64) -> Vec<Demand> {
+        let applied = std::iter::from_fn(|| (!self.log.is_empty()).then(|| self.apply_next(each_us))).collect();
+        let Turns { accounts, order, running, scans, window_used_us, waiting, .. } = &self.turns;
+        assert_eq!([accounts.len(), order.len(), running.len(), scans.len(), *waiting], [0; 5]);
+        assert_eq!(*window_used_us, 0);
+        applied
+    }
+}
+
+#[test]
+fn another_clients_write_waits_for_one_of_sixty_scans() {
+    for (connections, cost) in [(1, PUT), (60, Cost::Micros(500)), (1, Cost::Micros(5_000)), (1, SORT)] {
+        let mut member = Member::default();
+        (0..connections).for_each(|client| member.send(60 / connections as usize, client, SORT));
+        member.apply_next(30_000);
+        member.send(1, 99, cost);
+        assert_eq!(member.drain(30_000).iter().position(|write| write.client == 99), Some(1), "{cost:?}");
+    }
+}
+
+#[test]
+fn scans_that_prove_cheap_fill_the_window() {
+    for (round_trip_us, in_flight) in [(0, 10), (40_000, 50)] {
+        let mut member = Member::default();
+        member.turns.set_round_trip_us(round_trip_us);
+        member.send(60, 1, SORT);
+        assert_eq!(member.log.len(), 1);
+        member.apply_next(1_000);
+        assert_eq!(member.log.len(), in_flight);
+
+        member.drain(1_000);
+        member.send(60, 1, SORT);
+        assert_eq!(member.log.len(), 1, "the range may have grown since");
+    }
+}
+
+#[test]
+fn clients_get_equal_time_even_if_they_send_one_write_at_a_time() {
+    let costs_us = [80_000, 8_000, 20_000, 20_000];
+    let mut member = Member::default();
+    for (client, count) in [5, 5, 1, 1].into_iter().enumerate() {
+        member.send(count, client as u64, Cost::Micros(costs_us[client]));
+    }
+
+    let mut used_us = [0; 4];
+    for _ in 0..2_000 {
+        let Demand { client, cost, .. } = member.apply_next(0);
+        used_us[client as usize] += costs_us[client as usize];
+        member.send(1, client, cost);
+    }
+    assert!(used_us.iter().all(|one| one.abs_diff(used_us[0]) < used_us[0] / 10), "{used_us:?}");
+}
+
+#[test]
+fn only_ordered_writes_wait_for_their_own_client() {
+    for (is_ordered, position) in [(false, 1), (true, 3)] {
+        let mut member = Member { is_ordered, ..Member::default() };
+        member.send(3, 1, Cost::Micros(20_000));
+        member.send(1, 1, PUT);
+        assert_eq!(member.drain(0).iter().position(|write| write.cost == PUT), Some(position));
+    }
+}
+
+#[test]
+fn overdue_and_abandoned_writes_give_up_their_turns() {
+    let mut member = Member::default();
+    member.send(3, 1, SORT);
+    member.now_ms = 10;
+    member.send(3, 1, SORT);
+    let end = |(token, call): &(RequestToken, CallState)| call.set(*token, Interest::Ended);
+
+    end(&member.calls[5]);
+    let expired: Vec<_> = member.turns.expire(10).iter().map(|proposal| proposal.token.generation()).collect();
+    assert_eq!(expired, [2, 3, 6]);
+
+    end(&member.calls[3]);
+    member.turns.finish(&[member.calls[3].0], 0);
+    assert_eq!(member.drain(30_000).len(), 2);
+}
