@@ -13,6 +13,7 @@ pub(crate) mod log;
 pub(crate) mod poison;
 pub(crate) mod raft;
 pub mod reclaim;
+mod rest;
 pub(crate) mod watch;
 mod write_turns;
 mod znode_feed;

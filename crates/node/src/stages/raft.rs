@@ -33,7 +33,7 @@ use conclave_wire::conclave::raft::v1::command::Kind;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::apply::ApplyItem;
+use super::{apply::ApplyItem, rest::Rest};
 use crate::{
     handle::mailbox::Outcome,
     maintenance::compare::DigestComparison,
@@ -63,6 +63,7 @@ const REJECTED_LOG_MS: u64 = 1_000;
 
 /// Poll interval for housekeeping proposals, integrity checks and snapshots.
 const POLL_INTERVAL_MS: u64 = 100;
+const IDLE_POLL_INTERVAL_MS: u64 = 250;
 
 /// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
 const SWEEP_MS: u64 = 500;
@@ -137,7 +138,10 @@ pub(crate) struct Clock {
     next_tick: Instant,
     /// When the thread wakes next without an event.
     wakes: Instant,
-    next_poll_ms: u64,
+    rest: Rest,
+    /// The thread sleeps through the ticks before this time.
+    rests_until: Option<Instant>,
+    last_poll_ms: Option<u64>,
     next_sweep_ms: u64,
     next_rejected_log_ms: u64,
     heartbeat_ms: u64,
@@ -154,7 +158,9 @@ impl Clock {
         Self {
             next_tick: now + Duration::from_millis(TICK_MS),
             wakes: now,
-            next_poll_ms: 0,
+            rest: Rest::new(heartbeat_ms, election_ms),
+            rests_until: None,
+            last_poll_ms: None,
             next_sweep_ms: 0,
             next_rejected_log_ms: 0,
             heartbeat_ms,
@@ -198,9 +204,41 @@ impl<Io: LogIo> RaftThread<Io> {
         queue.allow(&raft);
         let (mut events, mut wait) = (Vec::new(), Duration::ZERO);
         while queue.take(&mut events, Some(wait)) != TakeResult::Closed {
-            wait = lock(&raft).step_with_timers(&mut events);
+            let mut raft = lock(&raft);
+            let until_next_step = raft.step_with_timers(&mut events);
+            wait = until_next_step + raft.begin_rest();
         }
         lock(&raft).log.close();
+    }
+
+    /// Returns how long the thread may sleep beyond its next tick.
+    fn begin_rest(&mut self) -> Duration {
+        let clock = &mut self.clock;
+        clock.rests_until = None;
+        let until_ms = clock.rest.until_ms(self.shared.now_ms(), &self.shared, clock.last_heartbeat_ms);
+        let Some(until_ms) = until_ms.filter(|_| clock.wakes == clock.next_tick) else { return Duration::ZERO };
+
+        // End on a tick. Times in milliseconds are rounded down, which must not select the tick before.
+        let spare_ms = self.shared.instant(until_ms + 1).saturating_duration_since(clock.next_tick).as_millis() as u64;
+        let rest = Duration::from_millis(spare_ms - spare_ms % TICK_MS);
+        clock.wakes += rest;
+        clock.rests_until = Some(clock.wakes);
+        rest
+    }
+
+    /// Adds the ticks that the thread has slept through. Returns whether the events end its rest.
+    fn catch_up_on_rest(&mut self, now_ms: u64, events: &[Event], inputs: &mut Vec<Input>) -> bool {
+        let clock = &mut self.clock;
+        events.iter().for_each(|event| clock.rest.observe(now_ms, event));
+        let Some(until) = clock.rests_until else { return false };
+
+        let slept_until = until.min(self.shared.host.now());
+        while clock.next_tick < slept_until {
+            clock.next_tick += Duration::from_millis(TICK_MS);
+            inputs.push(Input::Tick);
+        }
+        self.shared.set_coarse_ms(now_ms);
+        !clock.rest.is_idle(now_ms)
     }
 
     /// Handles the events and all due timers. Returns the time until the next step is due even without events.
@@ -216,6 +254,7 @@ impl<Io: LogIo> RaftThread<Io> {
     fn step(&mut self, events: &mut Vec<Event>, periodic: bool) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
         let mut inputs = Vec::with_capacity(events.len() + 3);
+        let ends_rest = self.catch_up_on_rest(now_ms, events, &mut inputs);
         let more_ran_out = events.iter().any(|event| matches!(event, Event::MoreRanOut));
         for event in events.drain(..) {
             inputs.extend(self.input(now_ms, event));
@@ -238,7 +277,7 @@ impl<Io: LogIo> RaftThread<Io> {
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
         }
-        let again_ms = if effects.more { Some(now_ms) } else { effects.next_step_ms };
+        let again_ms = if effects.more || ends_rest { Some(now_ms) } else { effects.next_step_ms };
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
         again_ms.map(|ms| self.shared.instant(ms))
@@ -286,14 +325,15 @@ impl<Io: LogIo> RaftThread<Io> {
 
     fn periodic(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let ticks = self.clock.ticks(self.shared.host.now());
-        if ticks == 0 {
+        if ticks == 0 && self.clock.rests_until.is_none() {
             return;
         }
         inputs.extend((0..ticks).map(|_| Input::Tick));
         self.shared.set_coarse_ms(now_ms);
         self.propose_lease_commands(inputs, |lessor, term| lessor.due(term, &self.shared.throttle, now_ms));
-        if now_ms >= self.clock.next_poll_ms {
-            self.clock.next_poll_ms = now_ms + POLL_INTERVAL_MS;
+        let interval_ms = if self.clock.rests_until.is_some() { IDLE_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
+        if self.clock.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
+            self.clock.last_poll_ms = Some(now_ms);
             self.poll_integrity(now_ms);
             self.own_proposals(now_ms, inputs);
             inputs.extend(self.update_alarms(now_ms));

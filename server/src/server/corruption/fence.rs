@@ -18,7 +18,7 @@ use conclave_storage::{engine, types::Revision};
 use super::{Comparison, Decision, REQUEST_TIMEOUT};
 use crate::config::Config;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after an inconclusive comparison is random within this range. A member hashes for one peer at a time, so
 /// two members that are verifying must not retry in step.
 const RETRY_MS: std::ops::Range<u64> = 500..1_500;

@@ -1,0 +1,64 @@
+//! Lets the Raft thread of an idle member sleep through its ticks, which are most of such a member's CPU time.
+//!
+//! No tick is lost. The next step gives Raft the missed ticks before any event, so Raft sees the same sequence of inputs.
+//! A rest ends before a heartbeat, an election or a lease expiry is due, and with any event but a periodic message.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use conclave_replica::raft::message::MessageKind;
+
+use super::raft::Event;
+use crate::runtime::shared::Shared;
+
+const MAX_REST_MS: u64 = 100;
+/// A member is idle once it has handled only periodic messages for this long.
+const IDLE_AFTER_MS: u64 = 1_000;
+/// A leader examines a limited number of leases for checkpoints in each step, so with more it needs every tick.
+const MAX_LEASES: u64 = 200;
+
+#[derive(Debug)]
+pub(super) struct Rest {
+    heartbeat_ms: u64,
+    election_ms: u64,
+    last_work_ms: u64,
+    heartbeat_received_ms: u64,
+}
+
+impl Rest {
+    pub(super) fn new(heartbeat_ms: u64, election_ms: u64) -> Self {
+        Self { heartbeat_ms, election_ms, last_work_ms: 0, heartbeat_received_ms: 0 }
+    }
+
+    pub(super) fn observe(&mut self, now_ms: u64, event: &Event) {
+        let kind = if let Event::Message(message) = event { Some(message.kind) } else { None };
+        match kind {
+            Some(MessageKind::Heartbeat) => self.heartbeat_received_ms = now_ms,
+            Some(MessageKind::HeartbeatResponse | MessageKind::CompareRequest | MessageKind::CompareResponse) => {}
+            _ => self.last_work_ms = now_ms,
+        }
+    }
+
+    pub(super) fn is_idle(&self, now_ms: u64) -> bool {
+        now_ms >= self.last_work_ms + IDLE_AFTER_MS
+    }
+
+    /// Returns the time until which no tick is urgent. `heartbeat_sent_ms` is `None` if this member sends no heartbeats.
+    pub(super) fn until_ms(&self, now_ms: u64, shared: &Shared, heartbeat_sent_ms: Option<u64>) -> Option<u64> {
+        if !self.is_idle(now_ms) || !shared.has_leader() {
+            return None;
+        }
+
+        // A longer gap between steps would look like a suspended process.
+        let longest_ms = now_ms + MAX_REST_MS.min(self.election_ms / 8);
+        if !shared.leading() {
+            return Some(longest_ms.min(self.heartbeat_received_ms + self.election_ms / 2));
+        }
+        if shared.stats.leases.load(Relaxed) > MAX_LEASES {
+            return None;
+        }
+
+        let expiry_ms = shared.lessor.with(shared.term(), |expiry| expiry.next_due_ms()).ok()?;
+        let heartbeat_ms = heartbeat_sent_ms.map(|sent_ms| sent_ms + self.heartbeat_ms);
+        [Some(longest_ms), expiry_ms, heartbeat_ms].into_iter().flatten().min()
+    }
+}
