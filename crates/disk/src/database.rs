@@ -30,7 +30,7 @@ use self_cell::self_cell;
 use crate::{
     error::{failed, open_error},
     families::{Db, EmptyCursor, Families, Handle},
-    manifest, tuning,
+    garbage, manifest, tuning,
 };
 
 /// Maximum consecutive deleted or overwritten entries that a scan in `View::with_bounded_scans` skips. Skipping costs about as
@@ -316,6 +316,34 @@ impl Rocks {
         let files = self.live_files();
         let has_files = |family: &Family| files.iter().any(|file| file.column_family_name == family.name());
         Family::ALL.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
+    }
+
+    pub(crate) fn ranges_with_garbage(&self, threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
+        let files = self.live_files();
+        let floor = Revision(self.floor.load(Ordering::Relaxed));
+        let mut ranges = Vec::new();
+        for family in Family::ALL {
+            let mut own: Vec<_> = files.iter().filter(|file| file.column_family_name == family.name()).collect();
+            let garbage = match family {
+                Family::Log => {
+                    let to = last_droppable(floor).map(|last| last.encode());
+                    own.retain(|file| file.start_key <= to);
+                    let bytes = garbage::bytes_of(&own);
+                    if garbage::below_floor(&own, floor) > threshold(bytes) {
+                        ranges.push(CompactionRange { family, from: None, to, bytes });
+                    }
+                    continue;
+                }
+                // These are small, and `stale` keeps their garbage below a quarter.
+                Family::Idx | Family::Gone => continue,
+                Family::Val => garbage::deleted(&own).max(self.released.load(Ordering::Relaxed)),
+                _ => garbage::overwritten(&own),
+            };
+            if garbage > threshold(garbage::bytes_of(&own)) {
+                ranges.extend(compaction_ranges_of(family, &files));
+            }
+        }
+        ranges
     }
 
     /// Returns the live files, sorted by start key.

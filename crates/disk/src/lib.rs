@@ -3,6 +3,7 @@
 mod database;
 mod error;
 mod families;
+mod garbage;
 mod manifest;
 mod scrub;
 mod stores;

@@ -124,6 +124,10 @@ impl Backend for Stores {
         self.current().stale(floor)
     }
 
+    fn ranges_with_garbage(&self, threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
+        self.current().ranges_with_garbage(threshold)
+    }
+
     fn compaction_ranges(&self) -> Vec<CompactionRange> {
         self.current().compaction_ranges()
     }

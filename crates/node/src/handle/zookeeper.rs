@@ -127,8 +127,13 @@ impl Handle {
         let ops = ops.into_iter().map(|op| ZkOp { op: Some(op) }).collect();
         let write = ZkWrite { order: Some(order), identities, ops, enforce_quotas, no_space: false };
         let mut command = self.zk_command(Action::Write(write));
+        let cost = state::Properties::of(&command).cost;
+        if self.must_wait_for_reclaim(cost) {
+            return Err(Error::RequestTooManyRequests);
+        }
+
         // A write above the quota still goes to the log, where it consumes its sequence number.
-        if let Some(alarm) = self.space_alarm(state::Properties::of(&command).cost)
+        if let Some(alarm) = self.space_alarm(cost)
             && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
         {
             write.no_space = true;
@@ -137,6 +142,17 @@ impl Handle {
             }
         }
         self.submit(None, command, Bytes::new()).map(PendingWrite)
+    }
+
+    /// Znodes have no history, so their overwritten versions must not raise NOSPACE. Just below the quota, writes wait
+    /// until a full compaction has shown how much of the store is live.
+    fn must_wait_for_reclaim(&self, cost: u64) -> bool {
+        let shared = &self.shared;
+        cost > 0
+            && shared.quota.is_nearly_exhausted_by(cost, || self.engine.logical_bytes())
+            && !shared.space.is_low()
+            && !shared.has_space_alarm()
+            && shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(cost))
     }
 
     /// Submits the end of a session, in order with its writes.

@@ -280,6 +280,10 @@ impl Shared {
         }
     }
 
+    pub(crate) fn has_space_alarm(&self) -> bool {
+        conclave_state::alarm::ActiveAlarms::read(&self.published.load().view).no_space
+    }
+
     pub(crate) fn term(&self) -> Term {
         Term(self.term.load(Relaxed))
     }
@@ -516,6 +520,17 @@ impl ReclaimSignals {
         signal.requested
     }
 
+    /// Returns whether a requested full compaction is unfinished. If none is, requests one if `is_useful` says so.
+    pub(crate) fn ensure_full_compaction(&self, is_useful: impl FnOnce() -> bool) -> bool {
+        let mut signal = self.lock();
+        if signal.done == signal.requested && is_useful() {
+            signal.requested += 1;
+            self.changed.notify_one();
+        }
+        signal.done < signal.requested
+    }
+
+    /// Returns whether a full compaction has satisfied the request with this number.
     pub(crate) fn is_done(&self, requested: u64) -> bool {
         self.lock().done >= requested
     }

@@ -8,8 +8,8 @@
 //! - On a leader, it flushes shortly before a mass lease expiry. That fills most of the memtables, and a flush during
 //!   it would leave no core for clients.
 //! - It truncates the log below the flushed index, except for entries that followers may need.
-//! - It compacts the whole store on `Defragment`, or when the quota is tight and there may be garbage. This runs in
-//!   chunks, interleaved with the other work.
+//! - When the quota is tight, it rewrites the parts of the store that hold enough garbage. It rewrites all of it on
+//!   `Defragment`, and when the quota is exhausted. This runs in chunks, interleaved with the other work.
 //!
 //! It does not wait for historical reads or lagging watchers, which check the compacted revision before and after
 //! reading.
@@ -70,21 +70,21 @@ pub(crate) struct Reclaim<Io: LogIo> {
     was_low_on_space: bool,
     /// Whether many leases were about to expire at the last poll.
     mass_expiry_was_due: bool,
-    full_compaction: FullCompaction,
+    rewrite: Rewrite,
 }
 
-/// The state of full-store compaction.
+/// The state of the rewrites that free space below the quota, or on request.
 #[derive(Debug, Default)]
-struct FullCompaction {
-    /// Number of the latest request.
+struct Rewrite {
+    /// Number of the latest request for a full compaction.
     requested: u64,
-    /// The running compaction's remaining chunks, and the last request that it satisfies.
-    in_progress: Option<(Vec<CompactionRange>, u64)>,
+    /// The remaining chunks and, for a full compaction, the last request that it satisfies.
+    in_progress: Option<(Vec<CompactionRange>, Option<u64>)>,
     /// The number of the last completed request.
     done: u64,
-    /// The store's size after the last full compaction.
+    /// The store's smallest size since the last rewrite.
     size_after: u64,
-    /// Whether history was compacted since the last full compaction began.
+    /// Whether history was compacted since the last rewrite began.
     compacted: bool,
 }
 
@@ -110,7 +110,7 @@ impl<Io: LogIo> Reclaim<Io> {
             dropped: Revision::NEVER,
             was_low_on_space: false,
             mass_expiry_was_due: false,
-            full_compaction: FullCompaction::default(),
+            rewrite: Rewrite::default(),
         }
     }
 
@@ -119,9 +119,8 @@ impl<Io: LogIo> Reclaim<Io> {
         self.resume();
         loop {
             let history = self.history.wait(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
-            let wait =
-                if self.full_compaction.in_progress.is_some() { Duration::ZERO } else { history.min(POLL_INTERVAL) };
-            if self.shared.reclaim.wait(wait, self.compacted, self.full_compaction.requested).stop {
+            let wait = if self.rewrite.in_progress.is_some() { Duration::ZERO } else { history.min(POLL_INTERVAL) };
+            if self.shared.reclaim.wait(wait, self.compacted, self.rewrite.requested).stop {
                 return;
             }
             self.step();
@@ -136,10 +135,10 @@ impl<Io: LogIo> Reclaim<Io> {
     /// Flushes if that is due, and does one bounded part of the remaining work.
     pub(crate) fn step(&mut self) {
         let (signal, now) = (self.shared.reclaim.read(), self.shared.host.now());
-        self.full_compaction.requested = signal.requested;
+        self.rewrite.requested = signal.requested;
         if signal.compacted != self.compacted {
             self.compacted = signal.compacted;
-            self.full_compaction.compacted = true;
+            self.rewrite.compacted = true;
             self.pending_since.get_or_insert(now);
         }
         let (flushed, _) = State::persisted(&self.engine);
@@ -163,8 +162,8 @@ impl<Io: LogIo> Reclaim<Io> {
         self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.after_flush();
-        if !releasing || self.full_compaction.in_progress.is_some() {
-            self.step_full_compaction();
+        if !releasing || self.rewrite.in_progress.is_some() {
+            self.step_rewrite();
         }
         self.shared.quota.set_measured(self.engine.logical_bytes());
     }
@@ -179,33 +178,53 @@ impl<Io: LogIo> Reclaim<Io> {
         self.release.as_ref().is_some_and(|(_, since)| now - *since < RELEASE_STALL)
     }
 
-    /// Starts a full compaction if one is due, or runs its next chunk.
-    fn step_full_compaction(&mut self) {
-        if let Some((chunks, request)) = &mut self.full_compaction.in_progress {
-            if let Some(chunk) = chunks.pop() {
-                self.engine.compact(&chunk);
-                return;
-            }
-            self.full_compaction.done = *request;
-            self.full_compaction.in_progress = None;
-            self.full_compaction.size_after = self.engine.logical_bytes();
-            self.shared.quota.set_measured(self.full_compaction.size_after);
-            self.shared.reclaim.finish_full_compaction(self.full_compaction.done);
-            tracing::info!(target: "conclave", bytes = self.full_compaction.size_after, "compacted the whole store");
+    /// Runs the next chunk of a rewrite, or starts a rewrite if one is due.
+    fn step_rewrite(&mut self) {
+        if let Some(chunk) = self.rewrite.in_progress.as_mut().and_then(|(chunks, _)| chunks.pop()) {
+            return self.engine.compact(&chunk);
         }
+
         let quota = &self.shared.quota;
-        let grown = || self.engine.logical_bytes() >= self.full_compaction.size_after.saturating_add(quota.step());
-        // Compaction uses space before it frees any, so with low disk space it runs only on request.
-        let automatic = quota.is_tight() && !self.was_low_on_space && (self.full_compaction.compacted || grown());
-        let due = self.full_compaction.requested > self.full_compaction.done || automatic;
-        if due {
-            self.full_compaction.compacted = false;
-            let chunks = self.engine.compaction_ranges();
-            // Delete obsolete history files first, so that the chunks need not read them.
-            self.after_flush();
-            self.history.forget();
-            self.full_compaction.in_progress = Some((chunks, self.full_compaction.requested));
+        if self.rewrite.in_progress.is_none() && self.rewrite.requested == self.rewrite.done && !quota.is_tight() {
+            self.rewrite.size_after = 0;
+            return;
         }
+        let size = self.engine.logical_bytes();
+        quota.set_measured(size);
+        if let Some((_, request)) = self.rewrite.in_progress.take() {
+            self.rewrite.size_after = size;
+            if let Some(request) = request {
+                self.rewrite.done = request;
+                self.shared.reclaim.finish_full_compaction(request);
+                tracing::info!(target: "conclave", bytes = size, "compacted the whole store");
+            }
+        }
+
+        self.rewrite.size_after = self.rewrite.size_after.min(size);
+        let has_changed = self.rewrite.compacted || size - self.rewrite.size_after >= quota.step();
+        // A rewrite uses space before it frees any, so with low disk space it runs only on request.
+        let is_automatic = quota.is_tight() && !self.was_low_on_space && has_changed;
+        let is_requested = self.rewrite.requested > self.rewrite.done;
+        if is_requested || is_automatic {
+            // Estimates can miss garbage, so they are not used once writes have stopped.
+            self.begin_rewrite(is_requested || self.shared.has_space_alarm());
+        }
+    }
+
+    fn begin_rewrite(&mut self, is_full: bool) {
+        self.rewrite.compacted = false;
+        // Delete obsolete history files first, so that the chunks need not read them.
+        self.engine.flush();
+        self.after_flush();
+
+        let quota = &self.shared.quota;
+        self.rewrite.in_progress = Some(if is_full {
+            self.history.forget();
+            quota.begin_full_compaction(self.engine.logical_bytes());
+            (self.engine.compaction_ranges(), Some(self.rewrite.requested))
+        } else {
+            (self.engine.ranges_with_garbage(&|bytes| quota.garbage_worth_rewriting(bytes)), None)
+        });
     }
 
     fn after_flush(&mut self) {

@@ -5,7 +5,7 @@
 //! looks at a size, so members whose stores differ in size still reach the same state.
 //!
 //! The size is `Engine::logical_bytes`, measured once a second and again before a refusal. In between, each admitted request
-//! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread compacts the whole store
+//! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread looks for garbage
 //! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
 
 use std::{
@@ -30,6 +30,8 @@ pub struct Quota {
     measured: AtomicU64,
     /// Cost of the requests admitted since the last measurement.
     since: AtomicU64,
+    /// The smallest size since the last full compaction began. Anything above it may be garbage.
+    smallest: AtomicU64,
 }
 
 impl Quota {
@@ -39,6 +41,7 @@ impl Quota {
             cluster_limit: AtomicI64::new(0),
             measured: AtomicU64::new(UNMEASURED),
             since: AtomicU64::new(0),
+            smallest: AtomicU64::new(0),
         }
     }
 
@@ -57,6 +60,37 @@ impl Quota {
     pub fn set_measured(&self, bytes: u64) {
         self.measured.store(bytes, Relaxed);
         self.since.store(0, Relaxed);
+        self.smallest.fetch_min(bytes, Relaxed);
+    }
+
+    /// Records that a full compaction begins on a store of this size.
+    pub fn begin_full_compaction(&self, bytes: u64) {
+        self.smallest.store(bytes, Relaxed);
+    }
+
+    /// Returns the bytes that are left.
+    pub fn free(&self) -> u64 {
+        self.limit().map_or(u64::MAX, |limit| limit.saturating_sub(self.used()))
+    }
+
+    /// Returns whether a request of this cost would leave less than a [`Quota::step`] to other clients.
+    pub fn is_nearly_exhausted_by(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
+        let is_short = || self.free() < cost.saturating_add(self.step());
+        if is_short() {
+            self.set_measured(measure());
+        }
+        is_short()
+    }
+
+    /// Returns whether a full compaction may free enough for this request and a [`Quota::step`] of further ones.
+    pub fn may_gain_room_for(&self, cost: u64) -> bool {
+        let needed = self.smallest.load(Relaxed).saturating_add(cost);
+        self.limit().is_some_and(|limit| needed < limit - 2 * (limit / TIGHT / TIGHT))
+    }
+
+    /// Returns the garbage that justifies rewriting `bytes`: a quarter of them, or less as free space runs out.
+    pub fn garbage_worth_rewriting(&self, bytes: u64) -> u64 {
+        (bytes / 4).min(self.free() / 2).max(self.step() / 4)
     }
 
     /// Whether a request of this cost fits, and counts it if so.
@@ -81,7 +115,7 @@ impl Quota {
         self.limit().is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
     }
 
-    /// Returns the growth that justifies another full compaction: a fraction of the headroom left when the quota
+    /// Returns the growth that justifies another search for garbage: a fraction of the headroom left when the quota
     /// becomes tight.
     pub fn step(&self) -> u64 {
         self.limit().map_or(u64::MAX, |limit| limit / TIGHT / TIGHT)

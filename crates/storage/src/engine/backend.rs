@@ -38,6 +38,10 @@ pub trait Backend: Send + Sync {
     fn drop_history(&self, floor: Revision);
     fn stale(&self, floor: Revision) -> Vec<CompactionRange>;
     fn compaction_ranges(&self) -> Vec<CompactionRange>;
+    /// A backend that cannot estimate its garbage returns all ranges.
+    fn ranges_with_garbage(&self, _threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
+        self.compaction_ranges()
+    }
     fn compact(&self, range: &CompactionRange);
     fn scrub(&self) -> Option<Box<dyn Scrub>>;
     fn unlisted_tables(&self) -> Result<usize, OpenError>;

@@ -310,6 +310,13 @@ impl Engine {
         self.backend.compaction_ranges()
     }
 
+    /// Returns the flushed parts of the store that are worth rewriting. `threshold` takes the size of a part, and returns
+    /// the bytes that its estimated garbage must exceed.
+    #[must_use]
+    pub fn ranges_with_garbage(&self, threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
+        self.backend.ranges_with_garbage(threshold)
+    }
+
     /// Rewrites a range without its overwritten, deleted and dropped entries. Blocks the caller, but not writers.
     pub fn compact(&self, range: &CompactionRange) {
         self.backend.compact(range);
