@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
 
-/// glibc would map and unmap memory for each response of a few hundred KiB, causing a fault per page. RocksDB still
-/// uses glibc's allocator: its blocks are bounded by the cache and freed by other threads.
+/// It also replaces `malloc` for RocksDB. glibc keeps freed memory in the arena of the thread that allocated it, so each
+/// thread that fills the block cache could retain as much as the whole cache.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -416,10 +416,11 @@ impl Server {
 }
 
 fn api_threads(config: &Config) -> usize {
-    match config.api_threads {
-        0 => thread::available_parallelism().map_or(1, usize::from),
-        threads => threads,
-    }
+    /// A member has at most 255 mailboxes, and its other threads need some.
+    const MAX_THREADS: usize = 192;
+
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    MAX_THREADS.min(if config.api_threads == 0 { cores } else { config.api_threads })
 }
 
 fn settings(config: &Config) -> Settings {

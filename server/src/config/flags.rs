@@ -303,7 +303,7 @@ flags! {
         "self-heal" Bool, "true", Works,
             "Exit when the local state is corrupt or differs from the majority, and fetch a snapshot at the next start.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
-        "api-threads" Number, "0", Works, "Number of threads that serve clients. 0 means one per core.";
+        "api-threads" Number, "0", Works, "Number of threads that serve clients, at most 192. 0 means one per core.";
         "http2" Choice(&["own", "hyper", "tonic"]), "own", Works,
             "HTTP/2 implementation for clients. hyper (alias: tonic) has no fast path for key-value calls.";
         "console" Choice(&["", "on", "read-only", "off"]), "", Works,
