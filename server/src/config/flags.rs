@@ -322,7 +322,7 @@ flags! {
         "max-error-resets" Number, "1024", Works,
             "Close a connection on which more calls than this fail with HTTP/2 protocol errors within 10 seconds.";
         "max-watchers" Number, "100000", Works, "Maximum number of watchers on this member.";
-        "max-watchers-per-connection" Number, "10000", Works,
+        "max-watchers-per-connection" Number, "80000", Works,
             "Maximum number of watchers on one connection, across all its streams.";
         "max-leases" Number, "1000000", Works, "Maximum number of leases and sessions in the cluster.";
         "max-txn-all-ops" Number, "10000", Works,

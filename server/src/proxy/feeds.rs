@@ -42,7 +42,7 @@ pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
 const MAX_BYTES: usize = 1 << 30;
 /// Maximum watchers across all clients.
 const MAX_WATCHERS: usize = 1_000_000;
-/// Maximum concurrent non-main feeds; others wait. By default, a member allows 10,000 watchers per connection.
+/// Maximum concurrent non-main feeds; others wait. By default, a member allows 80,000 watchers per connection.
 const MAX_CATCH_UP_FEEDS: usize = 1_024;
 /// Intervals between progress requests, for non-main and main feeds respectively.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

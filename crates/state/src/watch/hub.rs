@@ -73,9 +73,9 @@ pub struct MaxWatchers {
 }
 
 impl MaxWatchers {
-    /// The default limits. A watcher with a unique range uses up to about 600 B, or 60 MB in total. One client may use
-    /// a tenth.
-    pub const DEFAULT: Self = Self { total: 100_000, per_connection: 10_000 };
+    /// The default limits. A watcher with a unique range uses about 1 KiB. etcd's clients put all their watchers on one
+    /// connection, so that may use four fifths.
+    pub const DEFAULT: Self = Self { total: 100_000, per_connection: 80_000 };
 }
 
 impl HubOptions {
