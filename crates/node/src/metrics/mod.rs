@@ -17,6 +17,7 @@ mod checked;
 mod local;
 mod process;
 mod text;
+pub mod work;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
