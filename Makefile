@@ -64,7 +64,7 @@ lab:
 
 # Single benchmarks; see docs/benchmarks.md.
 
-profile availability locks queues apiserver size:
+profile availability locks queues apiserver scale size:
 	@scripts/measure.sh $@
 
 catchup:
@@ -76,6 +76,3 @@ changes:
 
 leases:
 	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered --publish && exit $$ordered
-
-scale:
-	@scripts/scale.sh

@@ -18,11 +18,11 @@ esac
 case $program in
   console) exec scripts/console.sh scale "$@" ;;
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
-  bench | profile | changes | discovery | leases | size) exec cargo run --locked --bin "$program" -- "$@" ;;
+  bench | profile | changes | discovery | leases | size) exec cargo run --locked --bin bench -- "$program" "$@" ;;
 esac
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()
 for package in conclave-{server,operator,api,node,offline,sim} k8s-openapi kube-{core,client,runtime} prost-reflect; do
   idle+=(--config "profile.release.package.$package.opt-level=0")
 done
-cargo run --release --locked "${idle[@]}" -p conclave-tests -p conclave-test-tools --bin "$program" -- "$@"
+cargo run --release --locked "${idle[@]}" -p conclave-tests --bin bench -- "$program" "$@"

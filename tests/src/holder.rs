@@ -20,12 +20,12 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Starts a holder and waits until it has the lock. `program` is the `locks` binary, which calls [`hold`].
+    /// Starts a holder and waits until it has the lock. `program` is the `bench` binary, which calls [`hold`].
     ///
     /// # Errors
     /// Fails if the lock is not acquired.
     pub fn start(program: &Path, url: &str, lock: &str) -> Result<Self> {
-        Self::spawn(Command::new(program).args(["--hold", url, lock]))
+        Self::spawn(Command::new(program).args(["hold", url, lock]))
     }
 
     /// Starts any program whose first line of output ends with its fencing token.

@@ -44,6 +44,9 @@ pub fn peak_memory_mb(pid: u32) -> Result<u64> {
     Ok(kb / 1024)
 }
 
+/// A build of Conclave that runs wherever etcd would, so that a benchmark compares two builds.
+pub(crate) static ETCD_STAND_IN: OnceLock<PathBuf> = OnceLock::new();
+
 /// The server implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -67,7 +70,7 @@ impl Kind {
     /// If it cannot be built.
     pub fn program(self) -> Result<PathBuf> {
         match self {
-            Self::Etcd => Ok(peers()?.join("etcd")),
+            Self::Etcd => ETCD_STAND_IN.get().cloned().map_or_else(|| Ok(peers()?.join("etcd")), Ok),
             Self::Conclave => conclave(),
         }
     }

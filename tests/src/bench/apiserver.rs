@@ -18,7 +18,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::cpu::seconds_of;
+use super::{cpu::seconds_of, results::Output};
 use crate::{
     client,
     cluster::{Cluster, eventually},
@@ -26,12 +26,15 @@ use crate::{
     process::{Kind, Kubernetes, metric, peak_memory_mb},
 };
 
-#[derive(Clone, Debug)]
-pub struct Plan {
-    /// Versions to run, in order.
-    pub kubernetes: Vec<Kubernetes>,
-    pub objects: usize,
-    pub workers: usize,
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    #[arg(long, default_value_t = 10_000)]
+    objects: usize,
+    #[arg(long, default_value_t = 20)]
+    workers: usize,
+    /// Versions of Kubernetes.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "1.36,1.37")]
+    kubernetes: Vec<Kubernetes>,
 }
 
 const PREFIX: &str = "object-";
@@ -66,12 +69,16 @@ type WriteStats = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
 /// Names and versions.
 type Mirror = Arc<Mutex<BTreeMap<String, String>>>;
 
+pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+    out.report("apiserver", &run(plan).await?)
+}
+
 /// Runs both stores under each version. Returns the results as JSON.
 ///
 /// # Errors
 /// Fails if an object is lost or reappears, a watcher misses a change, or the API server's cache differs from the
 /// store.
-pub async fn run(plan: &Plan) -> Result<Value> {
+async fn run(plan: &Plan) -> Result<Value> {
     let mut all = Vec::new();
     for version in &plan.kubernetes {
         for kind in [Kind::Conclave, Kind::Etcd] {

@@ -24,6 +24,7 @@ use super::{
     background::{Generator, OPEN, fill, wait_one_period},
     changes::moves,
     rank,
+    results::Output,
     sample::{Target, measure},
     storms::Storm,
 };
@@ -43,17 +44,20 @@ const STEADY: usize = 500;
 const STORM_RISES: u32 = 5;
 const VALUE: usize = 1_024;
 
-/// Benchmark parameters.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    /// Number of leader kills, of leadership transfers and of follower kills.
-    pub times: usize,
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    /// Number of leader kills, of follower kills and of leadership transfers.
+    #[arg(long, default_value_t = 50)]
+    times: usize,
     /// Seconds per p99 measurement.
-    pub seconds: u32,
-    /// State size when all members are killed together.
-    pub state_mb: u64,
-    /// `kills`, `degraded` or `storms`; all of them if absent.
-    pub only: Option<String>,
+    #[arg(long, default_value_t = 20)]
+    seconds: u32,
+    /// Store size when all members are killed together, in megabytes.
+    #[arg(long, default_value_t = 1_024)]
+    state_mb: u64,
+    /// Run only this group of scenarios.
+    #[arg(long, value_parser = ["kills", "degraded", "storms"])]
+    only: Option<String>,
 }
 
 /// An event, its measurement and the target limit.
@@ -64,11 +68,22 @@ struct Row {
     max: f64,
 }
 
+pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+    ensure!(plan.times > 0, "--times must be at least 1");
+    let result = run(plan)?;
+    out.report("availability", &result)?;
+    for row in result["rows"].as_array().into_iter().flatten() {
+        let (measured, max) = (row["measured"].as_f64(), row["most"].as_f64());
+        ensure!(measured <= max, "{}: {}: {measured:?}, at most {max:?}", row["event"], row["measure"]);
+    }
+    Ok(())
+}
+
 /// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
 /// Fails if a member or a request fails.
-pub fn run(plan: &Plan) -> Result<Value> {
+fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let rows = runtime.block_on(async {
         let (mut rows, chosen) = (Vec::new(), |name| plan.only.as_ref().is_none_or(|only| only == name));

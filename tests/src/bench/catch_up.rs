@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median},
+    results::Output,
     sample::{Target, measure},
 };
 use crate::{
@@ -31,21 +32,29 @@ const QUIET_S: u32 = 45;
 /// Poll interval for the follower's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Benchmark parameters.
-#[derive(Clone, Debug)]
-pub struct Plan {
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
     /// Entries that the follower misses.
-    pub entries: u64,
-    /// Size of the state in the snapshot.
-    pub state_mb: u64,
-    pub rounds: u32,
-    pub cases: Vec<Case>,
+    #[arg(long, default_value_t = 1_000_000)]
+    entries: u64,
+    /// Size of the snapshot, in megabytes.
+    #[arg(long, default_value_t = 300)]
+    state_mb: u64,
+    #[arg(long, default_value_t = 5)]
+    rounds: u32,
+    /// Cases to run.
+    #[arg(long, value_delimiter = ',', default_value = "log,snapshot")]
+    only: Vec<Case>,
+    /// Fail if the p99 exceeds this multiple of the baseline.
+    #[arg(long, default_value_t = 1.3)]
+    most: f64,
 }
 
 /// How the follower catches up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Case {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Case {
     Log,
+    #[value(alias = "archive")]
     Snapshot,
 }
 
@@ -76,14 +85,24 @@ impl Case {
     }
 }
 
+pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+    let result = run(plan)?;
+    out.report("catch-up", &result)?;
+    for case in result["cases"].as_array().into_iter().flatten() {
+        let ratio = case["p99_ratio_median"].as_f64().unwrap_or(f64::INFINITY);
+        ensure!(ratio <= plan.most, "{}: p99 is {ratio:.2} times the baseline", case["case"]);
+    }
+    Ok(())
+}
+
 /// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
 /// Fails if a member fails, does not catch up, catches up the wrong way, or diverges.
-pub fn run(plan: &Plan) -> Result<Value> {
+fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut cases = Vec::new();
-    for &case in &plan.cases {
+    for &case in &plan.only {
         cases.push(runtime.block_on(one_case(plan, case)).with_context(|| case.name())?);
     }
     Ok(json!({

@@ -24,6 +24,7 @@ use super::{
     LARGE_QUOTA,
     background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median, wait_one_period},
     cpu, rank,
+    results::Output,
     sample::{Load, Target, measure},
 };
 use crate::{
@@ -32,7 +33,7 @@ use crate::{
     writers::Writers,
 };
 
-pub const CASES: [&str; 7] = ["move", "add-member", "add-isolated", "backup", "snapshot", "mirror", "compaction"];
+const CASES: [&str; 7] = ["move", "add-member", "add-isolated", "backup", "snapshot", "mirror", "compaction"];
 /// Clients that write during leadership transfers.
 const WRITERS: usize = 64;
 /// Acknowledged writes between transfers, to keep their gaps separate.
@@ -46,44 +47,91 @@ const PEAK_SECONDS: u32 = 10;
 /// Interval between promotion attempts. Each connects to all members, so 50 ms would cost a tenth of a core.
 const TRY: Duration = Duration::from_millis(500);
 
-/// Benchmark parameters.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    pub kind: Kind,
-    pub moves: usize,
-    pub state_mb: u64,
-    /// Nine gets to a put, 1,000 a second, instead of puts at a quarter of the peak.
-    pub mixed: bool,
-    /// Duration of the baseline. As long as a copy, so that both include similar flushes and disk noise.
-    pub seconds: u32,
-    /// Directory for backups, and for the data of members that emulate another machine.
-    pub backup_to: PathBuf,
-    pub rounds: u32,
-    /// Some of the [`CASES`]; all of them if empty.
-    pub only: Vec<String>,
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    /// Number of leadership transfers.
+    #[arg(long, default_value_t = 100)]
+    moves: usize,
+    /// Size of the state that is copied, in megabytes.
+    #[arg(long, default_value_t = 1_024)]
+    state_mb: u64,
+    /// 100 puts and 900 gets a second, instead of puts at a quarter of the peak.
+    #[arg(long, conflicts_with = "etcd")]
+    mixed: bool,
+    /// Seconds per baseline measurement. Use about the duration of a copy.
+    #[arg(long, default_value_t = 50)]
+    seconds: u32,
+    /// Directory for backups and for the member of `add-isolated`. Keep it off the members' disk.
+    #[arg(long, default_value = "/dev/shm")]
+    backup_to: PathBuf,
+    #[arg(long, default_value_t = 3)]
+    rounds: u32,
+    /// Cases to run; all by default.
+    #[arg(long, value_delimiter = ',', value_parser = CASES)]
+    only: Vec<String>,
+    /// Measure etcd instead, without checking the limits.
+    #[arg(long)]
+    etcd: bool,
+    /// Fail if the p99 write gap of a leadership transfer exceeds this many ms.
+    #[arg(long, default_value_t = 300.0)]
+    gap_ms: f64,
+    /// Fail if the p99 of puts during a copy exceeds this multiple of the baseline.
+    #[arg(long, default_value_t = 1.3)]
+    most: f64,
+    /// Fail if a copy takes more seconds than this.
+    #[arg(long, default_value_t = 60.0)]
+    copy_s: f64,
 }
 
 impl Plan {
+    fn kind(&self) -> Kind {
+        if self.etcd { Kind::Etcd } else { Kind::Conclave }
+    }
+
     fn was_copied(&self, bytes: u64) -> Result<()> {
         ensure!(bytes >> 20 >= self.state_mb, "the copy has {} MB, not {}", bytes >> 20, self.state_mb);
         Ok(())
     }
 }
 
+pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+    let result = run(plan)?;
+    let name = match (plan.etcd, plan.mixed) {
+        (true, _) => "changes-etcd",
+        (_, true) => "changes-mixed",
+        _ => "changes",
+    };
+    out.report(name, &result)?;
+    if plan.etcd {
+        return Ok(());
+    }
+    if let Some(gap) = result["moves"]["gap_p99_ms"].as_f64() {
+        ensure!(gap <= plan.gap_ms, "the p99 write gap of leadership transfers is {gap:.0} ms");
+    }
+    // A mirror is an ordinary client, so it is not throttled.
+    for case in result["copies"].as_array().into_iter().flatten().filter(|case| case["case"] != "mirror") {
+        let (name, number) = (&case["case"], |field: &str| case[field].as_f64().unwrap_or(f64::INFINITY));
+        let (ratio, elapsed) = (number("p99_ratio_median"), number("took_s_median"));
+        ensure!(ratio <= plan.most, "{name}: p99 is {ratio:.2} times the baseline");
+        ensure!(elapsed <= plan.copy_s, "{name}: it took {elapsed:.0} s");
+    }
+    Ok(())
+}
+
 /// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
 /// Fails if a member or a request fails.
-pub fn run(plan: &Plan) -> Result<Value> {
+fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let chosen = |name: &str| plan.only.is_empty() || plan.only.iter().any(|only| name == only);
-    let moves = if chosen("move") { runtime.block_on(moves(plan.kind, plan.moves))? } else { Value::Null };
+    let moves = if chosen("move") { runtime.block_on(moves(plan.kind(), plan.moves))? } else { Value::Null };
     // etcd has one kind of backup.
-    let has = |name: &&str| chosen(name) && (plan.kind, *name) != (Kind::Etcd, "backup");
+    let has = |name: &&str| chosen(name) && (plan.kind(), *name) != (Kind::Etcd, "backup");
     let cases: Vec<_> = CASES[1..].iter().copied().filter(has).collect();
     let copies = if cases.is_empty() { Vec::new() } else { runtime.block_on(copies(plan, &cases))? };
     Ok(json!({
-        "server": plan.kind.name(), "state_mb": plan.state_mb, "seconds": plan.seconds, "rounds": plan.rounds,
+        "server": plan.kind().name(), "state_mb": plan.state_mb, "seconds": plan.seconds, "rounds": plan.rounds,
         "mixed": plan.mixed, "backup_to": plan.backup_to,
         "moves": moves, "copies": copies,
     }))
@@ -126,7 +174,7 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
 }
 
 async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
-    let mut cluster = Cluster::bootstrap(plan.kind, 3, &[LARGE_QUOTA]).await?;
+    let mut cluster = Cluster::bootstrap(plan.kind(), 3, &[LARGE_QUOTA]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = if plan.mixed { MIXED.0 } else { peak / 4.0 };

@@ -16,22 +16,30 @@ use conclave_wire::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::{background::median, cpu::Ticks};
+use super::{background::median, cpu::Ticks, results::Output};
 use crate::{
     client::Client,
     process::{Kind, Options, Server, free_ports},
 };
 
-/// Benchmark parameters.
-#[derive(Clone, Copy, Debug)]
-pub struct Plan {
-    pub leases: i64,
-    /// Lease TTL in seconds.
-    pub ttl: i64,
-    /// Whether to shuffle keys, so that keys that expire together are not adjacent.
-    pub scattered: bool,
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Plan {
+    #[arg(long, default_value_t = 100_000)]
+    leases: i64,
+    /// Lease TTL in seconds. Must exceed twice the time needed to grant all leases.
+    #[arg(long, default_value_t = 60)]
+    ttl: i64,
+    /// Shuffle the keys, as random names would. Measures only Conclave.
+    #[arg(long)]
+    scattered: bool,
     /// Puts a second.
-    pub rate: u64,
+    #[arg(long, default_value_t = 500)]
+    rate: u64,
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Rounds against etcd, each of which takes at least three minutes.
+    #[arg(long, default_value_t = 1)]
+    etcd_rounds: u32,
 }
 
 impl Plan {
@@ -53,11 +61,25 @@ const BEFORE: Duration = Duration::from_secs(3);
 /// Timeout for a lease to expire.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1_800);
 
+/// Limits for the duration of the expiry, and for the p99 of puts relative to the baseline.
+const LIMITS: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
+
+pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+    let Plan { scattered, rounds, etcd_rounds, .. } = *plan;
+    let ours = run(Kind::Conclave, rounds, plan).await?;
+    out.report(if scattered { "leases-scattered" } else { "leases" }, &ours)?;
+    if etcd_rounds > 0 && !scattered {
+        out.report("leases-etcd", &run(Kind::Etcd, etcd_rounds, plan).await?)?;
+    }
+    ensure!(LIMITS.iter().all(|(field, max)| ours[field].as_f64().is_some_and(|is| is <= *max)), "above {LIMITS:?}");
+    Ok(())
+}
+
 /// Measures `times` expiries and returns the results as JSON.
 ///
 /// # Errors
 /// Fails if a member fails, or granting takes half the TTL.
-pub async fn run(kind: Kind, times: u32, plan: &Plan) -> Result<Value> {
+async fn run(kind: Kind, times: u32, plan: &Plan) -> Result<Value> {
     let mut rounds = Vec::new();
     for _ in 0..times {
         let round = round(kind, plan).await?;

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 use super::{
     lock_costs, rank,
+    results::Output,
     sample::{Target, load, measure},
 };
 use crate::{
@@ -23,26 +24,39 @@ use crate::{
     process::{Kind, Options, Server, root},
 };
 
-/// Benchmark parameters.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    pub contenders: Vec<u32>,
-    pub seconds: u32,
-    pub rounds: u32,
-    pub kills: u32,
-    /// The goal for the time until the next waiter has the lock of a killed holder.
-    pub failover_ms: f64,
-    /// A short and a long wait queue length.
-    pub waiters: [u32; 2],
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    #[arg(long, value_delimiter = ',', default_value = "1,16")]
+    contenders: Vec<u32>,
+    #[arg(long, default_value_t = 5)]
+    seconds: u32,
+    #[arg(long, default_value_t = 2)]
+    rounds: u32,
+    /// Number of holders to kill in each language.
+    #[arg(long, default_value_t = 100)]
+    kills: u32,
+    /// Fail if the p99 lock failover time exceeds this many ms.
+    #[arg(long, default_value_t = 1_000.0)]
+    failover_ms: f64,
 }
 
+const QUEUE_LENGTHS: [u32; 2] = [100, 9_000];
 const LOCK: &str = "bench";
+
+pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+    let result = run(plan)?;
+    out.report("locks", &result)?;
+    for goal in result["goals"].as_array().into_iter().flatten() {
+        ensure!(goal["value"].as_f64() <= goal["at_most"].as_f64(), "a goal was missed: {goal}");
+    }
+    Ok(())
+}
 
 /// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
 /// Fails if a server or a client fails.
-pub fn run(plan: &Plan) -> Result<Value> {
+fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let etcd = Server::start(Kind::Etcd, &Options::default())?;
     let conclave = Server::start(Kind::Conclave, &Options::default())?;
@@ -65,7 +79,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
         );
     }
     let mut lines = Vec::new();
-    for waiters in plan.waiters {
+    for waiters in QUEUE_LENGTHS {
         let us = runtime.block_on(handoff_cpu_us(&conclave, waiters))?;
         eprintln!("{waiters} waiters: {us:.0} µs of server CPU per handoff");
         lines.push(json!({ "waiters": waiters, "cpu_us_per_hand_over": us }));

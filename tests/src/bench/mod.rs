@@ -3,42 +3,40 @@
 //! Both servers run throughout. Each load is measured in A B B A order, so that machine noise affects both equally, and
 //! the median is reported. CPU cost is the server processes' CPU time divided by the completed operations.
 //!
-//! These benchmarks produce a [`Page`] of samples, which `report` renders: `one` (single members; `guarded` adds TLS
-//! and users), `three` (three members, with `failover`), `many` (millions of keys) and `others` (ZooKeeper and Consul).
-//! So do `goals` (the hardest workloads), `slow_disk` and `zookeeper` (the ZooKeeper front end).
-//! [`profile`] breaks down CPU time and compares it with lower bounds.
-//!
-//! [`catch_up`] and [`changes`] measure the latency of a [`background`] load during catch-up and administrative
-//! operations. [`availability`] covers faults, [`apiserver`] a real API server, [`locks`] lock handoffs, and [`size`]
-//! resource use as the store grows. [`results`] publishes each run in `docs/benchmarks.md`.
+//! [`program`] is the command line. Each of `PAGES` compares two servers and produces a [`Page`] of samples, which `report`
+//! renders. The other benchmarks are subcommands, each with its own options. [`results`] publishes a run in `docs/benchmarks.md`.
 
-pub mod apiserver;
-pub mod availability;
+mod apiserver;
+mod availability;
 mod background;
-pub mod catch_up;
-pub mod changes;
+mod catch_up;
+mod changes;
 pub mod cpu;
 pub mod discovery;
 mod failover;
+mod fan_out;
 mod flame;
+mod flood;
 mod floors;
 mod goals;
 mod guarded;
-pub mod leases;
+mod leases;
 pub mod lock_costs;
-pub mod locks;
+mod locks;
 mod many;
 mod one;
 mod others;
 mod page;
-pub mod profile;
-pub mod queues;
+mod profile;
+pub mod program;
+mod queues;
 mod report;
 pub mod results;
 mod sample;
-pub mod size;
+mod scale;
+mod size;
 mod slow_disk;
-pub mod stacks;
+mod stacks;
 mod storms;
 mod tables;
 mod three;
@@ -46,14 +44,16 @@ mod zookeeper;
 
 use std::{fs, process::Command};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 pub use page::Page;
 
 use crate::process::root;
 
 /// The comparisons, by section name.
-pub const PAGES: [(&str, Measure); 7] = [
+const PAGES: &[(&str, Measure)] = &[
+    ("small-calls", one::small_calls),
+    ("flood", flood::run),
     ("goals", goals::run),
     ("slow-disk", slow_disk::run),
     ("one-member", one::run),
@@ -68,26 +68,21 @@ type Measure = fn(&Plan) -> Result<Page>;
 /// A quota that no load here reaches.
 const LARGE_QUOTA: &str = "--quota-backend-bytes=17179869184";
 
-/// Checks the build profile. Servers are built with this program's profile unless `CONCLAVE_BIN` is set.
-///
-/// # Errors
-/// Fails if a debug build would be measured.
-pub fn must_be_measurable() -> Result<()> {
-    let measurable = !cfg!(debug_assertions) || std::env::var_os("CONCLAVE_BIN").is_some();
-    ensure!(measurable, "build with --release: a debug build measures nothing");
-    Ok(())
-}
-
-/// Benchmark parameters.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    pub seconds: u32,
+// The parameters of the comparisons. clap would use a doc comment as the program's description.
+#[derive(Clone, Debug, clap::Args)]
+struct Plan {
+    /// Seconds of each measurement, after half a second of warm-up.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
+    seconds: u32,
     /// Number of rounds. Each runs the two servers in the order A, B, B, A.
-    pub rounds: u32,
-    /// Only rows whose name contains this.
-    pub only: Option<String>,
-    /// Divides the data sizes of the `goals` page.
-    pub shrink: u32,
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Only loads whose name contains this.
+    #[arg(long)]
+    only: Option<String>,
+    /// Divide data sizes by this, for a quick run.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    shrink: u32,
 }
 
 impl Plan {

@@ -108,8 +108,18 @@ const GROUPS: [(&[Row], Kind, Wants); 12] = [
 ];
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
+    compare(plan, &GROUPS)
+}
+
+/// The quickest check of a change to the request path.
+pub(super) fn small_calls(plan: &Plan) -> Result<Page> {
+    const ROWS: [&[Row]; 2] = [&[("put 256 B, 64 clients", PUT, None, &[])], &[("get, 64 clients", GET, None, &[])]];
+    compare(plan, &ROWS.map(|rows| (rows, Kind::Etcd, Wants::Nothing)))
+}
+
+fn compare(plan: &Plan, groups: &[(&[Row], Kind, Wants)]) -> Result<Page> {
     let (mut page, certs) = (Page::against_etcd()?, TestCerts::new()?);
-    for (rows, peer, wants) in GROUPS {
+    for &(rows, peer, wants) in groups {
         let rows: Vec<_> = rows.iter().filter(|(name, ..)| plan.has(name)).collect();
         if rows.is_empty() {
             continue;

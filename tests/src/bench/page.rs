@@ -61,6 +61,15 @@ impl Page {
         Ok(())
     }
 
+    /// Replaces the goals, which are relative to etcd, with those for a comparison of two builds.
+    pub(super) fn expect_no_regression(&mut self) {
+        const TOLERATED: f64 = 1.1;
+        for row in &mut self.rows {
+            row.goals = vec![Goal::CpuAtMost(TOLERATED), Goal::RateAtLeast(0.9)];
+        }
+        self.figures.iter_mut().for_each(|figure| figure.goal = Some(TOLERATED));
+    }
+
     pub(super) fn measurement(&mut self, name: &str, values: [Vec<f64>; 2]) {
         self.measurement_with_goal(name, None, values);
     }

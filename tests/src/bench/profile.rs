@@ -18,6 +18,7 @@ use super::{
     floors,
     one::{ECHO, FAN_OUT, GET, PUT},
     report::digits,
+    results::Output,
     sample::{Load, Sample, Target, load, measure},
 };
 use crate::{
@@ -118,11 +119,22 @@ fn floors_of([alone, many]: &[Sample; 2], put: &Sample) -> Result<Value> {
     ]))
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    /// Seconds of each load.
+    #[arg(long, default_value_t = 4)]
+    seconds: u32,
+}
+
+pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+    out.report("profile", &run(plan.seconds, out.dir().as_deref())?)
+}
+
 /// Returns the profile as JSON. Writes flame graphs to `graph_dir`, if it is set.
 ///
 /// # Errors
 /// Fails if a member or `perf` fails.
-pub fn run(seconds: u32, graph_dir: Option<&Path>) -> Result<Value> {
+fn run(seconds: u32, graph_dir: Option<&Path>) -> Result<Value> {
     let mut columns = Vec::new();
     for (head, report, members, load) in COLUMNS {
         let cluster = Cluster::unproxied(Kind::Conclave, members, vec![LARGE_QUOTA.to_owned()])?;

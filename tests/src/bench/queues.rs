@@ -17,7 +17,7 @@ use conclave_client::{
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{background::wait_one_period, cpu::seconds_of, rank};
+use super::{background::wait_one_period, cpu::seconds_of, rank, results::Output};
 use crate::process::{Kind, Options, Server};
 
 const WORKERS: usize = 4;
@@ -43,7 +43,7 @@ fn now_us() -> u64 {
 ///
 /// # Errors
 /// Fails if the session or the server is lost.
-pub async fn work(url: &str, batch: usize) -> Result<()> {
+pub(super) async fn work(url: &str, batch: usize) -> Result<()> {
     let (client, session) = begin(url).await?;
     if batch == 0 {
         let mut member = Assigner::open(&client, "shards").await?.join(&session, "child", 1).await?;
@@ -71,7 +71,7 @@ type Run = [u64; 4];
 impl Worker {
     fn start(url: &str, batch: usize, log: &Path) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        Ok(Self(command.args(["--work", url, &batch.to_string()]).stdout(File::create(log)?).spawn()?, log.into()))
+        Ok(Self(command.args(["work", url, &batch.to_string()]).stdout(File::create(log)?).spawn()?, log.into()))
     }
 
     fn kill(&mut self, runs: &mut Vec<Run>) -> Result<()> {
@@ -114,7 +114,7 @@ async fn produce(queue: &Queue, jobs: usize, batch: usize) -> Result<()> {
 ///
 /// # Errors
 /// Fails if a job never ran, or ran on two workers at once.
-pub async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
+async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
     let (server, dir) = (Server::start(kind, &Options::default())?, tempfile::tempdir()?);
     let options = QueueOptions { max_jobs: 10_000, max_attempts: 100, ..Default::default() };
     let queue = Queue::declare(&ClientOptions::new([server.url()]).connect().await?, "jobs", options).await?;
@@ -218,11 +218,27 @@ async fn measure_rebalancing(server: &Server) -> Result<Value> {
     Ok(json!({ "join_ms": rank(&mut joins, 0.5), "death_ms": rank(&mut deaths, 0.5) }))
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    #[arg(long, default_value_t = 1_000_000)]
+    jobs: usize,
+    /// Only the jobs, on Conclave, in batches of this size.
+    #[arg(long)]
+    batch: Option<usize>,
+}
+
+pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+    match plan.batch {
+        Some(batch) => jobs(Kind::Conclave, plan.jobs, batch).await.map(|result| println!("{result}")),
+        None => out.report("queues", &run(plan.jobs).await?),
+    }
+}
+
 /// Runs all benchmarks. etcd gets a tenth of the jobs.
 ///
 /// # Errors
 /// Fails if a server or a client fails, or a guarantee is violated.
-pub async fn run(count: usize) -> Result<Value> {
+async fn run(count: usize) -> Result<Value> {
     let mut result = json!({});
     for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {
         let (batched, single) = (jobs(kind, count, 64).await?, jobs(kind, 5_000, 1).await?);

@@ -14,11 +14,11 @@ use crate::process::root;
 const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
-// The output option of every benchmark program. clap would use a doc comment as the program's description.
+// The output option of every benchmark. clap would use a doc comment as the program's description.
 #[derive(Debug, clap::Args)]
 pub struct Output {
     /// Replace this benchmark's results in docs/benchmarks.md.
-    #[arg(long)]
+    #[arg(long, global = true)]
     publish: bool,
 }
 
@@ -47,9 +47,8 @@ impl Output {
 }
 
 fn command_line() -> String {
-    let mut args = std::env::args().filter(|arg| arg != "--publish");
-    let path = args.next().unwrap_or_default();
-    let program = format!("scripts/measure.sh {}", path.rsplit('/').next().unwrap_or_default());
+    let args = std::env::args().skip(1).filter(|arg| arg != "--publish");
+    let program = "scripts/measure.sh".to_owned();
     args.fold(program, |line, arg| if arg.contains(' ') { format!("{line} '{arg}'") } else { format!("{line} {arg}") })
 }
 

@@ -14,6 +14,7 @@ use super::{
     background::{forget, value},
     changes::{add_member, remove_member},
     cpu, rank,
+    results::Output,
 };
 use crate::{
     client::Client,
@@ -126,11 +127,30 @@ async fn grow(cluster: &mut Cluster, from: u64, gib: u64) -> Result<Value> {
     Ok(row)
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Plan {
+    /// Store sizes in GiB, ascending. Needs free disk space of three times the largest.
+    #[arg(long, value_delimiter = ',', default_value = "1,10")]
+    gib: Vec<u64>,
+}
+
+/// Limits for memory with the default caches, and for restart time.
+const LIMITS: [(&str, f64); 2] = [("memory_mb", 400.0), ("restart_s", 5.0)];
+
+pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+    let result = run(&plan.gib).await?;
+    out.report("size", &result)?;
+    for row in result["rows"].as_array().into_iter().flatten() {
+        ensure!(LIMITS.iter().all(|(field, max)| row[field].as_f64() <= Some(*max)), "above {LIMITS:?}: {row}");
+    }
+    Ok(())
+}
+
 /// Measures each of `sizes` (GiB of values, ascending). Needs free space of three times the largest.
 ///
 /// # Errors
 /// Fails if a member fails.
-pub async fn run(sizes: &[u64]) -> Result<Value> {
+async fn run(sizes: &[u64]) -> Result<Value> {
     let (mut cluster, mut rows) =
         (Cluster::bootstrap(Kind::Conclave, 1, &["--quota-backend-bytes=-1"]).await?, Vec::new());
     for (from, gib) in [0].iter().chain(sizes).zip(sizes) {

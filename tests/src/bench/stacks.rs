@@ -16,7 +16,7 @@ use crate::process::{Kind, Options, Server};
 ///
 /// # Errors
 /// Fails if a server or the load generator fails, or if any call does.
-pub fn run(plan: &Plan) -> Result<String> {
+pub(super) fn run(plan: &Plan) -> Result<String> {
     let start = |flag: &str| {
         Server::start(Kind::Conclave, &Options { flags: vec![LARGE_QUOTA.into(), flag.into()], ..Options::default() })
     };

@@ -5,18 +5,18 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
-use conclave_tests::{
-    client::Client,
-    drop_in::{Program, get},
-    process::{Kind, Options, Server, free_ports, peak_memory_mb},
-};
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinSet};
 
-#[derive(Parser)]
-struct Plan {
+use crate::{
+    client::Client,
+    drop_in::{Program, get},
+    process::{Kind, Options, Server, free_ports, peak_memory_mb},
+};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Plan {
     #[arg(long, default_value_t = 100_000)]
     watchers: usize,
     /// Number of streams that share the watchers, each on its own connection.
@@ -54,9 +54,7 @@ async fn follow(url: String, watchers: usize, sender: &mpsc::Sender<Result<Insta
     Ok(())
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let plan = Plan::parse();
+pub(super) async fn report(plan: Plan) -> Result<()> {
     let kind = if plan.etcd { Kind::Etcd } else { Kind::Conclave };
     let server = Server::start(kind, &Options::default())?;
     let (program, (address, _)) = (Program::new(kind)?, free_ports()?);

@@ -5,7 +5,6 @@
 //! starts when a put was *due*, so that stalls count in full.
 
 use std::{
-    fs,
     path::Path,
     sync::{
         Arc,
@@ -15,17 +14,18 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
-use conclave_tests::{
-    client::Client,
-    process::{Kind, Options, Server, peak_memory_mb},
-};
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-#[derive(Parser, Clone)]
-struct Plan {
+use super::{background::value, many::on_disk, rank};
+use crate::{
+    client::Client,
+    process::{Kind, Options, Server, peak_memory_mb},
+};
+
+#[derive(Debug, clap::Args, Clone)]
+pub(super) struct Plan {
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
     #[arg(long, default_value_t = 256)]
@@ -51,9 +51,7 @@ const PAGE: i64 = 1_000;
 const MAX_RESTART: Duration = Duration::from_secs(5);
 const MAX_SPACE_WAIT: Duration = Duration::from_secs(60);
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let plan = Plan::parse();
+pub(super) async fn report(plan: Plan) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let options = Options { data_dir: Some(dir.path().join("data")), ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
@@ -77,8 +75,8 @@ async fn main() -> Result<()> {
         client.kv.clone().compact(compaction).await?;
         let requested_at = Instant::now();
         let busy = open_loop(&client, &plan, rate).await?;
-        eprintln!("round {round}: p99 {:.1} ms, and {:.1} ms during a compaction", quiet.p99, busy.p99);
-        ratios.push(json!({"quiet_p99_ms": quiet.p99, "compacting_p99_ms": busy.p99, "ratio": busy.p99 / quiet.p99}));
+        eprintln!("round {round}: p99 {quiet:.1} ms, and {busy:.1} ms during a compaction");
+        ratios.push(json!({"quiet_p99_ms": quiet, "compacting_p99_ms": busy, "ratio": busy / quiet}));
         if round == 0 {
             space_back = wait_for_space(&server.data_dir, before, requested_at).await?;
         }
@@ -143,13 +141,7 @@ async fn load(client: &Client, plan: &Plan, round: u64) -> Result<f64> {
 }
 
 fn put(number: u64, round: u64, bytes: usize) -> pb::PutRequest {
-    let mut value = format!("{round}:{number}:").into_bytes();
-    // Vary the values, because compression would otherwise shrink the store.
-    let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ round;
-    while value.len() < bytes {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        value.push((state >> 56) as u8);
-    }
+    let value = value(round << 40 | number, bytes);
     pb::PutRequest { key: key(number).into(), value: value.into(), ..Default::default() }
 }
 
@@ -175,12 +167,8 @@ async fn revision(client: &Client) -> Result<i64> {
     Ok(reply.into_inner().header.context("a header")?.revision)
 }
 
-struct Interval {
-    p99: f64,
-}
-
-/// Sends puts at a fixed rate, without waiting for earlier ones.
-async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Interval> {
+/// Sends puts at a fixed rate, without waiting for earlier ones. Returns their p99 in milliseconds.
+async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<f64> {
     let count = rate * plan.seconds;
     let gap = Duration::from_secs(1) / u32::try_from(rate).context("a rate")?;
     let started = Instant::now();
@@ -197,8 +185,7 @@ async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Interval> 
     while let Some(done) = puts.join_next().await {
         waits.push(done??.as_secs_f64() * 1_000.0);
     }
-    waits.sort_by(f64::total_cmp);
-    Ok(Interval { p99: waits[waits.len() * 99 / 100] })
+    Ok(rank(&mut waits, 0.99))
 }
 
 /// Waits until the directory has shrunk by a third. Overwritten data was about half of it.
@@ -218,18 +205,5 @@ async fn wait_for_space(dir: &Path, before: u64, requested_at: Instant) -> Resul
 }
 
 fn dir_mb(dir: &Path) -> Result<u64> {
-    let mut bytes = 0;
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => dirs.push(entry.path()),
-                Ok(metadata) => bytes += metadata.len(),
-                // A file that the store removed meanwhile.
-                Err(_) => {}
-            }
-        }
-    }
-    Ok(bytes >> 20)
+    Ok(on_disk(dir)? >> 20)
 }
