@@ -36,3 +36,4 @@ mod signs_of_life;
 mod skip_entry;
 mod storage_quota;
 mod tls_members;
+mod write_turns;

@@ -9,6 +9,7 @@ mod costs;
 mod examples;
 mod extensions;
 mod fairness;
+mod footprint;
 mod grpc;
 mod lock_sessions;
 mod memory;

@@ -1,0 +1,173 @@
+//! A member's memory, disk traffic and wake-ups follow its flags and its work.
+
+use std::{fs, path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    client::Client,
+    cluster::{Cluster, eventually},
+    process::{Kind, Options, Server, metric},
+    zookeeper::{self, Session, request},
+};
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
+use rand::RngExt;
+use tokio::time::Instant;
+
+/// Reads a number from a file in `/proc`.
+fn field(path: impl AsRef<Path>, name: &str) -> Result<u64> {
+    let text = fs::read_to_string(path)?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name)).context("no such field")?;
+    Ok(line.split_whitespace().next().context("no value")?.parse()?)
+}
+
+fn start(flags: &[&str]) -> Result<Server> {
+    Server::start(
+        Kind::Conclave,
+        &Options { flags: flags.iter().map(ToString::to_string).collect(), ..Options::default() },
+    )
+}
+
+/// Incompressible bytes.
+fn noise(bytes: usize) -> Vec<u8> {
+    let mut noise = vec![0; bytes];
+    rand::rng().fill(&mut noise[..]);
+    noise
+}
+
+fn key(number: usize) -> bytes::Bytes {
+    format!("k{number:06}").into()
+}
+
+/// Returns the revision after the writes.
+async fn write(client: &mut Client, numbers: impl Iterator<Item = usize>, value_bytes: usize) -> Result<i64> {
+    let values = noise(100 * value_bytes);
+    let mut revision = 0;
+    for numbers in Vec::from_iter(numbers).chunks(100) {
+        let put = |(number, value): (&usize, &[u8])| {
+            let put = pb::PutRequest { key: key(*number), value: value.to_vec().into(), ..Default::default() };
+            pb::RequestOp { request: Some(Request::RequestPut(put)) }
+        };
+        let success = numbers.iter().zip(values.chunks(value_bytes)).map(put).collect();
+        let response = client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await?;
+        revision = response.into_inner().header.context("no header")?.revision;
+    }
+    Ok(revision)
+}
+
+/// Lets 32 clients list a store that exceeds the cache, one after another. Returns the anonymous memory after that.
+async fn memory_after_lists_kib(threads: usize) -> Result<u64> {
+    const KEYS: usize = 12_000;
+    let [api, readers, passwords] = ["api", "reader", "password"].map(|pool| format!("--{pool}-threads={threads}"));
+    let server = start(&[&api, &readers, &passwords, "--block-cache-bytes=16777216", "--memtable-bytes=4194304"])?;
+    let mut clients = Vec::new();
+    for _ in 0..32 {
+        clients.push(Client::connect(&server.url()).await?);
+    }
+    write(&mut clients[0], 0..KEYS, 2_000).await?;
+
+    let mut pages = (0..).map(|page| page * 7_700 % KEYS);
+    for client in &mut clients {
+        for first in pages.by_ref().take(50) {
+            let page =
+                pb::RangeRequest { key: key(first), range_end: key(first + 100), limit: 100, ..Default::default() };
+            ensure!(client.kv.range(page).await?.into_inner().kvs.len() == 100);
+        }
+    }
+    field(format!("/proc/{}/status", server.pid()), "RssAnon:")
+}
+
+#[tokio::test]
+async fn threads_share_the_memory_of_the_cache() -> Result<()> {
+    const PER_CORE_KIB: u64 = 2_048;
+    let few = memory_after_lists_kib(2).await?;
+    let many = memory_after_lists_kib(32).await?;
+    println!("{few} KiB with 2 threads per pool, {many} KiB with 32");
+    ensure!(many <= few + 30 * PER_CORE_KIB);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_member_serves_with_more_cores_than_it_has_mailboxes() -> Result<()> {
+    let (_server, address) = zookeeper::start_member(&["--api-threads=384"]).await?;
+    Session::open(address).await.map(drop)
+}
+
+#[tokio::test]
+async fn idle_members_sleep_through_most_ticks() -> Result<()> {
+    let cluster = Cluster::unproxied(Kind::Conclave, 2, Vec::new())?;
+    let sole = start(&[])?;
+    let mut threads = Vec::new();
+    for server in [cluster.server(0)?, cluster.server(1)?, &sole] {
+        let tasks = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten().map(|task| task.path());
+        threads.extend(tasks.filter(|task| fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "raft\n")));
+    }
+    assert_eq!(threads.len(), 3);
+    let sleeps =
+        || threads.iter().map(|task| field(task.join("status"), "voluntary_ctxt_switches:")).sum::<Result<u64>>();
+
+    // Each member has 100 ticks a second, so one that wakes for all of them exceeds the limit alone.
+    eventually("a quiet second", async || {
+        let before = sleeps()?;
+        tokio::time::sleep_until(Instant::now() + Duration::from_secs(1)).await;
+        let wake_ups = sleeps()? - before;
+        ensure!(wake_ups <= 50, "{wake_ups} wake-ups");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_nearly_full_store_is_rewritten_only_for_enough_garbage() -> Result<()> {
+    const KEYS: usize = 4_000;
+    const STORE_BYTES: u64 = 4_000 * KEYS as u64;
+    let (server, _) = zookeeper::start_member(&[&format!("--quota-backend-bytes={}", STORE_BYTES * 9 / 8)]).await?;
+    let mut client = Client::connect(&server.url()).await?;
+    write(&mut client, 0..KEYS, 4_000).await?;
+    client.maintenance.defragment(pb::DefragmentRequest {}).await?;
+    server.wait_for_log("compacted the whole store").await?;
+
+    let written = || field(format!("/proc/{}/io", server.pid()), "wchar:");
+    let size = || metric(server.client, "etcd_mvcc_db_total_size_in_bytes");
+    let flushes = || metric(server.client, "conclave_store_flush_duration_seconds_count");
+    let written_before = written()?;
+    let size_before = size()?;
+    let flushes_before = flushes()?;
+    let revision = write(&mut client, (0..KEYS).step_by(200), 4_000).await?;
+    client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
+    eventually("the flush after the compaction", async || (flushes()? > flushes_before).then_some(()).context("none"))
+        .await?;
+    let bytes = written()? - written_before;
+    ensure!(bytes < STORE_BYTES / 4, "{bytes} bytes were written");
+
+    // Far less than a quarter of the store, but half of the free space.
+    let revision = write(&mut client, (0..KEYS).step_by(16), 4_000).await?;
+    client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
+    eventually("the space", async || (size()? < size_before * 1.02).then_some(()).context("not freed")).await
+}
+
+#[tokio::test]
+async fn only_live_znodes_exhaust_the_quota() -> Result<()> {
+    const NODES: usize = 64;
+    let (_server, address) = zookeeper::start_member(&["--quota-backend-bytes=8000000"]).await?;
+    let mut session = Session::open(address).await?;
+    let data = noise(100_000);
+    let create = |number| request::create(&format!("/{number}"), &data, request::PERSISTENT);
+    for number in 0..NODES {
+        session.succeed(&create(number)).await?;
+    }
+
+    let overwrites: Vec<_> = (0..3 * NODES).map(|n| request::set_data(&format!("/{}", n % NODES), &data, -1)).collect();
+    for pipelined in overwrites.chunks(4) {
+        session.send(pipelined).await?;
+        for _ in pipelined {
+            assert_eq!(session.receive().await?.context("the connection closed")?.code, 0);
+        }
+    }
+
+    let mut nodes = NODES;
+    while nodes < 2 * NODES && session.call(&create(nodes)).await?.code == 0 {
+        nodes += 1;
+    }
+    ensure!((76..=80).contains(&nodes), "{nodes} znodes fit");
+    Ok(())
+}
