@@ -3,7 +3,7 @@
 //! ```text
 //! cli → argument parsing      client → connections and retries      print → the five output formats
 //! backup → backups in directories and object stores      contexts → named clusters, from a file
-//! zookeeper → reads an ensemble's tree for an import
+//! zookeeper → reads an ensemble's tree for an import      consul → Consul's API, files and checks
 //! commands → one file per command, built on the other modules
 //! ```
 //!
@@ -12,6 +12,7 @@
 mod cli;
 mod client;
 mod commands;
+mod consul;
 mod contexts;
 mod failure;
 mod input;

@@ -22,6 +22,7 @@ mod backup;
 mod browse;
 mod cluster;
 mod concurrency;
+pub(crate) mod consul;
 mod context;
 mod conversion;
 mod import_export;
@@ -131,6 +132,9 @@ pub(crate) enum Command {
     /// Browse the ZooKeeper tree, or import that of an ensemble
     #[command(subcommand)]
     Zookeeper(zookeeper::Zookeeper),
+    /// Import Consul's data, or register the services of its files
+    #[command(subcommand)]
+    Consul(consul::Consul),
     /// Summarise the cluster: members, leader, lag, sizes, alarms and problems
     Status,
     /// Diagnose the cluster and suggest fixes

@@ -63,15 +63,8 @@ impl Config {
 
 impl HttpClient {
     fn new(target: &Endpoint, tls: Option<ClientConfig>, timeout: Duration) -> Result<Self, String> {
-        // Fails only if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let scheme = if tls.is_some() { "https" } else { "http" };
-        // Members are reached directly, as for every other request.
-        let mut builder = reqwest::Client::builder().no_proxy().connect_timeout(timeout).timeout(timeout);
-        if let Some(mut tls) = tls {
-            tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-            builder = builder.tls_backend_preconfigured(tls).tls_info(true);
-        }
+        let mut builder = http_builder(tls).tls_info(true).connect_timeout(timeout).timeout(timeout);
         if let Address::Unix(path) = &target.place {
             builder = builder.unix_socket(path.as_path());
         }
@@ -103,6 +96,16 @@ impl HttpClient {
     }
 }
 
+/// Starts an HTTP/1.1 client that uses no proxy, like every other request.
+pub(crate) fn http_builder(tls: Option<ClientConfig>) -> reqwest::ClientBuilder {
+    // Fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = reqwest::Client::builder().no_proxy();
+    let Some(mut tls) = tls else { return builder };
+    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+    builder.tls_backend_preconfigured(tls)
+}
+
 pub(crate) const METRICS: &str = "/metrics";
 
 fn unix_seconds() -> f64 {
@@ -121,7 +124,7 @@ fn validity(der: &[u8]) -> Option<Validity> {
     Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
 }
 
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut at = error;
     while let Some(source) = at.source() {
         at = source;

@@ -33,8 +33,9 @@ use tonic::{metadata::AsciiMetadataValue, transport::Channel};
 pub(crate) use call::{Deadline, Fault, Repeat, status_text};
 pub(crate) use conclave_client::Endpoint;
 use conclave_client::TransportOptions;
-pub(crate) use http_client::{HttpClient, METRICS};
+pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use password::prompt as prompt_password;
+pub(crate) use tls::skip_verification;
 
 use crate::{
     cli::Globals,
@@ -115,6 +116,18 @@ impl Config {
             Some(Credentials::Password { user, password }) => options.user(user, password),
             Some(Credentials::Token(token)) => options.token(token),
         }
+    }
+
+    pub(crate) fn tls(&self) -> Option<&rustls::ClientConfig> {
+        self.links.tls.as_deref()
+    }
+
+    /// Returns the credentials in the form that a member's Consul port accepts.
+    pub(crate) fn consul_token(&self) -> Option<String> {
+        self.credentials.clone().map(|credentials| match credentials {
+            Credentials::Password { user, password } => format!("{user}:{password}"),
+            Credentials::Token(token) => token,
+        })
     }
 
     /// Returns the same settings with different endpoints.

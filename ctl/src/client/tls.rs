@@ -40,6 +40,6 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
 }
 
 /// Returns a configuration that skips verification, for probing. Never send sensitive data with it.
-pub(super) fn skip_verification() -> Option<ClientConfig> {
+pub(crate) fn skip_verification() -> Option<ClientConfig> {
     tls::client_config(&TlsFlags::default(), &TrustPolicy::Any, None).ok()
 }

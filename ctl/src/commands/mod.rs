@@ -31,6 +31,7 @@ mod compaction;
 mod lease;
 
 mod auth;
+mod consul;
 mod elect;
 mod lock;
 mod locks;
@@ -115,6 +116,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Service(command) => service::run(globals, command).await,
         Command::Recipe(command) => recipes::run(globals, command).await,
         Command::Zookeeper(command) => zookeeper::run(globals, command).await,
+        Command::Consul(command) => consul::run(globals, command).await,
         Command::Status => status::run(globals).await,
         Command::Doctor(args) => doctor::run(globals, &args).await,
         Command::Top(args) => top::run(globals, &args).await,

@@ -1,0 +1,73 @@
+//! Moving from Consul.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+
+use super::value;
+
+/// `consul`
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum Consul {
+    /// Copy the keys, nodes and services of a running Consul
+    #[command(after_help = "\
+Examples:
+  conclavectl consul import consul1:8500 --to=m1:8500
+  conclavectl consul import consul1:8500 --to=m1:8500 --overwrite --prune --dry-run
+
+The source is only read, with CONSUL_HTTP_TOKEN, CONSUL_HTTP_TOKEN_FILE, CONSUL_HTTP_SSL, CONSUL_CACERT,
+CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY. An interrupted import can be repeated.")]
+    Import(ConsulImport),
+    /// Keep the services and checks of Consul's configuration files registered
+    #[command(after_help = "\
+Examples:
+  conclavectl consul register /etc/consul.d --to=m1:8500,m2:8500,m3:8500
+  conclavectl consul register web.hcl --dry-run
+
+Run it on the services' machine. It runs their HTTP, TCP and script checks. SIGHUP reloads the files.")]
+    Register(ConsulRegister),
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ConsulImport {
+    /// The HTTP address of a Consul agent
+    #[arg(value_name = "SOURCE")]
+    pub(crate) source: String,
+    /// The members' --listen-consul-urls
+    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
+    pub(crate) to: Vec<String>,
+    /// Copy only the keys with this prefix, and no nodes or services
+    #[arg(long, value_name = "PREFIX")]
+    pub(crate) key_prefix: Option<String>,
+    /// Replace keys, nodes and instances that differ in the cluster
+    #[arg(long)]
+    pub(crate) overwrite: bool,
+    /// Delete the unlocked keys, and the instances without a running check, that the source lacks
+    #[arg(long)]
+    pub(crate) prune: bool,
+    /// Compare the two sides and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ConsulRegister {
+    /// Files, or directories with .json and .hcl files
+    #[arg(value_name = "PATH", required = true)]
+    pub(crate) paths: Vec<PathBuf>,
+    /// The members' --listen-consul-urls
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    pub(crate) to: Vec<String>,
+    /// Time between searches for lost registrations
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value::duration)]
+    pub(crate) interval: Duration,
+    /// Run script checks, even if the files do not set enable_local_script_checks
+    #[arg(long)]
+    pub(crate) enable_script_checks: bool,
+    /// Register and exit; the cluster's leader then runs the HTTP and TCP checks
+    #[arg(long)]
+    pub(crate) once: bool,
+    /// Print the definitions as JSON without contacting the cluster
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}

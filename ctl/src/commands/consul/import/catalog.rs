@@ -1,0 +1,237 @@
+//! Copies nodes and their instances.
+//!
+//! Only an agent knows how to run its checks, and no route reveals that. A check is therefore copied as a status, which
+//! holds until the next import or until the instance registers itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::try_join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Change, Import, Item, NO_MESH, Outcome};
+use crate::{
+    consul::{Api, ApiError, encoded, text},
+    failure::Failure,
+};
+
+const CONCURRENT_NODES: usize = 16;
+/// The service that lists the servers, on both sides.
+const SERVERS: &str = "consul";
+const AGENT_CHECK: &str = "serfHealth";
+
+const NODE_FIELDS: [&str; 4] = ["ID", "Address", "TaggedAddresses", "Meta"];
+const SERVICE_FIELDS: [&str; 9] =
+    ["ID", "Service", "Address", "Port", "Tags", "Meta", "Weights", "TaggedAddresses", "EnableTagOverride"];
+const CHECK_FIELDS: [&str; 6] = ["CheckID", "Name", "Status", "Notes", "Output", "ServiceID"];
+
+/// A node as one side lists it.
+#[derive(Default, Deserialize)]
+struct Node {
+    /// Null if the side has no such node.
+    #[serde(rename = "Node")]
+    record: Value,
+    #[serde(rename = "Services")]
+    services: BTreeMap<String, Value>,
+    #[serde(skip)]
+    checks: Vec<Value>,
+    #[serde(skip)]
+    is_server: bool,
+    #[serde(skip)]
+    has_failed: bool,
+}
+
+impl Node {
+    async fn read(api: &Api, name: &str) -> Result<Self, ApiError> {
+        // Checks are read before and after, so that an instance that comes or goes in between is not seen without them.
+        let health = format!("health/node/{}?consistent", encoded(name));
+        let earlier: Vec<Value> = api.get(&health).await?;
+        let mut node: Self = api.get(&format!("catalog/node/{}?consistent", encoded(name))).await?;
+        let later: Vec<Value> = api.get(&health).await?;
+
+        let checks = earlier.into_iter().chain(later).map(|check| (text(&check, "CheckID").to_owned(), check));
+        let mut checks: BTreeMap<_, _> = checks.filter(|(id, _)| !id.starts_with("_registered:")).collect();
+        node.has_failed = checks.remove(AGENT_CHECK).is_some_and(|check| check["Status"] == "critical");
+        node.checks = checks.into_values().collect();
+        node.is_server = node.services.extract_if(.., |_, service| service["Service"] == SERVERS).count() > 0;
+        for service in node.services.values_mut().filter(|service| text(service, "Address").is_empty()) {
+            service["Address"] = node.record["Address"].clone();
+        }
+        Ok(node)
+    }
+
+    /// Returns the checks of an instance, or those of the node itself for the empty ID.
+    fn checks_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Value> {
+        self.checks.iter().filter(move |check| text(check, "ServiceID") == id)
+    }
+
+    fn statuses<'a>(&'a self, id: &'a str) -> BTreeMap<&'a str, &'a str> {
+        self.checks_of(id).map(|check| (text(check, "CheckID"), text(check, "Status"))).collect()
+    }
+
+    fn runs_checks_of(&self, id: &str) -> bool {
+        self.checks_of(id).any(is_running)
+    }
+}
+
+/// One node on both sides.
+struct NodeCopy<'a> {
+    import: &'a Import<'a>,
+    name: &'a str,
+    theirs: Node,
+    ours: Node,
+}
+
+impl Import<'_> {
+    pub(super) async fn copy_catalog(&self) -> Result<(), Failure> {
+        let mut nodes: Vec<Value> = self.source.get("catalog/nodes?consistent").await?;
+        nodes.extend(self.cluster.get::<Vec<Value>>("catalog/nodes?consistent").await?);
+        let names = Vec::from_iter(nodes.iter().map(|node| text(node, "Node")).collect::<BTreeSet<_>>());
+        for batch in names.chunks(CONCURRENT_NODES) {
+            try_join_all(batch.iter().map(|name| self.copy_node(name))).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_node(&self, name: &str) -> Result<(), Failure> {
+        let (theirs, ours) = tokio::try_join!(Node::read(&self.source, name), Node::read(&self.cluster, name))?;
+        self.check_visibility()?;
+        Ok(NodeCopy { import: self, name, theirs, ours }.run().await?)
+    }
+}
+
+impl NodeCopy<'_> {
+    async fn run(&self) -> Result<(), ApiError> {
+        let Self { import, name, theirs, ours } = self;
+        if theirs.has_failed {
+            import.leave_out("node", name, "its agent has failed");
+        } else if theirs.is_server && theirs.services.is_empty() {
+            import.leave_out("node", name, "it only runs a Consul server");
+        } else if !theirs.record.is_null() && !self.copy_record().await? {
+            // Without the node's checks, its instances could seem healthy.
+            for id in theirs.services.keys() {
+                import.record(Item::Instance, &self.label(id), Outcome::Failed("its node was refused".to_owned()));
+            }
+            return Ok(());
+        }
+
+        for id in theirs.services.keys().chain(ours.services.keys()).collect::<BTreeSet<_>>() {
+            self.copy_instance(id).await?;
+        }
+        if theirs.record.is_null() && !ours.is_server && !ours.checks.iter().any(is_running) {
+            import.apply(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if the cluster refused the node.
+    async fn copy_record(&self) -> Result<bool, ApiError> {
+        let Self { import, name, theirs, ours } = self;
+        let wanted = select(&theirs.record, &NODE_FIELDS);
+        let present = select(&ours.record, &NODE_FIELDS);
+        // A member fills in some fields that the source leaves empty.
+        let is_equal = NODE_FIELDS.iter().all(|field| wanted[field].is_null() || wanted[field] == present[field]);
+        let change = match self.change("", !ours.record.is_null(), is_equal) {
+            // The cluster lists a member's machine without anyone having described it.
+            Change::Replace if ours.is_server => Change::Copy,
+            change => change,
+        };
+
+        let mut is_accepted = true;
+        let write = async { self.register("", json!({})).await.inspect_err(|_| is_accepted = false) };
+        import.apply(Item::Node, name, change, write).await?;
+        Ok(is_accepted)
+    }
+
+    async fn copy_instance(&self, id: &str) -> Result<(), ApiError> {
+        let Self { import, theirs, ours, .. } = self;
+        let label = self.label(id);
+        let present = ours.services.get(id).map(|service| select(service, &SERVICE_FIELDS));
+        let Some(service) = theirs.services.get(id) else {
+            if ours.runs_checks_of(id) {
+                import.record(Item::Instance, &label, Outcome::Extra);
+                return Ok(());
+            }
+            return import.apply(Item::Instance, &label, Change::Delete, self.deregister("ServiceID", id)).await;
+        };
+
+        let reason = if ours.runs_checks_of(id) {
+            "it has registered itself in the cluster"
+        } else if !text(service, "Kind").is_empty() {
+            NO_MESH
+        } else if theirs.has_failed {
+            if present.is_some() {
+                import.apply(Item::Instance, &label, Change::Withdraw, self.deregister("ServiceID", id)).await?;
+            }
+            "its agent has failed"
+        } else {
+            let mut wanted = select(service, &SERVICE_FIELDS);
+            let change = self.change(id, present.is_some(), present.as_ref() == Some(&wanted));
+            wanted["Locality"] = service["Locality"].clone();
+            let body = json!({ "SkipNodeUpdate": true, "Service": wanted });
+            return import.apply(Item::Instance, &label, change, self.register(id, body)).await;
+        };
+        import.leave_out("instance", &label, reason);
+        Ok(())
+    }
+
+    /// Decides what an instance or the node needs, and names the checks that lose their definition.
+    fn change(&self, id: &str, exists: bool, is_equal: bool) -> Change {
+        let copies_health = !self.ours.runs_checks_of(id);
+        let is_defined = |check: &&Value| is_running(check) || !is_empty(&check["Definition"]);
+        for check in self.theirs.checks_of(id).filter(|_| copies_health).filter(is_defined) {
+            let reason = "only its current status is copied; register the check again";
+            self.import.leave_out("definition of check", &self.label(text(check, "CheckID")), reason);
+        }
+
+        if exists && !is_equal {
+            Change::Replace
+        } else if !exists || (copies_health && self.theirs.statuses(id) != self.ours.statuses(id)) {
+            Change::Copy
+        } else {
+            Change::None
+        }
+    }
+
+    /// Registers an instance or the node together with its checks, and then removes the checks that it has lost.
+    async fn register(&self, id: &str, mut body: Value) -> Result<bool, ApiError> {
+        let copies_health = !self.ours.runs_checks_of(id);
+        let checks = self.theirs.checks_of(id).filter(|_| copies_health);
+        body["Node"] = self.name.into();
+        // An instance's request describes the node too, because the cluster may list a node that it has not stored.
+        for field in NODE_FIELDS {
+            body[if field == "Meta" { "NodeMeta" } else { field }] = self.theirs.record[field].clone();
+        }
+        body["Checks"] = checks.map(|check| select(check, &CHECK_FIELDS)).collect();
+        self.import.cluster.put("catalog/register", &body).await?;
+
+        let wanted = self.theirs.statuses(id);
+        for check_id in
+            self.ours.statuses(id).into_keys().filter(|check_id| copies_health && !wanted.contains_key(check_id))
+        {
+            self.deregister("CheckID", check_id).await?;
+        }
+        Ok(true)
+    }
+
+    async fn deregister(&self, field: &str, id: &str) -> Result<bool, ApiError> {
+        self.import.cluster.put("catalog/deregister", &json!({ "Node": self.name, field: id })).await.map(|()| true)
+    }
+
+    fn label(&self, id: &str) -> String {
+        format!("{}/{id}", self.name)
+    }
+}
+
+fn is_running(check: &Value) -> bool {
+    !["", "maintenance"].contains(&text(check, "Type"))
+}
+
+/// Returns the given fields, except for empty ones, which servers spell in different ways.
+fn select(object: &Value, fields: &[&str]) -> Value {
+    fields.iter().filter(|field| !is_empty(&object[**field])).map(|field| (*field, object[*field].clone())).collect()
+}
+
+fn is_empty(value: &Value) -> bool {
+    value.is_null() || [json!(""), json!([]), json!({})].contains(value)
+}

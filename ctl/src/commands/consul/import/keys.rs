@@ -1,0 +1,170 @@
+//! Copies keys with their flags. A locked key is copied as the end of its session would leave it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use reqwest::Method;
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use super::{Change, Import, Item, Outcome};
+use crate::{
+    consul::{Api, ApiError, encoded, text},
+    failure::Failure,
+    print::Progress,
+};
+
+/// Keys that are read in one transaction, and then written concurrently.
+const BATCH_KEYS: usize = 32;
+/// In base64, this still fits a request of 512 KiB.
+const MAX_TXN_VALUE_BYTES: usize = 360 << 10;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Entry {
+    key: String,
+    #[serde(deserialize_with = "from_base64")]
+    value: Bytes,
+    flags: u64,
+    #[serde(default)]
+    session: String,
+    modify_index: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TxnReply {
+    results: Option<Vec<BTreeMap<String, Entry>>>,
+    errors: Option<Vec<TxnError>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TxnError {
+    op_index: usize,
+    what: String,
+}
+
+impl Import<'_> {
+    pub(super) async fn copy_keys(&self) -> Result<(), Failure> {
+        let prefix = self.args.key_prefix.as_deref().unwrap_or_default().trim_start_matches('/');
+        let listing = format!("kv/{}?keys&consistent", encoded(prefix));
+        let theirs: BTreeSet<String> = self.source.get(&listing).await?;
+        let ours: BTreeSet<String> = self.cluster.get(&listing).await?;
+        let sessions: Vec<Value> = self.source.get("session/list?consistent").await?;
+        self.check_visibility()?;
+
+        for session in sessions.iter().filter(|_| self.args.key_prefix.is_none()) {
+            self.leave_out("session", text(session, "ID"), "its program must create a new one");
+        }
+        let deleting = sessions.iter().filter(|session| session["Behavior"] == "delete");
+        let deleting: BTreeSet<_> = deleting.map(|session| text(session, "ID")).collect();
+
+        let names: Vec<_> = theirs.union(&ours).map(String::as_str).filter(|name| name.starts_with(prefix)).collect();
+        let mut progress = Progress::new();
+        for (number, batch) in names.chunks(BATCH_KEYS).enumerate() {
+            progress.report(|| format!("{} of {} keys", number * BATCH_KEYS, names.len()));
+            let (wanted, present) =
+                tokio::try_join!(read(&self.source, batch, &theirs), read(&self.cluster, batch, &ours))?;
+            let mut writes = Vec::new();
+            for &name in batch {
+                match (
+                    wanted.get(name).map(Result::as_ref).transpose(),
+                    present.get(name).map(Result::as_ref).transpose(),
+                ) {
+                    (Err(reason), _) | (_, Err(reason)) => {
+                        self.record(Item::Key, name, Outcome::Failed(reason.clone()))
+                    }
+                    (Ok(Some(wanted)), _) if deleting.contains(wanted.session.as_str()) => {
+                        self.leave_out("key", name, "it ends with its session");
+                    }
+                    (Ok(wanted), Ok(present)) => writes.push(self.copy_key(name, wanted, present)),
+                }
+            }
+            try_join_all(writes).await?;
+        }
+        progress.end();
+        Ok(())
+    }
+
+    async fn copy_key(&self, name: &str, wanted: Option<&Entry>, present: Option<&Entry>) -> Result<(), ApiError> {
+        if wanted.is_some_and(|wanted| !wanted.session.is_empty()) {
+            self.leave_out("lock on", name, "stop its holder before another program locks the copy");
+        }
+        let change = match (wanted, present) {
+            (None, None) => return Ok(()),
+            (Some(wanted), Some(present)) if wanted.value == present.value && wanted.flags == present.flags => {
+                Change::None
+            }
+            (_, Some(present)) if !present.session.is_empty() => {
+                self.leave_out("key", name, "it is locked in the cluster");
+                return Ok(());
+            }
+            (Some(_), Some(_)) => Change::Replace,
+            (Some(_), None) => Change::Copy,
+            (None, Some(_)) => Change::Delete,
+        };
+        let index = present.map_or(0, |present| present.modify_index);
+        self.apply(Item::Key, name, change, write(&self.cluster, name, wanted, index)).await
+    }
+}
+
+/// Puts or deletes a key. Returns false if its index is no longer `index`.
+async fn write(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Result<bool, ApiError> {
+    let operation = match wanted {
+        // Only a PUT holds the largest values, and only a transaction can name a key such as `a//b`.
+        Some(Entry { value, flags, .. }) if value.len() > MAX_TXN_VALUE_BYTES => {
+            return api
+                .send(Method::PUT, &format!("kv/{}?cas={index}&flags={flags}", encoded(name)), value.clone())
+                .await;
+        }
+        Some(Entry { value, flags, .. }) => {
+            json!({ "Verb": "cas", "Key": name, "Index": index, "Flags": flags, "Value": STANDARD.encode(value) })
+        }
+        None => json!({ "Verb": "delete-cas", "Key": name, "Index": index }),
+    };
+    let reply: TxnReply = api.send(Method::PUT, "txn", json!([{ "KV": operation }]).to_string().into()).await?;
+    match reply.errors.into_iter().flatten().next() {
+        None => Ok(true),
+        Some(error) if error.what.ends_with("index is stale") => Ok(false),
+        Some(error) => Err(ApiError::Refused { url: "txn".to_owned(), status: 409, body: error.what }),
+    }
+}
+
+/// Reads the `listed` keys of a batch. Returns an entry or an error for each that still exists.
+async fn read(
+    api: &Api,
+    batch: &[&str],
+    listed: &BTreeSet<String>,
+) -> Result<BTreeMap<String, Result<Entry, String>>, ApiError> {
+    let mut names: Vec<_> = batch.iter().copied().filter(|name| listed.contains(*name)).collect();
+    let mut found = BTreeMap::new();
+    // One missing key fails the whole transaction.
+    while !names.is_empty() {
+        let operations: Value = names.iter().map(|name| json!({ "KV": { "Verb": "get", "Key": name } })).collect();
+        let reply: TxnReply = api.send(Method::PUT, "txn?consistent", operations.to_string().into()).await?;
+        let Some(error) = reply.errors.into_iter().flatten().find(|error| error.op_index < names.len()) else {
+            found.extend(
+                names.iter().map(|name| ((*name).to_owned(), Err("it is listed, but not readable".to_owned()))),
+            );
+            let entries = reply.results.into_iter().flatten().flat_map(BTreeMap::into_values);
+            found.extend(entries.map(|entry| (entry.key.clone(), Ok(entry))));
+            break;
+        };
+
+        let name = names.remove(error.op_index).to_owned();
+        if name.contains(char::REPLACEMENT_CHARACTER) {
+            found.insert(name, Err("its name is not UTF-8".to_owned()));
+        } else if !error.what.ends_with("doesn't exist") {
+            found.insert(name, Err(error.what));
+        }
+    }
+    Ok(found)
+}
+
+fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
+    STANDARD.decode(text).map(Bytes::from).map_err(serde::de::Error::custom)
+}

@@ -1,0 +1,178 @@
+//! `consul import`: copies keys, nodes and services from a running Consul.
+//!
+//! *Invariants*
+//!
+//! - The source is only read.
+//! - Each key and each instance is written in one request, and only if it differs. The import keeps no state, so it can
+//!   be interrupted and repeated.
+//! - A key that is locked in the cluster, and an instance whose checks run there, are never changed.
+
+mod catalog;
+mod keys;
+mod report;
+
+use std::{cell::RefCell, time::Duration};
+
+use report::{Item, Outcome, Report};
+use serde_json::Value;
+
+use super::Session;
+use crate::{
+    cli::consul::ConsulImport,
+    consul::{Api, ApiError, text},
+    failure::{Failure, code},
+};
+
+/// Listing a large Consul takes longer than the default of `--command-timeout`.
+const MIN_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The lists that are not copied: a route, its entries' kind, the field that names one, and the reason.
+const NOT_COPIED: [(&str, &str, &str, &str); 5] = [
+    ("acl/tokens", "token", "AccessorID", "Conclave has users and roles"),
+    ("acl/policies", "policy", "Name", "Conclave has users and roles"),
+    ("acl/roles", "role", "Name", "Conclave has users and roles"),
+    ("query", "prepared query", "Name", "not supported"),
+    ("connect/intentions", "intention for", "DestinationName", NO_MESH),
+];
+const CONFIG_KINDS: [&str; 5] =
+    ["proxy-defaults", "service-defaults", "service-resolver", "service-router", "service-splitter"];
+const NO_MESH: &str = "there is no service mesh";
+
+struct Import<'a> {
+    args: &'a ConsulImport,
+    source: Api,
+    cluster: Api,
+    report: RefCell<Report>,
+}
+
+pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Failure> {
+    let import = Import {
+        args,
+        source: Api::consul(&args.source, session.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
+        cluster: Api::cluster(&args.to, &session.config)?,
+        report: RefCell::default(),
+    };
+    import.compare_datacenters().await?;
+    if let Err(ApiError::Refused { status: 403, .. }) = import.source.get::<Value>("acl/tokens").await {
+        import.report_hidden_entries()?;
+    }
+
+    let outcome = import.copy().await;
+    let report = import.report.into_inner();
+    report.print(session.printer.format, args.dry_run)?;
+    outcome.map_err(|failure| failure.hint("The import is incomplete. Repeat it to continue."))?;
+    match report.failures() {
+        0 => Ok(()),
+        count => Err(Failure::new(code::ERROR, format!("{count} of the entries could not be copied"))),
+    }
+}
+
+impl Import<'_> {
+    async fn copy(&self) -> Result<(), Failure> {
+        self.copy_keys().await?;
+        if self.args.key_prefix.is_none() {
+            self.copy_catalog().await?;
+            for (path, kind, field, reason) in NOT_COPIED {
+                self.leave_out_list(path, kind, field, reason).await?;
+            }
+            for kind in CONFIG_KINDS {
+                self.leave_out_list(&format!("config/{kind}"), kind, "Name", NO_MESH).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn compare_datacenters(&self) -> Result<(), ApiError> {
+        // An agent lists its own datacenter first.
+        let theirs: Vec<String> = self.source.get("catalog/datacenters").await?;
+        let ours: Vec<String> = self.cluster.get("catalog/datacenters").await?;
+        if let Some(name) = theirs.first().filter(|name| !ours.contains(name)) {
+            self.leave_out("datacenter name", name, "the members have another --datacenter");
+        }
+        for name in theirs.iter().skip(1) {
+            self.leave_out("datacenter", name, "each datacenter needs its own cluster");
+        }
+        Ok(())
+    }
+
+    async fn leave_out_list(&self, path: &str, kind: &'static str, field: &str, reason: &str) -> Result<(), ApiError> {
+        let entries: Vec<Value> = match self.source.get(path).await {
+            // The feature is turned off, or this version lacks it.
+            Err(ApiError::Refused { status: 400 | 401 | 404 | 501, .. }) => Vec::new(),
+            Err(ApiError::Refused { body, .. }) => {
+                self.leave_out("list", path, &body);
+                Vec::new()
+            }
+            entries => entries?,
+        };
+        for entry in &entries {
+            let name = Some(text(entry, field)).filter(|name| !name.is_empty());
+            self.leave_out(kind, name.unwrap_or(text(entry, "ID")), reason);
+        }
+        Ok(())
+    }
+
+    /// Call it between listing the source and pruning.
+    fn check_visibility(&self) -> Result<(), Failure> {
+        if self.source.has_hidden_results() { self.report_hidden_entries() } else { Ok(()) }
+    }
+
+    /// Consul omits what a token may not read, and `--prune` would take that for deleted.
+    fn report_hidden_entries(&self) -> Result<(), Failure> {
+        if !self.source.has_token() {
+            return Err(Failure::new(code::ERROR, "the source uses ACLs; set CONSUL_HTTP_TOKEN to a management token"));
+        }
+        if self.args.prune {
+            return Err(Failure::new(code::ERROR, "--prune needs a management token in CONSUL_HTTP_TOKEN"));
+        }
+        self.leave_out("whatever is hidden from", "CONSUL_HTTP_TOKEN", "it is not a management token");
+        Ok(())
+    }
+
+    fn leave_out(&self, kind: &'static str, name: &str, reason: &str) {
+        self.report.borrow_mut().leave_out(kind, name, reason);
+    }
+
+    fn record(&self, item: Item, name: &str, outcome: Outcome) {
+        self.report.borrow_mut().record(item, name, outcome);
+    }
+
+    /// Makes a change if the flags allow it, and records the outcome. `write` returns false if it lost a race.
+    async fn apply(
+        &self,
+        item: Item,
+        name: &str,
+        change: Change,
+        write: impl Future<Output = Result<bool, ApiError>>,
+    ) -> Result<(), ApiError> {
+        let done = if matches!(change, Change::Delete | Change::Withdraw) { Outcome::Deleted } else { Outcome::Copied };
+        let outcome = match change {
+            Change::None => Outcome::Unchanged,
+            Change::Replace if !self.args.overwrite => {
+                Outcome::Failed("it differs; --overwrite replaces it".to_owned())
+            }
+            Change::Delete if !self.args.prune => Outcome::Extra,
+            _ if self.args.dry_run => done,
+            _ => match write.await {
+                Ok(true) => done,
+                Ok(false) => Outcome::Failed("it changed in the cluster during the import".to_owned()),
+                Err(ApiError::Refused { status: 400 | 403 | 409 | 413 | 414, body, .. }) => Outcome::Failed(body),
+                Err(ApiError::Refused { status: 301, .. }) => Outcome::Failed("a URL cannot name it".to_owned()),
+                Err(error) => return Err(error),
+            },
+        };
+        self.record(item, name, outcome);
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    None,
+    /// Adds an entry, or updates the health of an earlier copy.
+    Copy,
+    Replace,
+    Delete,
+    /// Deletes the earlier copy of an instance whose machine has failed.
+    Withdraw,
+}

@@ -1,0 +1,269 @@
+//! `consul register`: keeps the definitions of a machine's Consul files registered, and reports their checks.
+
+use std::{
+    collections::BTreeSet,
+    rc::{Rc, Weak},
+    time::Duration,
+};
+
+use serde_json::{Map, Value, json};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use super::Session;
+use crate::{
+    cli::consul::ConsulRegister,
+    consul::{Api, ApiError, Definition, Definitions, Kind, LocalCheck, encoded, text},
+    failure::{Failure, code},
+    print::{emit, escaped, escaped_json, warn},
+    supervisor::Stop,
+};
+
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const NO_DEFINITIONS: &str = "the files define no service or check";
+
+pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), Failure> {
+    if args.dry_run {
+        return print_definitions(args);
+    }
+    let api = Rc::new(Api::cluster(&args.to, &session.config)?);
+    let mut machine = Machine::load(args, &api)?;
+    if args.once {
+        return match machine.synchronize(&api).await? {
+            0 if machine.entries.is_empty() => Err(Failure::new(code::INVALID_INPUT, NO_DEFINITIONS)),
+            0 => Ok(()),
+            refused => Err(Failure::new(code::ERROR, format!("the cluster refused {refused} of the definitions"))),
+        };
+    }
+
+    let mut stop = Stop::new()?;
+    // `Stop` would miss SIGHUP under `nohup`.
+    let mut reload = signal(SignalKind::hangup())
+        .map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))?;
+    loop {
+        let round = async {
+            if let Err(error) = machine.synchronize(&api).await {
+                warn(format_args!("{error}; trying again"));
+            }
+            sleep(args.interval.max(MIN_INTERVAL)).await;
+        };
+        tokio::select! {
+            () = round => {}
+            _ = reload.recv() => match Machine::load(args, &api) {
+                Ok(next) => machine.replace_with(next),
+                Err(failure) => warn(format_args!("{}; keeping the previous definitions", failure.text())),
+            },
+            signal = stop.next() => if signal != rustix::process::Signal::HUP {
+                return Ok(());
+            },
+        }
+    }
+}
+
+fn print_definitions(args: &ConsulRegister) -> Result<(), Failure> {
+    let definitions = Definitions::read(&args.paths)?;
+    definitions.warnings.iter().for_each(warn);
+    if definitions.entries.is_empty() {
+        warn(NO_DEFINITIONS);
+    }
+    for definition in definitions.entries.into_values() {
+        let line = json!({ definition.kind.name(): definition.body }).to_string();
+        Entry::new(definition, args, definitions.allows_scripts)?;
+        emit((escaped_json(&line) + "\n").as_bytes())?;
+    }
+    Ok(())
+}
+
+/// This machine's node and definitions.
+struct Machine {
+    node_name: Option<String>,
+    node_meta: Map<String, Value>,
+    entries: Vec<Entry>,
+    /// Definitions that a reload has dropped, until they are deregistered.
+    removed: BTreeSet<(Kind, String)>,
+}
+
+impl Machine {
+    fn load(args: &ConsulRegister, api: &Rc<Api>) -> Result<Self, Failure> {
+        let Definitions { entries, node_name, node_meta, allows_scripts, warnings } = Definitions::read(&args.paths)?;
+        warnings.iter().for_each(warn);
+        if entries.is_empty() && !args.once {
+            warn(NO_DEFINITIONS);
+        }
+        let entries = entries.into_values().map(|definition| Entry::new(definition, args, allows_scripts));
+        let entries = entries.collect::<Result<Vec<_>, _>>()?;
+        for entry in &entries {
+            for (check, wake) in &entry.local_checks {
+                tokio::task::spawn_local(report(Rc::clone(api), Rc::downgrade(check), Rc::clone(wake)));
+            }
+        }
+        Ok(Self { node_name, node_meta, entries, removed: BTreeSet::new() })
+    }
+
+    fn replace_with(&mut self, mut next: Self) {
+        self.removed.extend(self.entries.iter().map(Entry::key));
+        next.removed = &self.removed - &next.entries.iter().map(Entry::key).collect();
+        *self = next;
+    }
+
+    /// Registers the missing definitions, and returns the number that the cluster refused.
+    async fn synchronize(&mut self, api: &Api) -> Result<usize, ApiError> {
+        while let Some((kind, id)) = self.removed.first() {
+            let outcome = api.put(&format!("agent/{}/deregister/{}", kind.name(), encoded(id)), &json!({})).await;
+            let should_repeat = outcome.as_ref().is_err_and(ApiError::is_transient);
+            count_refusal(outcome, id)?;
+            if should_repeat {
+                break;
+            }
+            self.removed.pop_first();
+        }
+
+        // In this order, a loss between two requests does not cost the node its name.
+        let caller: Value = api.get("agent/self").await?;
+        let services: Value = api.get("agent/services").await?;
+        let checks: Value = api.get("agent/checks").await?;
+        let is_empty = services == json!({}) && checks == json!({});
+        let mut refused = count_refusal(self.describe_node(api, &caller, is_empty).await, "node_name and node_meta")?;
+        for entry in &mut self.entries {
+            if !entry.is_registered(&services, &checks) {
+                refused += count_refusal(entry.register(api).await, &entry.label())?;
+            }
+        }
+        Ok(refused)
+    }
+
+    /// Names the node only while it is new, because registrations would stay behind under its previous name.
+    async fn describe_node(&mut self, api: &Api, caller: &Value, is_empty: bool) -> Result<(), ApiError> {
+        let address = text(&caller["Member"], "Addr");
+        let current = text(&caller["Config"], "NodeName");
+        let is_new = is_empty && current == address;
+        if let Some(wanted) = self.node_name.take_if(|wanted| !is_new && wanted != current) {
+            warn(format_args!("ignoring node_name {wanted:?}: this machine is already the node {current:?}"));
+        }
+        if self.node_name.is_none() && self.node_meta.is_empty() {
+            return Ok(());
+        }
+
+        let name = self.node_name.as_deref().unwrap_or(current);
+        let listing: Value = api.get(&format!("catalog/node/{}", encoded(name))).await?;
+        let node = &listing["Node"];
+        let has_meta = self.node_meta.iter().all(|(key, value)| node["Meta"][key] == *value);
+        if name == current && node["Address"] == address && has_meta {
+            return Ok(());
+        }
+
+        // Only a node with an ID stands for the programs at its address.
+        let id = Some(text(node, "ID")).filter(|id| !id.is_empty()).map_or_else(random_node_id, str::to_owned);
+        let node = json!({ "ID": id, "Node": name, "Address": address, "NodeMeta": self.node_meta });
+        api.put("catalog/register", &node).await
+    }
+}
+
+fn random_node_id() -> String {
+    let hex = format!("{:032x}", rand::random::<u128>());
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+}
+
+/// Prints a refusal and counts it, so that one bad definition does not keep the others out of service.
+fn count_refusal(outcome: Result<(), ApiError>, label: &str) -> Result<usize, ApiError> {
+    match outcome {
+        Ok(()) => Ok(0),
+        Err(ApiError::Refused { body, .. }) => {
+            warn(format_args!("{label}: {body}"));
+            Ok(1)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+struct Entry {
+    definition: Definition,
+    check_ids: Vec<String>,
+    /// Each with the means to run it at once.
+    local_checks: Vec<(Rc<LocalCheck>, Rc<Notify>)>,
+    /// The service as the cluster listed it after its registration. Null for a check.
+    registered: Option<Value>,
+}
+
+impl Entry {
+    fn new(definition: Definition, args: &ConsulRegister, allows_scripts: bool) -> Result<Self, Failure> {
+        let mut entry = Self { definition, check_ids: Vec::new(), local_checks: Vec::new(), registered: None };
+        let label = entry.label();
+        let invalid = |reason: &str| Failure::new(code::INVALID_INPUT, format!("{label}: {reason}"));
+        for check in entry.definition.checks_mut() {
+            entry.check_ids.push(text(check, "id").to_owned());
+            if !args.once {
+                let local = LocalCheck::extract(check, allows_scripts || args.enable_script_checks);
+                let local = local.map_err(|reason| invalid(&reason))?;
+                entry.local_checks.extend(local.map(|check| (Rc::new(check), Rc::default())));
+            } else if !check["args"][0].is_null() {
+                return Err(invalid("a script check cannot run with --once"));
+            }
+        }
+        Ok(entry)
+    }
+
+    fn key(&self) -> (Kind, String) {
+        (self.definition.kind, self.definition.id.clone())
+    }
+
+    fn label(&self) -> String {
+        let Definition { kind, id, file, .. } = &self.definition;
+        format!("{}: {} {id:?}", file.display(), kind.name())
+    }
+
+    /// Registering without need would renew the TTL check of a dead instance.
+    fn is_registered(&self, services: &Value, checks: &Value) -> bool {
+        // A check without a type is an import's copy, which nothing runs.
+        self.registered == Some(self.listing(services))
+            && self.check_ids.iter().all(|id| !text(&checks[id], "Type").is_empty())
+    }
+
+    /// Returns the fields that a restore of an older registration could change.
+    fn listing(&self, services: &Value) -> Value {
+        if self.definition.kind == Kind::Check {
+            return Value::Null;
+        }
+        let service = &services[&self.definition.id];
+        let tags = (self.definition.body["enabletagoverride"] != true).then_some("Tags");
+        let fields = ["Service", "Address", "Port", "Meta", "Weights"].into_iter().chain(tags);
+        fields.map(|field| service[field].clone()).collect()
+    }
+
+    async fn register(&mut self, api: &Api) -> Result<(), ApiError> {
+        let path = format!("agent/{}/register?replace-existing-checks=true", self.definition.kind.name());
+        api.put(&path, &self.definition.body).await?;
+        // An instance that was removed for failing must not return as passing.
+        for check in self.definition.checks_mut() {
+            check["status"] = Value::Null;
+        }
+        self.local_checks.iter().for_each(|(_, wake)| wake.notify_one());
+
+        let services: Value = api.get("agent/services").await?;
+        let is_listed = self.definition.kind == Kind::Check || !services[&self.definition.id].is_null();
+        self.registered = is_listed.then(|| self.listing(&services));
+        // A closed output is no reason to stop the checks.
+        let _ = emit(format!("{} registered\n", escaped(&self.label())).as_bytes());
+        Ok(())
+    }
+}
+
+/// Runs a check and reports its results, until its definition is dropped.
+async fn report(api: Rc<Api>, check: Weak<LocalCheck>, wake: Rc<Notify>) {
+    while let Some(interval) = check.upgrade().map(|check| check.interval) {
+        // A registration ends the wait early.
+        let _ = timeout(interval, wake.notified()).await;
+        if let Some(check) = check.upgrade()
+            && let Some((status, output)) = check.run().await
+            && Rc::strong_count(&check) > 1
+        {
+            let path = format!("agent/check/update/{}", encoded(&check.id));
+            if let Err(error) = api.put(&path, &json!({ "Status": status, "Output": output })).await {
+                warn(format_args!("cannot report check {:?}: {error}", check.id));
+            }
+        }
+    }
+}

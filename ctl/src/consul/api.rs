@@ -1,0 +1,198 @@
+//! A client for Consul's HTTP API, as Consul or a member serves it.
+
+use std::{cell::Cell, env, fs, path::Path, time::Duration};
+
+use bytes::Bytes;
+use conclave_net::{
+    tls::{self, File, Pair, TlsFlags, TrustPolicy},
+    value::boolean,
+};
+use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use reqwest::{Method, Url, redirect::Policy};
+use rustls::ClientConfig;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::{
+    client::{Config, http_builder, innermost},
+    failure::{Failure, code},
+};
+
+/// The pauses between attempts. Together they outlast an election.
+const RETRY_PAUSES_MS: [u64; 7] = [50, 100, 250, 500, 1000, 2000, 3000];
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Enough for the names of several million keys.
+const MAX_REPLY_BYTES: usize = 512 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ApiError {
+    #[error("cannot reach {url}: {reason}")]
+    Unreachable { url: String, reason: String },
+    #[error("{url} returned status {status}: {body:.500}")]
+    Refused { url: String, status: u16, body: String },
+    #[error("{url} did not reply as Consul's API does: {reason}")]
+    Malformed { url: String, reason: String },
+}
+
+impl ApiError {
+    /// Whether the request may succeed later or on another member. Consul reports a missing leader with status 500.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Refused { status: 408 | 429 | 500 | 502..=504, .. })
+    }
+}
+
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        let code = if matches!(error, ApiError::Unreachable { .. }) { code::BAD_CONNECTION } else { code::ERROR };
+        Self::new(code, error.to_string())
+    }
+}
+
+pub(crate) struct Api {
+    http: reqwest::Client,
+    origins: Vec<String>,
+    current: Cell<usize>,
+    token: Option<String>,
+    has_hidden_results: Cell<bool>,
+}
+
+impl Api {
+    /// Creates a client for members, with the credentials of the global flags.
+    pub(crate) fn cluster(addresses: &[String], config: &Config) -> Result<Self, Failure> {
+        let tls = config.tls().cloned();
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        Self::new(addresses, scheme, tls, config.consul_token(), config.command_timeout)
+    }
+
+    /// Creates a client for Consul, with the environment variables of Consul's own commands.
+    pub(crate) fn consul(address: &str, timeout: Duration) -> Result<Self, Failure> {
+        let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+        let file = |name: &str| variable(name).map(|path| File::new(name, Path::new(&path)));
+        let token =
+            match variable("CONSUL_HTTP_TOKEN_FILE") {
+                Some(path) => Some(fs::read_to_string(&path).map_err(|error| {
+                    Failure::bad_args(format!("cannot read CONSUL_HTTP_TOKEN_FILE {path}: {error}"))
+                })?),
+                None => variable("CONSUL_HTTP_TOKEN"),
+            };
+        let token = token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned());
+
+        let prefers_tls = variable("CONSUL_HTTP_SSL").and_then(|value| boolean(&value)) == Some(true);
+        if !prefers_tls && !address.starts_with("https://") {
+            return Self::new(&[address.to_owned()], "http", None, token, timeout);
+        }
+        let trust = file("CONSUL_CACERT").map_or(TrustPolicy::System, TrustPolicy::File);
+        let pair = file("CONSUL_CLIENT_CERT").zip(file("CONSUL_CLIENT_KEY"));
+        let pair = pair.map(|(certificate, key)| Pair { certificate, key });
+        let tls = tls::client_config(&TlsFlags::default(), &trust, pair.as_ref()).map_err(Failure::bad_args)?;
+        Self::new(&[address.to_owned()], "https", Some(tls), token, timeout)
+    }
+
+    fn new(
+        addresses: &[String],
+        default_scheme: &str,
+        tls: Option<ClientConfig>,
+        token: Option<String>,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        if addresses.is_empty() {
+            return Err(Failure::bad_args("--to is required: the addresses of the members' --listen-consul-urls"));
+        }
+        let origins =
+            addresses.iter().map(|address| origin(address.trim(), default_scheme)).collect::<Result<_, _>>()?;
+        // A redirect would take the token to another server.
+        let builder = http_builder(tls).redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT).read_timeout(timeout);
+        let http = builder.build().map_err(|error| Failure::new(code::ERROR, innermost(&error)))?;
+        Ok(Self { http, origins, current: Cell::new(0), token, has_hidden_results: Cell::new(false) })
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    /// Whether any reply said that it omits entries which the token may not read.
+    pub(crate) fn has_hidden_results(&self) -> bool {
+        self.has_hidden_results.get()
+    }
+
+    /// Reads a path below `/v1/`. Consul sends null for many empty lists, which gives the default value.
+    pub(crate) async fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T, ApiError> {
+        self.send(Method::GET, path, Bytes::new()).await
+    }
+
+    pub(crate) async fn put(&self, path: &str, body: &Value) -> Result<(), ApiError> {
+        self.send::<Value>(Method::PUT, path, body.to_string().into()).await.map(drop)
+    }
+
+    /// Sends a request that is safe to repeat, and tries the addresses in turn.
+    pub(crate) async fn send<T: DeserializeOwned + Default>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<T, ApiError> {
+        let mut pauses = RETRY_PAUSES_MS.into_iter();
+        loop {
+            let current = self.current.get();
+            let url = format!("{}/v1/{path}", self.origins[current]);
+            match (self.attempt(method.clone(), url, body.clone()).await, pauses.next()) {
+                (Err(error), Some(pause)) if error.is_transient() => {
+                    self.current.set((current + 1) % self.origins.len());
+                    tokio::time::sleep(Duration::from_millis(pause)).await;
+                }
+                (outcome, _) => return outcome,
+            }
+        }
+    }
+
+    async fn attempt<T: DeserializeOwned + Default>(
+        &self,
+        method: Method,
+        url: String,
+        body: Bytes,
+    ) -> Result<T, ApiError> {
+        let unreachable = |error: reqwest::Error| ApiError::Unreachable { url: url.clone(), reason: innermost(&error) };
+        let is_read = method == Method::GET;
+        let mut request = self.http.request(method, &url).body(body);
+        if let Some(token) = &self.token {
+            request = request.header("X-Consul-Token", token);
+        }
+        let mut response = request.send().await.map_err(unreachable)?;
+        if response.headers().get("X-Consul-Results-Filtered-By-ACLs").is_some_and(|value| value == "true") {
+            self.has_hidden_results.set(true);
+        }
+
+        let mut reply = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+            if reply.len() + chunk.len() > MAX_REPLY_BYTES {
+                return Err(ApiError::Malformed { url, reason: format!("more than {MAX_REPLY_BYTES} bytes") });
+            }
+            reply.extend_from_slice(&chunk);
+        }
+
+        match response.status().as_u16() {
+            // The index distinguishes a prefix without keys from an unknown route.
+            404 if is_read && response.headers().contains_key("X-Consul-Index") => Ok(T::default()),
+            200 if !is_read && reply.is_empty() => Ok(T::default()),
+            // A failed transaction describes its errors in JSON.
+            200 | 409 => serde_json::from_slice::<Option<T>>(&reply)
+                .map(Option::unwrap_or_default)
+                .map_err(|error| ApiError::Malformed { url, reason: error.to_string() }),
+            status => Err(ApiError::Refused { url, status, body: String::from_utf8_lossy(&reply).trim().to_owned() }),
+        }
+    }
+}
+
+fn origin(address: &str, default_scheme: &str) -> Result<String, Failure> {
+    let url = if address.contains("://") { address.to_owned() } else { format!("{default_scheme}://{address}") };
+    Url::parse(&url)
+        .ok()
+        .filter(|url| ["http", "https"].contains(&url.scheme()) && url.path() == "/" && url.username().is_empty())
+        .map(|url| url.origin().ascii_serialization())
+        .ok_or_else(|| Failure::bad_args(format!("invalid address {address:?}: expected [http[s]://]HOST:PORT")))
+}
+
+/// Encodes a name as one path segment, so that URL parsing cannot resolve a `..` inside it.
+pub(crate) fn encoded(name: &str) -> PercentEncode<'_> {
+    utf8_percent_encode(name, NON_ALPHANUMERIC)
+}

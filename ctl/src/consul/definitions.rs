@@ -1,0 +1,282 @@
+//! Reads the services and checks of a Consul agent's configuration, as bodies for the `agent/*` routes.
+//!
+//! Field names lose their case and underscores, which neither Consul nor a member distinguishes. The member validates
+//! the values.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use serde_json::{Map, Value};
+
+use super::{
+    hcl::{self, as_list},
+    text,
+};
+use crate::failure::{Failure, code};
+
+const MAX_FILE_BYTES: u64 = 4 << 20;
+
+/// Services come first, because checks refer to them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Service,
+    Check,
+}
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Service => "service",
+            Self::Check => "check",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Definition {
+    pub(crate) kind: Kind,
+    pub(crate) id: String,
+    pub(crate) file: PathBuf,
+    pub(crate) body: Value,
+}
+
+impl Definition {
+    /// Returns a service's checks, or the check itself. Each is an object with an `id`.
+    pub(crate) fn checks_mut(&mut self) -> Vec<&mut Value> {
+        match self.kind {
+            Kind::Service => self.body["checks"].as_array_mut().into_iter().flatten().collect(),
+            Kind::Check => vec![&mut self.body],
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Definitions {
+    pub(crate) entries: BTreeMap<(Kind, String), Definition>,
+    pub(crate) node_name: Option<String>,
+    pub(crate) node_meta: Map<String, Value>,
+    pub(crate) allows_scripts: bool,
+    /// Describes the parts of the files that have no effect.
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Definitions {
+    /// Reads files in the given order, and those of a directory in the order of their names.
+    pub(crate) fn read(paths: &[PathBuf]) -> Result<Self, Failure> {
+        let invalid = |path: &Path, reason| Failure::new(code::INVALID_INPUT, format!("{}: {reason}", path.display()));
+        let mut definitions = Self::default();
+        for path in paths {
+            for file in files(path).map_err(|error| invalid(path, error.to_string()))? {
+                let added = parse(&file).and_then(|settings| definitions.add_file(&file, settings));
+                added.map_err(|reason| invalid(&file, reason))?;
+            }
+        }
+        definitions.attach_checks();
+        Ok(definitions)
+    }
+
+    fn add_file(&mut self, file: &Path, settings: Value) -> Result<(), String> {
+        let mut ignored = Vec::new();
+        for (name, value) in object(settings, "the file")? {
+            match folded(&name).as_str() {
+                "service" | "services" => as_list(value).into_iter().try_for_each(|one| self.add_service(file, one))?,
+                "check" | "checks" => {
+                    as_list(value)
+                        .into_iter()
+                        .try_for_each(|one| self.add(Kind::Check, file, fields(one, "a check")?))?;
+                }
+                "nodename" => self.node_name = Some(value.as_str().ok_or("node_name must be a string")?.to_owned()),
+                "nodemeta" => self.node_meta.extend(object(simplified(value), "node_meta")?),
+                "enablescriptchecks" | "enablelocalscriptchecks" => self.allows_scripts |= value == true,
+                _ => ignored.push(name),
+            }
+        }
+        if !ignored.is_empty() {
+            self.warn(file, &format!("ignoring {}", ignored.join(", ")));
+        }
+        Ok(())
+    }
+
+    fn add_service(&mut self, file: &Path, given: Value) -> Result<(), String> {
+        let mut service = fields(given, "a service")?;
+        let id = id_of(&service, Kind::Service)?;
+        if !text(&service, "kind").is_empty() {
+            self.warn(file, &format!("ignoring service {id:?}, which is part of the service mesh"));
+            return Ok(());
+        }
+        if !remove(&mut service, "connect").is_null() {
+            self.warn(file, &format!("ignoring connect in service {id:?}: there is no service mesh"));
+        }
+
+        // Consul numbers the checks in this order.
+        let mut given = ["checks", "check"].map(|field| as_list(remove(&mut service, field))).concat();
+        given.retain(|check| !check.as_object().is_some_and(Map::is_empty));
+        let is_numbered = given.len() > 1;
+        let mut checks = Vec::new();
+        for (number, check) in (1..).zip(given) {
+            let mut check = fields(check, "a check")?;
+            if check["id"].is_null() || check["id"] == "" {
+                check["id"] =
+                    if is_numbered { format!("service:{id}:{number}") } else { format!("service:{id}") }.into();
+            }
+            checks.push(check);
+        }
+        service["checks"] = checks.into();
+        self.add(Kind::Service, file, service)
+    }
+
+    fn add(&mut self, kind: Kind, file: &Path, mut body: Value) -> Result<(), String> {
+        let id = id_of(&body, kind)?;
+        body["id"] = id.as_str().into();
+        if kind == Kind::Check && body["name"].is_null() {
+            body["name"] = id.as_str().into();
+        }
+        let definition = Definition { kind, id: id.clone(), file: file.to_owned(), body };
+        if let Some(earlier) = self.entries.insert((kind, id), definition) {
+            self.warn(file, &format!("{} {:?} replaces that of {}", kind.name(), earlier.id, earlier.file.display()));
+        }
+        Ok(())
+    }
+
+    /// Moves checks into the service that they name, so that it is never registered without them.
+    fn attach_checks(&mut self) {
+        for (key, check) in self.entries.split_off(&(Kind::Check, String::new())) {
+            let service = self.entries.get_mut(&(Kind::Service, text(&check.body, "serviceid").to_owned()));
+            if let Some(checks) = service.and_then(|service| service.body["checks"].as_array_mut()) {
+                checks.push(check.body);
+            } else {
+                self.entries.insert(key, check);
+            }
+        }
+    }
+
+    fn warn(&mut self, file: &Path, warning: &str) {
+        self.warnings.push(format!("{}: {warning}", file.display()));
+    }
+}
+
+fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|file| !file.is_dir() && file.extension().is_some_and(|suffix| suffix == "json" || suffix == "hcl"));
+    files.sort();
+    Ok(files)
+}
+
+fn parse(file: &Path) -> Result<Value, String> {
+    let mut source = String::new();
+    let read = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut source));
+    if read.map_err(|error| error.to_string())? as u64 > MAX_FILE_BYTES {
+        return Err(format!("the file has more than {MAX_FILE_BYTES} bytes"));
+    }
+    let source = source.trim_start_matches('\u{feff}');
+    let is_named_json = file.extension().is_some_and(|suffix| suffix == "json") && !source.trim().is_empty();
+    if is_named_json || source.trim_start().starts_with('{') {
+        serde_json::from_str(source).map_err(|error| format!("invalid JSON: {error}"))
+    } else {
+        hcl::parse(source)
+    }
+}
+
+fn id_of(body: &Value, kind: Kind) -> Result<String, String> {
+    let id = [&body["id"], &body["name"]].into_iter().find(|id| !id.is_null() && **id != "");
+    id.and_then(Value::as_str)
+        .map(str::to_owned)
+        .ok_or_else(|| format!("a {} needs a string as its name and id", kind.name()))
+}
+
+/// Returns the object of a service or check with uniform field names.
+fn fields(given: Value, description: &str) -> Result<Value, String> {
+    let mut fields = Map::new();
+    for (given_name, value) in object(given, description)? {
+        let name = folded(&given_name);
+        let repeated = match name.as_str() {
+            // Requests carry the command's credentials.
+            "token" => None,
+            "check" | "checks" => fields.insert(name, value),
+            "checkid" => fields.insert("id".to_owned(), value),
+            "scriptargs" => fields.insert("args".to_owned(), value),
+            _ => fields.insert(name, simplified(value)),
+        };
+        if repeated.is_some() {
+            return Err(format!("{description} has {given_name} more than once"));
+        }
+    }
+    Ok(fields.into())
+}
+
+/// Joins repeated blocks, such as two of `meta`, and reads `80.0` as a whole number.
+fn simplified(value: Value) -> Value {
+    match value {
+        Value::Array(blocks) if !blocks.is_empty() && blocks.iter().all(Value::is_object) => {
+            Value::Object(blocks.iter().filter_map(Value::as_object).flat_map(Map::clone).collect())
+        }
+        Value::Number(number) => number.to_string().trim_end_matches(".0").parse().unwrap_or(Value::Number(number)),
+        other => other,
+    }
+}
+
+fn object(value: Value, description: &str) -> Result<Map<String, Value>, String> {
+    match value {
+        Value::Object(fields) => Ok(fields),
+        _ => Err(format!("{description} must be an object")),
+    }
+}
+
+pub(super) fn remove(object: &mut Value, field: &str) -> Value {
+    object.as_object_mut().and_then(|fields| fields.remove(field)).unwrap_or_default()
+}
+
+fn folded(name: &str) -> String {
+    name.replace('_', "").to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(files: &[(&str, &str)]) -> Result<Definitions, Failure> {
+        let dir = tempfile::tempdir()?;
+        files.iter().try_for_each(|(name, source)| fs::write(dir.path().join(name), source))?;
+        Definitions::read(&[dir.path().to_owned()])
+    }
+
+    #[test]
+    fn files_of_both_formats_are_combined() -> Result<(), Failure> {
+        let service = r#"data_dir = "/x"
+            service { name = "web" meta { A_b = "1" } meta { c = "2" } check { ttl = "1s" } checks = [{ ttl = "2s" }] }"#;
+        let check = "\u{feff}{\"Check\": {\"CheckID\": \"disk\", \"service_id\": \"web\", \"TTL\": \"3s\"}}\r\n";
+        let definitions = read(&[("a.json", check), ("b.hcl", service), ("consul.env", "?"), ("empty.json", "")])?;
+
+        let bodies: Vec<_> = definitions.entries.into_values().map(|entry| entry.body).collect();
+        let checks = json!([
+            { "id": "service:web:1", "ttl": "2s" },
+            { "id": "service:web:2", "ttl": "1s" },
+            { "id": "disk", "name": "disk", "serviceid": "web", "ttl": "3s" },
+        ]);
+        assert_eq!(bodies, [json!({ "id": "web", "name": "web", "meta": { "A_b": "1", "c": "2" }, "checks": checks })]);
+        assert!(definitions.warnings.concat().ends_with("b.hcl: ignoring data_dir"));
+        Ok(())
+    }
+
+    #[test]
+    fn errors_name_the_file_and_the_cause() {
+        for (source, cause) in [
+            ("service { port = 1 }", "a service needs a string as its name"),
+            ("services = [1]", "a service must be an object"),
+            ("check { name = \"a\" Name = \"b\" }", "a check has name more than once"),
+            ("{\"service\": {},}", "invalid JSON: trailing comma at line 1"),
+        ] {
+            let failure = read(&[("a.hcl", source)]).expect_err(source);
+            assert!(failure.text().contains(&format!("a.hcl: {cause}")), "{failure}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Runs an HTTP, TCP or script check on this machine, as Consul's agent does.
+//!
+//! The cluster knows it as a TTL check, so it also fails if this process or its machine does.
+
+use std::{cell::Cell, collections::BTreeMap, ffi::OsString, io, process::Stdio, time::Duration};
+
+use conclave_net::value;
+use reqwest::{Method, RequestBuilder, redirect::Policy};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::{
+    io::AsyncReadExt,
+    net::{TcpStream, unix::pipe},
+    time::timeout,
+};
+
+use super::{definitions::remove, text};
+use crate::{
+    client::{http_builder, innermost, skip_verification},
+    supervisor::Tree,
+};
+
+const PASSING: &str = "passing";
+const WARNING: &str = "warning";
+const CRITICAL: &str = "critical";
+
+// These four are Consul's.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_OUTPUT_BYTES: u64 = 4096;
+
+/// Added to the TTL, so that a report can move on from a member that does not respond.
+const REPORT_ALLOWANCE: Duration = Duration::from_secs(15);
+
+enum Probe {
+    Http(Box<RequestBuilder>),
+    Tcp(String),
+    Script(Vec<OsString>),
+}
+
+pub(crate) struct LocalCheck {
+    pub(crate) id: String,
+    pub(crate) interval: Duration,
+    timeout: Duration,
+    probe: Probe,
+    thresholds: Thresholds,
+}
+
+impl LocalCheck {
+    /// Takes the probe out of a check's definition, and leaves a TTL check. Returns `None` for other kinds of check.
+    pub(crate) fn extract(check: &mut Value, allows_scripts: bool) -> Result<Option<Self>, String> {
+        let is_set = |field: &&str| !text(check, field).is_empty() || check[*field] == true;
+        if ["ttl", "tlsservername", "tcpusetls", "dockercontainerid"].iter().any(is_set) {
+            return Ok(None);
+        }
+        let words: Vec<String> = take(check, "args")?;
+        let (probe, default_timeout) = if !words.is_empty() {
+            if !allows_scripts {
+                return Err("a script check needs --enable-script-checks".to_owned());
+            }
+            (Probe::Script(words.into_iter().map(OsString::from).collect()), SCRIPT_TIMEOUT)
+        } else if !text(check, "http").is_empty() {
+            (Probe::Http(Box::new(http_request(check)?)), NETWORK_TIMEOUT)
+        } else if !text(check, "tcp").is_empty() {
+            let address: String = take(check, "tcp")?;
+            (
+                Probe::Tcp(if address.starts_with(':') { format!("localhost{address}") } else { address }),
+                NETWORK_TIMEOUT,
+            )
+        } else {
+            return Ok(None);
+        };
+
+        let interval = duration(check, "interval")?.ok_or("interval is required")?.max(MIN_INTERVAL);
+        let timeout = duration(check, "timeout")?.unwrap_or(default_timeout);
+        let critical = take(check, "failuresbeforecritical")?;
+        let thresholds = Thresholds {
+            passing: take(check, "successbeforepassing")?,
+            warning: take::<Option<u16>>(check, "failuresbeforewarning")?.unwrap_or(critical),
+            critical,
+            ..Thresholds::default()
+        };
+        // After a restart, the first report waits for a threshold.
+        let ttl = interval * u32::from(thresholds.passing.max(1)) + timeout + REPORT_ALLOWANCE;
+        check["ttl"] = format!("{}s", ttl.as_secs()).into();
+        Ok(Some(Self { id: text(check, "id").to_owned(), interval, timeout, probe, thresholds }))
+    }
+
+    /// Runs the check once. Returns its status and output, once any threshold has been reached.
+    pub(crate) async fn run(&self) -> Option<(&'static str, String)> {
+        let outcome = match &self.probe {
+            Probe::Http(request) => self.request(request).await,
+            Probe::Tcp(address) => self.connect(address).await,
+            Probe::Script(words) => self.execute(words).await,
+        };
+        let (status, output) = outcome.unwrap_or_else(|error| (CRITICAL, innermost(&error)));
+        Some((self.thresholds.record(status)?, output))
+    }
+
+    async fn request(&self, request: &RequestBuilder) -> io::Result<(&'static str, String)> {
+        let request = request.try_clone().ok_or(io::ErrorKind::InvalidInput)?;
+        let mut response = request.timeout(self.timeout).send().await.map_err(io::Error::other)?;
+        // An unread body would reset the application's connection.
+        while let Ok(Some(_)) = response.chunk().await {}
+        let status = match response.status().as_u16() {
+            200..=299 => PASSING,
+            429 => WARNING,
+            _ => CRITICAL,
+        };
+        Ok((status, format!("HTTP {}", response.status())))
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<(&'static str, String)> {
+        timeout(self.timeout, TcpStream::connect(address)).await??;
+        Ok((PASSING, format!("connected to {address}")))
+    }
+
+    async fn execute(&self, words: &[OsString]) -> io::Result<(&'static str, String)> {
+        let (reader, stdout) = io::pipe()?;
+        let stderr = stdout.try_clone()?;
+        let mut reader = pipe::Receiver::from_owned_fd(reader.into())?;
+        let mut tree = Tree::spawn(words, |command| {
+            command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+        })?;
+
+        let mut output = Vec::new();
+        let finished = async {
+            (&mut reader).take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
+            tokio::io::copy(&mut reader, &mut tokio::io::sink()).await?;
+            tree.wait().await
+        };
+        let Ok(exit) = timeout(self.timeout, finished).await else {
+            tree.kill().await?;
+            return Ok((CRITICAL, format!("the script timed out after {:?}", self.timeout)));
+        };
+
+        let status = match exit?.code() {
+            Some(0) => PASSING,
+            Some(1) => WARNING,
+            _ => CRITICAL,
+        };
+        Ok((status, String::from_utf8_lossy(&output).into_owned()))
+    }
+}
+
+/// Changes the status only after enough results in a row.
+#[derive(Default)]
+struct Thresholds {
+    passing: u16,
+    warning: u16,
+    critical: u16,
+    successes: Cell<u16>,
+    failures: Cell<u16>,
+    status: Cell<Option<&'static str>>,
+}
+
+impl Thresholds {
+    fn record(&self, result: &'static str) -> Option<&'static str> {
+        let has_failed = result == CRITICAL;
+        let (growing, ended) =
+            if has_failed { (&self.failures, &self.successes) } else { (&self.successes, &self.failures) };
+        ended.set(0);
+        growing.set(growing.get().saturating_add(1));
+
+        if growing.get() >= if has_failed { self.critical } else { self.passing } {
+            self.status.set(Some(result));
+        } else if self.failures.get() >= self.warning.max(1) && self.status.get() == Some(PASSING) {
+            self.status.set(Some(WARNING));
+        }
+        self.status.get()
+    }
+}
+
+fn http_request(check: &mut Value) -> Result<RequestBuilder, String> {
+    let tls = if take(check, "tlsskipverify")? { skip_verification() } else { None };
+    let redirects = if take(check, "disableredirects")? { Policy::none() } else { Policy::default() };
+    let client = http_builder(tls).redirect(redirects).pool_max_idle_per_host(0).user_agent("Consul Health Check");
+    let client = client.build().map_err(|error| innermost(&error))?;
+
+    let method = match take::<String>(check, "method")?.as_str() {
+        "" => Method::GET,
+        name => name.parse().map_err(|_| format!("invalid method {name:?}"))?,
+    };
+    let mut request = client.request(method, take::<String>(check, "http")?).body(take::<String>(check, "body")?);
+    for (name, values) in take::<BTreeMap<String, Vec<String>>>(check, "header")? {
+        request = values.iter().fold(request, |request, value| request.header(&name, value));
+    }
+    let request = request.build().map_err(|error| format!("invalid http or header: {}", innermost(&error)))?;
+    Ok(RequestBuilder::from_parts(client, request))
+}
+
+fn take<T: DeserializeOwned + Default>(check: &mut Value, field: &str) -> Result<T, String> {
+    let given = serde_json::from_value::<Option<T>>(remove(check, field));
+    given.map(Option::unwrap_or_default).map_err(|error| format!("invalid {field}: {error}"))
+}
+
+/// Returns `None` if the field is absent or zero.
+fn duration(check: &mut Value, field: &str) -> Result<Option<Duration>, String> {
+    let given: String = take(check, field)?;
+    match value::duration(&given) {
+        None if !given.is_empty() => Err(format!("invalid {field}: {given:?} is not a duration such as \"10s\"")),
+        parsed => Ok(parsed.filter(|duration| !duration.is_zero())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_changes_after_enough_results_in_a_row() {
+        let thresholds = Thresholds { passing: 2, warning: 2, critical: 3, ..Thresholds::default() };
+        assert_eq!(thresholds.record(PASSING), None);
+        let results = [PASSING, CRITICAL, CRITICAL, CRITICAL, PASSING, CRITICAL, CRITICAL];
+        let statuses = [PASSING, PASSING, WARNING, CRITICAL, CRITICAL, CRITICAL, CRITICAL];
+        assert_eq!(results.map(|result| thresholds.record(result)), statuses.map(Some));
+    }
+}
