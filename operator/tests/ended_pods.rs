@@ -44,6 +44,15 @@ fn a_terminal_phase_overrides_container_states() {
 }
 
 #[test]
+fn a_recovery_command_that_fails_rejects_its_disk() {
+    for (code, expected) in [(1, PodState::Rejected), (137, PodState::Waiting)] {
+        let status = container("Running", &json!({ "waiting": {} }), &json!({ "terminated": { "exitCode": code } }));
+        let recovery = pod(&Start::Recover { lost: ClusterId(1) }, &status);
+        assert_eq!(observe::pods(&plain_cluster(), &[recovery], &BTreeMap::new()).unwrap()[&Serial(3)].state, expected);
+    }
+}
+
+#[test]
 fn a_terminal_pod_is_reported_and_not_dialled() {
     let status = json!({ "status": { "phase": "Failed", "reason": "Evicted", "podIP": "127.0.0.2" } });
     let objects =

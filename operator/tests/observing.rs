@@ -89,15 +89,15 @@ fn pod_state_follows_container_status() {
         (container("Succeeded", &ended(0), &none), PodState::Done, 20),
         (leaving, PodState::Leaving, 30),
     ] {
-        let created = manifest::pod(
-            &cluster(&json!({ "version": "0.4.1" })),
-            Serial(3),
-            &Start::Recover { lost: ClusterId(0xcd) },
-        );
+        let (start, mode) = match state {
+            PodState::Done => (Start::Recover { lost: ClusterId(0xcd) }, Mode::Recover),
+            _ => (Start::Resume { cluster: None, member: None }, Mode::Resume(None)),
+        };
+        let created = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &start);
         let pods = observe::pods(&plain_cluster(), &[stored(&created, &status)], &BTreeMap::new()).unwrap();
         let pod = &pods[&Serial(3)];
         assert_eq!((pod.state, pod.since_s, pod.stamp), (state, CREATED_S + since_s, STAMP), "{status}");
-        assert_eq!((pod.mode, pod.node_gone), (Mode::Recover, false));
+        assert_eq!((pod.mode, pod.node_gone), (mode, false));
     }
 }
 

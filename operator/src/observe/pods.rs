@@ -107,6 +107,8 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     }
     // Between restarts, the last exit decides.
     match code_and_time(server) {
+        // The recovery command reads only its disk, and reports no cause. Higher codes come from signals.
+        Some((1..128, at_s)) if mode_of(pod) == Some(Mode::Recover) => (PodState::Rejected, at_s),
         Some((_, at_s)) if rejected_its_disk(server) => (PodState::Rejected, at_s),
         end => (PodState::Waiting, end.map_or(created_s, |(_, at_s)| at_s)),
     }

@@ -304,7 +304,8 @@ pub enum PodState {
         /// Its predecessors ended too, so it is not recreated yet.
         backing_off: bool,
     },
-    /// The server reports that the disk does not hold its member's data, or a restore failed. A restart will not help.
+    /// The server reports that the disk does not hold its member's data, or a restore or recovery failed. A restart
+    /// will not help.
     Rejected,
     /// The Pod is being deleted, and may still be running.
     Leaving,
