@@ -1,10 +1,19 @@
 //! Deletes etcd's files from a converted member, which may be running.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs::{self, File},
+    io::{self, Read},
+    path::Path,
+};
 
-use conclave_node::datadir::{Conversion, DataDirError, etcd};
+use conclave_node::datadir::{Conversion, DataDirError, etcd, read_identity};
+use conclave_state::etcd_file::Wal;
+use conclave_storage::fs::RealIo;
 
 use super::{ConversionError, EtcdPaths, Phase, io_error};
+
+/// The first records of a WAL segment, which name its member, fit in this.
+const WAL_HEADER_BYTES: u64 = 4096;
 
 impl EtcdPaths {
     /// Deletes etcd's database, snapshots and WAL. etcd stays blocked.
@@ -25,6 +34,7 @@ impl EtcdPaths {
         if source.is_some_and(|source| !source.committed) {
             return Err(ConversionError::NotCommitted);
         }
+        self.check_wal_owner()?;
 
         let _lock = self.database().exists().then(|| self.lock_database()).transpose()?;
         etcd::move_log_out_of_member(dir).map_err(|error| match error {
@@ -40,6 +50,25 @@ impl EtcdPaths {
         ["0.tmp", "1.tmp"].into_iter().try_for_each(|name| delete(&self.wal().join(name)))?;
         delete(&dir.join(etcd::SNAPSHOTS))?;
         delete(&dir.join(etcd::MEMBER))
+    }
+
+    /// A mistaken `--wal-dir` may name the WAL of another etcd on this machine.
+    fn check_wal_owner(&self) -> Result<(), ConversionError> {
+        let Some(wal_dir) = &self.wal_dir else { return Ok(()) };
+        let Some(segment) = self.wal_segments()?.into_iter().next() else { return Ok(()) };
+
+        let mut header = Vec::new();
+        let file = File::open(&segment).map_err(io_error(&segment))?;
+        file.take(WAL_HEADER_BYTES).read_to_end(&mut header).map_err(io_error(&segment))?;
+        let mut wal = Wal::new(0);
+        // The header may end within a later record, which is an error after the IDs have been read.
+        drop(wal.read_segment(header.as_slice(), false));
+        let (_, owner) = wal.ids();
+
+        match read_identity(&RealIo::read_only(&self.data_dir)) {
+            Ok(Some(identity)) if identity.member == owner => Ok(()),
+            _ => Err(ConversionError::ForeignWal(wal_dir.clone())),
+        }
     }
 }
 

@@ -67,6 +67,10 @@ pub enum ConversionError {
     NoEtcdData(PathBuf),
     #[error("{0}: no WAL files found; set the --wal-dir that etcd used")]
     NoWal(PathBuf),
+    #[error(
+        "{0} does not hold this member's WAL. Nothing was changed. Correct --wal-dir, or omit it to keep those files"
+    )]
+    ForeignWal(PathBuf),
     #[error("{0}: etcd is still running on it")]
     EtcdRunning(PathBuf),
     #[error("{0} is in use. Stop the member first")]

@@ -100,7 +100,10 @@ fn a_member_is_checked_converted_rolled_back_and_cleaned_up() -> Result<()> {
     assert_eq!((checksums(&dir)?, fs::read_dir(&dir)?.count()), (files, 1));
 
     start_as(&mut cluster, Kind::Conclave, &[0])?;
-    succeeds(&cluster, 0, "cleanup")?;
+    let other = Cluster::start(Kind::Etcd, 1, 1)?;
+    let other_wal = other.members[0].data_dir.join("member/wal");
+    refuses(&cluster, 0, &format!("cleanup --wal-dir={}", other_wal.display()), "does not hold this member's WAL")?;
+    succeeds(&cluster, 0, "cleanup --wal-dir='etcd data/member/wal'")?;
     ctl(&cluster, 0, "put new 1")?;
     cluster.kill(0)?;
     assert_etcd_is_blocked(&cluster, 0)?;
