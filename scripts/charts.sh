@@ -145,7 +145,9 @@ for chart in conclave-operator conclave-cluster; do
 done
 omits 'port: (dns|consul|xds|zookeeper)' trial conclave-cluster --values charts/conclave-cluster/ci/protocols-values.yaml \
   --set-json 'networkPolicy.clients=[],networkPolicy.dnsClients=[]'
-omits '^  name: "(billing|.*_.*)"' copy conclave-cluster --set restore.place.claim=backups --set-json 'users={"billing": [], "app_user": []}'
+omits '^  name: "(billing|.*_.*)"' copy conclave-cluster --set prefixUserResources=true --set-json 'users={"billing": [], "app_user": []}'
+# A tool that cannot see the installed resources must not rename them.
+omits 'userName' copy conclave-cluster --set restore.place.claim=backups --set-json 'users={"billing": []}'
 omits ': 2024([,}]|$)' trial conclave-operator --set-string namespace=2024
 omits '^kind: (Cluster|Custom)' trial conclave-operator --values charts/conclave-operator/ci/namespaced-values.yaml
 omits '^  name: "conclave-operator-(nodes|view|edit)"' conclave conclave-operator --set namespace=shop

@@ -47,6 +47,8 @@ users: {}
 passwordSecrets: {}
 ## @param zookeeperAccess Whether users' certificates work on the ZooKeeper port, as `{billing: false}`. Defaults to true, except for read-only users
 zookeeperAccess: {}
+## @param prefixUserResources Names `ConclaveUser` resources `CLUSTER.USER`. With `helm template` or Argo CD, set it if another cluster has those users
+prefixUserResources: false
 ## @param rootPasswordSecret Password of `root`, as `{name: SECRET, key: KEY}`. The Secret needs the label `conclave.dev/cluster`
 rootPasswordSecret: {}
 

@@ -10,8 +10,10 @@
 {{- end }}
 {{- /* The cluster of each existing ConclaveUser. `helm template` sees none. */}}
 {{- $clusterOf := dict }}
+{{- $existing := dict }}
 {{- if and .Values.users (.Capabilities.APIVersions.Has "conclave.dev/v1alpha1/ConclaveUser") }}
-{{- range (lookup "conclave.dev/v1alpha1" "ConclaveUser" .Release.Namespace "").items }}
+{{- $existing = lookup "conclave.dev/v1alpha1" "ConclaveUser" .Release.Namespace "" }}
+{{- range $existing.items }}
 {{- $_ := set $clusterOf .metadata.name .spec.cluster }}
 {{- end }}
 {{- end }}
@@ -19,7 +21,7 @@
 {{- /* A resource keeps its name. A new one is named after its user, unless that is invalid or another cluster may have it. */}}
 {{- $name := printf "%s.%s" $cluster $user }}
 {{- $claim := printf "conclave-user/%s" $user }}
-{{- $isTaken := or $.Values.restore (hasKey $clusterOf $user) (hasKey $.Release $claim) }}
+{{- $isTaken := or $.Values.prefixUserResources (and $existing $.Values.restore) (hasKey $clusterOf $user) (hasKey $.Release $claim) }}
 {{- if not (regexMatch "^[a-z0-9]+((-+|[.])[a-z0-9]+)*$" $user) }}
 {{- $name = printf "%s.user-%s" $cluster (sha256sum $user | trunc 8) }}
 {{- else if or (eq (get $clusterOf $user) $cluster) (not (or $isTaken (hasKey $clusterOf $name))) }}
