@@ -269,6 +269,22 @@ impl World {
         self.submit(Pending { by: Requester::Client(client), member, query });
     }
 
+    /// Races a renewal with the apply of a revocation that may just have committed. Random renewals rarely meet one.
+    pub(super) fn renew_revoked_lease(&mut self, leader: usize) {
+        // Saved seeds have no situation, and keep their meaning.
+        if self.options.situation.is_none() || self.healing {
+            return;
+        }
+        let revoked = self.pending().find_map(|pending| match &pending.query {
+            ClientRequest::Write(Write { command: Kind::LeaseRevoke(revoke), .. }) => Some(LeaseId(revoke.id)),
+            _ => None,
+        });
+        if let Some(lease) = revoked.filter(|_| self.serving().contains(&leader)) {
+            let query = ClientRequest::Lease { lease, op: LeaseOp::Renew { stream: 0 }, called: self.clocks() };
+            self.submit(Pending { by: Requester::Nobody, member: leader, query });
+        }
+    }
+
     pub(super) fn renewed(
         &mut self,
         by: Requester,

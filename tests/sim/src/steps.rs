@@ -158,6 +158,9 @@ impl World {
             }
             self.record_raft_status(id, before, raft_status);
             self.observe(&Observation::RaftStatus(id, raft_status));
+            if raft_status.leading && raft_status.commit > before.commit {
+                self.renew_revoked_lease(index);
+            }
         }
     }
 
