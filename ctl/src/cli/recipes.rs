@@ -121,7 +121,7 @@ pub(crate) enum Queue {
         #[arg(long, default_value = "1h", value_parser = millis)]
         remember: u32,
     },
-    /// Add a job, or one per line of the standard input, and print the IDs
+    /// Add a job, or one per non-blank line of the standard input, and print the IDs
     Put {
         name: String,
         body: Option<OsString>,
@@ -177,7 +177,7 @@ pub(crate) enum Topic {
         #[arg(long, default_value = "168h", value_parser = value::duration)]
         keep_for: Duration,
     },
-    /// Append a value, or each line of the standard input, to the partition of a key
+    /// Append a value, or each non-blank line of the standard input, to the partition of a key
     Append {
         name: String,
         #[arg(value_name = "KEY")]

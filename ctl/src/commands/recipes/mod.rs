@@ -135,7 +135,7 @@ async fn each_batch(
     }
 }
 
-/// Reads a batch of lines. An overlong line is returned still over the limit, so it is rejected later.
+/// Reads a batch of lines, without blank ones. An overlong line is returned still over the limit, so it is rejected later.
 fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
     let mut batch: Vec<Bytes> = Vec::new();
     while batch.is_empty()
@@ -145,7 +145,10 @@ fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
         if input.take((MAX_BATCH_BYTES + BOM.len() + 2) as u64).read_until(b'\n', &mut line)? == 0 || line == BOM {
             break;
         }
-        batch.push(Bytes::copy_from_slice(content(&line)));
+        let line = content(&line);
+        if !line.trim_ascii().is_empty() || line.len() > MAX_BATCH_BYTES {
+            batch.push(Bytes::copy_from_slice(line));
+        }
     }
     Ok(batch)
 }

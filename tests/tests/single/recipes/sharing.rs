@@ -113,7 +113,7 @@ pub(crate) async fn all_recipes_work_from_the_command_line(store: Store) {
     for (line, expected) in [
         ("queue put q a", Err("there is no queue")),
         ("queue create q --max-attempts=1 --max-jobs=101", Ok("")),
-        ("queue put q <<<$(seq 100) | wc -l", Ok("100\n")),
+        (r"queue put q < <(echo; seq 99; printf ' \r\n100\n\n\n') | wc -l", Ok("100\n")),
         ("queue put q urgent --priority=1", Ok("id=")),
         ("queue put q more", Err("items is reached")),
         ("queue work q --count=3 -- cat", Ok("urgent12")),
