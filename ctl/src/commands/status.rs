@@ -1,8 +1,10 @@
 //! `status`: summarizes the cluster on one screen, with its problems and their remedies.
 
+use std::collections::BTreeMap;
+
 use super::{
     Session,
-    diagnose::{ClusterReport, Finding, MemberReport, Severity, collect, findings, name},
+    diagnose::{ClusterPoller, ClusterReport, Finding, MemberReport, Severity, findings, name},
 };
 use crate::{
     cli::Globals,
@@ -19,16 +21,19 @@ pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
             .not_supported()
             .hint("`conclavectl endpoint status --cluster` has all formats, `conclavectl doctor` has json."));
     }
-    let report = collect(&session).await?;
+    let mut poller = ClusterPoller::new(session.config.clone());
+    let report = poller.collect().await?;
+    let releases = poller.releases(&report).await;
+
     let findings = findings(&report);
-    emit(screen(&report, &findings).as_bytes())?;
+    emit(screen(&report, &releases, &findings).as_bytes())?;
     let wrong = findings.iter().any(|finding| finding.weight == Severity::Wrong);
     if wrong { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
-fn screen(report: &ClusterReport, findings: &[Finding]) -> String {
+fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[Finding]) -> String {
     let mut out = report.headline() + "\n";
-    let rows: Vec<_> = report.members.iter().map(|seen| row(report, seen)).collect();
+    let rows: Vec<_> = report.members.iter().map(|seen| row(report, seen, releases.get(&seen.member.id))).collect();
     let header = ["NAME", "ID", "ROLE", "VERSION", "TERM", "APPLIED", "LAG", "SIZE", "IN USE", "CLIENT URLS"];
     out += &draw(&header, &rows);
     for (weight, title) in [(Severity::Wrong, "Errors"), (Severity::Soon, "Warnings"), (Severity::Note, "Notes")] {
@@ -46,12 +51,12 @@ fn screen(report: &ClusterReport, findings: &[Finding]) -> String {
     out
 }
 
-fn row(report: &ClusterReport, seen: &MemberReport) -> Vec<String> {
+fn row(report: &ClusterReport, seen: &MemberReport, release: Option<&String>) -> Vec<String> {
     let member = &seen.member;
     let size = |bytes: i64| humanize(u64::try_from(bytes).unwrap_or_default());
     let figures = match &seen.status {
         Ok(status) => [
-            status.version.clone(),
+            release.cloned().unwrap_or_else(|| format!("etcd API {}", status.version)),
             status.raft_term.to_string(),
             status.raft_applied_index.to_string(),
             report.newest().saturating_sub(status.raft_applied_index).to_string(),
@@ -72,7 +77,8 @@ mod tests {
     #[test]
     fn a_healthy_cluster_is_summarized() {
         let report = report_of((1..=3).map(|id| member_report(id, status(id, 2, 100))).collect());
-        let screen = screen(&report, &findings(&report));
+        let screen = screen(&report, &[(1, "0.2.7".to_owned())].into(), &findings(&report));
+        assert_eq!((screen.matches("0.2.7").count(), screen.matches("etcd API").count()), (1, 2), "{screen}");
         assert!(screen.starts_with("Cluster c1: 3 members, 3 responding. Leader: m2. Revision: 7."), "{screen}");
         assert!(screen.ends_with("No problems found.\n"), "{screen}");
     }
@@ -81,7 +87,7 @@ mod tests {
     fn errors_are_listed_before_notes() {
         let mut report = report_of((1..=4).map(|id| member_report(id, status(id, 2, 100))).collect());
         report.members[0].status = Err("connection refused".to_owned());
-        let screen = screen(&report, &findings(&report));
+        let screen = screen(&report, &BTreeMap::new(), &findings(&report));
         let index = |text: &str| screen.find(text).unwrap_or_else(|| panic!("{text}: {screen}"));
         assert!(index("Errors:\n  - m1 does not respond") < index("Notes:\n  - 4 voters"));
     }

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use conclave_wire::etcdserverpb as pb;
+use conclave_wire::{
+    conclave::admin::v1::{InfoRequest, admin_client::AdminClient},
+    etcdserverpb as pb,
+};
 
 use super::{ClusterReport, DeepInspection, MemberReport};
 use crate::{
-    client::{Client, Config, Endpoint},
-    commands::{Session, endpoint, member, upgrade},
+    client::{Client, Config, Endpoint, Repeat},
+    commands::{Session, endpoint, member, rpc, upgrade},
     failure::Failure,
 };
 
@@ -79,6 +82,17 @@ impl ClusterPoller {
             finalizable_level: upgrade::finalizable_level(&mut self.client).await,
             inspection: DeepInspection::default(),
         })
+    }
+
+    /// Returns the Conclave release of each member that reports one, by ID. A status has only the version of etcd's API.
+    pub(in crate::commands) async fn releases(&mut self, report: &ClusterReport) -> BTreeMap<u64, String> {
+        let mut releases = BTreeMap::new();
+        for (member, _) in report.responding() {
+            let Some(client) = self.each.get_mut(&member.client_ur_ls) else { continue };
+            let info = rpc!(*client, Repeat::Yes, AdminClient.info, InfoRequest {});
+            releases.extend(info.ok().map(|info| (member.id, info.version)));
+        }
+        releases
     }
 }
 
