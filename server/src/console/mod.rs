@@ -65,6 +65,18 @@ pub fn is_path(path: &str) -> bool {
     path.starts_with("/ui/") || path == "/ui"
 }
 
+fn adapt_to_proxies(mut response: Response<Body>) -> Response<Body> {
+    // Otherwise nginx holds back the events of a watch until its buffer is full.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+
+    // After status 401, a browser forgets its password for the proxy, and some proxies start a new login.
+    if response.status() == StatusCode::UNAUTHORIZED {
+        *response.status_mut() = StatusCode::FORBIDDEN;
+        response.headers_mut().remove(header::WWW_AUTHENTICATE);
+    }
+    response
+}
+
 impl Console {
     #[must_use]
     pub fn new(settings: Arc<ConsoleSettings>, api: Rc<Api>, handle: Handle, readers: Arc<Readers>) -> Self {
@@ -88,7 +100,8 @@ impl Console {
             files::serve(name, &parts.headers).map(Body::full)
         } else {
             let mut redirect = plain(StatusCode::FOUND, "The web console is at /ui/\n");
-            redirect.headers_mut().insert(header::LOCATION, HeaderValue::from_static("/ui/"));
+            // A relative address keeps a proxy's path prefix, from both `/` and `/ui`.
+            redirect.headers_mut().insert(header::LOCATION, HeaderValue::from_static("ui/"));
             redirect.map(Body::full)
         };
         guard::add_security_headers(response.headers_mut());
@@ -104,7 +117,7 @@ impl Console {
         } else if self.settings.read_only && methods::WRITES.iter().any(|(write, _)| *write == name) {
             forbidden("conclave: the console is read-only (--console=read-only)")
         } else {
-            self.gateway.call_route(name, parts, body).await
+            adapt_to_proxies(self.gateway.call_route(name, parts, body).await)
         }
     }
 
