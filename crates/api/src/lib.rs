@@ -75,6 +75,7 @@ pub use policy::user_rates::UserRateLimiter;
 pub use registry_access::{Credentials, JsonReply, Principal, RegistryAccess};
 pub use services::health::Busy;
 pub use services::maintenance::member_status;
+pub use services::znode_edit::ZnodeRules;
 pub use wait_queue::acquire::waiter_permits;
 pub use wait_queue::registry::Followers;
 
@@ -101,6 +102,7 @@ pub struct Limits {
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
     pub pre_auth: PreAuth,
+    pub znodes: ZnodeRules,
 }
 
 /// State changes that are broadcast to every stream.

@@ -7,6 +7,7 @@ pub const READS: &[(&str, Method)] = &[
     ("Authenticate", Method::Authenticate),
     ("Overview", Method::InspectOverview),
     ("ListKeys", Method::InspectListKeys),
+    ("ListDeletions", Method::InspectListDeletions),
     ("ListLeases", Method::InspectListLeases),
     ("ListLocks", Method::InspectListLocks),
     ("Activity", Method::InspectActivity),
@@ -17,6 +18,7 @@ pub const READS: &[(&str, Method)] = &[
     ("Znodes", Method::AdminZnodes),
     ("UserList", Method::UserList),
     ("UserGet", Method::UserGet),
+    ("UserOptions", Method::AdminUserOptions),
     ("RoleList", Method::RoleList),
     ("RoleGet", Method::RoleGet),
 ];
@@ -24,8 +26,11 @@ pub const READS: &[(&str, Method)] = &[
 /// Methods that `--console=read-only` rejects.
 pub const WRITES: &[(&str, Method)] = &[
     ("Txn", Method::Txn),
+    ("LeaseGrant", Method::LeaseGrant),
     ("LeaseRevoke", Method::LeaseRevoke),
     ("SetMaintenance", Method::RegistrySetMaintenance),
+    ("Deregister", Method::RegistryDeregister),
+    ("EditZnode", Method::AdminEditZnode),
     ("UserAdd", Method::UserAdd),
     ("UserDelete", Method::UserDelete),
     ("UserChangePassword", Method::UserChangePassword),

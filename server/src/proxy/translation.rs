@@ -53,6 +53,7 @@ fn is_cluster_wide(method: Method) -> bool {
                 | Method::AdminAddReadReplica
                 | Method::AdminReadReplicas
                 | Method::AdminInfo
+                | Method::AdminUserOptions
                 | Method::AdminDrain
                 | Method::AdminCertificates
                 | Method::AdminFinalizeUpgrade

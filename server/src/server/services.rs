@@ -4,7 +4,7 @@ use std::{rc::Rc, sync::Arc};
 
 use conclave_api::{
     Api, Audit, Busy, Common, Inspector, Jwt, Limits, Method, Passwords, Readers, RegistryAccess, Signals,
-    UserRateLimiter, traces::Traces, waiter_permits,
+    UserRateLimiter, ZnodeRules, traces::Traces, waiter_permits,
 };
 use conclave_net::{
     tls::{Certificates, Dialer},
@@ -154,6 +154,11 @@ fn api_limits(config: &Config) -> Limits {
         strict_reconfiguration: config.strict_reconfiguration,
         pre_auth: config.tls.pre_auth.clone(),
         max_learners: config.max_learners,
+        znodes: ZnodeRules {
+            max_request_bytes: config.zookeeper.options.max_request_bytes,
+            enforce_quotas: config.zookeeper.options.enforce_quotas,
+            super_digest: config.zookeeper.options.super_digest.clone(),
+        },
     }
 }
 

@@ -8,6 +8,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod backups;
+pub(crate) mod deletions;
 mod key_checks;
 pub(crate) mod keys;
 pub(crate) mod leases;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use conclave_diagnosis::{ClusterReport, DeepInspection, Finding, LONG_HISTORY, MemberReport, Page, Severity, Users};
 use conclave_state::{
-    auth,
+    auth::{self, Access, PermittedRanges},
     members::Member,
     mvcc::ReadView,
     state::{self, Request},
@@ -15,7 +15,7 @@ use conclave_wire::{
 };
 
 use super::{
-    key_checks,
+    PAGE_BYTES, key_checks,
     members::{ClusterSample, Probed},
 };
 use crate::{
@@ -29,6 +29,13 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
     let caller = api.permit(&metadata, if request.inspect_keys { &Request::Root } else { &Request::AnyUser }).await?;
     let store = api.handle.read_view();
     let root = state::authorize(&store.view, caller.as_ref(), &Request::Root).is_ok();
+    let user = caller.and_then(|caller| auth::user(&store.view, &caller.user));
+    let [readable, writable] = [Access::Read, Access::Write].map(|access| match &user {
+        _ if root => encode_spans(&PermittedRanges::all()),
+        Some(user) => encode_spans(&PermittedRanges::of(&store.view, user, access)),
+        None => Vec::new(),
+    });
+
     let mut inspection = inspect_store(&store, root);
     if request.inspect_keys {
         inspection.keys = Some(api.readers.run(move || key_checks::largest_values(&store)).await?);
@@ -61,8 +68,24 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
             .collect(),
         alarms: report.alarms,
         root,
+        readable,
+        writable,
         backups: if root { api.inspector.backups.newest_first() } else { Vec::new() },
     }))
+}
+
+fn encode_spans(permitted: &PermittedRanges) -> Vec<pb::KeySpan> {
+    let mut spans = Vec::new();
+    let mut bytes = 0;
+    for (start, end) in permitted.within(&[], None) {
+        let end = end.filter(|_| bytes < PAGE_BYTES).unwrap_or_default();
+        spans.push(pb::KeySpan { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) });
+        bytes += start.len() + end.len();
+        if end.is_empty() {
+            break;
+        }
+    }
+    spans
 }
 
 /// Runs the checks of stored data that read no keys.

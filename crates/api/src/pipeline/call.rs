@@ -32,7 +32,7 @@ use crate::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, keep_alive, kv, lease, lineage, lock,
         maintenance, quotas,
         range::{self, LargeRange},
-        range_stream, registry, session, snapshot, upgrade, watch, znodes,
+        range_stream, registry, session, snapshot, upgrade, watch, znode_edit, znodes,
     },
 };
 
@@ -286,6 +286,8 @@ impl Api {
             Method::AdminSetQuota => quotas::set(self, message, metadata).await,
             Method::AdminSetStorageQuota => quotas::set_storage(self, message, metadata).await,
             Method::AdminQuotas => quotas::list(self, message).await,
+            Method::AdminUserOptions => auth::user_options(self, message).await,
+            Method::AdminEditZnode => znode_edit::edit(self, message).await,
             Method::AdminZnodes => znodes::browse(self, message).await,
             Method::AdminImportZnodes => znodes::import(self, message, metadata).await,
             Method::AdminLog => snapshot::log(self, message).await,
@@ -300,6 +302,7 @@ impl Api {
             Method::Resign => election::resign(self, message, metadata).await,
             Method::InspectOverview => inspect::overview::overview(self, message, metadata).await,
             Method::InspectListKeys => inspect::keys::list(self, message, metadata).await,
+            Method::InspectListDeletions => inspect::deletions::list(self, message, metadata).await,
             Method::InspectListLeases => inspect::leases::list(self, message, metadata).await,
             Method::InspectListLocks => inspect::locks::list(self, message, metadata).await,
             Method::InspectActivity => inspect::activity::report(self, message).await,

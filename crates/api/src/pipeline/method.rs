@@ -139,7 +139,9 @@ methods! {
         AdminSetQuota = "SetQuota" Unary,
         AdminSetStorageQuota = "SetStorageQuota" Unary,
         AdminQuotas = "Quotas" Unary,
+        AdminUserOptions = "UserOptions" Unary,
         AdminZnodes = "Znodes" Unary,
+        AdminEditZnode = "EditZnode" Unary,
         AdminImportZnodes = "ImportZnodes" Unary,
         AdminArchive = "Archive" ServerStream,
         AdminLog = "Log" Unary,
@@ -152,6 +154,7 @@ methods! {
     "conclave.admin.v1.Inspect" {
         InspectOverview = "Overview" Unary,
         InspectListKeys = "ListKeys" Unary,
+        InspectListDeletions = "ListDeletions" Unary,
         InspectListLeases = "ListLeases" Unary,
         InspectListLocks = "ListLocks" Unary,
         InspectActivity = "Activity" Unary,

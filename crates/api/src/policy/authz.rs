@@ -51,7 +51,9 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         Range | Put | Txn | DeleteRange | RangeStream | Watch | LeaseKeepAlive | LeaseRevoke | LeaseTimeToLive
         | LeaseLeases | Alarm | UserGet | RoleGet | InspectOverview | InspectListKeys | InspectListLeases
         | InspectListLocks | SessionHold | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock
-        | Campaign | Proclaim | Leader | Observe | Resign | LockSession => Requirement::ByMessage,
+        | Campaign | Proclaim | Leader | Observe | Resign | LockSession | InspectListDeletions => {
+            Requirement::ByMessage
+        }
         RegistryRegister
         | RegistryDeregister
         | RegistrySetCheck
@@ -65,7 +67,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | AdminDrain | AdminCertificates | AdminSetQuota | AdminSetStorageQuota | AdminQuotas | AdminZnodes
         | AdminImportZnodes | AdminArchive | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete
         | UserChangePassword | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete
-        | RoleGrantPermission | RoleRevokePermission => Requirement::Root,
+        | RoleGrantPermission | RoleRevokePermission | AdminEditZnode | AdminUserOptions => Requirement::Root,
     }
 }
 

@@ -13,7 +13,10 @@ use conclave_state::{
 };
 use conclave_wire::{
     authpb::{Permission, permission},
-    conclave::raft::v1::{Authenticate, UserAdd, UserPassword, command::Kind},
+    conclave::{
+        admin::v1::UserOptionsResponse,
+        raft::v1::{Authenticate, UserAdd, UserPassword, command::Kind},
+    },
     etcdserverpb as pb,
 };
 
@@ -113,6 +116,13 @@ async fn user_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
     let command = Kind::UserAdd(UserAdd { name: request.name, no_password, password_hash });
     let header = Some(propose(api, metadata, command).await?);
     Ok(codec::encode(&pb::AuthUserAddResponse { header }))
+}
+
+pub(crate) async fn user_options(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::AuthUserGetRequest = codec::decode(message)?;
+    let view = api.handle.linearizable().await?;
+    let user = auth::user(&view.view, &request.name).ok_or(Error::UserNotFound)?;
+    Ok(codec::encode(&UserOptionsResponse { header: Some(api.current_header()), no_password: user.no_password }))
 }
 
 /// As in etcd, a request may give a hash instead of a password. With neither, the user can no longer log in by

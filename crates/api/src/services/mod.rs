@@ -29,4 +29,5 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
+pub(crate) mod znode_edit;
 pub(crate) mod znodes;

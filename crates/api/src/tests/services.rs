@@ -172,6 +172,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             strict_reconfiguration: true,
             pre_auth: crate::PreAuth::default(),
             max_learners: 1,
+            znodes: crate::ZnodeRules::default(),
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
             max_txn_all_ops: 10_000,

@@ -75,6 +75,7 @@ mod select;
 
 mod browse;
 mod count;
+mod deleted;
 mod range;
 mod totals;
 
@@ -95,6 +96,7 @@ pub use browse::{Browse, KeyInfo, browse, count_in};
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use count::count_all;
+pub use deleted::{deletion_of_key, visit_deleted};
 pub use exchange::{Adoption, Exported, export_compacted, export_history};
 pub use feed::{FeedChunk, changes_of, feed, feed_within};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};

@@ -411,14 +411,19 @@ fn cluster() -> Vec<Call> {
 
 fn inspection_and_znodes() -> Vec<Call> {
     let call = |method: Method, requirement| Call::new(format!("{method:?}"), method, &(), requirement);
+    let bad_path = conclave_state::error::Error::ZnodePathInvalid.text().to_owned();
+    let no_user = conclave_state::error::Error::UserNotFound.text().to_owned();
     let invalid = conclave_state::error::Error::ZnodeImportInvalid.text().to_owned();
     vec![
         call(Method::InspectOverview, Requirement::AnyUser),
         call(Method::InspectListKeys, Requirement::Listing),
+        call(Method::InspectListDeletions, Requirement::Listing),
         call(Method::InspectListLeases, Requirement::Listing),
         call(Method::InspectListLocks, Requirement::Listing),
         call(Method::InspectActivity, Requirement::Root),
         call(Method::AdminZnodes, Requirement::Root),
+        Call { then: Some(bad_path), ..call(Method::AdminEditZnode, Requirement::Root) },
+        Call { then: Some(no_user), ..call(Method::AdminUserOptions, Requirement::Root) },
         Call { then: Some(invalid), ..call(Method::AdminImportZnodes, Requirement::Root) },
     ]
 }

@@ -79,6 +79,7 @@ pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::RegistryListServices
                 | Method::RegistryListInstances
                 | Method::AdminQuotas
+                | Method::AdminUserOptions
                 | Method::AdminZnodes
                 | Method::LeaseKeepAlive
                 | Method::LeaseTimeToLive
@@ -104,6 +105,7 @@ pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::RoleList
                 | Method::InspectOverview
                 | Method::InspectListKeys
+                | Method::InspectListDeletions
                 | Method::InspectListLeases
                 | Method::InspectListLocks
                 | Method::InspectActivity
@@ -126,6 +128,8 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
     Ok(match method {
         Method::Compact => named!(m, pb::CompactionRequest, "revision" Number revision),
         Method::InspectListKeys => named!(m, admin::ListKeysRequest, "prefix" Name prefix),
+        Method::InspectListDeletions => named!(m, admin::ListDeletionsRequest, "prefix" Name prefix, "key" Name key),
+        Method::AdminEditZnode => edited_znode(codec::decode(m)?),
         Method::InspectListLocks => named!(m, admin::ListLocksRequest, "prefix" Name prefix),
         Method::InspectListLeases => named!(m, admin::ListLeasesRequest, "lease" Lease id),
         Method::LeaseGrant => named!(m, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
@@ -158,7 +162,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::AdminDrain => named!(m, admin::DrainRequest, "undo" Flag undo),
         Method::Authenticate => named!(m, pb::AuthenticateRequest, "user" Text name),
         Method::UserAdd => named!(m, pb::AuthUserAddRequest, "user" Text name),
-        Method::UserGet => named!(m, pb::AuthUserGetRequest, "user" Text name),
+        Method::UserGet | Method::AdminUserOptions => named!(m, pb::AuthUserGetRequest, "user" Text name),
         Method::UserDelete => named!(m, pb::AuthUserDeleteRequest, "user" Text name),
         Method::UserChangePassword => named!(m, pb::AuthUserChangePasswordRequest, "user" Text name),
         Method::UserGrantRole => named!(m, pb::AuthUserGrantRoleRequest, "user" Text user, "role" Text role),
@@ -191,6 +195,11 @@ fn granted(r: pb::AuthRoleGrantPermissionRequest) -> Fields {
     let access = perm.perm_type().as_str_name().to_owned();
     let keys = [("key", Value::Name(perm.key)), ("range_end", Value::Name(perm.range_end))];
     [("role", Value::Text(r.name)), ("access", Value::Text(access))].into_iter().chain(keys).collect()
+}
+
+fn edited_znode(r: admin::EditZnodeRequest) -> Fields {
+    let action = r.action().as_str_name().to_owned();
+    vec![("action", Value::Text(action)), ("path", Value::Text(r.path)), ("digest_user", Value::Text(r.digest_user))]
 }
 
 fn leading(leader: Option<LeaderKey>) -> Fields {
