@@ -2,14 +2,15 @@
 
 use conclave_wire::{
     authpb::UserAddOptions,
+    conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
 use super::{Session, rpc};
 use crate::{
     cli::{Globals, User},
-    client::{Repeat, prompt_password},
-    failure::Failure,
+    client::{Client, Fault, Repeat, prompt_password},
+    failure::{Failure, code},
     print::{Printable, Users, emit},
 };
 
@@ -43,8 +44,10 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             let name = one(args, "user passwd command requires user name as its argument")?;
             let password = password(&name, interactive)?;
             let session = Session::new(globals)?;
+            let mut client = session.client();
+            ensure_accepts_password(&mut client, &name).await?;
             let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-            let response = rpc!(session.client(), Repeat::No, AuthClient.user_change_password, request)?;
+            let response = rpc!(client, Repeat::No, AuthClient.user_change_password, request)?;
             (session, Users::Changed(response.header, "Password updated".to_owned()))
         }
         User::GrantRole { args } => {
@@ -66,6 +69,20 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
     };
     let (session, users) = reply;
     session.print(&Printable::Users(users))
+}
+
+/// As in etcd, the server reports success for a user without a password, and changes nothing.
+async fn ensure_accepts_password(client: &mut Client, name: &str) -> Result<(), Failure> {
+    let request = pb::AuthUserGetRequest { name: name.to_owned() };
+    match rpc!(*client, Repeat::Yes, AdminClient.user_options, request) {
+        Ok(options) if options.no_password => {
+            let text = format!("user {name:?} was added with --no-password, so it cannot have a password");
+            Err(Failure::new(code::ERROR, text).hint("Add another user with a password, and grant it the same roles."))
+        }
+        // etcd and older members lack this call. The change itself reports any other rejection.
+        Ok(_) | Err(Fault::Status(_)) => Ok(()),
+        Err(fault) => Err(fault.into()),
+    }
 }
 
 pub(super) fn one(args: Vec<String>, missing: &str) -> Result<String, Failure> {
