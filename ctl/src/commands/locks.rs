@@ -52,7 +52,7 @@ async fn list(session: &Session, name: Option<&[u8]>) -> Result<Vec<LockEntry>, 
     let mut locks = BTreeMap::new();
     let mut from = None;
     loop {
-        let request = ListLocksRequest { from, prefix: prefix.clone() };
+        let request = ListLocksRequest { from, prefix: prefix.clone(), ..Default::default() };
         let page = rpc!(client, Repeat::Yes, InspectClient.list_locks, request)?;
         // A lock with waiters can be on several pages.
         locks.extend(page.locks.into_iter().map(|lock| (lock.prefix.clone(), lock)));

@@ -45,7 +45,7 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
         return pb::ListLocksResponse {
             header: scope.header,
             locks: Vec::from_iter(lock.filter(|lock| lock.length > 0)),
-            next: None,
+            ..Default::default()
         };
     }
     let (mut locks, mut bytes) = (BTreeMap::<Bytes, _>::new(), 0);
@@ -65,7 +65,7 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
         locks.extend(prefixes.iter().map(|prefix| (prefix.clone(), read_queue(scope, prefix, 1, &mut queues))));
         locks.len() < PAGE_LOCKS && bytes < PAGE_BYTES && !queues.is_spent()
     });
-    pb::ListLocksResponse { header: scope.header, locks: locks.into_values().collect(), next }
+    pb::ListLocksResponse { header: scope.header, locks: locks.into_values().collect(), next, ..Default::default() }
 }
 
 /// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`. `marker` is `/LEASE`.

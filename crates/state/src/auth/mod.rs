@@ -22,6 +22,7 @@
 //! Client-visible behaviour follows etcd's `server/auth`.
 
 mod change;
+mod fixed_token;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod permissions;
@@ -32,6 +33,7 @@ mod tests;
 mod tokens;
 
 pub use change::*;
+pub use fixed_token::FixedToken;
 pub use permissions::{Access, PermittedRanges};
 pub use table::{Status, User, put_role, put_status, put_user, role, roles, status, user, users};
 pub use tokens::{Issued, TokenHash, Tokens};

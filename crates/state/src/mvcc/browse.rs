@@ -1,11 +1,15 @@
 //! Walks current keys without reading their values, for listings that skip parts of the key space.
 
 use conclave_storage::{
-    engine::{Family, Read},
+    engine::{Family, Key, Read},
     types::{LeaseId, Revision},
 };
 
-use super::{KeyRange, count, query::Span, value::Stored};
+use super::{
+    KeyRange, Position, count,
+    query::Span,
+    value::{Stored, decode_gone},
+};
 
 /// The current version of a key, without its value.
 #[derive(Clone, Copy, Debug)]
@@ -63,4 +67,22 @@ pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyIn
 /// Counts the current keys of disjoint `ranges`, using the count index.
 pub fn count_in(read: &impl Read, ranges: &[KeyRange]) -> u64 {
     ranges.iter().map(|range| count::count(read, range)).sum()
+}
+
+/// Returns the revision of the last deletion since the compaction, among the first `max_keys` deleted keys of `range`.
+pub fn last_deletion(read: &impl Read, at: Position, range: &KeyRange, max_keys: usize) -> Option<Revision> {
+    let last = match range.span() {
+        Span::Empty => None,
+        Span::One(key) => read.get(&Key::Gone(key)).map(|value| decode_gone(&value)),
+        Span::List { from, to } => {
+            let mut cursor = read.scan(Family::Gone, from, to);
+            let deletions = std::iter::from_fn(|| {
+                let revision = cursor.valid().then(|| decode_gone(cursor.value()))?;
+                cursor.next();
+                Some(revision)
+            });
+            deletions.take(max_keys).max()
+        }
+    };
+    last.filter(|revision| *revision > at.compacted)
 }

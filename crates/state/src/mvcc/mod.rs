@@ -92,7 +92,7 @@ pub mod fuzzing;
 #[cfg(any(test, feature = "testing"))]
 pub mod tests;
 
-pub use browse::{Browse, KeyInfo, browse, count_in};
+pub use browse::{Browse, KeyInfo, browse, count_in, last_deletion};
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use count::count_all;

@@ -1,0 +1,71 @@
+//! Tokens that never expire, for clients that take one from their settings, as Consul's do.
+//!
+//! A token is a role without permissions, named `consul-token:SHA256:USER`, and is valid while that user has the role.
+//! So only the root role can issue one, no key can forge one, and a user that is created again has none.
+
+use std::fmt::Write as _;
+
+use conclave_storage::engine::{Family, Key, Read};
+use ring::digest::{SHA256, digest};
+
+const ROLE_PREFIX: &str = "consul-token:";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FixedToken {
+    /// The SHA-256 digest of the secret, in hexadecimal.
+    pub digest: String,
+    pub user: String,
+}
+
+impl FixedToken {
+    #[must_use]
+    pub fn new(secret: &str, user: &str) -> Self {
+        let mut hex = String::with_capacity(64);
+        for byte in digest(&SHA256, secret.as_bytes()).as_ref() {
+            let _ = write!(hex, "{byte:02x}");
+        }
+        Self { digest: hex, user: user.to_owned() }
+    }
+
+    /// Returns the token that a role stands for, if any.
+    #[must_use]
+    pub fn from_role(role: &str) -> Option<Self> {
+        let (digest, user) = role.strip_prefix(ROLE_PREFIX)?.split_once(':')?;
+        let is_digest = digest.len() == 64 && digest.bytes().all(|digit| digit.is_ascii_hexdigit());
+        is_digest.then(|| Self { digest: digest.to_owned(), user: user.to_owned() })
+    }
+
+    /// Returns the valid token with this secret.
+    #[must_use]
+    pub fn find(read: &impl Read, secret: &str) -> Option<Self> {
+        let role_prefix = Self::new(secret, "").role();
+        let first = Key::Role(role_prefix.as_bytes()).encode();
+        let mut roles = read.scan(Family::Auth, &first, None);
+        while roles.valid() && roles.key().starts_with(&first) {
+            if let Ok(Key::Role(name)) = Key::decode(Family::Auth, roles.key())
+                && let Some(token) = str::from_utf8(name).ok().and_then(Self::from_role)
+                && token.is_valid(read)
+            {
+                return Some(token);
+            }
+            roles.next();
+        }
+        None
+    }
+
+    #[must_use]
+    pub fn is_valid(&self, read: &impl Read) -> bool {
+        super::user(read, &self.user).is_some_and(|user| user.roles.contains(&self.role()))
+    }
+
+    #[must_use]
+    pub fn role(&self) -> String {
+        format!("{ROLE_PREFIX}{}:{}", self.digest, self.user)
+    }
+
+    /// A public name for the token, in the form of a UUID.
+    #[must_use]
+    pub fn accessor_id(&self) -> String {
+        [0..8, 8..12, 12..16, 16..20, 20..32].map(|digits| &self.digest[digits]).join("-")
+    }
+}
