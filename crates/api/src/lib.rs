@@ -18,7 +18,7 @@
 //!   (`services::streams_end_with_the_right_status`).
 //!
 //! # Request path
-//! Every call passes through one pipeline. [`admit`] makes grpc-go's checks (content type, timeout, method, path), and
+//! Every call passes through one pipeline. [`check_headers`] makes grpc-go's checks (content type, timeout, method, path), and
 //! [`Call`] reads the metadata, records the call, authorizes it (`authz`), runs its handler and charges the response.
 //! A stream handler runs inside its [`Responses`], without a task of its own.
 //!
@@ -26,13 +26,14 @@
 //!
 //! References: `docs/etcd-compatibility.md`; gRPC's `PROTOCOL-HTTP2.md`; etcd `server/etcdserver/api/v3rpc`.
 
+mod admission;
+mod call;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod inspect;
 mod lock_session;
 mod pipeline;
 mod policy;
-mod registry_access;
 mod services;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -52,12 +53,16 @@ use tokio::sync::{Semaphore, watch::Receiver};
 
 use self::traces::Traces;
 
+pub use admission::{
+    Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, Operation, OperationKind, Outcome, Principal,
+    Protocol, Sender,
+};
+pub use call::{Call, check_headers, is_grpc, is_watch, within};
 pub use inspect::{
     Inspector,
     lock_clients::{LockDirectory, LockKeyId},
     members::{MemberProbe, Probed},
 };
-pub use pipeline::call::{Call, admit, is_grpc, is_watch, within};
 pub use pipeline::codec::{decode, decode_streamed, no_decompressor};
 pub use pipeline::method::{Method, Shape};
 pub use pipeline::status::{Status, ok_trailers};
@@ -71,8 +76,6 @@ pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;
 pub use policy::readers::{PoolLoad, Readers};
 pub use policy::stall::stalled;
-pub use policy::user_rates::UserRateLimiter;
-pub use registry_access::{Credentials, JsonReply, Principal, RegistryAccess};
 pub use services::health::Busy;
 pub use services::maintenance::member_status;
 pub use services::znode_edit::ZnodeRules;
@@ -126,11 +129,10 @@ pub struct Api {
     measuring: Semaphore,
     passwords: Arc<Passwords>,
     data_dir: std::path::PathBuf,
-    rate_limiter: Arc<UserRateLimiter>,
+    admission: Arc<Admission>,
     rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     jwt: Option<Arc<Jwt>>,
-    audit: Option<Arc<Audit>>,
     traces: Option<Arc<Traces>>,
     calls: Arc<Calls>,
     signals: Signals,
@@ -152,12 +154,10 @@ pub struct Common {
     pub memory: Budget,
     pub passwords: Arc<Passwords>,
     pub data_dir: std::path::PathBuf,
-    pub rate_limiter: Arc<UserRateLimiter>,
+    pub admission: Arc<Admission>,
     pub rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     pub jwt: Option<Arc<Jwt>>,
-    /// `None` if the audit log is disabled.
-    pub audit: Option<Arc<Audit>>,
     /// `None` if tracing is disabled.
     pub traces: Option<Arc<Traces>>,
     pub signals: Signals,
@@ -185,10 +185,9 @@ impl Api {
             measuring: Semaphore::new(1),
             passwords: common.passwords,
             data_dir: common.data_dir,
-            rate_limiter: common.rate_limiter,
+            admission: common.admission,
             rates: common.rates,
             jwt: common.jwt,
-            audit: common.audit,
             traces: common.traces,
             calls,
             signals: common.signals,
@@ -200,11 +199,6 @@ impl Api {
             registry: common.registry,
             certificates: common.certificates,
         }
-    }
-
-    /// Returns whether requests need an [`Origin`] extension.
-    pub fn wants_origin(&self) -> bool {
-        self.audit.is_some() || self.traces.is_some() || self.inspector.activity.is_counting()
     }
 
     /// The memory budget of all clients.

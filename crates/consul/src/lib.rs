@@ -29,11 +29,14 @@ mod status;
 mod tests;
 mod write;
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_api::{Credentials, RegistryAccess, RequestCharge};
-use conclave_state::memory::{Backlog, Charge, attach};
+use conclave_api::{Admitted, Credentials, Gate, Operation, Protocol, RequestCharge};
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, Charge, attach},
+};
 use http::{Response, StatusCode, request::Parts};
 use http_body::Body;
 use http_body_util::BodyExt;
@@ -59,24 +62,32 @@ pub struct Options {
 }
 
 /// Serves the requests of one thread.
-pub struct Consul {
-    access: Rc<RegistryAccess>,
-    options: Options,
-    cache: ReplyCache,
+pub struct Frontend {
+    gate: Gate,
+    options: Rc<Options>,
+    cache: Rc<ReplyCache>,
     metrics: Arc<Metrics>,
 }
 
-impl Consul {
+/// Serves one admitted request.
+struct Consul {
+    access: Admitted,
+    options: Rc<Options>,
+    cache: Rc<ReplyCache>,
+    metrics: Arc<Metrics>,
+}
+
+impl Frontend {
     #[must_use]
-    pub fn new(access: Rc<RegistryAccess>, options: Options, metrics: Arc<Metrics>) -> Self {
-        Self { cache: ReplyCache::new(access.memory().clone()), access, options, metrics }
+    pub fn new(gate: Gate, options: Options, metrics: Arc<Metrics>) -> Self {
+        Self { cache: Rc::new(ReplyCache::new(gate.memory().clone())), gate, options: Rc::new(options), metrics }
     }
 
     /// Handles a request. Its extensions should hold the connection's [`conclave_api::Origin`] and [`Backlog`].
     pub async fn call(&self, parts: &Parts, body: impl Body<Data = Bytes> + Unpin) -> Response<Bytes> {
         let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
         let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
-            Ok(found) => (found.pattern, self.dispatch(found, parts, self.read_body(body, &backlog)).await),
+            Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),
             Err(error) => ("other", Err(error)),
         };
         let response = reply.unwrap_or_else(Error::into_response);
@@ -87,31 +98,54 @@ impl Consul {
         })
     }
 
-    async fn dispatch(
+    async fn serve(
         &self,
-        route::Match { route, argument, .. }: route::Match,
+        found: route::Match,
         parts: &Parts,
-        body: impl Future<Output = Result<(Vec<u8>, Charge), Error>>,
+        body: impl Body<Data = Bytes> + Unpin,
+        backlog: &Backlog,
     ) -> Reply {
         let params = Params::parse(parts.uri.query().unwrap_or_default(), &self.options.datacenter)?;
         let credentials = credentials(parts, &params);
-        let authenticate = || self.access.authenticate(&credentials);
+        let name = found.pattern.trim_end_matches('/');
+        let operation = Operation { protocol: Protocol::Consul, name, kind: found.route.kind(), key: &found.argument };
+        let consul = Consul {
+            access: self.gate.admit(&credentials, operation).await?,
+            options: Rc::clone(&self.options),
+            cache: Rc::clone(&self.cache),
+            metrics: Arc::clone(&self.metrics),
+        };
+
+        let handler = pin!(consul.dispatch(found, &params, &credentials, consul.read_body(body, backlog)));
+        let reply = consul.access.serve(handler).await;
+
+        consul.access.sent(reply.as_ref().map_or(0, |response| response.body().len()));
+        consul.access.end(reply.as_ref().map_or_else(|error| code_of(error.status), |_| Code::Ok));
+        reply
+    }
+}
+
+impl Consul {
+    async fn dispatch(
+        &self,
+        route::Match { route, argument, .. }: route::Match,
+        params: &Params,
+        credentials: &Credentials,
+        body: impl Future<Output = Result<(Vec<u8>, Charge), Error>>,
+    ) -> Reply {
+        let principal = self.access.principal().clone();
         let caller = || Caller::new(credentials.origin.map(|origin| origin.ip()), &self.options);
         match route {
             Route::Status(route) => Ok(self.status(route)),
-            Route::Service(view) => self.query_service(view, &argument, &params, authenticate().await?).await,
-            Route::List(list) => self.query_list(list, argument, &params, authenticate().await?).await,
-            Route::Identity => {
-                authenticate().await?;
-                Ok(reply::json(self.identity(&caller()).to_string()))
-            }
-            Route::Agent(route) => self.agent(route, &argument, &params, &caller(), &authenticate().await?).await,
+            Route::Service(view) => self.query_service(view, &argument, params, principal).await,
+            Route::List(list) => self.query_list(list, argument, params, principal).await,
+            Route::Identity => Ok(reply::json(self.identity(&caller()).to_string())),
+            Route::Agent(route) => self.agent(route, &argument, params, &caller(), &principal).await,
             Route::Write(route) => {
-                let principal = authenticate().await?;
                 let (body, _charge) = body.await?;
                 let writer = write::Writer { consul: self, principal, caller: caller() };
                 // Boxing keeps the future of a blocked query small.
-                Box::pin(writer.run(route, &argument, &params, &body)).await
+                Box::pin(writer.run(route, &argument, params, &body)).await
             }
         }
     }
@@ -133,9 +167,24 @@ impl Consul {
                 return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
             charge.grow_to(bytes.len() + data.len())?;
+            backlog.record_transfer(data.len());
+            self.access.received(data.len());
             bytes.extend_from_slice(&data);
         }
         Ok((bytes, charge.complete()))
+    }
+}
+
+/// Names a failure for the member's logs.
+fn code_of(status: StatusCode) -> Code {
+    match status {
+        StatusCode::FORBIDDEN => Code::PermissionDenied,
+        StatusCode::NOT_FOUND => Code::NotFound,
+        StatusCode::CONFLICT => Code::Aborted,
+        StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
+        StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
+        _ if status.is_client_error() => Code::InvalidArgument,
+        _ => Code::Unknown,
     }
 }
 

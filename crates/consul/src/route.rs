@@ -1,5 +1,6 @@
 //! The table of routes.
 
+use conclave_api::OperationKind;
 use conclave_wire::conclave::v1::Health;
 use http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -20,6 +21,17 @@ pub(crate) enum Route {
     Identity,
     Agent(AgentRoute),
     Write(WriteRoute),
+}
+
+impl Route {
+    pub(crate) fn kind(self) -> OperationKind {
+        match self {
+            Self::Status(_) => OperationKind::Public,
+            Self::Service(_) | Self::List(_) | Self::Identity | Self::Agent(_) => OperationKind::Read,
+            Self::Write(WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => OperationKind::SignOfLife,
+            Self::Write(_) => OperationKind::Write,
+        }
+    }
 }
 
 /// Paths below `/v1/`. The first match applies. After a final slash, the rest of the path is an argument.

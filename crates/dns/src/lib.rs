@@ -21,11 +21,17 @@ mod targets;
 mod tests;
 mod zone;
 
-use std::{net::IpAddr, rc::Rc, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
-use conclave_api::RegistryAccess;
+use conclave_api::{Admitted, Gate, Operation, OperationKind, Protocol, Status};
 use conclave_net::network::Network;
-use conclave_state::error::Code;
+use conclave_state::{
+    error::Code,
+    memory::{Charge, Pool, UNCHARGED_BYTES},
+};
 use hickory_proto::op::{Query, ResponseCode};
 
 use message::Answer;
@@ -52,13 +58,13 @@ pub struct Options {
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     pub transport: Transport,
-    pub source: IpAddr,
+    pub source: SocketAddr,
     pub destination: IpAddr,
 }
 
 /// Answers the queries of one thread.
 pub struct Responder {
-    access: Rc<RegistryAccess>,
+    gate: Gate,
     allowed: Vec<Network>,
     zone: Zone,
     metrics: Arc<Metrics>,
@@ -66,8 +72,8 @@ pub struct Responder {
 
 impl Responder {
     #[must_use]
-    pub fn new(access: Rc<RegistryAccess>, options: Options, metrics: Arc<Metrics>) -> Self {
-        Self { access, allowed: options.allowed.clone(), zone: Zone::new(options), metrics }
+    pub fn new(gate: Gate, options: Options, metrics: Arc<Metrics>) -> Self {
+        Self { gate, allowed: options.allowed.clone(), zone: Zone::new(options), metrics }
     }
 
     /// Returns whether `source` may send queries.
@@ -79,26 +85,51 @@ impl Responder {
     /// Returns the response to a message, or `None` if the message is not a request.
     #[must_use]
     pub fn respond(&self, request: &[u8], arrival: Arrival) -> Option<Vec<u8>> {
-        let response =
-            message::respond(request, arrival.transport, |query, capacity| self.answer(query, capacity, arrival));
+        let mut admitted = None;
+        let response = message::respond(request, arrival.transport, |query, capacity| {
+            if !self.allows(arrival.source.ip()) {
+                return Answer::error(ResponseCode::Refused);
+            }
+            let answer = self
+                .admit(query, arrival)
+                .and_then(|access| self.answer(admitted.insert(access), query, capacity, arrival));
+            answer.unwrap_or_else(|status| rejection(&status))
+        });
+
+        if let Some(access) = admitted {
+            access.received(request.len());
+            access.sent(response.as_ref().map_or(0, |response| response.bytes.len()));
+        }
         self.metrics.count(arrival.transport, response.as_ref());
         response.map(|response| response.bytes)
     }
 
-    fn answer(&self, query: &Query, capacity: usize, arrival: Arrival) -> Answer {
-        if !self.allows(arrival.source) {
-            return Answer::error(ResponseCode::Refused);
-        }
-        match self.access.anonymous().and_then(|principal| Ok((principal, self.access.catalog()?))) {
-            Ok((principal, catalog)) => {
-                let may_read = &|service: &str| principal.may_read(service);
-                let view = View { catalog, may_read, server: arrival.destination.to_canonical() };
-                self.zone.answer(&view, query, capacity)
-            }
-            Err(status) => Answer::error(match status.code {
-                Code::Unauthenticated | Code::PermissionDenied | Code::ResourceExhausted => ResponseCode::Refused,
-                _ => ResponseCode::ServFail,
-            }),
-        }
+    /// Charges a response that waits for a TCP client. It has at most 64 KiB, so it never waits for memory.
+    #[must_use]
+    pub fn charge(&self, response: &[u8]) -> Option<Charge> {
+        (response.len() > UNCHARGED_BYTES).then(|| self.gate.memory().force(Pool::Replies, response.len()))
     }
+
+    fn admit(&self, query: &Query, Arrival { source, .. }: Arrival) -> Result<Admitted, Status> {
+        let operation =
+            Operation { protocol: Protocol::Dns, name: "query", kind: OperationKind::Read, key: &query.name };
+        self.gate.admit_anonymous(SocketAddr::new(source.ip().to_canonical(), source.port()), operation)
+    }
+
+    fn answer(&self, access: &Admitted, query: &Query, capacity: usize, arrival: Arrival) -> Result<Answer, Status> {
+        let catalog = access.catalog().inspect_err(|status| access.end(status.code))?;
+        let may_read = &|service: &str| access.principal().may_read(service);
+        let view = View { catalog, may_read, server: arrival.destination.to_canonical() };
+
+        let answer = access.measure(|| self.zone.answer(&view, query, capacity));
+        access.end(if answer.code == ResponseCode::NoError { Code::Ok } else { Code::NotFound });
+        Ok(answer)
+    }
+}
+
+fn rejection(status: &Status) -> Answer {
+    Answer::error(match status.code {
+        Code::Unauthenticated | Code::PermissionDenied | Code::ResourceExhausted => ResponseCode::Refused,
+        _ => ResponseCode::ServFail,
+    })
 }

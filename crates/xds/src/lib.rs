@@ -19,11 +19,14 @@ mod subscriptions;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-use std::{rc::Rc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_api::{Credentials, Principal, RegistryAccess, Status};
-use conclave_state::error::Error;
+use conclave_api::{Admitted, Credentials, Gate, Operation, OperationKind, Principal, Protocol, Status};
+use conclave_state::{
+    error::{Code, Error},
+    memory::{Backlog, Pool, UNCHARGED_BYTES, attach},
+};
 use futures::{Stream, StreamExt};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -39,7 +42,8 @@ const PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One client's stream. `R` yields its encoded requests.
 pub struct AdsStream<R> {
-    access: Rc<RegistryAccess>,
+    access: Admitted,
+    backlog: Backlog,
     principal: Principal,
     requests: R,
     subscriptions: Subscriptions,
@@ -49,10 +53,13 @@ pub struct AdsStream<R> {
 impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
     /// # Errors
     /// Fails if the caller is not authenticated, or if the member has too many streams.
-    pub async fn open(access: Rc<RegistryAccess>, credentials: &Credentials, requests: R) -> Result<Self, Status> {
-        let principal = access.authenticate(credentials).await?;
-        let permit = access.watch_permit()?;
-        Ok(Self { access, principal, requests, subscriptions: Subscriptions::default(), _permit: permit })
+    pub async fn open(gate: &Gate, credentials: &Credentials, backlog: Backlog, requests: R) -> Result<Self, Status> {
+        let name = "StreamAggregatedResources";
+        let operation = Operation { protocol: Protocol::Xds, name, kind: OperationKind::Stream, key: &"" };
+        let access = gate.admit(credentials, operation).await?;
+        let permit = access.watch_permit().inspect_err(|status| access.end(status.code))?;
+        let principal = access.principal().clone();
+        Ok(Self { access, backlog, principal, requests, subscriptions: Subscriptions::default(), _permit: permit })
     }
 
     /// Waits for the next response, and returns the chunks of its encoding. Returns `None` when the client is done.
@@ -60,15 +67,40 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
     /// # Errors
     /// Returns the status with which the stream ends.
     pub async fn next_response(&mut self) -> Result<Option<Vec<Bytes>>, Status> {
+        let response = match self.wait_for_response().await {
+            Ok(Some(chunks)) => self.charge(chunks).await.map(Some),
+            ended => ended.inspect(|_| self.access.end(Code::Ok)),
+        };
+        response.inspect_err(|status| self.access.end(status.code))
+    }
+
+    /// A client that stops reading keeps its version of the shared endpoints alive, so each stream is charged for them.
+    async fn charge(&self, mut chunks: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
+        let bytes = chunks.iter().map(Bytes::len).sum();
+        if bytes > UNCHARGED_BYTES
+            && let Some(last) = chunks.pop()
+        {
+            let charge = self.access.retry_for_memory(|| self.access.memory().charge(Pool::Replies, bytes)).await?;
+            chunks.push(attach(last, (charge, self.backlog.add(bytes))));
+        }
+        self.access.sent(bytes);
+        Ok(chunks)
+    }
+
+    async fn wait_for_response(&mut self) -> Result<Option<Vec<Bytes>>, Status> {
         loop {
             let catalog = self.access.catalog()?;
             self.principal = self.access.refresh(&self.principal)?;
-            if let Some(response) = self.subscriptions.next_response(catalog, &|name| self.principal.may_read(name)) {
+            let next = || self.subscriptions.next_response(catalog, &|name| self.principal.may_read(name));
+            if let Some(response) = self.access.measure(next) {
                 return Ok(Some(response));
             }
             tokio::select! {
                 request = self.requests.next() => match request.transpose()? {
-                    Some(request) => self.subscriptions.handle(request)?,
+                    Some(request) => {
+                        self.access.received(request.len());
+                        self.access.measure(|| self.subscriptions.handle(request))?;
+                    }
                     None => return Ok(None),
                 },
                 () = self.subscriptions.changed(catalog) => {}

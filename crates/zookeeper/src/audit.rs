@@ -1,36 +1,8 @@
 //! Describes requests for the member's audit log, by path and never by data.
 
-use std::net::SocketAddr;
-
-use conclave_state::znode::{Code, Op};
+use conclave_state::znode::Op;
 
 use crate::codec::{Opcode, Read, Request};
-
-/// Receives a record of each completed request.
-pub type Auditor = Box<dyn Fn(&AuditRecord<'_>) + Send + Sync>;
-
-/// One request and its outcome.
-#[derive(Debug)]
-pub struct AuditRecord<'a> {
-    pub from: SocketAddr,
-    /// The scheme and user name of the client's most trustworthy identity.
-    pub user: Option<(&'a str, &'a str)>,
-    /// ZooKeeper's name for the request.
-    pub call: &'static str,
-    /// The name and path of each operation.
-    pub operations: Vec<(&'static str, &'a str)>,
-    pub is_read: bool,
-    /// `None` if the connection closed before the outcome was known.
-    pub result: Option<Result<(), Code>>,
-}
-
-impl AuditRecord<'_> {
-    /// Returns whether the request failed for lack of credentials or permissions.
-    #[must_use]
-    pub fn is_denied(&self) -> bool {
-        matches!(self.result, Some(Err(Code::NoAuth | Code::AuthFailed | Code::AuthRequired)))
-    }
-}
 
 pub(crate) fn describe_writes(ops: &[Op]) -> Vec<(&'static str, &str)> {
     let described = ops.iter().map(|op| match op {

@@ -13,7 +13,8 @@ use conclave_node::{handle::Handle, metrics::Text};
 use conclave_state::memory::Budget;
 
 use crate::{
-    Auditor, Close, Options, Users,
+    Close, Options, Users,
+    admission::{Admission, Unlimited},
     children::ChildrenCache,
     metrics::{Counters, Metrics},
     watches::Registry,
@@ -23,14 +24,19 @@ use crate::{
 pub struct Services {
     pub memory: Budget,
     pub users: Users,
-    pub auditor: Option<Auditor>,
+    pub admission: Box<dyn Admission>,
     /// The Unix time at which the connections' clock reads zero.
     pub started_unix_ms: u64,
 }
 
 impl Default for Services {
     fn default() -> Self {
-        Self { memory: Budget::unlimited(), users: Users::default(), auditor: None, started_unix_ms: 0 }
+        Self {
+            memory: Budget::unlimited(),
+            users: Users::default(),
+            admission: Box::new(Unlimited),
+            started_unix_ms: 0,
+        }
     }
 }
 

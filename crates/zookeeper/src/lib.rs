@@ -14,6 +14,7 @@
 //! - While the cluster's authentication is on, a client without verified credentials sees and changes no znode (`auth`).
 //! - A request whose outcome is unknown closes the connection, which clients report as `ConnectionLoss`.
 
+mod admission;
 mod audit;
 mod auth;
 mod children;
@@ -28,7 +29,7 @@ mod metrics;
 mod options;
 mod watches;
 
-pub use audit::{AuditRecord, Auditor};
+pub use admission::{Admission, Permit, Record};
 pub use auth::{Peer, Users, certificate_subject};
 pub use close::Close;
 pub use commands::COMMANDS;

@@ -38,7 +38,7 @@ mod tests;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use conclave_api::{Api, InFlightWrites, Readers, Shape, Status};
+use conclave_api::{Api, InFlightWrites, Protocol, Readers, Shape, Status};
 use conclave_net::tls;
 use conclave_state::{
     error::Code,
@@ -183,9 +183,10 @@ async fn offload<T: Send + 'static>(
 }
 
 /// Builds the equivalent gRPC request.
-fn request(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
+fn request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
     let mut request = Request::new(messages.into());
     request.extensions_mut().clone_from(extensions);
+    request.extensions_mut().insert(if is_path(uri.path()) { Protocol::Json } else { Protocol::Console });
     // The lack of a certificate stays visible, because such a client may have to wait for authentication.
     if matches!(extensions.get(), Some(tls::PresentedCertificate(Some(_)))) {
         request.extensions_mut().remove::<tls::PresentedCertificate>();

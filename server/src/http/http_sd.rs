@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -9,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::{Credentials, RegistryAccess, Status};
+use conclave_api::{Admitted, Credentials, Gate, Operation, OperationKind, Protocol, Status};
 use conclave_node::metrics::{Kind, Text};
 use conclave_registry::{Health, Instance, Service};
 use conclave_state::{
@@ -38,13 +39,13 @@ impl Metrics {
 
 /// The endpoint of one runtime.
 pub(super) struct HttpSd {
-    pub(super) access: RegistryAccess,
+    pub(super) gate: Gate,
     pub(super) metrics: Arc<Metrics>,
 }
 
 impl HttpSd {
     pub(super) async fn call(&self, parts: &Parts) -> Response<Bytes> {
-        match self.targets(parts).await {
+        match self.serve(parts).await {
             Ok(body) => {
                 self.metrics.succeeded.fetch_add(1, Relaxed);
                 let pending = parts.extensions.get::<Backlog>().map(|backlog| backlog.add(body.len()));
@@ -62,21 +63,32 @@ impl HttpSd {
         }
     }
 
-    async fn targets(&self, parts: &Parts) -> Result<Bytes, Status> {
-        let principal = self.access.authenticate(&Credentials::from_request(parts)).await?;
+    async fn serve(&self, parts: &Parts) -> Result<Bytes, Status> {
+        let operation =
+            Operation { protocol: Protocol::Prometheus, name: "targets", kind: OperationKind::Read, key: &"" };
+        let access = self.gate.admit(&Credentials::from_request(parts), operation).await?;
+        let reply = access.serve(pin!(Self::targets(&access, parts))).await;
+
+        access.sent(reply.as_ref().map_or(0, Bytes::len));
+        access.end(reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
+        reply
+    }
+
+    async fn targets(access: &Admitted, parts: &Parts) -> Result<Bytes, Status> {
+        let principal = access.principal();
         let filter = Filter::parse(parts.uri.query().unwrap_or_default())?;
         if let Some(name) = filter.services.iter().find(|name| !principal.may_read(name)) {
             let text = format!("conclave: listing this service needs read permission on the key prefix \"{name}/\"");
             return Err(Status::with(Code::PermissionDenied, text));
         }
-        let catalog = self.access.catalog()?;
+        let catalog = access.catalog()?;
         let services = if filter.services.is_empty() {
             catalog.services().into_iter().filter(|service| principal.may_read(service.name())).collect()
         } else {
             filter.services.iter().filter_map(|name| catalog.service(name)).collect()
         };
         let groups = Groups { services, filter };
-        self.access.json_reply(move |out| out.encode(&groups)).await
+        access.json_reply(move |out| out.encode(&groups)).await
     }
 }
 

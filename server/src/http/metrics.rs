@@ -31,6 +31,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     integrity(&mut text, handle);
     throttle(&mut text, handle);
     super::pool_metrics::write(&mut text, &shared.pools);
+    shared.admission.write_metrics(&mut text);
     peers(&mut text, handle);
     store(&mut text, handle, shared);
     watchers(&mut text, handle);

@@ -35,7 +35,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::RegistryAccess;
+use conclave_api::Gate;
 use conclave_net::tls::Certificates;
 use conclave_node::{
     datadir::Conversion,
@@ -75,6 +75,7 @@ pub struct Shared {
     pub hashing: HashLocks,
     /// The thread pools for long reads and password checks.
     pub pools: Vec<Arc<conclave_api::Readers>>,
+    pub admission: Arc<conclave_api::Admission>,
     /// The audit log's counters, if it is enabled.
     pub audited: Option<Arc<AuditCounters>>,
     /// The counters of service health checks, if they are enabled.
@@ -135,8 +136,8 @@ impl Http {
 
     /// Adds `/sd/prometheus`, if it is enabled.
     #[must_use]
-    pub fn with_registry(self, access: RegistryAccess) -> Self {
-        let http_sd = self.shared.front_ends.http_sd.clone().map(|metrics| http_sd::HttpSd { access, metrics });
+    pub fn with_registry(self, gate: Gate) -> Self {
+        let http_sd = self.shared.front_ends.http_sd.clone().map(|metrics| http_sd::HttpSd { gate, metrics });
         Self { http_sd, ..self }
     }
 

@@ -92,34 +92,28 @@ impl Service {
         of_api.or(self.gateway.as_ref().map(Gateway::memory)).or(self.console.as_ref().map(Console::memory))
     }
 
-    /// Returns whether a request needs the client's address. Adding it allocates, which most gRPC calls can avoid.
-    fn wants_origin(&self, request: &Request<Incoming>) -> bool {
-        self.api.as_ref().is_none_or(|api| api.wants_origin())
-            || conclave_api::is_watch(request)
-            || has_json_api(request.uri().path())
-    }
-
     pub(super) async fn call(
         self: Rc<Self>,
         mut request: Request<Incoming>,
-        origin: Option<Origin>,
         in_flight_writes: conclave_api::InFlightWrites,
     ) -> Response<Body> {
-        if let Some(origin) = origin.filter(|_| self.wants_origin(&request)) {
-            request.extensions_mut().insert(origin);
+        if let Some(api) = self.api.as_ref().filter(|_| for_grpc(&request)) {
+            return transport::serve(Rc::clone(api), request, in_flight_writes).await;
+        }
+
+        request.extensions_mut().insert(in_flight_writes.backlog().clone());
+        if let Some(origin) = in_flight_writes.origin() {
+            request.extensions_mut().insert(Origin(origin));
         }
         // Box the rare cases to keep the common future small.
-        match (&self.api, &self.gateway) {
-            (Some(api), _) if for_grpc(&request) => transport::serve(Rc::clone(api), request, in_flight_writes).await,
-            (_, Some(gateway)) if gateway::is_path(request.uri().path()) => {
-                request.extensions_mut().insert(in_flight_writes.backlog().clone());
+        match &self.gateway {
+            Some(gateway) if gateway::is_path(request.uri().path()) => {
                 let (parts, body) = request.into_parts();
                 Box::pin(self.http.access().serve(&parts, gateway.call(&parts, body))).await
             }
-            _ => {
-                request.extensions_mut().insert(in_flight_writes.backlog().clone());
-                Box::pin(self.serve_page(request)).await
-            }
+            _ => Box::pin(self.serve_page(request))
+                .await
+                .map(|body| body.with_progress(in_flight_writes.backlog().clone())),
         }
     }
 

@@ -86,7 +86,7 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
         };
         for (buffer, meta) in buffers.iter().zip(&received[..count]) {
             let destination = meta.dst_ip.unwrap_or(net::Ipv4Addr::UNSPECIFIED.into());
-            let arrival = Arrival { transport: Transport::Udp, source: meta.addr.ip(), destination };
+            let arrival = Arrival { transport: Transport::Udp, source: meta.addr, destination };
             // The kernel may join datagrams of equal size from one sender.
             for request in buffer[..meta.len].chunks(meta.stride.max(1)) {
                 let Some(contents) = &responder.respond(request, arrival) else { continue };
@@ -109,7 +109,7 @@ async fn serve_tcp(listener: TcpListener, responder: Rc<Responder>, limits: Arc<
             && let Ok(slot) = limits.take(Some(address_key(from.ip())))
             && let Ok(local) = stream.local_addr()
         {
-            let arrival = Arrival { transport: Transport::Tcp, source: from.ip(), destination: local.ip() };
+            let arrival = Arrival { transport: Transport::Tcp, source: from, destination: local.ip() };
             let responder = Rc::clone(&responder);
             spawn_local(async move {
                 let _slot = slot;
@@ -133,5 +133,6 @@ async fn exchange(stream: &mut TcpStream, responder: &Responder, arrival: Arriva
     let mut response = responder.respond(&request, arrival).ok_or(io::ErrorKind::InvalidData)?;
     let length = u16::try_from(response.len()).map_err(io::Error::other)?;
     response.splice(..0, length.to_be_bytes());
+    let _charge = responder.charge(&response);
     stream.write_all(&response).await
 }

@@ -6,12 +6,12 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use conclave_api::RegistryAccess;
-use conclave_consul::Consul;
+use conclave_api::Gate;
 use conclave_dns::Responder;
 use conclave_net::{connection_limits::ConnectionLimits, tls, url::Endpoint};
 use conclave_node::{handle::Handle, startup::Node};
 use conclave_registry::Options;
+use futures::FutureExt;
 use http::{Request, Response};
 use tokio::{
     runtime,
@@ -106,8 +106,7 @@ pub(super) fn start(
 ) -> Result<Vec<JoinHandle<()>>, String> {
     let (settings, stopping) = (super::settings(config), services.stopping());
     let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
-    threads
-        .serve_http("xds", sockets.xds, |access| move |request| transport::xds::serve(Rc::clone(&access), request))?;
+    threads.serve_http("xds", sockets.xds, |gate| move |request| transport::xds::serve(gate.clone(), request))?;
     threads.serve_consul(sockets.consul, config.front_ends.consul.clone())?;
     threads.serve_dns(sockets.dns, config.front_ends.dns.clone())?;
     let (registry, probes, mut stopping) = (services.registry(), services.checked(), services.stopping());
@@ -152,26 +151,26 @@ struct Threads<'a> {
 }
 
 impl Threads<'_> {
-    /// Starts a front end. `work` must return after [`RegistryAccess::stopping`].
+    /// Starts a front end. `work` must return after [`Gate::stopping`].
     fn spawn<F: Future<Output = ()>>(
         &mut self,
         name: &str,
-        work: impl FnOnce(Rc<RegistryAccess>) -> F + Send + 'static,
+        work: impl FnOnce(Gate) -> F + Send + 'static,
     ) -> Result<(), String> {
-        let access = self.services.for_front_end(self.started.len());
-        self.started.push(spawn_runtime(name, self.node, move |handle| work(Rc::new(access(handle))))?);
+        let make_gate = self.services.for_front_end(self.started.len());
+        self.started.push(spawn_runtime(name, self.node, move |handle| work(make_gate(handle)))?);
         Ok(())
     }
 
     fn serve_dns(&mut self, sockets: Vec<DnsSockets>, options: conclave_dns::Options) -> Result<(), String> {
         let Some(metrics) = self.services.http().front_ends.dns.clone() else { return Ok(()) };
         let limits = Arc::clone(self.limits);
-        self.spawn("dns", move |access| async move {
-            let responder = Rc::new(Responder::new(Rc::clone(&access), options, metrics));
+        self.spawn("dns", move |gate| async move {
+            let responder = Rc::new(Responder::new(gate.clone(), options, metrics));
             if let Err(error) = sockets.into_iter().try_for_each(|sockets| sockets.serve(&responder, &limits)) {
                 tracing::error!(%error, "cannot serve DNS");
             }
-            access.stopping().await;
+            gate.stopping().await;
         })
     }
 
@@ -182,8 +181,8 @@ impl Threads<'_> {
     ) -> Result<(), String> {
         let Some(metrics) = self.services.http().front_ends.consul.clone() else { return Ok(()) };
         let hosts = self.services.http().access.clone();
-        self.serve_http("consul", sockets, move |access| {
-            let consul = Rc::new(Consul::new(access, options, metrics));
+        self.serve_http("consul", sockets, move |gate| {
+            let consul = Rc::new(conclave_consul::Frontend::new(gate, options, metrics));
             move |request: Request<Incoming>| {
                 let (parts, body) = request.into_parts();
                 let (rejected, consul) = (hosts.reject_host(&parts), Rc::clone(&consul));
@@ -202,7 +201,7 @@ impl Threads<'_> {
         &mut self,
         name: &str,
         sockets: Vec<(Socket, Schemes)>,
-        make: impl FnOnce(Rc<RegistryAccess>) -> H + Send + 'static,
+        make: impl FnOnce(Gate) -> H + Send + 'static,
     ) -> Result<(), String>
     where
         H: Fn(Request<Incoming>) -> R + 'static,
@@ -213,13 +212,16 @@ impl Threads<'_> {
         }
         let listeners = Listener::all(sockets, &self.tls);
         let (settings, limits, stopping) = (self.settings, Arc::clone(self.limits), self.stopping.clone());
-        self.spawn(name, move |access| async move {
-            let (memory, handler, mut accepting) = (access.memory().clone(), Rc::new(make(access)), JoinSet::new());
+        self.spawn(name, move |gate| async move {
+            let (memory, handler, mut accepting) = (gate.memory().clone(), Rc::new(make(gate)), JoinSet::new());
             for listener in listeners {
                 let handler = Rc::clone(&handler);
                 let per_connection = move || {
                     let handler = Rc::clone(&handler);
-                    move |request| handler(request)
+                    move |request: Request<Incoming>| {
+                        let backlog = request.extensions().get().cloned().unwrap_or_default();
+                        handler(request).map(move |response| response.map(|body| body.with_progress(backlog)))
+                    }
                 };
                 let (limits, memory) = (Arc::clone(&limits), Some(memory.clone()));
                 accepting.spawn_local(serve_on_this_thread(

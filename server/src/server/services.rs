@@ -3,8 +3,8 @@
 use std::{rc::Rc, sync::Arc};
 
 use conclave_api::{
-    Api, Audit, Busy, Common, Inspector, Jwt, Limits, Method, Passwords, Readers, RegistryAccess, Signals,
-    UserRateLimiter, ZnodeRules, traces::Traces, waiter_permits,
+    Admission, Api, Audit, Busy, Common, Gate, Inspector, Jwt, Limits, Method, Passwords, Readers, Signals, ZnodeRules,
+    traces::Traces, waiter_permits,
 };
 use conclave_net::{
     tls::{Certificates, Dialer},
@@ -168,6 +168,12 @@ fn start_audit(config: &AuditConfig, counts: &Arc<AuditCounters>) -> Result<Arc<
     Audit::start(&config.options, Arc::clone(counts), write).map(Arc::new).map_err(thread_failed)
 }
 
+fn start_admission(config: &Config, audited: Option<&Arc<AuditCounters>>) -> Result<Arc<Admission>, String> {
+    let audit =
+        config.log.audit.as_ref().zip(audited).map(|(config, counts)| start_audit(config, counts)).transpose()?;
+    Ok(Arc::new(Admission::new(config.limits.requests_per_user, config.log.slow_call, audit)))
+}
+
 /// State shared by all workers.
 pub(super) struct Services {
     common: Common,
@@ -193,7 +199,7 @@ impl Services {
         certificates: Arc<Certificates>,
         dialer: &Arc<Dialer>,
     ) -> Result<Self, String> {
-        let counts = || Calls::new(Method::ALL.len()).timed(config.log.slow_call, config.http.extensive_metrics);
+        let counts = || Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics);
         let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
         let separate_metrics = Arc::new(counts());
         let front_end_calls: Vec<_> = (0..front_ends::thread_count(config)).map(|_| Arc::new(counts())).collect();
@@ -204,6 +210,7 @@ impl Services {
         };
         let console = ConsoleSettings::new(config).map(Arc::new);
         let (readers, passwords) = start_pools(config).map_err(thread_failed)?;
+        let audited = config.log.audit.is_some().then(Arc::default);
         let http = Arc::new(Shared {
             data_dir: config.data_dir.clone(),
             memory: memory.clone(),
@@ -219,7 +226,8 @@ impl Services {
             hashing: Default::default(),
             pools: vec![Arc::clone(&readers), passwords.pool()],
             certificates: Arc::clone(&certificates),
-            audited: config.log.audit.is_some().then(Arc::default),
+            admission: start_admission(config, audited.as_ref())?,
+            audited,
             zookeeper: Default::default(),
             checked: (!config.health_checks.is_empty()).then(Arc::default),
             registry: Arc::new(Registry::new(front_ends::registry_options(config))),
@@ -227,18 +235,15 @@ impl Services {
         });
         let jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
-        let audit = http.audited.as_ref().zip(config.log.audit.as_ref());
-        let audit = audit.map(|(counts, config)| start_audit(config, counts)).transpose()?;
         let common = Common {
             limits: api_limits(config),
             readers,
             memory,
             passwords,
             data_dir: config.data_dir.clone(),
-            rate_limiter: Arc::new(UserRateLimiter::new(config.limits.requests_per_user)),
+            admission: Arc::clone(&http.admission),
             rates: Arc::default(),
             jwt,
-            audit,
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
@@ -273,10 +278,10 @@ impl Services {
         self.common.signals.stopping.clone()
     }
 
-    /// Returns the constructor of a front-end thread's access to the registry.
-    pub(super) fn for_front_end(&self, thread: usize) -> impl FnOnce(Handle) -> RegistryAccess + Send + use<> {
+    /// Returns the constructor of a front-end thread's gate.
+    pub(super) fn for_front_end(&self, thread: usize) -> impl FnOnce(Handle) -> Gate + Send + use<> {
         let (common, calls) = (self.common.clone(), Arc::clone(&self.front_end_calls[thread]));
-        move |handle| RegistryAccess::new(Rc::new(Api::new(handle, common, calls)))
+        move |handle| Gate::new(Rc::new(Api::new(handle, common, calls)))
     }
 
     /// Returns gRPC and HTTP services, one per API thread.
@@ -300,7 +305,7 @@ impl Services {
             let console =
                 console.map(|settings| Console::new(settings, Rc::clone(&api), handle.clone(), Arc::clone(&readers)));
             let gateway = routes.map(|routes| Gateway::new(Rc::clone(&api), routes, readers));
-            let http = Http::new(handle, http).with_registry(RegistryAccess::new(Rc::clone(&api)));
+            let http = Http::new(handle, http).with_registry(Gate::new(Rc::clone(&api)));
             Service { api: grpc.then_some(api), gateway, console, http, endpoint_set }
         })
     }

@@ -39,12 +39,12 @@ pub(super) trait Protocol: 'static {
 
 impl Protocol for Service {
     async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
-        let (origin, in_flight_writes) = (wire.origin(), InFlightWrites::default());
+        let in_flight_writes = InFlightWrites::for_client(wire.origin().map(|origin| origin.0));
         let mut stalled = JoinSet::new();
         if let Some(memory) = self.memory() {
             stalled.spawn_local(conclave_api::stalled(in_flight_writes.backlog().clone(), memory.clone()));
         }
-        let call = move |request| Rc::clone(&self).call(request, origin, in_flight_writes.clone());
+        let call = move |request| Rc::clone(&self).call(request, in_flight_writes.clone());
         tokio::select! {
             biased;
             ended = wire.serve(call, settings, shutdown) => ended,

@@ -1,5 +1,6 @@
 //! Runs the ZooKeeper front end on threads of its own, so that its clients cannot delay etcd's.
 
+mod admission;
 mod driver;
 
 use std::{
@@ -9,12 +10,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use conclave_api::{Audit, Common, ForeignCall};
+use conclave_api::Common;
 use conclave_node::{handle::Handle, runtime::readiness::Integrity};
 use conclave_state::memory::Budget;
-use conclave_zookeeper::{Auditor, BeforeAuth, Frontend, Peer, Services, Users, Worker, certificate_subject};
+use conclave_zookeeper::{BeforeAuth, Frontend, Peer, Services, Users, Worker, certificate_subject};
 use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
 
+use self::admission::ZooKeeperAdmission;
 use super::{
     connection::{Ended, Settings, ShutdownSignal, Wire},
     socket::Stream,
@@ -43,7 +45,7 @@ pub(super) fn start(
     let services = Services {
         memory: common.memory.clone(),
         users: load_users(&config.zookeeper)?,
-        auditor: common.audit.clone().map(|audit| auditor(audit, handle)),
+        admission: Box::new(ZooKeeperAdmission::new(Arc::clone(&common.admission), handle.status().member)),
         started_unix_ms: since_epoch.as_millis() as u64,
     };
     let mut options = config.zookeeper.options.clone();
@@ -81,25 +83,6 @@ fn load_users(config: &ZooKeeperConfig) -> Result<Users, String> {
     let Some(path) = &config.users_file else { return Ok(Users::default()) };
     let users = fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|text| Users::parse(&text));
     users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))
-}
-
-fn auditor(audit: Arc<Audit>, handle: &Handle) -> Auditor {
-    let member = handle.status().member;
-    Box::new(move |record| {
-        audit.record(&ForeignCall {
-            member,
-            origin: record.from,
-            user: record.user,
-            service: "zookeeper",
-            method: record.call,
-            operations: &record.operations,
-            is_read: record.is_read,
-            is_denied: record.is_denied(),
-            error: record
-                .result
-                .map_or(Some("ConnectionLoss".to_owned()), |result| result.err().map(|code| format!("{code:?}"))),
-        });
-    })
 }
 
 /// Sends clients to other members while this one has no leader, is drained or has diverged.

@@ -104,8 +104,9 @@ impl http_body::Body for Body {
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
             Inner::Complete(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Inner::Other(body) => body.size_hint(),
             // No exact size: hyper would add a content-length, which gRPC responses do not carry.
-            Inner::Other(_) | Inner::Tonic(..) | Inner::Direct(_) => SizeHint::default(),
+            Inner::Tonic(..) | Inner::Direct(_) => SizeHint::default(),
         }
     }
 }

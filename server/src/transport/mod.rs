@@ -19,6 +19,7 @@
 mod body;
 mod codec;
 mod incoming;
+mod progress;
 mod reader;
 mod services;
 pub(crate) mod xds;
@@ -56,7 +57,7 @@ pub fn serve(
     connection: InFlightWrites,
 ) -> impl Future<Output = Response<Body>> {
     let (parts, body) = request.into_parts();
-    let (method, deadline) = match conclave_api::admit(&parts) {
+    let (method, deadline) = match conclave_api::check_headers(&parts) {
         Ok(admitted) => admitted,
         Err((http, status)) => return boxed(async move { reject(http, &status) }),
     };

@@ -1,9 +1,9 @@
 //! Serves the stream of `conclave-xds` as gRPC.
 
-use std::{convert::Infallible, rc::Rc};
+use std::convert::Infallible;
 
 use bytes::Bytes;
-use conclave_api::{Credentials, RegistryAccess, Status, is_grpc, ok_trailers};
+use conclave_api::{Credentials, Gate, Status, is_grpc, ok_trailers};
 use conclave_state::error::Code;
 use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, PATH};
 use futures::{StreamExt, stream};
@@ -19,7 +19,7 @@ const UNKNOWN_METHOD: Status = Status::new(
 );
 
 /// Handles a request to an xDS listener.
-pub(crate) async fn serve(access: Rc<RegistryAccess>, request: Request<Incoming>) -> Response<Body> {
+pub(crate) async fn serve(gate: Gate, request: Request<Incoming>) -> Response<Body> {
     let (parts, body) = request.into_parts();
     if !is_grpc(&parts.headers) {
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, &UNKNOWN_METHOD);
@@ -28,7 +28,8 @@ pub(crate) async fn serve(access: Rc<RegistryAccess>, request: Request<Incoming>
         return rejection(&UNKNOWN_METHOD);
     }
     let requests = Messages::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), true);
-    match AdsStream::open(access, &Credentials::from_request(&parts), requests).await {
+    let backlog = parts.extensions.get().cloned().unwrap_or_default();
+    match AdsStream::open(&gate, &Credentials::from_request(&parts), backlog, requests).await {
         Ok(ads) => {
             let frames =
                 stream::unfold(Some(ads), |ads| async { Some(next_frames(ads?).await) }).flat_map(stream::iter);

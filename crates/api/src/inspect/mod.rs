@@ -29,7 +29,6 @@ use conclave_state::{
 use conclave_wire::etcdserverpb::ResponseHeader;
 
 use self::{
-    activity::Activity,
     backups::Backups,
     lock_clients::LockDirectory,
     members::{MemberProbe, Samples},
@@ -43,7 +42,6 @@ const PAGE_BYTES: usize = 64 << 10;
 #[derive(Default)]
 pub struct Inspector {
     samples: Samples,
-    pub(crate) activity: Activity,
     pub(crate) backups: Backups,
     pub(crate) lock_clients: Arc<LockDirectory>,
 }

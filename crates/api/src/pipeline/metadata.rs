@@ -1,15 +1,9 @@
-//! Parses request metadata, and counts the start and end of each call.
+//! Parses request metadata.
 
-use std::{
-    net::IpAddr,
-    rc::Rc,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use base64::engine::{DecodePaddingMode, Engine as _, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
-use conclave_node::metrics::Calls;
 use conclave_state::{
     error::{Code, Error},
     state,
@@ -18,14 +12,14 @@ use conclave_state::{
 use conclave_wire::conclave::raft::v1::Caller;
 use http::{HeaderMap, HeaderValue};
 
-use super::{metrics, status::Status};
+use super::status::Status;
 use crate::{
-    Api, Method, Shape,
+    Api,
+    admission::ticket::Ticket,
     policy::{
         audit::Record,
         fairness::{InFlightWrites, Portion},
     },
-    traces::Span,
 };
 
 /// The request metadata that this server uses.
@@ -47,8 +41,14 @@ pub(crate) struct Metadata {
     pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
     /// The client is served only while authentication is on (`pre_auth`).
     pub(crate) needs_auth: bool,
-    /// The client's address, if the request has an `Origin` extension.
-    pub(crate) address: Option<IpAddr>,
+    /// The sender and the cost of the request. `None` for a check that belongs to no call.
+    pub(crate) ticket: Option<Rc<Ticket>>,
+    /// The call is part of another front end's request, which was already counted and charged to its user's rate.
+    pub(crate) is_nested: bool,
+    /// No rate and no share of the writes limits the call.
+    pub(crate) is_sign_of_life: bool,
+    /// The call concerns services, so the permission on all services applies.
+    pub(crate) is_for_services: bool,
     /// For a Watch call, the connection's watcher count.
     pub(crate) watcher_count: Option<WatcherCount>,
     /// The connection's in-flight writes.
@@ -89,14 +89,7 @@ impl Metadata {
                 token.set_sensitive(true);
                 token
             }),
-            caller: None,
-            certified: None,
-            certificate: None,
-            needs_auth: false,
-            address: None,
-            watcher_count: None,
-            in_flight_writes: None,
-            record: None,
+            ..Self::default()
         })
     }
 
@@ -104,6 +97,7 @@ impl Metadata {
     pub(crate) fn portion(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
         self.in_flight_writes
             .as_ref()
+            .filter(|_| !self.is_sign_of_life)
             .map(|in_flight_writes| in_flight_writes.take(bytes, api.handle.write_capacity()))
             .transpose()
     }
@@ -156,69 +150,4 @@ pub(crate) fn timeout(value: &str) -> Result<Duration, String> {
     }
     let count: u64 = digits.parse().map_err(|_| format!("strconv.ParseUint: parsing {digits:?}: invalid syntax"))?;
     Ok(Duration::from_nanos(count.saturating_mul(nanoseconds)))
-}
-
-/// Counts a call once as started and once as handled. A call that is dropped early counts as cancelled.
-pub(crate) struct Tally {
-    calls: Arc<Calls>,
-    method: Method,
-    started: Instant,
-    open: bool,
-    record: Option<Rc<Record>>,
-    span: Option<Span>,
-}
-
-impl Tally {
-    pub(crate) fn start(calls: &Arc<Calls>, method: Method, record: Option<Rc<Record>>, span: Option<Span>) -> Self {
-        calls.started(method as usize);
-        Self { calls: Arc::clone(calls), method, started: Instant::now(), open: true, record, span }
-    }
-
-    /// Counts a response message.
-    pub(crate) fn sent(&self, bytes: usize) {
-        self.calls.sent(metrics::PREFIX_BYTES + bytes);
-        self.calls.methods[self.method as usize].messages_sent.add(1);
-    }
-
-    /// Counts a further chunk of a message.
-    pub(crate) fn sent_chunk(&self, bytes: usize) {
-        self.calls.sent(bytes);
-    }
-
-    pub(crate) fn end(&mut self, outcome: Result<(), &Status>) {
-        if std::mem::take(&mut self.open) {
-            if let Some(record) = self.record.take() {
-                record.end(outcome);
-            }
-            let code = outcome.map_or_else(|status| status.code, |()| Code::Ok);
-            if let Some(span) = self.span.take() {
-                span.end(code, outcome.err().map_or("", |status| &status.text));
-            }
-            self.calls.handled(self.method as usize, code);
-            let elapsed = self.started.elapsed();
-            metrics::record_end(&self.calls, self.method, code == Code::Ok, elapsed);
-            let slow = self.calls.record_duration(self.method as usize, elapsed);
-            if self.method.shape() == Shape::Unary && (slow || tracing::enabled!(tracing::Level::DEBUG)) {
-                self.log(elapsed, slow, code);
-            }
-        }
-    }
-
-    /// Logs a slow call, or any call at debug level, as etcd does. Keys and values are omitted.
-    #[cold]
-    fn log(&self, elapsed: Duration, slow: bool, code: Code) {
-        let (time_spent, response_type) =
-            (format!("{elapsed:?}"), format!("/{}/{}", self.method.service(), self.method.name()));
-        if slow {
-            tracing::warn!("time spent" = time_spent, "response type" = response_type, ?code, "request stats");
-        } else {
-            tracing::debug!("time spent" = time_spent, "response type" = response_type, ?code, "request stats");
-        }
-    }
-}
-
-impl Drop for Tally {
-    fn drop(&mut self) {
-        self.end(Err(&Status::new(Code::Canceled, "")));
-    }
 }

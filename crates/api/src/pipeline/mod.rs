@@ -4,12 +4,12 @@
 //!
 //! - Checks run in grpc-go's order, so a request with several errors gets the same status as from etcd.
 
-pub(crate) mod call;
 pub(crate) mod codec;
 pub(crate) mod metadata;
 pub(crate) mod method;
-mod metrics;
+pub(crate) mod metrics;
 mod readiness;
 pub(crate) mod status;
 pub(crate) mod streams;
+pub(crate) mod tally;
 pub(crate) mod wire_count;

@@ -28,6 +28,19 @@ fn unavailable(reason: &str) -> Status {
 }
 
 impl Api {
+    /// Fails at once if the member must not answer from its state.
+    pub(crate) fn check_ready(&self) -> Result<(), Status> {
+        let gate = self.handle.readiness();
+        let obstacle = if gate.is_open() { None } else { gate.get().obstacle() };
+        obstacle.map_or(Ok(()), |reason| Err(unavailable(reason)))
+    }
+
+    /// Completes when the member shuts down.
+    pub(crate) async fn stopping(&self) {
+        // A dropped sender means that the member has stopped.
+        let _ = self.signals.stopping.clone().wait_for(|stopping| *stopping).await;
+    }
+
     /// Completes when open streams have to end because this member's state is wrong or too old.
     pub(crate) async fn turns_clients_away(&self) -> Status {
         let gate = self.handle.readiness();

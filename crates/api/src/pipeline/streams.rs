@@ -21,9 +21,9 @@ use futures::Stream;
 
 use super::{
     codec::{Encoded, SLICE_BYTES},
-    metadata::Tally,
     metrics,
     status::Status,
+    tally::Tally,
 };
 use crate::Method;
 
@@ -254,7 +254,7 @@ impl Running {
             && let Some(handler) = &mut self.handler
         {
             self.queue.borrow_mut().bytes = 0;
-            if let Poll::Ready(outcome) = handler.as_mut().poll(cx) {
+            if let Poll::Ready(outcome) = Tally::measure(self.tally.as_ref(), || handler.as_mut().poll(cx)) {
                 (self.handler, self.failure) = (None, outcome.err());
             }
         }

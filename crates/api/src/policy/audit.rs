@@ -1,6 +1,6 @@
 //! The audit log records each call's user, origin, keys and outcome. `--audit-log` enables it.
 //!
-//! A call's [`Record`] is held by its [`crate::pipeline::metadata::Tally`], so it is completed however the call ends.
+//! A call's [`Record`] is held by its [`crate::pipeline::tally::Tally`], so it is completed however the call ends.
 //! Authorization ([`super::authz`]) adds the caller and any denial. A unary call logs one line when it ends. A stream
 //! can last for weeks, so it logs one line per authorization check and one at its end.
 //!
@@ -45,13 +45,14 @@ use crate::{
 use describe::{Escaped, Operations};
 use writer::LineKind;
 
+pub(crate) use describe::is_read;
 pub use foreign::ForeignCall;
 pub use writer::{Audit, AuditOptions};
 
 /// The format version. The meaning of a line changes only with it.
 const VERSION: u32 = 1;
 
-/// Request extension with the client's address, set only when needed.
+/// Request extension with the client's address. gRPC calls take it from their connection, which saves an allocation.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub SocketAddr);
 
@@ -96,9 +97,9 @@ impl fmt::Debug for Record {
 
 impl Record {
     /// Returns `None` if the audit log is disabled.
-    pub(crate) fn begin(api: &Api, method: Method, parts: &Parts) -> Option<Rc<Self>> {
-        let audit = Arc::clone(api.audit.as_ref()?);
-        let (member, origin) = (api.member, Origin::of(parts));
+    pub(crate) fn begin(api: &Api, method: Method, origin: Option<SocketAddr>) -> Option<Rc<Self>> {
+        let audit = Arc::clone(api.admission.audit()?);
+        let member = api.member;
         Some(Rc::new(Self { audit, member, method, origin, details: RefCell::default() }))
     }
 

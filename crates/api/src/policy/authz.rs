@@ -20,10 +20,10 @@ use conclave_state::{
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use super::tokens;
+use super::{all_services, tokens};
 use crate::{
     Api, Method,
-    inspect::activity::Client,
+    admission::activity::{Client, accessed_key},
     pipeline::{metadata::Metadata, status::Status},
 };
 
@@ -100,15 +100,17 @@ impl Api {
 
     /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
     pub(crate) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
-        self.count_activity(metadata, request);
         let caller = if self.is_guarded() {
             // Boxed, to keep the future small when authentication is disabled.
             Box::pin(self.permit_guarded(metadata, request)).await
         } else {
             without_auth(metadata)
         };
+        self.count_activity(metadata, request);
         let caller = caller.and_then(|caller| {
-            self.rates.take(|| self.handle.read_view(), request, Instant::now())?;
+            if !metadata.is_sign_of_life {
+                self.rates.take(|| self.handle.read_view(), request, Instant::now())?;
+            }
             Ok(caller)
         });
         if let Some(record) = &metadata.record {
@@ -119,7 +121,7 @@ impl Api {
 
     async fn permit_guarded(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         let rejection = match self.authorize_in_view(&self.handle.read_view(), metadata, request) {
-            Ok(caller) => return self.counted(caller, request),
+            Ok(caller) => return self.counted(metadata, caller, request),
             Err(rejection) => rejection,
         };
         // Without a leader, no fresher view is available.
@@ -128,26 +130,39 @@ impl Api {
         }
         let view = self.handle.linearizable().await.map_err(|_| rejection)?;
         let caller = self.authorize_in_view(&view, metadata, request)?;
-        self.counted(caller, request)
+        self.counted(metadata, caller, request)
     }
 
     #[inline]
     fn count_activity(&self, metadata: &Metadata, request: &Request<'_>) {
-        if self.inspector.activity.is_counting() {
-            self.inspector.activity.count(request, || self.client(metadata));
+        if self.admission.is_reporting()
+            && !metadata.is_nested
+            && let Some(ticket) = &metadata.ticket
+            && let Some((key, is_write)) = accessed_key(request)
+        {
+            ticket.count_access(&self.admission, key, is_write);
         }
     }
 
     /// Names the sender of a call for load reports. The user is empty without valid credentials.
     pub(crate) fn client(&self, metadata: &Metadata) -> Client {
-        let caller = self.caller(&self.handle.read_view(), metadata).ok().flatten();
-        Client { address: metadata.address, user: caller.map(|caller| caller.user).unwrap_or_default() }
+        let Some(ticket) = &metadata.ticket else { return Client::default() };
+        if let Ok(Some(caller)) = self.caller(&self.handle.read_view(), metadata) {
+            ticket.identify(&caller.user);
+        }
+        ticket.sender().into()
     }
 
     /// Charges a permitted request to its user's rate limit.
-    fn counted(&self, caller: Option<Caller>, request: &Request<'_>) -> Result<Option<Caller>, Error> {
-        if let Some(caller) = caller.as_ref().filter(|_| !matches!(request, Request::WriteLease(_))) {
-            self.rate_limiter.take(&caller.user, Instant::now())?;
+    fn counted(
+        &self,
+        metadata: &Metadata,
+        caller: Option<Caller>,
+        request: &Request<'_>,
+    ) -> Result<Option<Caller>, Error> {
+        let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
+        if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
+            self.admission.take_turn(ticket.sender().protocol, &caller.user)?;
         }
         Ok(caller)
     }
@@ -195,8 +210,8 @@ impl Api {
         serializable: bool,
         request: &Request<'_>,
     ) -> Result<Arc<ReadView>, Error> {
-        self.count_activity(metadata, request);
         let view = self.readable(metadata, serializable, request).await;
+        self.count_activity(metadata, request);
         if let Some(record) = &metadata.record {
             record.record_authorization(request, view.as_ref().err().copied());
         }
@@ -214,12 +229,12 @@ impl Api {
             return without_auth(metadata).map(|_| view);
         }
         if let Ok(caller) = self.authorize_in_view(&view, metadata, request) {
-            self.counted(caller, request)?;
+            self.counted(metadata, caller, request)?;
             return Ok(view);
         }
         let view = if serializable { self.handle.linearizable().await? } else { view };
         let caller = self.authorize_in_view(&view, metadata, request)?;
-        self.counted(caller, request)?;
+        self.counted(metadata, caller, request)?;
         Ok(view)
     }
 
@@ -234,7 +249,16 @@ impl Api {
         if let Some(record) = &metadata.record {
             record.known(caller.as_ref());
         }
-        state::authorize(&view.view, caller.as_ref(), request)?;
+        if let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
+            ticket.identify(&caller.user);
+        }
+
+        match state::authorize(&view.view, caller.as_ref(), request) {
+            Err(Error::PermissionDenied) if metadata.is_for_services => {
+                all_services::authorize(view, caller.as_ref(), request)?
+            }
+            decision => decision?,
+        }
         super::health_checks::authorize(view, caller.as_ref(), request)?;
         Ok(caller)
     }

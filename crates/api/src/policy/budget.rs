@@ -62,6 +62,45 @@ impl From<Exhausted> for Status {
     }
 }
 
+/// The pauses of one read between its attempts to get memory. It must hold none meanwhile.
+pub(crate) struct MemoryWait<'a> {
+    api: &'a Api,
+    backoff: Duration,
+    waited: Duration,
+}
+
+impl<'a> MemoryWait<'a> {
+    pub(crate) fn new(api: &'a Api) -> Self {
+        Self { api, backoff: FIRST_BACKOFF, waited: Duration::ZERO }
+    }
+
+    /// Returns `failure` once the read has waited for too long.
+    async fn pause(&mut self, failure: Status) -> Result<(), Status> {
+        if self.waited >= MAX_WAIT {
+            return Err(failure);
+        }
+
+        let _waiter = self.api.admission.memory_waiter();
+        tokio::time::sleep(self.backoff).await;
+        self.waited += self.backoff;
+        self.backoff = MAX_BACKOFF.min(self.backoff * 2);
+        Ok(())
+    }
+
+    /// Waits until the charge that failed would fit.
+    pub(crate) async fn until_free(&mut self, exhausted: Exhausted) -> Result<(), Status> {
+        if exhausted.permanent {
+            return Err(exhausted.into());
+        }
+        loop {
+            self.pause(exhausted.into()).await?;
+            if self.api.memory.check(Pool::Replies, exhausted.requested).is_ok() {
+                return Ok(());
+            }
+        }
+    }
+}
+
 impl Api {
     /// The size of one chunk of a streamed response, which is all that a stalled stream holds.
     pub(crate) fn chunk_bytes(&self) -> usize {
@@ -76,7 +115,8 @@ impl Api {
         mut needed: usize,
         build: impl Fn(&Budget) -> Result<T, BuildError> + Send + Sync + 'static,
     ) -> Result<T, Status> {
-        let (build, mut backoff, mut waited) = (Arc::new(build), FIRST_BACKOFF, Duration::ZERO);
+        let build = Arc::new(build);
+        let mut wait = MemoryWait::new(self);
         loop {
             let check = move |memory: &Budget| if needed == 0 { Ok(()) } else { memory.check(Pool::Replies, needed) };
             let (build, memory) = (Arc::clone(&build), self.memory.clone());
@@ -100,12 +140,7 @@ impl Api {
                     Err(error) => return Err(error.into()),
                 },
             };
-            if waited >= MAX_WAIT {
-                return Err(failure);
-            }
-            tokio::time::sleep(backoff).await;
-            waited += backoff;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            wait.pause(failure).await?;
         }
     }
 

@@ -4,14 +4,14 @@
 //! for shared-memory packet switches", 1998). A single connection can use four fifths, several heavy ones converge on
 //! equal shares, and light ones are still admitted.
 
-use std::{cell::Cell, rc::Rc};
+use std::{cell::Cell, net::SocketAddr, rc::Rc};
 
 use conclave_node::handle::mailbox::Load;
 use conclave_state::{error::Error, memory::Backlog};
 
 const TIMES_FREE: usize = 4;
 
-/// One connection's in-flight writes and backlog. Clones share them.
+/// One connection's in-flight writes, backlog and client address. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct InFlightWrites(Rc<Usage>);
 
@@ -19,6 +19,7 @@ pub struct InFlightWrites(Rc<Usage>);
 struct Usage {
     writes: Cell<Load>,
     backlog: Backlog,
+    origin: Option<SocketAddr>,
 }
 
 /// Counts one in-flight write until dropped.
@@ -30,7 +31,17 @@ pub(crate) struct Portion {
 impl InFlightWrites {
     #[must_use]
     pub fn new(backlog: Backlog) -> Self {
-        Self(Rc::new(Usage { writes: Cell::default(), backlog }))
+        Self(Rc::new(Usage { writes: Cell::default(), backlog, origin: None }))
+    }
+
+    #[must_use]
+    pub fn for_client(origin: Option<SocketAddr>) -> Self {
+        Self(Rc::new(Usage { origin, ..Usage::default() }))
+    }
+
+    #[must_use]
+    pub fn origin(&self) -> Option<SocketAddr> {
+        self.0.origin
     }
 
     #[must_use]

@@ -76,14 +76,19 @@ impl Readers {
         let (response, response_rx) = oneshot::channel();
         let run = Box::new(move || {
             if !response.is_closed() {
+                let started = Instant::now();
+                let output = work();
                 // The caller may be cancelled while the work runs.
-                let _ = response.send(work());
+                let _ = response.send((output, started.elapsed()));
             }
         });
         // Dropping a rejected job fails its caller.
         drop(self.0.push(Job { queued: Instant::now(), run }));
         self.0.changed.notify_one();
-        response_rx.await.map_err(|_| Error::RequestTooManyRequests)
+
+        let (output, cost) = response_rx.await.map_err(|_| Error::RequestTooManyRequests)?;
+        conclave_node::metrics::work::add(cost);
+        Ok(output)
     }
 
     #[must_use]

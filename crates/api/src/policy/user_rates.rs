@@ -1,6 +1,6 @@
 //! Limits each user's request rate with a token bucket that holds one second's allowance.
 //!
-//! Lease renewals are exempt, so a throttled user keeps its leases. No limit applies while authentication is disabled.
+//! Signs of life are exempt, so a throttled user keeps its leases. No limit applies while authentication is disabled.
 
 use std::{
     collections::HashMap,
@@ -15,7 +15,7 @@ const MANY: usize = 10_000;
 
 /// A member's per-user rate limiters.
 #[derive(Debug)]
-pub struct UserRateLimiter {
+pub(crate) struct UserRateLimiter {
     /// `None` means unlimited.
     per_second: Option<f64>,
     buckets: Mutex<HashMap<String, Bucket>>,
@@ -49,8 +49,7 @@ impl Bucket {
 
 impl UserRateLimiter {
     /// A rate of 0 means unlimited.
-    #[must_use]
-    pub fn new(per_second: u32) -> Self {
+    pub(crate) fn new(per_second: u32) -> Self {
         Self { per_second: (per_second > 0).then_some(per_second.into()), buckets: Mutex::default() }
     }
 

@@ -19,7 +19,6 @@ use super::{
 use crate::{
     Api,
     pipeline::{
-        call::Reply,
         codec::{self, Encoded},
         metadata::Metadata,
         status::Status,
@@ -41,6 +40,19 @@ const INLINE_LIMIT: usize = 1000;
 /// A list without a small limit is first tried on the runtime within these bounds, since most prefixes are small.
 const TRIAL_KEYS: usize = 64;
 const TRIAL_BYTES: usize = 256 << 10;
+
+/// The response to a unary call.
+pub(crate) enum Reply {
+    Complete(Encoded),
+    /// One message that is read from the store while it is sent.
+    Large(Box<LargeRange>),
+}
+
+impl From<Bytes> for Reply {
+    fn from(message: Bytes) -> Self {
+        Self::Complete(message.into())
+    }
+}
 
 pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Reply, Status> {
     let request: pb::RangeRequest = codec::decode(message)?;

@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::{
     Api, Method,
+    admission::Principal,
     pipeline::{codec, metadata::Metadata, status::Status},
-    registry_access::Principal,
 };
 
 /// Twice the largest instance. It also bounds the memory of the decoded request.

@@ -120,7 +120,7 @@ pub(crate) async fn watch(
         &out.backlog,
     );
     let stream = Stream::open(api.handle.watch_inbox(), outbox)?;
-    let _client = api.inspector.activity.attribute(stream.id, api.client(metadata));
+    let _client = api.admission.activity.attribute(stream.id, api.client(metadata));
     let mut frames = Vec::new();
     let mut listening = true;
     loop {

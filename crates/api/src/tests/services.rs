@@ -23,8 +23,8 @@ use tokio::{
 };
 
 use super::super::{
-    Api, Audit, Busy, Call, Common, InFlightWrites, Limits, Method, Part, Passwords, Readers, Responses, Shape,
-    Signals, Status, UserRateLimiter, admit, waiter_permits, within,
+    Admission, Api, Audit, Busy, Call, Common, InFlightWrites, Limits, Method, Part, Passwords, Readers, Responses,
+    Shape, Signals, Status, check_headers, waiter_permits, within,
 };
 use crate::traces::Traces;
 
@@ -97,7 +97,7 @@ impl Client {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        let (method, deadline) = admit(&parts).map_err(|(_, status)| status)?;
+        let (method, deadline) = check_headers(&parts).map_err(|(_, status)| status)?;
         let mut call = Call::start(Rc::clone(&self.api), method, &parts, InFlightWrites::default())?;
         if method.shape() != Shape::Unary {
             return Ok(call.stream(Box::pin(stream::poll_fn(move |cx| requests.poll_recv(cx)).map(Ok)), deadline));
@@ -194,10 +194,9 @@ pub(super) fn on_a_watched_member<F: Future>(
             memory,
             passwords,
             data_dir: std::path::PathBuf::new(),
-            rate_limiter: Arc::new(UserRateLimiter::new(0)),
+            admission: Arc::new(Admission::new(0, Duration::MAX, audit)),
             rates: Arc::default(),
             jwt: None,
-            audit,
             traces,
             signals,
             busy: Busy::new(true),

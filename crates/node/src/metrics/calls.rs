@@ -53,7 +53,6 @@ pub struct Calls {
     sent_bytes: Counter,
     /// Indexed by method. Empty unless histograms are enabled.
     times: Vec<Times>,
-    slow: Duration,
 }
 
 impl Calls {
@@ -63,26 +62,24 @@ impl Calls {
             started: (0..methods).map(|_| Counter::default()).collect(),
             handled: (0..methods).map(|_| std::array::from_fn(|_| Counter::default())).collect(),
             methods: (0..methods).map(|_| MethodCounts::default()).collect(),
-            slow: Duration::MAX,
             ..Self::default()
         }
     }
 
-    /// Sets the threshold for slow-call warnings, and whether durations are recorded in histograms.
+    /// Sets whether durations are recorded in histograms.
     #[must_use]
-    pub fn timed(self, slow: Duration, histograms: bool) -> Self {
+    pub fn timed(self, histograms: bool) -> Self {
         let methods = if histograms { self.started.len() } else { 0 };
-        Self { times: (0..methods).map(|_| Times::default()).collect(), slow, ..self }
+        Self { times: (0..methods).map(|_| Times::default()).collect(), ..self }
     }
 
-    /// Records a call's duration and returns whether it was slow. Call only from the owning runtime's thread.
-    pub fn record_duration(&self, method: usize, time: Duration) -> bool {
+    /// Records a call's duration. Call only from the owning runtime's thread.
+    pub fn record_duration(&self, method: usize, time: Duration) {
         if let Some(times) = self.times.get(method) {
             let bucket = HANDLING_MS.iter().position(|bound| time.as_secs_f64() * 1e3 <= *bound);
             times.buckets[bucket.unwrap_or(HANDLING_MS.len())].add(1);
             times.sum_us.add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
         }
-        time > self.slow
     }
 
     /// Returns the counts for each bucket of [`HANDLING_MS`] and the overflow bucket, and the total in microseconds.

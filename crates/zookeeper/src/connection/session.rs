@@ -20,7 +20,7 @@ use super::{
     writes::{Completed, Pipeline},
 };
 use crate::{
-    AuditRecord, Close, Worker, audit,
+    Close, Record, Worker, audit,
     auth::Credentials,
     codec::{Connect, Opcode, PING_XID, Request},
     lock,
@@ -326,12 +326,22 @@ impl Session {
         opcode: Opcode,
         is_read: bool,
         result: Option<Result<(), Code>>,
-        operations: impl FnOnce() -> Vec<(&'static str, &'a str)>,
+        operations: impl Fn() -> Vec<(&'static str, &'a str)>,
     ) {
-        if let Some(auditor) = &self.worker.frontend.services.auditor {
-            let (from, user) = (self.registration.client.address, self.credentials.user());
-            auditor(&AuditRecord { from, user, call: opcode.name(), operations: operations(), is_read, result });
-        }
+        let from = self.registration.client.address;
+        let user = self.credentials.user();
+        self.worker.record(&Record {
+            from,
+            user,
+            opcode,
+            permit: None,
+            operations: &operations,
+            is_read,
+            result,
+            request_bytes: 0,
+            reply_bytes: 0,
+            elapsed_ms: 0,
+        });
     }
 }
 

@@ -64,7 +64,7 @@ impl fmt::Display for Escaped<'_> {
 }
 
 /// Returns whether the call counts as a read for auditing. Methods that are not listed here are always logged.
-pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
+pub(crate) fn is_read(method: Method, message: &Bytes) -> bool {
     match method {
         Method::Txn => codec::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
         Method::Alarm => {

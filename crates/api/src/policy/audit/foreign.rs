@@ -10,9 +10,10 @@ use super::{Audit, Line, describe::Operations, now, writer::LineKind};
 #[derive(Debug)]
 pub struct ForeignCall<'a> {
     pub member: MemberId,
-    pub origin: SocketAddr,
-    /// The kind of credential, and the user's name.
-    pub user: Option<(&'a str, &'a str)>,
+    pub origin: Option<SocketAddr>,
+    pub user: Option<&'a str>,
+    /// The kind of credential presented, whether or not it was valid.
+    pub credential_kind: Option<&'a str>,
     pub service: &'static str,
     pub method: &'static str,
     /// The name and key of each operation.
@@ -29,8 +30,7 @@ impl Audit {
         if !self.accepts(LineKind::of(call.is_denied, call.is_read)) {
             return;
         }
-        let (by, user) = call.user.unzip();
-        let mut line = Line::new(&now(), call.member, Some(call.origin), user, by);
+        let mut line = Line::new(&now(), call.member, call.origin, call.user, call.credential_kind);
         line.text("call", &format!("{}/{}", call.service, call.method));
         let mut operations = Operations::default();
         call.operations.iter().for_each(|(name, key)| operations.keys(name, "", key.as_bytes(), &[]));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_state::memory::{Budget, Charge, Exhausted, Pool, attach};
 use serde::Serialize;
 
-use super::RegistryAccess;
+use super::Admitted;
 use crate::Status;
 
 /// The charge grows in steps, which keeps the budget's lock out of the encoder's loop.
@@ -71,7 +71,7 @@ impl io::Write for JsonReply {
     }
 }
 
-impl RegistryAccess {
+impl Admitted {
     /// Runs `write` on a reader thread, and again if it must wait for memory. The reply is charged until it is dropped.
     ///
     /// # Errors

@@ -1,15 +1,15 @@
-//! An authenticated caller and the services that it may read.
+//! An authenticated caller and the services that it may read and change.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
-use conclave_registry::service_prefix;
 use conclave_state::{
     auth::{self, Access, PermittedRanges},
     mvcc::ReadView,
-    state::prefix_end,
 };
 use conclave_storage::types::LogIndex;
 use conclave_wire::conclave::raft::v1::Caller;
+
+use crate::policy::all_services;
 
 /// The most users and passwords that one thread remembers.
 pub(super) const MAX_CACHED: usize = 4_096;
@@ -21,6 +21,7 @@ pub(super) struct Grants {
     since: u64,
     /// `None` for the root role.
     readable: Option<PermittedRanges>,
+    writable: Option<PermittedRanges>,
 }
 
 /// The caller of a request, with its permissions at the time of the check.
@@ -28,37 +29,54 @@ pub(super) struct Grants {
 pub struct Principal {
     /// `None` while authentication is disabled.
     pub(super) grants: Option<Arc<Grants>>,
-    pub(super) origin: Option<SocketAddr>,
 }
 
 impl Principal {
-    pub(crate) const UNRESTRICTED: Self = Self { grants: None, origin: None };
+    pub(crate) const UNRESTRICTED: Self = Self { grants: None };
+
+    /// A caller without any permission.
+    pub(super) fn nobody() -> Self {
+        let nothing = || Some(PermittedRanges::default());
+        let grants = Grants { caller: Caller::default(), since: 0, readable: nothing(), writable: nothing() };
+        Self { grants: Some(Arc::new(grants)) }
+    }
 
     /// Returns `None` if the user does not exist or has changed its password since the caller was authenticated.
     pub(crate) fn load(view: &ReadView, caller: Caller) -> Option<Self> {
         let user = auth::user(&view.view, &caller.user).filter(|user| user.since <= caller.auth_revision)?;
-        let readable = (!user.is_root()).then(|| PermittedRanges::of(&view.view, &user, Access::Read));
-        Some(Self { grants: Some(Arc::new(Grants { caller, since: user.since, readable })), origin: None })
+        let ranges = |access| (!user.is_root()).then(|| PermittedRanges::of(&view.view, &user, access));
+        let grants =
+            Grants { caller, since: user.since, readable: ranges(Access::Read), writable: ranges(Access::Write) };
+        Some(Self { grants: Some(Arc::new(grants)) })
     }
 
     #[must_use]
     pub fn may_read(&self, service: &str) -> bool {
-        self.readable().is_none_or(|readable| {
-            let prefix = service_prefix(service);
-            readable.cover(&prefix, &prefix_end(&prefix))
-        })
+        self.readable().is_none_or(|readable| all_services::covers(readable, service))
     }
 
     #[must_use]
+    pub fn may_write(&self, service: &str) -> bool {
+        self.writable().is_none_or(|writable| all_services::covers(writable, service))
+    }
+
+    /// Returns whether the caller may read every service.
+    #[must_use]
     pub fn may_read_all(&self) -> bool {
-        self.readable().is_none()
+        self.readable().is_none_or(all_services::covers_all)
+    }
+
+    fn writable(&self) -> Option<&PermittedRanges> {
+        self.grants.as_ref()?.writable.as_ref()
     }
 
     fn readable(&self) -> Option<&PermittedRanges> {
         self.grants.as_ref()?.readable.as_ref()
     }
 
-    pub(super) fn caller(&self) -> Option<&Caller> {
+    /// `None` while authentication is disabled.
+    #[must_use]
+    pub fn caller(&self) -> Option<&Caller> {
         self.grants.as_ref().map(|grants| &grants.caller)
     }
 }

@@ -2,6 +2,7 @@
 //! the method's handler and the memory budget.
 
 use std::{
+    future::poll_fn,
     pin::{Pin, pin},
     rc::Rc,
     time::Duration,
@@ -10,28 +11,35 @@ use std::{
 use bytes::Bytes;
 use conclave_net::tls;
 use conclave_node::maintenance::backup::{BackupFormat, LINEAGE_HEADER};
-use conclave_state::error::{Code, Error};
+use conclave_state::{
+    error::{Code, Error},
+    memory::{Pool, UNCHARGED_BYTES},
+};
 use conclave_wire::conclave::raft::v1::Caller;
 use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
-use super::{
-    codec::{self, Encoded},
-    metadata::{self, Metadata, Tally},
-    method, metrics,
-    status::Status,
-    streams::{Outgoing, Requests, Responses},
-};
 use crate::{
-    Api, InFlightWrites, Method, inspect,
+    Api, InFlightWrites, Method,
+    admission::ticket::Ticket,
+    inspect,
+    pipeline::{
+        codec::{self, Encoded},
+        metadata::{self, Metadata},
+        method, metrics,
+        status::Status,
+        streams::{Outgoing, Requests, Responses},
+        tally::Tally,
+    },
     policy::{
-        audit::{Origin, Record},
+        audit::{self, Origin, Record},
+        budget::MemoryWait,
         pre_auth::AUTH_IS_OFF,
     },
     services::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, keep_alive, kv, lease, lineage, lock,
         maintenance, quotas,
-        range::{self, LargeRange},
+        range::{self, Reply},
         range_stream, registry, session, snapshot, upgrade, watch, znode_edit, znodes,
     },
 };
@@ -52,19 +60,6 @@ pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
 }
 
-/// The response to a unary call.
-pub(crate) enum Reply {
-    Complete(Encoded),
-    /// One message that is read from the store while it is sent.
-    Large(Box<LargeRange>),
-}
-
-impl From<Bytes> for Reply {
-    fn from(message: Bytes) -> Self {
-        Self::Complete(message.into())
-    }
-}
-
 /// A call that has passed the checks of its metadata. It counts as cancelled if it is dropped before it ends.
 pub struct Call {
     api: Rc<Api>,
@@ -76,26 +71,54 @@ pub struct Call {
 }
 
 impl Call {
-    /// Starts a call that [`admit`] accepted.
+    /// Starts a call that [`check_headers`] accepted.
     ///
     /// # Errors
     /// Fails if the metadata is invalid, or if this member cannot serve the method now.
     pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: InFlightWrites) -> Result<Self, Status> {
-        let record = Record::begin(&api, method, parts);
+        let protocol = parts.extensions.get().copied().unwrap_or_default();
+        let ticket = Ticket::new(protocol, connection.origin().or_else(|| Origin::of(parts)));
+        Self::open(api, method, parts, connection, Rc::new(ticket), false)
+    }
+
+    /// Starts a call that is part of a request which another front end has admitted for `caller`.
+    pub(crate) fn nested(
+        api: Rc<Api>,
+        method: Method,
+        ticket: &Rc<Ticket>,
+        caller: Option<Caller>,
+        is_sign_of_life: bool,
+    ) -> Result<Self, Status> {
+        let (parts, ()) = Request::new(()).into_parts();
+        let mut call = Self::open(api, method, &parts, InFlightWrites::default(), Rc::clone(ticket), true)?;
+        call.metadata.caller = caller;
+        call.metadata.is_sign_of_life = is_sign_of_life;
+        Ok(call)
+    }
+
+    #[inline]
+    fn open(
+        api: Rc<Api>,
+        method: Method,
+        parts: &Parts,
+        connection: InFlightWrites,
+        ticket: Rc<Ticket>,
+        is_nested: bool,
+    ) -> Result<Self, Status> {
+        let origin = ticket.sender().origin;
+        let record = Record::begin(&api, method, origin);
         let span = api
             .traces
             .as_ref()
-            .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(parts)));
+            .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, origin));
         metrics::record_start(&api.calls, method, &parts.headers);
-        let mut tally = Tally::start(&api.calls, method, record.clone(), span);
+        let mut tally = Tally::start(&api, method, (!is_nested).then(|| Rc::clone(&ticket)), record.clone(), span);
+
         let mut metadata = api.check_call(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
         metadata.in_flight_writes = Some(connection.clone());
+        metadata.ticket = Some(ticket);
+        metadata.is_nested = is_nested;
         Ok(Self { api, method, metadata, connection, tally: Some(tally) })
-    }
-
-    /// Runs the call for a user that a front end has authenticated.
-    pub(crate) fn set_caller(&mut self, caller: Option<Caller>) {
-        self.metadata.caller = caller;
     }
 
     /// Runs a unary method, once. The caller applies the deadline ([`within`]), which also covers receiving the request.
@@ -103,25 +126,30 @@ impl Call {
     /// # Errors
     /// Returns the status with which the call ended.
     pub async fn unary(&mut self, message: Bytes) -> Result<Responses, Status> {
-        let reply = self.dispatch(message).await;
+        if let Some(tally) = &self.tally {
+            tally.received(message.len());
+        }
+        let reply = {
+            let mut handler = pin!(Self::dispatch(&self.api, self.method, message, &mut self.metadata));
+            poll_fn(|cx| Tally::measure(self.tally.as_ref(), || handler.as_mut().poll(cx))).await
+        };
         reply.and_then(|reply| self.respond(reply)).inspect_err(|status| self.fail(status))
     }
 
-    async fn dispatch(&mut self, message: Bytes) -> Result<Reply, Status> {
-        let (api, mut metadata) = (&self.api, std::mem::take(&mut self.metadata));
-        metrics::record_request(&api.calls, self.method, message.len());
+    async fn dispatch(api: &Rc<Api>, method: Method, message: Bytes, metadata: &mut Metadata) -> Result<Reply, Status> {
+        let mut metadata = std::mem::take(metadata);
         if let Some(record) = &metadata.record {
             record.record_request(&message);
         }
-        api.enter(self.method, &mut metadata).await?;
-        match self.method {
+        api.enter(method, &mut metadata).await?;
+        match method {
             Method::Range => range::range(api, message, metadata).await,
             Method::Put => kv::put(api, message, metadata).await.map(Reply::from),
             Method::DeleteRange => kv::delete_range(api, message, metadata).await.map(Reply::from),
             Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Complete),
             Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Complete),
             Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Complete),
-            rare => api.rare(rare, message, metadata).await.map(Reply::from),
+            rare => api.rare(rare, message, metadata).await.map(Reply::Complete),
         }
     }
 
@@ -194,10 +222,10 @@ impl Api {
         let certificate = presented.and_then(|presented| presented.0.clone());
         let certified = presented.and_then(tls::PresentedCertificate::user).map(str::to_owned);
         let watcher_count = parts.extensions.get().cloned();
-        let address = Origin::of(parts).map(|origin| origin.ip());
         let needs_auth = !self.limits.pre_auth.admits(presented);
         let metadata = Metadata {
-            address,
+            is_sign_of_life: method == Method::RegistrySetCheck,
+            is_for_services: method.is_registry(),
             certified,
             certificate,
             needs_auth,
@@ -247,8 +275,33 @@ impl Api {
         method: Method,
         message: Bytes,
         metadata: Metadata,
-    ) -> std::pin::Pin<Box<dyn Future<Output = Result<Bytes, Status>> + 'a>> {
-        Box::pin(self.dispatch_rare(method, message, metadata))
+    ) -> Pin<Box<dyn Future<Output = Result<Encoded, Status>> + 'a>> {
+        Box::pin(self.dispatch_within_memory(method, message, metadata))
+    }
+
+    /// A read whose response does not fit the budget drops it, waits for memory and runs again.
+    async fn dispatch_within_memory(
+        self: &Rc<Self>,
+        method: Method,
+        message: Bytes,
+        metadata: Metadata,
+    ) -> Result<Encoded, Status> {
+        let mut wait = MemoryWait::new(self);
+        loop {
+            let reply = self.dispatch_rare(method, message.clone(), metadata.clone()).await?;
+            if reply.len() <= UNCHARGED_BYTES || !audit::is_read(method, &message) {
+                return Ok(reply.into());
+            }
+
+            codec::check_length(reply.len())?;
+            match self.memory.charge(Pool::Replies, reply.len()) {
+                Ok(charge) => return Ok(Encoded::from(reply).with(Some(charge))),
+                Err(exhausted) => {
+                    drop(reply);
+                    wait.until_free(exhausted).await?;
+                }
+            }
+        }
     }
 
     async fn dispatch_rare(
@@ -371,7 +424,7 @@ pub async fn within<T>(
 ///
 /// # Errors
 /// Returns the HTTP status and the gRPC status of the first check that fails.
-pub fn admit(parts: &Parts) -> Result<(Method, Option<Duration>), (StatusCode, Status)> {
+pub fn check_headers(parts: &Parts) -> Result<(Method, Option<Duration>), (StatusCode, Status)> {
     if !is_grpc(&parts.headers) {
         let given = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(given));

@@ -1,0 +1,144 @@
+//! What an admitted request can read and change.
+
+use std::rc::Rc;
+
+use bytes::BytesMut;
+use conclave_node::handle::Handle;
+use conclave_registry::{Catalog, Registry};
+use conclave_state::{
+    error::{Code, Error},
+    memory::{Budget, Exhausted, Pool},
+};
+use futures::StreamExt;
+use prost::Message;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{
+    admitted::Admitted,
+    principal::Principal,
+    request::{OperationKind, Outcome},
+};
+use crate::{Call, Method, Part, Responses, Status, pipeline::codec, policy::budget::MemoryWait};
+
+impl Admitted {
+    #[must_use]
+    pub fn handle(&self) -> &Handle {
+        &self.api.handle
+    }
+
+    #[must_use]
+    pub fn memory(&self) -> &Budget {
+        &self.api.memory
+    }
+
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.api.registry
+    }
+
+    /// Returns this member's catalog, which may be stale.
+    ///
+    /// # Errors
+    /// `Unavailable` while the member is recovering or the catalog is loading.
+    pub fn catalog(&self) -> Result<&Catalog, Status> {
+        self.api.check_ready()?;
+        Ok(self.api.registry.catalog()?)
+    }
+
+    /// Returns the catalog once it includes every write that was acknowledged before the call.
+    ///
+    /// # Errors
+    /// As [`Self::catalog`], or if no leader is confirmed in time.
+    pub async fn linearizable(&self) -> Result<&Catalog, Status> {
+        self.api.check_ready()?;
+        let revision = self.handle().linearizable().await?.position.revision;
+        Ok(self.api.registry.catalog_at(revision).await?)
+    }
+
+    /// Returns the current permissions of a caller that has been waiting.
+    ///
+    /// # Errors
+    /// `Unauthenticated` if the user or its password is gone, or if authentication was enabled in the meantime.
+    pub fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
+        self.identities.refresh(principal)
+    }
+
+    /// Counts a blocking query or stream until the permit is dropped.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` at `--registry-max-watchers`.
+    pub fn watch_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        Ok(self.api.registry.watch_permit()?)
+    }
+
+    /// Completes when the member shuts down.
+    pub async fn stopping(&self) {
+        self.api.stopping().await;
+    }
+
+    /// Runs `build` on this thread until its reply fits the memory budget.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` if the reply does not fit in time.
+    pub async fn retry_for_memory<T>(&self, mut build: impl FnMut() -> Result<T, Exhausted>) -> Result<T, Status> {
+        let mut wait = MemoryWait::new(&self.api);
+        loop {
+            match build() {
+                Ok(built) => return Ok(built),
+                Err(exhausted) => Box::pin(wait.until_free(exhausted)).await?,
+            }
+        }
+    }
+
+    /// Calls a unary method as `who`, and returns its response.
+    ///
+    /// # Errors
+    /// Returns the status of the call.
+    pub async fn call<R: Message + Default>(
+        &self,
+        who: &Principal,
+        method: Method,
+        request: &impl Message,
+    ) -> Result<R, Status> {
+        let mut parts = self.start_call(who, method, request).await?;
+        let mut message = BytesMut::new();
+        let mut charge = self.memory().empty(Pool::Replies);
+        while let Some(part) = parts.next().await {
+            match part? {
+                Part::Message(whole) => whole.write(&mut message),
+                Part::Start { length, .. } if length > self.memory().largest(Pool::Replies) => {
+                    return Err(self.memory().too_large(Pool::Replies).into());
+                }
+                Part::Start { length, head } => {
+                    charge.set(length);
+                    message.extend_from_slice(&head);
+                }
+                Part::Chunk(chunk) => message.extend_from_slice(&chunk),
+            }
+        }
+        codec::decode(message.freeze())
+    }
+
+    /// Calls a method that makes the request's change. That call stands for the request in the audit log.
+    ///
+    /// # Errors
+    /// Returns the status of the call.
+    pub async fn write(&self, who: &Principal, method: Method, request: &impl Message) -> Result<(), Status> {
+        let result = self.start_call(who, method, request).await.map(drop);
+        self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
+        result
+    }
+
+    async fn start_call(&self, who: &Principal, method: Method, request: &impl Message) -> Result<Responses, Status> {
+        let is_sign_of_life = self.kind == OperationKind::SignOfLife;
+        let mut call =
+            Call::nested(Rc::clone(&self.api), method, &self.ticket, who.caller().cloned(), is_sign_of_life)?;
+        match call.unary(codec::encode(request)).await {
+            // etcd's code for this error is `Unknown`.
+            Err(status) if status == Error::RequestTooManyRequests.into() => {
+                Err(Status::new(Code::ResourceExhausted, Error::RequestTooManyRequests.text()))
+            }
+            outcome => outcome,
+        }
+    }
+}

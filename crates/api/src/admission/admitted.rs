@@ -1,0 +1,185 @@
+//! A request that a [`super::Gate`] has admitted, from its start to its record.
+
+use std::{
+    cell::Cell,
+    future::poll_fn,
+    pin::Pin,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use conclave_net::tls::PresentedCertificate;
+use conclave_state::error::Code;
+
+use super::{
+    credentials::Credentials,
+    identity::Identities,
+    principal::Principal,
+    request::{Completed, Operation, OperationKind, Outcome},
+    ticket::Ticket,
+};
+use crate::{Api, ForeignCall, Status};
+
+const RATE_LIMITED: Status = Status::new(Code::ResourceExhausted, "conclave: the user exceeds --max-requests-per-user");
+
+/// One request's access to the member. Dropping it records the request, as cancelled unless [`Self::end`] was called.
+pub struct Admitted {
+    pub(super) api: Rc<Api>,
+    pub(super) identities: Rc<Identities>,
+    pub(super) ticket: Rc<Ticket>,
+    pub(super) kind: OperationKind,
+    /// The outcome with which the audit log already has this request.
+    pub(super) audited: Cell<Option<Outcome>>,
+    principal: Principal,
+    name: &'static str,
+    /// Empty unless the audit log or a load report needs it.
+    key: String,
+    credential_kind: Option<&'static str>,
+    started: Instant,
+    /// The time that the client asked to wait.
+    waited: Cell<Duration>,
+    code: Cell<Code>,
+}
+
+/// Adds to [`Admitted::waited`] when dropped, because a client may leave while it waits.
+struct Wait<'a> {
+    total: &'a Cell<Duration>,
+    started: Instant,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        self.total.update(|total| total + self.started.elapsed());
+    }
+}
+
+impl Admitted {
+    /// Starts the record. Only [`Self::decide`] may pass the result to a front end.
+    pub(super) fn begin(
+        api: &Rc<Api>,
+        identities: &Rc<Identities>,
+        credentials: &Credentials,
+        operation: Operation<'_>,
+    ) -> Self {
+        let needs_key = api.admission.audit().is_some() || api.admission.is_reporting();
+        let certified = credentials.presented.as_ref().and_then(PresentedCertificate::user);
+        Self {
+            api: Rc::clone(api),
+            identities: Rc::clone(identities),
+            ticket: Rc::new(Ticket::new(operation.protocol, credentials.origin)),
+            kind: operation.kind,
+            audited: Cell::new(None),
+            principal: Principal::UNRESTRICTED,
+            name: operation.name,
+            key: if needs_key { operation.key.to_string() } else { String::new() },
+            credential_kind: credentials.token.as_ref().map(|_| "token").or(certified.map(|_| "certificate")),
+            started: Instant::now(),
+            waited: Cell::default(),
+            code: Cell::new(Code::Canceled),
+        }
+    }
+
+    pub(super) fn decide(mut self, principal: Result<Principal, Status>) -> Result<Self, Status> {
+        let principal = principal.and_then(|principal| self.take_turn(&principal).map(|()| principal));
+        if self.api.admission.is_reporting() {
+            self.ticket.count_access(&self.api.admission, self.key.as_bytes(), self.kind == OperationKind::Write);
+        }
+
+        self.principal = principal.inspect_err(|status| self.end(status.code))?;
+        if self.kind == OperationKind::Stream {
+            self.audit(Code::Ok);
+        }
+        Ok(self)
+    }
+
+    fn take_turn(&self, principal: &Principal) -> Result<(), Status> {
+        let Some(caller) = principal.caller() else { return Ok(()) };
+        self.ticket.identify(&caller.user);
+        if matches!(self.kind, OperationKind::SignOfLife | OperationKind::Public) {
+            return Ok(());
+        }
+        self.api.admission.take_turn(self.ticket.sender().protocol, &caller.user).map_err(|_| RATE_LIMITED)
+    }
+
+    /// The sender, with its permissions at the time of admission.
+    #[must_use]
+    pub fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Runs the request's handler, and adds its work to the request's cost.
+    pub async fn serve<T>(&self, mut handler: Pin<&mut impl Future<Output = T>>) -> T {
+        poll_fn(|cx| self.measure(|| handler.as_mut().poll(cx))).await
+    }
+
+    /// Like [`Self::serve`], for a handler that never waits.
+    pub fn measure<T>(&self, handler: impl FnOnce() -> T) -> T {
+        self.ticket.measure(&self.api.admission, handler)
+    }
+
+    /// Runs a wait that the client asked for, which does not make the request slow.
+    pub async fn waiting<T>(&self, wait: impl Future<Output = T>) -> T {
+        let _wait = Wait { total: &self.waited, started: Instant::now() };
+        wait.await
+    }
+
+    pub fn received(&self, bytes: usize) {
+        self.ticket.received(bytes);
+    }
+
+    pub fn sent(&self, bytes: usize) {
+        self.ticket.sent(bytes);
+        if self.kind == OperationKind::Stream {
+            self.ticket.report_cost(&self.api.admission);
+        }
+    }
+
+    /// Sets the outcome of the request.
+    pub fn end(&self, code: Code) {
+        self.code.set(code);
+    }
+
+    fn audit(&self, code: Code) {
+        let Some(audit) = self.api.admission.audit() else { return };
+        let outcome = Outcome::of_code(code);
+        if self.audited.replace(Some(outcome)) == Some(outcome) {
+            return;
+        }
+
+        let sender = self.ticket.sender();
+        let is_read = self.kind != OperationKind::Write;
+        let operations = [(if is_read { "read" } else { "write" }, self.key.as_str())];
+        audit.record(&ForeignCall {
+            member: self.api.member,
+            origin: sender.origin,
+            user: Some(sender.user).filter(|user| !user.is_empty()),
+            credential_kind: self.credential_kind,
+            service: sender.protocol.name(),
+            method: self.name,
+            operations: if self.key.is_empty() { &[] } else { &operations },
+            is_read,
+            is_denied: outcome == Outcome::Denied,
+            error: (code != Code::Ok).then(|| format!("{code:?}")),
+        });
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        let code = self.code.get();
+        self.audit(code);
+
+        let sender = self.ticket.sender();
+        let elapsed = self.started.elapsed().saturating_sub(self.waited.get());
+        self.api.admission.complete(&Completed {
+            sender,
+            service: sender.protocol.name(),
+            method: self.name,
+            key: self.ticket.prefix(),
+            cost: self.ticket.take_cost(),
+            elapsed: (self.kind != OperationKind::Stream).then_some(elapsed),
+            outcome: Outcome::of_code(code),
+            code: &code,
+        });
+    }
+}

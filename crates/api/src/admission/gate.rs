@@ -1,0 +1,60 @@
+//! Admits the requests of the front ends that do not speak etcd's API.
+
+use std::{net::SocketAddr, rc::Rc};
+
+use conclave_state::memory::Budget;
+
+use super::{
+    admitted::Admitted,
+    credentials::Credentials,
+    identity::Identities,
+    principal::Principal,
+    request::{Operation, OperationKind},
+};
+use crate::{Api, Status};
+
+/// One thread's entrance to the member. It gives no access to the store by itself.
+#[derive(Clone)]
+pub struct Gate {
+    api: Rc<Api>,
+    identities: Rc<Identities>,
+}
+
+impl Gate {
+    #[must_use]
+    pub fn new(api: Rc<Api>) -> Self {
+        Self { identities: Rc::new(Identities::new(Rc::clone(&api))), api }
+    }
+
+    /// Identifies the sender of a request and charges its rate. A rejection is recorded like any other outcome.
+    ///
+    /// # Errors
+    /// `Unauthenticated`, `ResourceExhausted` at the user's rate limit, or `Unavailable` while the member is recovering.
+    pub async fn admit(&self, credentials: &Credentials, operation: Operation<'_>) -> Result<Admitted, Status> {
+        let request = Admitted::begin(&self.api, &self.identities, credentials, operation);
+        let principal = match operation.kind {
+            OperationKind::Public => Ok(Principal::nobody()),
+            _ => request.serve(std::pin::pin!(self.identities.authenticate(credentials))).await,
+        };
+        request.decide(principal)
+    }
+
+    /// Admits a request of a protocol that has no credentials.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub fn admit_anonymous(&self, origin: SocketAddr, operation: Operation<'_>) -> Result<Admitted, Status> {
+        let credentials = Credentials { origin: Some(origin), ..Credentials::default() };
+        Admitted::begin(&self.api, &self.identities, &credentials, operation).decide(self.identities.anonymous())
+    }
+
+    #[must_use]
+    pub fn memory(&self) -> &Budget {
+        &self.api.memory
+    }
+
+    /// Completes when the member shuts down.
+    pub async fn stopping(&self) {
+        self.api.stopping().await;
+    }
+}

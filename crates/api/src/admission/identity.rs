@@ -1,0 +1,135 @@
+//! Finds the user behind the credentials that a front end received.
+
+use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc};
+
+use conclave_net::tls::PresentedCertificate;
+use conclave_node::handle::Handle;
+use conclave_state::{auth, error::Code, mvcc::ReadView, state::Request};
+use conclave_wire::etcdserverpb::AuthenticateRequest;
+use ring::digest::{SHA256, digest};
+
+use super::{
+    credentials::Credentials,
+    principal::{MAX_CACHED, Principal, PrincipalCache},
+};
+use crate::{
+    Api, Method, Status,
+    pipeline::{codec, metadata::Metadata},
+    policy::{audit::Record, pre_auth::AUTH_IS_OFF},
+};
+
+const NO_CREDENTIALS: Status = Status::new(
+    Code::Unauthenticated,
+    "conclave: the request has no credentials, and --registry-anonymous-user names no user",
+);
+const BAD_CREDENTIALS: Status =
+    Status::new(Code::Unauthenticated, "conclave: the credentials are invalid or have expired");
+
+/// One thread's known users.
+pub(super) struct Identities {
+    api: Rc<Api>,
+    principals: RefCell<PrincipalCache>,
+    /// The digest of each `USER:PASSWORD` that bcrypt accepted, and the auth revision at which it did.
+    verified: RefCell<HashMap<Vec<u8>, u64>>,
+}
+
+impl Identities {
+    pub(super) fn new(api: Rc<Api>) -> Self {
+        Self { api, principals: RefCell::default(), verified: RefCell::default() }
+    }
+
+    fn handle(&self) -> &Handle {
+        &self.api.handle
+    }
+
+    /// Returns the user of requests without credentials.
+    pub(super) fn anonymous(&self) -> Result<Principal, Status> {
+        self.api.check_ready()?;
+        if !self.api.is_guarded() {
+            return self.without_auth(None);
+        }
+        let user = self.api.registry.options().anonymous_user.as_deref();
+        user.and_then(|user| self.principal(user, None)).ok_or(NO_CREDENTIALS)
+    }
+
+    pub(super) async fn authenticate(&self, credentials: &Credentials) -> Result<Principal, Status> {
+        self.api.check_ready()?;
+        let Credentials { token, presented, origin } = credentials;
+        match (token, presented.as_ref().and_then(PresentedCertificate::user)) {
+            _ if !self.api.is_guarded() => self.without_auth(presented.as_ref()),
+            (Some(token), _) => match token.split_once(':') {
+                Some((user, password)) => Box::pin(self.by_password(user, password, *origin)).await,
+                None => Box::pin(self.by_token(token)).await.ok_or(BAD_CREDENTIALS),
+            },
+            (None, Some(user)) => self.principal(user, None).ok_or(BAD_CREDENTIALS),
+            (None, None) => self.anonymous(),
+        }
+    }
+
+    /// Returns the current permissions of a caller that has been waiting.
+    pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
+        let current = match principal.caller() {
+            Some(_) if !self.api.is_guarded() && !self.api.limits.pre_auth.admits_all() => return Err(AUTH_IS_OFF),
+            _ if !self.api.is_guarded() => Some(Principal::UNRESTRICTED),
+            Some(caller) => self.principal(&caller.user, Some(caller.auth_revision)),
+            None => None,
+        };
+        current.ok_or(BAD_CREDENTIALS)
+    }
+
+    fn without_auth(&self, presented: Option<&PresentedCertificate>) -> Result<Principal, Status> {
+        if self.api.limits.pre_auth.admits(presented) { Ok(Principal::UNRESTRICTED) } else { Err(AUTH_IS_OFF) }
+    }
+
+    fn principal(&self, user: &str, verified_at: Option<u64>) -> Option<Principal> {
+        self.principals.borrow_mut().get(&self.handle().published().load(), user, verified_at)
+    }
+
+    /// Returns a view with the credentials that another member has just issued, unless there is no leader.
+    async fn freshest_view(&self) -> Arc<ReadView> {
+        if self.handle().status().leader.is_some()
+            && let Ok(view) = self.handle().linearizable().await
+        {
+            return view;
+        }
+        self.handle().read_view()
+    }
+
+    async fn by_token(&self, token: &str) -> Option<Principal> {
+        let metadata = Metadata { token: Some(token.parse().ok()?), ..Metadata::default() };
+        let identify = |view: Arc<ReadView>| {
+            let caller = self.api.authorize_in_view(&view, &metadata, &Request::AnyUser).ok()??;
+            self.principal(&caller.user, Some(caller.auth_revision))
+        };
+        match identify(self.handle().read_view()) {
+            Some(principal) => Some(principal),
+            None => identify(self.freshest_view().await),
+        }
+    }
+
+    async fn by_password(&self, user: &str, password: &str, origin: Option<SocketAddr>) -> Result<Principal, Status> {
+        let key = digest(&SHA256, format!("{user}:{password}").as_bytes()).as_ref().to_vec();
+        let verified_at = self.verified.borrow().get(&key).copied();
+        if let Some(principal) = verified_at.and_then(|revision| self.principal(user, Some(revision))) {
+            return Ok(principal);
+        }
+        let (revision, stored) = {
+            let view = self.freshest_view().await;
+            (auth::status(&view.view).revision, auth::user(&view.view, user).filter(|user| !user.no_password))
+        };
+        let fits = self.api.passwords.fits(stored, password.to_owned()).await?;
+        let outcome = self.principal(user, Some(revision)).filter(|_| fits).ok_or(BAD_CREDENTIALS);
+        if let Some(record) = Record::begin(&self.api, Method::Authenticate, origin) {
+            record.record_request(&codec::encode(&AuthenticateRequest { name: user.to_owned(), ..Default::default() }));
+            record.end(outcome.as_ref().map(|_| ()));
+        }
+        if outcome.is_ok() {
+            let mut verified = self.verified.borrow_mut();
+            if verified.len() >= MAX_CACHED {
+                verified.clear();
+            }
+            verified.insert(key, revision);
+        }
+        outcome
+    }
+}

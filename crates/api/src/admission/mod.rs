@@ -1,0 +1,38 @@
+//! The layer below every front end. It identifies a request's sender, limits its rate, and records its cost and outcome.
+//!
+//! A member has one [`Admission`], which holds the rate limits, the audit log, the slow-request log, the counters and the
+//! load report. A front end reaches the store only through a value that stands for one admitted request:
+//!
+//! | Front end | Value | Made by |
+//! |---|---|---|
+//! | gRPC, JSON, console | [`crate::Call`] | `Call::start` |
+//! | Consul, DNS, xDS, Prometheus | [`Admitted`] | [`Gate::admit`] |
+//! | ZooKeeper, whose crate has no clock or runtime | Its own `Permit` | The server, from [`Admission::take_turn`] |
+//!
+//! # Invariants
+//!
+//! - A request is recorded once, however it ends. The calls that a front end makes for it are part of it.
+//! - A sign of life is never limited by a rate.
+//! - Invalid credentials are rejected. They never fall back to the anonymous user.
+//! - A [`Gate`] checks credentials against this member's state, so lookups continue without a leader.
+
+mod access;
+pub(crate) mod activity;
+mod admitted;
+mod counts;
+mod credentials;
+mod gate;
+mod identity;
+mod json_reply;
+mod member;
+mod principal;
+mod request;
+pub(crate) mod ticket;
+
+pub use admitted::Admitted;
+pub use credentials::Credentials;
+pub use gate::Gate;
+pub use json_reply::JsonReply;
+pub use member::Admission;
+pub use principal::Principal;
+pub use request::{Completed, Cost, Operation, OperationKind, Outcome, Protocol, Sender};

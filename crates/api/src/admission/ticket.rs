@@ -1,0 +1,84 @@
+//! Collects the sender and the cost of one request while it runs.
+
+use std::{
+    cell::{Cell, OnceCell},
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use conclave_node::metrics::work;
+
+use super::{
+    activity::prefix_of,
+    member::Admission,
+    request::{Cost, Protocol, Sender},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Ticket {
+    protocol: Protocol,
+    origin: Option<SocketAddr>,
+    user: OnceCell<String>,
+    /// The prefix of the first key that was counted in the load report.
+    prefix: OnceCell<Vec<u8>>,
+    cost: Cell<Cost>,
+}
+
+impl Ticket {
+    pub(crate) fn new(protocol: Protocol, origin: Option<SocketAddr>) -> Self {
+        Self { protocol, origin, ..Self::default() }
+    }
+
+    pub(crate) fn identify(&self, user: &str) {
+        self.user.get_or_init(|| user.to_owned());
+    }
+
+    pub(crate) fn sender(&self) -> Sender<'_> {
+        Sender { protocol: self.protocol, origin: self.origin, user: self.user.get().map_or("", String::as_str) }
+    }
+
+    pub(crate) fn prefix(&self) -> &[u8] {
+        self.prefix.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Counts a read or write in the load report. The cost of the request goes to the first key.
+    pub(crate) fn count_access(&self, admission: &Admission, key: &[u8], is_write: bool) {
+        self.prefix.get_or_init(|| prefix_of(key).to_vec());
+        admission.count_access(self.sender(), key, is_write);
+    }
+
+    pub(crate) fn received(&self, bytes: usize) {
+        self.cost.update(|cost| Cost { received_bytes: cost.received_bytes + bytes, ..cost });
+    }
+
+    pub(crate) fn sent(&self, bytes: usize) {
+        self.cost.update(|cost| Cost { sent_bytes: cost.sent_bytes + bytes, ..cost });
+    }
+
+    /// Runs one step of the request, and adds the work of other threads whose results arrive in it.
+    ///
+    /// The step itself is short, so it is worth two readings of the clock only for a load report.
+    #[inline]
+    pub(crate) fn measure<T>(&self, admission: &Admission, step: impl FnOnce() -> T) -> T {
+        let started = admission.is_reporting().then(Instant::now);
+        // Work that is left over belongs to a background task.
+        work::take();
+        let output = step();
+
+        let work = work::take() + started.map_or(Duration::ZERO, |started| started.elapsed());
+        self.cost.update(|cost| Cost { work: cost.work + work, ..cost });
+        output
+    }
+
+    pub(crate) fn take_cost(&self) -> Cost {
+        self.cost.take()
+    }
+
+    /// Moves the cost so far to the load report, which cannot wait for the end of a stream.
+    pub(crate) fn report_cost(&self, admission: &Admission) {
+        let cost = self.take_cost();
+        if admission.is_reporting() {
+            admission.activity.charge(self.sender(), self.prefix(), cost);
+        }
+    }
+}

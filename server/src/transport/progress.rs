@@ -1,0 +1,65 @@
+//! Reports a client's progress through a response, so that a slow reader is not taken for a stalled one.
+
+use std::{
+    convert::Infallible,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use conclave_state::memory::Backlog;
+use http_body::{Body as _, Frame, SizeHint};
+
+use super::Body;
+
+/// The transport asks for another slice when the client has made room for it.
+const SLICE_BYTES: usize = 16 << 10;
+
+struct Sliced {
+    body: Body,
+    /// The rest of the body's last frame.
+    rest: Bytes,
+    backlog: Backlog,
+}
+
+impl Body {
+    /// Records in `backlog` how much of the body the client has taken.
+    pub(crate) fn with_progress(self, backlog: Backlog) -> Self {
+        if self.size_hint().exact().is_some_and(|bytes| bytes <= SLICE_BYTES as u64) {
+            return self;
+        }
+        Self::other(Sliced { body: self, rest: Bytes::new(), backlog })
+    }
+}
+
+impl http_body::Body for Sliced {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if self.rest.is_empty() {
+            let Some(Ok(frame)) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else { return Poll::Ready(None) };
+            match frame.into_data() {
+                Ok(data) => self.rest = data,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            }
+        }
+
+        let slice = if self.rest.len() > SLICE_BYTES {
+            self.rest.split_to(SLICE_BYTES)
+        } else {
+            std::mem::take(&mut self.rest)
+        };
+        self.backlog.record_transfer(slice.len());
+        Poll::Ready(Some(Ok(Frame::data(slice))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let unread = self.body.size_hint().exact();
+        unread.map_or_else(SizeHint::default, |bytes| SizeHint::with_exact(bytes + self.rest.len() as u64))
+    }
+}
