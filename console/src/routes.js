@@ -4,14 +4,17 @@ import { AccessPage } from "./pages/access/list.js";
 import { RolePage } from "./pages/access/role.js";
 import { UserPage } from "./pages/access/user.js";
 import { BackupsPage } from "./pages/backups.js";
-import { KeyPage, NewKeyPage } from "./pages/keys/detail.js";
+import { KeyPage } from "./pages/keys/detail.js";
+import { NewKeyPage } from "./pages/keys/editor.js";
 import { KeysPage } from "./pages/keys/list.js";
 import { LeasePage, LeasesPage } from "./pages/leases.js";
 import { LoadPage } from "./pages/load.js";
 import { LockPage, LocksPage } from "./pages/locks.js";
 import { OverviewPage } from "./pages/overview/page.js";
-import { ServicePage, ServicesPage } from "./pages/services.js";
-import { ZnodesPage } from "./pages/znodes.js";
+import { ServicePage } from "./pages/services/instances.js";
+import { ServicesPage } from "./pages/services/list.js";
+import { NewZnodePage } from "./pages/znodes/edit.js";
+import { ZnodesPage } from "./pages/znodes/page.js";
 
 /**
  * @typedef {object} Section
@@ -28,7 +31,7 @@ export const SECTIONS = [
   { name: "services", title: "Services", pages: { services: ServicesPage, service: ServicePage } },
   { name: "locks", title: "Locks and elections", pages: { locks: LocksPage, lock: LockPage } },
   { name: "leases", title: "Leases", pages: { leases: LeasesPage, lease: LeasePage } },
-  { name: "znodes", title: "ZooKeeper", pages: { znodes: ZnodesPage }, rootOnly: true },
+  { name: "znodes", title: "ZooKeeper", pages: { znodes: ZnodesPage, "new-znode": NewZnodePage }, rootOnly: true },
   { name: "load", title: "Load", pages: { load: LoadPage }, rootOnly: true },
   { name: "access", title: "Users and roles", pages: { access: AccessPage, user: UserPage, role: RolePage } },
   { name: "backups", title: "Backups", pages: { backups: BackupsPage }, rootOnly: true },

@@ -2,9 +2,10 @@
 
 import { icon } from "./components/icon.js";
 import { emptyState, notice, permissionDenied, statusLabel, whenLoaded } from "./components/layout.js";
-import { showText } from "./components/text.js";
+import { showBytes, showText } from "./components/text.js";
 import { Code, call, hasCode, messageOf } from "./lib/api.js";
 import { ClusterContext, clusterStatus, useCluster } from "./lib/cluster.js";
+import { useDrafts } from "./lib/drafts.js";
 import { html } from "./lib/html.js";
 import { useQuery } from "./lib/query.js";
 import { link, useRoute } from "./lib/router.js";
@@ -53,6 +54,7 @@ export function Shell({ info }) {
           html`
           <${ClusterContext.Provider} value=${cluster}>
             ${availabilityNotice(cluster, page, query.error)}
+            <${DraftNotices} />
             <${Page} key=${hash} section=${section} page=${page} params=${params} />
           <//>`
         }
@@ -70,6 +72,12 @@ function Page({ section, page, params }) {
   if (section.rootOnly && !overview.root) return permissionDenied();
   return html`<${section.pages[page]} params=${params} />`;
 }
+
+const DraftNotices = () =>
+  useDrafts().map(({ href, name, original, fields }) => {
+    const subject = html`<code>${showBytes(name)}${!original && showText(fields.name || "…")}</code>`;
+    return notice("accent", html`Your draft of ${subject} is not saved. <a href=${href}>Continue editing</a>`);
+  });
 
 /** @param {{current?: Section, cluster?: Cluster}} props */
 function Sidebar({ current, cluster }) {

@@ -74,6 +74,25 @@ interface Overview {
   findings?: Finding[];
   root?: boolean;
   backups?: ServedBackup[];
+  readable?: KeySpan[];
+  writable?: KeySpan[];
+}
+
+interface KeySpan {
+  start?: Base64;
+  end?: Base64;
+}
+
+interface KeyRange {
+  key: Base64;
+  range_end?: Base64;
+}
+
+/** A version of a key or znode that an edit is based on. A znode's `revision` is its `mzxid`. */
+interface Stored {
+  value: Bytes;
+  revision: Int64;
+  lease?: Int64;
 }
 
 interface KeyValue {
@@ -194,6 +213,7 @@ interface Responses {
   Authenticate: { token: string };
   Overview: Overview;
   ListKeys: { entries?: KeyEntry[]; next?: Base64; examined?: Int64; total?: Int64 };
+  ListDeletions: { deletions?: { key: Base64; revision: Int64 }[]; next?: Base64 };
   ListLeases: { leases?: LeaseEntry[]; next?: Int64 };
   ListLocks: { locks?: LockEntry[]; next?: Int64 };
   Activity: { seconds?: number; prefixes?: Load[]; clients?: Load[]; total: Load };
@@ -214,6 +234,10 @@ interface Responses {
   UserGet: { roles?: string[] };
   RoleList: { roles?: string[] };
   RoleGet: { perm?: Permission[] };
+  UserOptions: { no_password?: boolean };
+  LeaseGrant: { ID: Int64 };
+  Deregister: unknown;
+  EditZnode: unknown;
   LeaseRevoke: unknown;
   SetMaintenance: unknown;
   UserAdd: unknown;

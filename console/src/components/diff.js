@@ -45,7 +45,7 @@ function comparable(values) {
 /** @param {{value: Bytes[], added: boolean, removed: boolean}} run */
 function showRun({ value: lines, added, removed }) {
   const tag = added ? "ins" : removed ? "del" : "div";
-  const show = (/** @type {Bytes} */ line) => html`<${tag}>${withEscapes(line, true)}<//>`;
+  const show = (/** @type {Bytes} */ line) => html`<${tag}>${withEscapes(line, "block")}<//>`;
   const kept = added || removed ? MAX_RUN_LINES / 2 : CONTEXT_LINES;
   if (lines.length <= 2 * kept + 1) return lines.map(show);
   const omitted = html`<div class="omitted">${count(lines.length - 2 * kept)} more lines</div>`;

@@ -75,13 +75,15 @@ export function Dialog({ title, onClose, children }) {
  * @param {{label: string, danger?: boolean, content: (close: () => void) => Content}} props
  */
 export function DialogButton({ label, danger, content }) {
-  const [open, setOpen] = useState(false);
-  const close = () => setOpen(false);
+  // A refresh may turn the button into another action, such as the opposite one. An open dialog keeps its own.
+  const [opened, setOpened] = useState(/** @type {{label: string, content: typeof content} | null} */ (null));
+  const close = () => setOpened(null);
+  const shown = opened?.label === label ? { label, content } : opened;
   return (
     !useCluster().info.read_only &&
     html`
-    <button class=${danger && "danger"} onClick=${() => setOpen(true)}>${label}</button>
-    ${open && html`<${Dialog} title=${label} onClose=${close}>${content(close)}<//>`}`
+    <button class=${danger && "danger"} onClick=${() => setOpened({ label, content })}>${label}</button>
+    ${shown && html`<${Dialog} title=${shown.label} onClose=${close}>${shown.content(close)}<//>`}`
   );
 }
 

@@ -7,9 +7,9 @@ import { link } from "../lib/router.js";
 
 const MAX_INLINE_BYTES = 400;
 
-/** @type {(bytes: Bytes, multiline?: boolean) => Content} */
-export const withEscapes = (bytes, multiline) =>
-  segments(bytes, multiline).map(({ text, escaped }) => (escaped ? html`<span class="escape">${text}</span>` : text));
+/** @type {(bytes: Bytes, kind?: import("../lib/bytes.js").TextKind) => Content} */
+export const withEscapes = (bytes, kind) =>
+  segments(bytes, kind).map(({ text, escaped }) => (escaped ? html`<span class="escape">${text}</span>` : text));
 
 /** @param {Bytes} bytes */
 export const showBytes = (bytes) =>
@@ -26,4 +26,4 @@ export const leaseLink = (id) =>
   id ? html`<a class="mono" href=${link("lease", { id: hexId(id) })}>${hexId(id)}</a>` : "None";
 
 /** @param {Bytes} value */
-export const valuePreview = (value) => value && html`<span class="preview mono">${showBytes(value)}</span>`;
+export const valuePreview = (value) => value && html`<span class="preview mono">${withEscapes(value, "line")}</span>`;

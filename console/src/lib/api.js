@@ -4,7 +4,7 @@ import { capitalize } from "./format.js";
 import { getSession, setSession } from "./session.js";
 
 /** The gRPC status codes that pages distinguish. */
-export const Code = { unknown: 2, permissionDenied: 7, outOfRange: 11, unavailable: 14 };
+export const Code = { unknown: 2, alreadyExists: 6, permissionDenied: 7, aborted: 10, outOfRange: 11, unavailable: 14 };
 
 const TIMEOUT_MS = 20_000;
 const MAX_WATCH_MESSAGE_BYTES = 16 << 20;
@@ -36,13 +36,24 @@ function unreachable() {
   throw new ApiError(Code.unavailable, `No response from ${location.host}`);
 }
 
+/**
+ * Explains a response that did not come from the member.
+ * @param {number} status
+ */
+function proxyError(status) {
+  if (status === 413) return new ApiError(Code.unknown, "The request is too large for the proxy (HTTP status 413)");
+  const isUnreachable = [502, 503, 504].includes(status);
+  return new ApiError(isUnreachable ? Code.unavailable : Code.unknown, `The server returned HTTP status ${status}`);
+}
+
 /** @type {(method: string, request: object, signal: AbortSignal) => Promise<Response>} */
 async function post(method, request, signal) {
   const session = getSession();
   const headers = {
     "content-type": "application/json",
     "x-conclave-console": "1",
-    ...(session && { authorization: session.token }),
+    // A proxy may need the Authorization header for its own login.
+    ...(session && { "grpc-metadata-token": session.token }),
   };
   const response = await fetch(`api/${method}`, {
     method: "POST",
@@ -52,7 +63,8 @@ async function post(method, request, signal) {
   }).catch(unreachable);
   if (response.ok) return response;
   const body = await response.json().catch(() => ({}));
-  const { code = Code.unknown, message = `The server returned HTTP status ${response.status}` } = body.error ?? body;
+  const { code, message } = body.error ?? body;
+  if (code === undefined) throw proxyError(response.status);
   if (session && STALE_TOKEN.test(message) && getSession()?.token === session.token)
     setSession({ ...session, expired: true });
   throw new ApiError(code, TIMED_OUT.test(message) ? TIMED_OUT_TEXT : message);

@@ -3,8 +3,10 @@
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 /** Characters that are invisible, or that reorder or break the text around them. */
 const HIDDEN = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/u;
-/** A run of printable ASCII, a possible UTF-8 sequence, or any other byte. */
-const UNITS = /[ -~]+|[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|./gs;
+/** After a character outside ASCII, these shape Persian and Indic words, emoji and flags. */
+const JOINER = /\p{Join_Control}|[\u{e0020}-\u{e007f}]/u;
+/** A run of spaces or of other printable ASCII, a possible UTF-8 sequence, or any other byte. */
+const UNITS = / +|[!-~]+|[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|./gs;
 /** @type {Partial<Record<string, string>>} */
 const NAMED_ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 
@@ -14,9 +16,14 @@ export const fromBase64 = (base64) => atob(base64 ?? "");
 /** @type {(bytes: Bytes) => Base64} */
 export const toBase64 = (bytes) => btoa(bytes);
 
+/** @type {(array: Uint8Array) => Bytes} */
+export const fromArray = (array) => Array.from(array, (byte) => String.fromCharCode(byte)).join("");
+
+/** @param {Bytes} bytes */
+export const toArray = (bytes) => Uint8Array.from(bytes, (byte) => byte.charCodeAt(0));
+
 /** @type {(text: string) => Bytes} */
-export const fromText = (text) =>
-  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+export const fromText = (text) => fromArray(new TextEncoder().encode(text));
 
 /**
  * Returns undefined if the bytes are not UTF-8.
@@ -24,19 +31,10 @@ export const fromText = (text) =>
  */
 export function toText(bytes) {
   try {
-    return decoder.decode(Uint8Array.from(bytes, (byte) => byte.charCodeAt(0)));
+    return decoder.decode(toArray(bytes));
   } catch {
     return undefined;
   }
-}
-
-/**
- * Returns the text if a text area shows all of it and returns it unchanged. A text area drops carriage returns.
- * @param {Bytes} bytes
- */
-export function toEditableText(bytes) {
-  const text = toText(bytes);
-  return text === undefined || HIDDEN.test(text.replace(/[\n\t]/g, "")) ? undefined : text;
 }
 
 /** @param {Bytes} bytes */
@@ -52,16 +50,30 @@ export function fromHex(hex) {
 }
 
 /**
+ * A `name` must look different from every other name, so the spaces at its ends are escaped too. A `line` is running
+ * text, and a `block` also keeps its line feeds and tabs.
+ * @typedef {"name" | "line" | "block"} TextKind
+ */
+
+/**
  * Splits bytes into readable text, and escapes for hidden characters and invalid UTF-8.
  * @param {Bytes} bytes
- * @param {boolean} multiline Whether to keep line feeds and tabs.
+ * @param {TextKind} kind
  */
-export function segments(bytes, multiline = false) {
+export function segments(bytes, kind = "name") {
+  /** @type {(character: string, start: number, end: number) => boolean} */
+  const needsEscape = (character, start, end) => {
+    if (kind === "name")
+      return HIDDEN.test(character) || (/^\s+$/.test(character) && (start === 0 || end === bytes.length));
+    if (JOINER.test(character)) return !(bytes.charCodeAt(start - 1) > 0x7f);
+    return HIDDEN.test(character) && !(kind === "block" && /[\n\t]/.test(character));
+  };
+
   /** @type {{text: string, escaped: boolean}[]} */
   const parts = [];
-  for (const [unit] of bytes.matchAll(UNITS)) {
+  for (const { 0: unit, index } of bytes.matchAll(UNITS)) {
     const decoded = toText(unit);
-    const escaped = decoded === undefined || (HIDDEN.test(decoded) && !(multiline && /[\n\t]/.test(decoded)));
+    const escaped = decoded === undefined || needsEscape(decoded, index, index + unit.length);
     const text = escaped ? escapeUnit(unit, decoded) : decoded;
     const last = parts.at(-1);
     if (last?.escaped === escaped) last.text += text;
@@ -72,7 +84,7 @@ export function segments(bytes, multiline = false) {
 
 /** @type {(unit: Bytes, decoded?: string) => string} */
 function escapeUnit(unit, decoded) {
-  if (decoded && unit.length > 1) return `\\u{${decoded.codePointAt(0)?.toString(16)}}`;
+  if (decoded && decoded !== unit) return `\\u{${decoded.codePointAt(0)?.toString(16)}}`;
   return NAMED_ESCAPES[unit] ?? `\\x${toHex(unit).replaceAll(" ", "\\x")}`;
 }
 

@@ -52,9 +52,10 @@ export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1)
 /**
  * Indents a JSON object or array, or returns undefined for other values. It changes only white space, because parsing
  * and printing would round large numbers and drop repeated names.
- * @param {Bytes} bytes
+ * @param {Bytes} value
  */
-export function indentJson(bytes) {
+export function indentJson(value) {
+  const bytes = value.replace(/^\xef\xbb\xbf/, "");
   try {
     if (typeof JSON.parse(toText(bytes) ?? "") !== "object") return undefined;
   } catch {

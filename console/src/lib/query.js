@@ -72,5 +72,5 @@ export function useAction() {
       setState({ error });
     }
   };
-  return { ...state, run };
+  return { ...state, run, reset: () => setState({}) };
 }

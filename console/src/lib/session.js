@@ -4,7 +4,8 @@ import { useEffect, useLayoutEffect, useState } from "../vendor/hooks.js";
 
 /** @typedef {{user: string, token: string, expired?: boolean}} Session */
 
-const STORAGE_KEY = "conclave-session";
+/** A proxy may serve several clusters under different paths of one origin. */
+const STORAGE_KEY = `conclave-session:${location.pathname}`;
 const IDLE_LOGOUT_MS = 30 * 60_000;
 const changes = new EventTarget();
 

@@ -8,6 +8,7 @@ import { call } from "../lib/api.js";
 import { fromBase64 } from "../lib/bytes.js";
 import { count, duration, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { usePermissions } from "../lib/permissions.js";
 import { useCall, useQuery } from "../lib/query.js";
 import { link, navigate } from "../lib/router.js";
 
@@ -68,8 +69,10 @@ export function LeasePage({ params: { id = "" } }) {
   const query = useQuery(id, () => loadLease(id), { poll: true });
   const lease = query.data?.leases?.[0];
   const revoke = () => call("LeaseRevoke", { ID: lease?.id }).then(() => navigate("leases"));
+  const { mayWrite } = usePermissions();
   const action =
     lease &&
+    (lease.keys ?? []).every((key) => mayWrite({ key })) &&
     html`
     <${FormButton} action="Revoke lease" danger onSubmit=${revoke}>
       <p>This deletes <strong>${keyCount(lease)}</strong>, and releases the locks that the lease holds.</p>

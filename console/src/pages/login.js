@@ -3,7 +3,7 @@
 import { Dialog, Form, field } from "../components/form.js";
 import { notice, statusLabel } from "../components/layout.js";
 import { table } from "../components/table.js";
-import { call } from "../lib/api.js";
+import { call, messageOf } from "../lib/api.js";
 import { hexId } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { setSession } from "../lib/session.js";
@@ -23,7 +23,10 @@ export const ExpiredDialog = ({ info, user }) =>
 
 /** @param {import("../components/form.js").Fields} fields */
 async function logIn({ name, password }) {
-  const { token } = await call("Authenticate", { name, password });
+  const { token } = await call("Authenticate", { name, password }).catch((error) => {
+    if (!messageOf(error).includes("no password user")) throw error;
+    throw new Error("This user has only a certificate. The console needs a user that was added with a password.");
+  });
   setSession({ user: name, token });
 }
 

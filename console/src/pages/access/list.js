@@ -12,7 +12,7 @@ import { useCall } from "../../lib/query.js";
 import { navigate } from "../../lib/router.js";
 import { useSession } from "../../lib/session.js";
 import { useState } from "../../vendor/hooks.js";
-import { accessLink, newPasswordField } from "./shared.js";
+import { accessLink, confirmedPassword, newPasswordFields } from "./shared.js";
 import { UserPage } from "./user.js";
 
 const MAX_ROWS = 200;
@@ -37,11 +37,13 @@ function AccessLists() {
   /** @param {{currentTarget: HTMLInputElement}} event */
   const onInput = (event) => setFilter(event.currentTarget.value);
   /** @param {Fields} fields */
-  const addUser = ({ name, password }) =>
-    call("UserAdd", { name, password }).then(() => navigate("user", { name: fromText(name) }));
+  const addUser = ({ name, ...fields }) =>
+    call("UserAdd", { name, password: confirmedPassword(fields) }).then(() =>
+      navigate("user", { name: fromText(name) }),
+    );
   /** @param {Fields} fields */
   const addRole = ({ name }) => call("RoleAdd", { name }).then(() => navigate("role", { name: fromText(name) }));
-  const userButton = html`<${FormButton} action="Add user" onSubmit=${addUser}>${field("Name", "name")}${newPasswordField()}<//>`;
+  const userButton = html`<${FormButton} action="Add user" onSubmit=${addUser}>${field("Name", "name")}${newPasswordFields()}<//>`;
   const roleButton = html`<${FormButton} action="Add role" onSubmit=${addRole}>${field("Name", "name")}<//>`;
   return html`
     <div class="search">

@@ -14,5 +14,12 @@ export const accessLink = (kind, name) => html`
 
 export const accessBreadcrumbs = () => breadcrumbs([{ label: "Users and roles", href: link("access") }]);
 
-export const newPasswordField = () =>
-  field("New password", "password", { type: "password", autocomplete: "new-password" });
+export const newPasswordFields = () => html`
+  ${field("New password", "password", { type: "password", autocomplete: "new-password" })}
+  ${field("Repeat the password", "repeated", { type: "password", autocomplete: "new-password" })}`;
+
+/** @param {import("../../components/form.js").Fields} fields */
+export function confirmedPassword({ password, repeated }) {
+  if (password !== repeated) throw new Error("The two passwords differ.");
+  return password;
+}

@@ -1,7 +1,7 @@
 // One user and its roles.
 
 import { FormButton, selectField } from "../../components/form.js";
-import { Card, emptyState, pageHeader, whenLoaded } from "../../components/layout.js";
+import { badge, Card, emptyState, pageHeader, whenLoaded } from "../../components/layout.js";
 import { showText } from "../../components/text.js";
 import { call } from "../../lib/api.js";
 import { fromText, toEscapedText, toText } from "../../lib/bytes.js";
@@ -9,7 +9,7 @@ import { useCluster } from "../../lib/cluster.js";
 import { html } from "../../lib/html.js";
 import { useCall } from "../../lib/query.js";
 import { navigate } from "../../lib/router.js";
-import { accessBreadcrumbs, accessLink, newPasswordField } from "./shared.js";
+import { accessBreadcrumbs, accessLink, confirmedPassword, newPasswordFields } from "./shared.js";
 
 /** @typedef {import("../../components/form.js").Fields} Fields */
 
@@ -19,14 +19,12 @@ export function UserPage({ params }) {
   const query = useCall("UserGet", { name });
   const editable = useCluster().overview.root && query.data;
   /** @param {Fields} fields */
-  const changePassword = ({ password }) => call("UserChangePassword", { name, password });
-  /** @param {Fields} fields */
   const grant = ({ role }) => call("UserGrantRole", { user: name, role }).then(query.reload);
   const remove = () => call("UserDelete", { name }).then(() => navigate("access"));
   const actions =
     editable &&
     html`
-    <${FormButton} action="Change password" onSubmit=${changePassword}>${newPasswordField()}<//>
+    <${PasswordButton} name=${name} />
     <${FormButton} action="Delete user" danger onSubmit=${remove}>
       <p>Clients that log in as <code>${showText(name)}</code> will lose their access.</p>
     <//>`;
@@ -49,6 +47,15 @@ export function UserPage({ params }) {
     <${Card} title="Roles" actions=${grantButton}>
       ${whenLoaded(query, ({ roles }) => (roles ? html`<ul class="rows">${roles.map(row)}</ul>` : none))}
     <//>`;
+}
+
+/** @param {{name: string}} props */
+function PasswordButton({ name }) {
+  const { data } = useCall("UserOptions", { name });
+  if (data?.no_password) return badge("neutral", "Certificate only, no password");
+  /** @param {Fields} fields */
+  const change = (fields) => call("UserChangePassword", { name, password: confirmedPassword(fields) });
+  return data && html`<${FormButton} action="Change password" onSubmit=${change}>${newPasswordFields()}<//>`;
 }
 
 /** The root role can be granted without being added first. */

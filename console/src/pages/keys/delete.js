@@ -9,7 +9,7 @@ import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { useCall } from "../../lib/query.js";
 
-/** @type {(range: {key: Base64, range_end?: Base64}, seenRevision: Int64) => Promise<boolean>} */
+/** @type {(range: KeyRange, seenRevision: Int64) => Promise<boolean>} */
 async function deleteIfUnchanged(range, seenRevision) {
   const { succeeded = false } = await call("Txn", {
     compare: [{ ...range, target: "MOD", result: "LESS", mod_revision: String(BigInt(seenRevision) + 1n) }],

@@ -1,68 +1,84 @@
-// A key's versions. Each is found by reading the key just before the revision of the next one.
+// A key's versions and deletions. Each is found by reading the key just before the revision of the next one.
 
 import { Diff } from "../../components/diff.js";
-import { Card, whenLoaded } from "../../components/layout.js";
+import { Card, emptyState, notice, whenLoaded } from "../../components/layout.js";
 import { Code, call, hasCode } from "../../lib/api.js";
-import { fromBase64 } from "../../lib/bytes.js";
+import { fromBase64, toBase64 } from "../../lib/bytes.js";
 import { html } from "../../lib/html.js";
 import { useQuery } from "../../lib/query.js";
-import { link } from "../../lib/router.js";
+import { link, navigate } from "../../lib/router.js";
+import { RestoreButton } from "./restore.js";
 
 const PAGE_VERSIONS = 7;
 const PAGE_BYTES = 128 << 10;
 
-/** @param {KeyValue} newest */
-async function loadVersions(newest) {
-  /** @type {{kv: KeyValue, previous?: KeyValue}[]} */
-  const versions = [];
-  /** @type {KeyValue | undefined} */
-  let kv = newest;
-  for (let bytes = 0; kv && versions.length < PAGE_VERSIONS && bytes < PAGE_BYTES; ) {
-    const previous = await previousVersion(kv);
-    versions.push({ kv, previous });
-    bytes += previous?.value?.length ?? 0;
-    kv = previous;
-  }
-  return versions;
+/**
+ * `kv` is missing for a deletion. `readAt` is a revision at which it can be read; its own may have been compacted.
+ * @typedef {{revision: Int64, kv?: KeyValue, readAt?: Int64}} Change
+ */
+
+/** @type {(name: Bytes, readAt?: Int64) => Promise<Change | undefined>} */
+export async function latestChange(name, readAt) {
+  const key = toBase64(name);
+  const { header, kvs } = await call("Range", { key, revision: readAt, serializable: true });
+  if (kvs) return { revision: kvs[0].mod_revision, kv: kvs[0], readAt };
+  const { deletions } = await call("ListDeletions", { key, revision: readAt ?? header.revision });
+  return deletions && { revision: deletions[0].revision, readAt };
 }
 
-/** @type {(kv: KeyValue) => Promise<KeyValue | undefined>} */
-async function previousVersion({ key, mod_revision, create_revision }) {
-  if (mod_revision === create_revision) return undefined;
+/** @type {(key: Bytes, change: Change) => Promise<Change | undefined>} */
+export async function previousChange(key, { revision }) {
   try {
-    return (await call("Range", { key, revision: String(BigInt(mod_revision) - 1n), serializable: true })).kvs?.[0];
+    return await latestChange(key, String(BigInt(revision) - 1n));
   } catch (error) {
     if (hasCode(error, Code.outOfRange)) return undefined;
     throw error;
   }
 }
 
-/** @param {{newest: KeyValue, separator?: Bytes}} props */
-export function KeyHistory({ newest, separator }) {
-  const query = useQuery(newest.mod_revision, () => loadVersions(newest));
-  /**
-   * Links to the version before `kv`. That version's own revision may have been compacted.
-   * @type {(kv?: KeyValue, view?: string) => string}
-   */
-  const linkBefore = (kv, view) =>
-    link("key", { key: fromBase64(newest.key), separator, view, revision: kv && String(BigInt(kv.mod_revision) - 1n) });
-  return whenLoaded(query, (versions) => {
-    const oldest = versions[versions.length - 1];
-    const ending =
-      oldest.kv.mod_revision === oldest.kv.create_revision
-        ? `The key was created at revision ${oldest.kv.create_revision}.`
-        : `Versions before revision ${oldest.kv.mod_revision} were removed by compaction.`;
+/** @type {(key: Bytes, revision?: Int64) => Promise<(Change & {previous?: Change})[]>} */
+async function loadPage(key, revision) {
+  const changes = [];
+  let change = await latestChange(key, revision);
+  for (let bytes = 0; change && changes.length < PAGE_VERSIONS && bytes < PAGE_BYTES; ) {
+    const previous = await previousChange(key, change);
+    changes.push({ ...change, previous });
+    bytes += previous?.kv?.value?.length ?? 0;
+    change = previous;
+  }
+  return changes;
+}
+
+export const unknownKey = () =>
+  emptyState("keys", "This key does not exist", "It was never created, or its history was removed by compaction.");
+
+/** @param {{params: Params}} props */
+export function KeyHistory({ params: { key = "", separator, revision } }) {
+  const query = useQuery(key, () => loadPage(key, revision));
+  /** @param {Change & {previous?: Change}} change */
+  const show = ({ kv, revision, readAt, previous }) => {
+    if (!kv) return notice("neutral", `Deleted at revision ${revision}.`);
+    const title = html`Version ${kv.version} <span class="muted small">· revision ${revision}</span>`;
+    const actions =
+      readAt &&
+      html`
+      <a class="button" href=${link("key", { key, separator, revision: readAt })}>Show value</a>
+      <${RestoreButton} label="Revert to this version" version=${kv} onRestored=${() => navigate("key", { key, separator })} />`;
     return html`
-      ${versions.map(({ kv, previous }, index) => {
-        const title = html`Version ${kv.version} <span class="muted small">· revision ${kv.mod_revision}</span>`;
-        const whole = index > 0 && html`<a href=${linkBefore(versions[index - 1].kv)}>Show value</a>`;
-        return html`
-          <${Card} title=${title} actions=${whole}>
-            <${Diff} before=${fromBase64(previous?.value)} after=${fromBase64(kv.value)} />
-          <//>`;
-      })}
-      <p class="muted">
-        ${oldest.previous ? html`<a class="button" href=${linkBefore(oldest.kv, "history")}>Older versions</a>` : ending}
-      </p>`;
+      <${Card} title=${title} actions=${actions}>
+        <${Diff} before=${fromBase64(previous?.kv?.value)} after=${fromBase64(kv.value)} />
+      <//>`;
+  };
+  return whenLoaded(query, (changes) => {
+    const oldest = changes.at(-1);
+    if (!oldest) return unknownKey();
+    const older = link("key", { key, separator, view: "history", revision: oldest.previous?.readAt });
+    const ending =
+      oldest.revision === oldest.kv?.create_revision
+        ? `The key was created at revision ${oldest.revision}.`
+        : `Versions before revision ${oldest.revision} were removed by compaction.`;
+    return html`
+      ${changes.map(show)}
+      <p class="muted">${oldest.previous ? html`<a class="button" href=${older}>Older versions</a>` : ending}</p>`;
   });
 }

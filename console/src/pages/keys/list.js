@@ -7,13 +7,14 @@ import { pager, table } from "../../components/table.js";
 import { showBytes, valuePreview } from "../../components/text.js";
 import { call } from "../../lib/api.js";
 import { fromBase64, fromText, prefixRange, toBase64, toText } from "../../lib/bytes.js";
-import { useCluster } from "../../lib/cluster.js";
 import { count, plural, size } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
+import { usePermissions } from "../../lib/permissions.js";
 import { useQuery } from "../../lib/query.js";
 import { link, navigate } from "../../lib/router.js";
 import { useLayoutEffect, useRef } from "../../vendor/hooks.js";
 import { deletePrefixButton } from "./delete.js";
+import { DeletedKeys } from "./deleted.js";
 import { DEFAULT_SEPARATOR, directoriesOf, keyBreadcrumbs } from "./path.js";
 import { LiveTail } from "./tail.js";
 
@@ -25,16 +26,18 @@ const SEARCH_CALLS = 5;
 export function KeysPage({ params }) {
   const { prefix = "", separator, view } = params;
   const parent = directoriesOf(prefix.slice(0, -1), separator).at(-1);
-  const actions =
-    !useCluster().info.read_only &&
-    html`
-    ${prefix && deletePrefixButton(prefix, () => navigate("keys", { prefix: parent, separator }))}
-    <a class="button primary" href=${link("new-key", { prefix, separator })}>New key</a>`;
+  const range = prefixRange(prefix);
+  const { mayRead, mayWrite, mayCreateIn } = usePermissions();
+  const actions = html`
+    ${prefix && mayRead(range) && mayWrite(range) && deletePrefixButton(prefix, () => navigate("keys", { prefix: parent, separator }))}
+    ${mayCreateIn(range) && html`<a class="button primary" href=${link("new-key", { prefix, separator })}>New key</a>`}`;
+  const views = { Browse: undefined, Deleted: "deleted", ...(mayRead(range) && { "Live tail": "tail" }) };
+  const List = view === "deleted" ? DeletedKeys : KeyList;
   const path = prefix && keyBreadcrumbs([...directoriesOf(prefix.slice(0, -1), separator), prefix], separator);
   return html`
     ${pageHeader("Keys", path || "All keys that you may read.", actions)}
-    ${viewTabs("keys", { prefix, separator, view }, { Browse: undefined, "Live tail": "tail" })}
-    ${view === "tail" ? html`<${LiveTail} range=${prefixRange(prefix)} />` : html`<${KeyList} params=${params} />`}`;
+    ${viewTabs("keys", { prefix, separator, view }, views)}
+    ${view === "tail" ? html`<${LiveTail} range=${range} />` : html`<${List} params=${params} />`}`;
 }
 
 /** @param {Params} params */

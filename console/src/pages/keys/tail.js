@@ -56,7 +56,7 @@ class EventLog {
   }
 }
 
-/** @param {{range: {key: Base64, range_end?: Base64}}} props */
+/** @param {{range: KeyRange}} props */
 export function LiveTail({ range }) {
   const [log] = useState(() => new EventLog());
   const [events, setEvents] = useState(log.newestFirst);

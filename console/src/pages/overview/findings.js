@@ -1,8 +1,9 @@
 // The findings of `conclavectl doctor`, each with its remedy.
 
 import { badge, Card, errorNotice, statusLabel } from "../../components/layout.js";
-import { showText } from "../../components/text.js";
+import { showText, withEscapes } from "../../components/text.js";
 import { call } from "../../lib/api.js";
+import { fromText } from "../../lib/bytes.js";
 import { memberName, useCluster } from "../../lib/cluster.js";
 import { capitalize } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -48,7 +49,7 @@ function showGroup(group, overview) {
   const labels = { ERROR: badge("bad", "Error"), WARNING: badge("warning", "Warning"), NOTE: badge("neutral", "Note") };
   const steps = remedy
     .split("`")
-    .map((part, index) => (index % 2 ? html`<code>${showText(part)}</code>` : showText(part)));
+    .map((part, index) => (index % 2 ? html`<code>${showText(part)}</code>` : withEscapes(fromText(part), "line")));
   return html`
     <li>
       ${labels[severity ?? "NOTE"]}

@@ -72,7 +72,7 @@ async fn examples_and_access_advice_work() -> Result<()> {
     shell.follow(&console_page("pages/leases.js")?, "lease grant", "granted")?;
     let holder = shell.start(&shell.advice(&console_page("pages/locks.js")?, "lock")?)?;
     holder.prints("deploy/").await?;
-    let instance = shell.start(&shell.advice(&console_page("pages/services.js")?, "service register")?)?;
+    let instance = shell.start(&shell.advice(&console_page("pages/services/list.js")?, "service register")?)?;
     eventually("instance", async || shell.prints("conclavectl service list", "web")).await?;
     drop((holder, instance));
 

@@ -1,35 +1,49 @@
-// Browses the tree of ZooKeeper clients, read-only.
+// Browses the tree of ZooKeeper clients.
 
-import { icon } from "../components/icon.js";
-import { badge, breadcrumbs, Card, command, emptyState, facts, pageHeader, whenLoaded } from "../components/layout.js";
-import { pager, table } from "../components/table.js";
-import { showBytes, showText } from "../components/text.js";
-import { ValueCard } from "../components/value.js";
-import { fromBase64, fromText, toText } from "../lib/bytes.js";
-import { capitalize, count, dateTime, hexId, size } from "../lib/format.js";
-import { html } from "../lib/html.js";
-import { useCall } from "../lib/query.js";
-import { link } from "../lib/router.js";
+import { icon } from "../../components/icon.js";
+import { badge, Card, command, emptyState, facts, pageHeader, whenLoaded } from "../../components/layout.js";
+import { pager, table } from "../../components/table.js";
+import { showText } from "../../components/text.js";
+import { ValueCard } from "../../components/value.js";
+import { fromBase64, fromText, toText } from "../../lib/bytes.js";
+import { useCluster } from "../../lib/cluster.js";
+import { findDraft } from "../../lib/drafts.js";
+import { capitalize, count, dateTime, hexId, size } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { useCall } from "../../lib/query.js";
+import { link } from "../../lib/router.js";
+import { useState } from "../../vendor/hooks.js";
+import { deleteZnodeButton, storedZnode, znodeEditor } from "./edit.js";
+import { childPath, PERMISSIONS, znodeBreadcrumbs } from "./shared.js";
 
 const PAGE_CHILDREN = 100;
-/** ZooKeeper's permissions, in the order of their bits. */
-const PERMISSIONS = ["read", "write", "create", "delete", "admin"];
+const BUILT_IN = ["/", "/zookeeper", "/zookeeper/config", "/zookeeper/quota"];
 
 /** @param {{params: Params}} props */
 export function ZnodesPage({ params }) {
   const { path = "/", from = "" } = params;
   const query = useCall("Znodes", { path: toText(path), after: toText(from), limit: PAGE_CHILDREN });
-  const names = path.split("/").filter(Boolean);
-  const steps = names.map((name, index) => ({
-    label: showBytes(name),
-    href: link("znodes", { path: `/${names.slice(0, index + 1).join("/")}` }),
-  }));
-  const description =
-    names.length > 0
-      ? breadcrumbs([{ label: "Root", href: link("znodes") }, ...steps])
-      : "The znodes of ZooKeeper clients, read-only.";
+  const [edited, setEdited] = useState(findDraft(link("znodes", { path }))?.original);
+  const { info } = useCluster();
+  const closeEditor = () => {
+    setEdited(undefined);
+    query.reload();
+  };
+  const description = path === "/" ? "The znodes of ZooKeeper clients." : znodeBreadcrumbs(path);
+  if (edited) return html`${pageHeader("ZooKeeper", description)}${znodeEditor(path, edited, closeEditor)}`;
+
+  /** @param {Responses["Znodes"]} response */
+  const changeButtons = (response) => {
+    const { node, total_nodes } = response;
+    if (!node || !total_nodes || info.read_only) return null;
+    return html`
+      ${!node.num_children && !BUILT_IN.includes(path) && deleteZnodeButton(path, node)}
+      ${!node.ephemeral_owner && html`<a class="button" href=${link("new-znode", { path })}>New child</a>`}
+      ${!BUILT_IN.includes(path) && html`<button class="primary" onClick=${() => setEdited(storedZnode(response))}>Edit</button>`}`;
+  };
+  const actions = html`<button onClick=${query.reload}>Refresh</button>${query.data && changeButtons(query.data)}`;
   return html`
-    ${pageHeader("ZooKeeper", description, html`<button onClick=${query.reload}>Refresh</button>`)}
+    ${pageHeader("ZooKeeper", description, actions)}
     ${whenLoaded(query, (response) => znodeView(response, path, params))}`;
 }
 
@@ -65,7 +79,7 @@ function znodeView({ node, data, acl, children, more, total_nodes, total_session
   return html`
     ${summary}
     ${children && html`<${Card} title="Children">${childTable(children, path)}${pager("znodes", params, next)}<//>`}
-    ${(data || !children) && html`<${ValueCard} value=${fromBase64(data)} />`}
+    ${(data || !children) && html`<${ValueCard} value=${fromBase64(data)} name=${path} />`}
     ${acl && html`<${Card} title="Access control list">${aclTable(acl)}<//>`}`;
 }
 
@@ -73,7 +87,7 @@ function znodeView({ node, data, acl, children, more, total_nodes, total_session
 function childTable(children, parent) {
   /** @param {Znode} child */
   const title = ({ name = "", num_children }) => html`
-    <a class="entry mono" href=${link("znodes", { path: `${parent.replace(/\/$/, "")}/${fromText(name)}` })}>
+    <a class="entry mono" href=${link("znodes", { path: childPath(parent, name) })}>
       ${icon(num_children ? "directory" : "file")}${showText(name)}
     </a>`;
   return table(children, (child) => child.name ?? "", [

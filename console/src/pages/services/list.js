@@ -1,0 +1,88 @@
+// Lists the services of the registry.
+
+import { icon } from "../../components/icon.js";
+import { badge, Card, command, emptyState, meter, pageHeader, whenLoaded } from "../../components/layout.js";
+import { pager, table } from "../../components/table.js";
+import { showText } from "../../components/text.js";
+import { call } from "../../lib/api.js";
+import { fromText } from "../../lib/bytes.js";
+import { useCluster } from "../../lib/cluster.js";
+import { count, plural } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { useQuery } from "../../lib/query.js";
+import { link } from "../../lib/router.js";
+import { filterBar, isFiltered, loadMatches, noMatch, TONES } from "./filter.js";
+
+/** @param {ServiceSummary} service */
+function healthCounts({ passing = 0, warning = 0, critical = 0, maintenance = 0 }) {
+  /** @type {[Health, number][]} */
+  const counts = [
+    ["PASSING", passing],
+    ["WARNING", warning],
+    ["CRITICAL", critical],
+    ["MAINTENANCE", maintenance],
+  ];
+  return counts.filter(([, amount]) => amount > 0);
+}
+
+/** @param {Params} params */
+const loadServices = (params) =>
+  loadMatches(
+    params,
+    (request) => call("ListServices", request).then((page) => ({ rows: page.services, next: page.next_page_token })),
+    (service) => ({ texts: [service.name], states: healthCounts(service).map(([health]) => health) }),
+  );
+
+/** @param {{params: Params}} props */
+export function ServicesPage({ params }) {
+  const query = useQuery("services", () => loadServices(params), { poll: true });
+  const none = useCluster().overview.root
+    ? emptyState(
+        "services",
+        "No services",
+        "A service appears here once it has an instance:",
+        command("conclavectl service register web 10.0.0.5:8080"),
+      )
+    : emptyState("services", "No services that you may read", "Others may exist. Ask an administrator for access.");
+  return html`
+    ${pageHeader("Services", "Passing and warning instances receive traffic.")}
+    <${Card}>
+      ${filterBar("services", params, "Search service names")}
+      ${whenLoaded(query, ({ rows, next }) => [
+        rows.length > 0 ? serviceTable(rows, params) : isFiltered(params) ? noMatch(next) : none,
+        pager("services", params, next),
+      ])}
+    <//>`;
+}
+
+/** @type {(services: ServiceSummary[], params: Params) => Content} */
+function serviceTable(services, params) {
+  const rows = services.map((service) => {
+    const { name, passing = 0, warning = 0 } = service;
+    const counts = healthCounts(service);
+    const total = counts.reduce((sum, [, amount]) => sum + amount, 0);
+    /** @type {[Tone, number][]} */
+    const shares = counts.map(([health, amount]) => [TONES[health], amount / total]);
+    const badges = counts.map(([health, amount]) => badge(TONES[health], `${count(amount)} ${health.toLowerCase()}`));
+    return {
+      name,
+      href: link("service", { name: fromText(name), health: params.health }),
+      serving: passing + warning,
+      total,
+      shares,
+      badges,
+    };
+  });
+  return table(rows, (row) => row.name, [
+    {
+      title: "Service",
+      cell: (row) => html`<a class="entry" href=${row.href}>${icon("services")}${showText(row.name)}</a>`,
+    },
+    { title: "Health", kind: "wide", cell: (row) => html`<div class="badges">${row.badges}</div>` },
+    {
+      title: "Receiving traffic",
+      kind: "wide",
+      cell: (row) => html`${count(row.serving)} of ${plural(row.total, "instance")}${meter(...row.shares)}`,
+    },
+  ]);
+}
