@@ -62,8 +62,7 @@ struct System {
 /// # Errors
 /// Fails if a server does not start, or if any response is an error or incomplete.
 pub fn run(size: Size) -> Result<Page> {
-    let files = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?;
+    raise_file_limit()?;
     let mut page = Page { versions: vec![first_line(Command::new("consul").arg("version"))?], ..Page::default() };
     let (ours, theirs, dir) = (Ports::free()?, Ports::free()?, tempfile::tempdir()?);
     let conclave = Server::start(Kind::Conclave, &Options { flags: ours.flags(), ..Options::default() })?;
@@ -77,11 +76,11 @@ pub fn run(size: Size) -> Result<Page> {
         |measure: fn(&System) -> Result<f64>| anyhow::Ok([vec![measure(&systems[0])?], vec![measure(&systems[1])?]]);
     let repeated = |measure: fn(&System) -> Result<f64>| interleaved(size.rounds, |side| measure(&systems[side]));
     page.measurement("CPU µs per registration", once(System::fill)?);
-    page.measurement("Resident MB after registration", once(System::resident_mb)?);
+    page.measurement("Resident MB after registration", once(|system| resident_mb(system.pid))?);
     page.measurement("CPU µs per DNS query", repeated(System::dns_cpu_us)?);
     page.measurement("CPU µs per health query", repeated(System::health_cpu_us)?);
     page.measurement("KB per health reply", once(System::health_reply_kb)?);
-    page.measurement("Resident MB after the queries", once(System::resident_mb)?);
+    page.measurement("Resident MB after the queries", once(|system| resident_mb(system.pid))?);
     let delays = interleaved(size.rounds, |side| systems[side].watcher_delays_ms())?;
     for percent in [50, 99] {
         let values = delays.each_ref().map(|runs| runs.iter().map(|run| run[run.len() * percent / 100]).collect());
@@ -125,16 +124,8 @@ impl System {
         connection.send("PUT", path, &body.to_string())?.receive()?.ok().map(drop)
     }
 
-    /// Runs clients that each return their number of requests, and returns the server's CPU time per request.
-    fn cpu_us(&self, clients: u32, client: impl Fn(u32) -> Result<u32> + Sync) -> Result<f64> {
-        cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
-        let before = cpu::seconds_of(self.pid)?;
-        let requests: u32 = in_parallel(0..clients, client, || ())?.0.iter().sum();
-        Ok((cpu::seconds_of(self.pid)? - before) * 1e6 / f64::from(requests))
-    }
-
     fn fill(&self) -> Result<f64> {
-        self.cpu_us(WRITERS, |writer| {
+        cpu_us(self.pid, WRITERS, |writer| {
             let mut connection = Connection::open(self.ports.http)?;
             let mut numbers = (writer..self.size.services * self.size.instances).step_by(WRITERS as usize);
             numbers.try_fold(0, |count, number| self.register(&mut connection, number, 0).map(|()| count + 1))
@@ -152,7 +143,7 @@ impl System {
     }
 
     fn dns_cpu_us(&self) -> Result<f64> {
-        self.cpu_us(READERS, |_| {
+        cpu_us(self.pid, READERS, |_| {
             let (socket, mut response) = (UdpSocket::bind("127.0.0.1:0")?, [0; 512]);
             socket.connect(self.ports.dns)?;
             socket.set_read_timeout(Some(TIMEOUT))?;
@@ -167,7 +158,7 @@ impl System {
     }
 
     fn health_cpu_us(&self) -> Result<f64> {
-        self.cpu_us(READERS, |_| {
+        cpu_us(self.pid, READERS, |_| {
             let mut connection = Connection::open(self.ports.http)?;
             self.repeat(|service| {
                 connection.send("GET", &format!("health/service/{service}?passing"), "")?.receive()?.ok().map(drop)
@@ -201,12 +192,24 @@ impl System {
         delays.sort_by(f64::total_cmp);
         Ok(delays)
     }
+}
 
-    fn resident_mb(&self) -> Result<f64> {
-        cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid))?;
-        let kib =
-            status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).context("no VmRSS")?;
-        Ok(kib.trim().parse::<f64>()? * 1024.0 / 1e6)
-    }
+/// Runs clients that each return their number of requests, and returns the server's CPU time per request.
+pub(super) fn cpu_us(pid: u32, clients: u32, client: impl Fn(u32) -> Result<u32> + Sync) -> Result<f64> {
+    cpu::wait_until_idle(pid, IDLE_PERIOD)?;
+    let before = cpu::seconds_of(pid)?;
+    let requests: u32 = in_parallel(0..clients, client, || ())?.0.iter().sum();
+    Ok((cpu::seconds_of(pid)? - before) * 1e6 / f64::from(requests))
+}
+
+pub(super) fn resident_mb(pid: u32) -> Result<f64> {
+    cpu::wait_until_idle(pid, IDLE_PERIOD)?;
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).context("no VmRSS")?;
+    Ok(kib.trim().parse::<f64>()? * 1024.0 / 1e6)
+}
+
+pub(super) fn raise_file_limit() -> Result<()> {
+    let files = getrlimit(Resource::Nofile).maximum;
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?)
 }

@@ -11,6 +11,7 @@ mod availability;
 mod background;
 mod catch_up;
 mod changes;
+mod consul_keys;
 pub mod cpu;
 pub mod discovery;
 mod failover;
@@ -59,6 +60,7 @@ const PAGES: &[(&str, Measure)] = &[
     ("one-member", one::run),
     ("three-members", three::run),
     ("many-keys", many::run),
+    ("consul-keys", consul_keys::run),
     ("others", others::run),
     ("zookeeper", zookeeper::run),
 ];
