@@ -28,7 +28,7 @@ fn ctl(server: &Server, arguments: &[&str]) -> Result<String> {
     Ok(printed.out)
 }
 
-fn await_status(address: SocketAddr, path: &str, status: &str) -> Result<()> {
+pub(super) fn await_status(address: SocketAddr, path: &str, status: &str) -> Result<()> {
     retry_until_ok(|| {
         let (head, body) = get(address, path)?;
         ensure!(head.split(' ').nth(1) == Some(status), "{path}: {head}\n{body}");
@@ -96,12 +96,18 @@ fn traefik_follows_stored_routes() -> Result<()> {
 }
 
 /// Starts a Patroni node and returns the address of its REST API.
-fn start_patroni(program: &Path, dir: &Path, name: &str, store: SocketAddr) -> Result<(Started, SocketAddr)> {
+pub(super) fn start_patroni(
+    program: &Path,
+    dir: &Path,
+    name: &str,
+    store_kind: &str,
+    store: &serde_json::Value,
+) -> Result<(Started, SocketAddr)> {
     let ((api, postgres), file) = (free_ports()?, dir.join(name).with_extension("yml"));
     let config = serde_json::json!({
         "scope": "db",
         "name": name,
-        "etcd3": { "host": store },
+        store_kind: store,
         "restapi": { "listen": api, "connect_address": api },
         "bootstrap": { "dcs": { "ttl": 20, "loop_wait": 1, "retry_timeout": 9 }, "initdb": ["no-locale", "no-sync"] },
         "watchdog": { "mode": "off" },
@@ -131,10 +137,11 @@ fn start_patroni(program: &Path, dir: &Path, name: &str, store: SocketAddr) -> R
 fn patroni_fails_over_when_the_leaders_lease_expires() -> Result<()> {
     let (program, dir) = (install("patroni")?, tempfile::tempdir()?);
     let server = Server::start(Kind::Conclave, &Options::default())?;
+    let store = serde_json::json!({ "host": server.client });
     let leader = || ctl(&server, &["get", "/service/db/leader", "--print-value-only"]);
-    let (mut first, _) = start_patroni(&program, dir.path(), "first", server.client)?;
+    let (mut first, _) = start_patroni(&program, dir.path(), "first", "etcd3", &store)?;
     first.until("the leader with the lock")?;
-    let (mut second, api) = start_patroni(&program, dir.path(), "second", server.client)?;
+    let (mut second, api) = start_patroni(&program, dir.path(), "second", "etcd3", &store)?;
     second.until("a secondary, and following a leader")?;
     await_status(api, "/replica?lag=1kB", "200")?;
     assert_eq!(leader()?, "first\n");

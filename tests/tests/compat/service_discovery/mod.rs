@@ -6,6 +6,8 @@ mod consul_api;
 mod differential;
 mod dns;
 mod http_sd;
+mod moving_in;
+mod programs;
 
 use std::{net::SocketAddr, process::Command};
 

@@ -1,13 +1,15 @@
-//! Compares replies with those of a real Consul.
+//! Services, nodes, checks and filters.
 
-use anyhow::{Result, ensure};
-use conclave_tests::{consul::Ports, drop_in::retry_until_ok};
-use serde_json::Value;
+use std::collections::BTreeSet;
 
-use super::{Member, dig};
-use crate::applications::install;
+use anyhow::Result;
+use conclave_tests::consul::Ports;
+use serde_json::{Value, json};
 
-const WRITES: [(&str, &str); 8] = [
+use super::{Differences, Pair, lines_of};
+use crate::service_discovery::dig;
+
+const WRITES: &[(&str, &str)] = &[
     (
         "agent/service/register",
         r#"{"Name":"web","ID":"a","Address":"127.0.0.2","Port":80,"Tags":["blue"],"Meta":{"k":"v"},
@@ -21,11 +23,23 @@ const WRITES: [(&str, &str); 8] = [
     ("agent/check/update/service:web:2", r#"{"Status":"warning","Output":"slow"}"#),
     ("agent/check/register", r#"{"Name":"disk","ServiceID":"a","TTL":"1h"}"#),
     ("agent/check/deregister/disk", ""),
+    ("agent/check/register", r#"{"Name":"memory","TTL":"1h","Status":"warning"}"#),
+    ("agent/maintenance?enable=true&reason=reboot", ""),
+    ("agent/maintenance?enable=false", ""),
+    ("catalog/register", r#"{"Node":"ext","Address":"127.0.0.9","NodeMeta":{"a":"b"}}"#),
+    (
+        "catalog/register",
+        r#"{"Node":"ext","Address":"127.0.0.9","SkipNodeUpdate":true,
+            "Service":{"Service":"web","Address":"127.0.0.4","Port":81,"EnableTagOverride":true,"Meta":{"k":"x"},
+                       "TaggedAddresses":{"wan":{"Address":"127.0.0.5","Port":82}}},
+            "Check":{"CheckID":"up","Name":"up","Status":"passing","ServiceID":"web"}}"#,
+    ),
+    ("catalog/deregister", r#"{"Node":"ext"}"#),
     ("agent/service/maintenance/a?enable=true&reason=upgrade", ""),
     ("agent/service/deregister/web", ""),
 ];
 
-const READS: [&str; 19] = [
+const READS: &[&str] = &[
     "health/service/web",
     "health/service/WEB?passing",
     "health/service/web?tag=BLUE",
@@ -45,54 +59,57 @@ const READS: [&str; 19] = [
     "agent/services",
     "agent/service/a",
     "agent/checks",
+    "agent/members",
+    "operator/raft/configuration",
+    "health/service/consul",
+    "catalog/node/ext",
+    "catalog/nodes?node-meta=a:b",
+    "catalog/nodes?filter=Meta.a!=b",
+    "catalog/service/web?filter=blue+not+in+ServiceTags+and+ServiceMeta.k+matches+`[vw]`",
+    "catalog/node/127.0.0.1?filter=Port==80",
+    "health/service/web?filter=Checks.Status!=passing",
+    "health/service/web?filter=Service.Kind==``+and+not+(Service.Tags+is+empty+or+Service.Port==81)",
+    "health/service/web?filter=Service.Nothing==1",
+    "health/service/web?filter=Service.Port==x",
+    "health/state/any?filter=ServiceName==web",
+    "agent/services?filter=k+in+Meta",
+    "agent/checks?filter=Status==passing",
 ];
 
-/// Removes the documented differences: indexes, node IDs, the service mesh, and Consul's entries about itself.
-fn normalize(value: &mut Value) {
-    const SUFFIXES: [&str; 7] =
-        ["Index", "ContentHash", "TaggedAddresses", "Proxy", "Connect", "consul", "consul-network-segment"];
-    match value {
-        Value::Array(items) => {
-            items.retain(|item| item["CheckID"] != "serfHealth" && item["Service"] != "consul");
-            items.iter_mut().for_each(normalize);
-            items.sort_by_key(Value::to_string);
-        }
-        Value::Object(fields) => {
-            if fields.contains_key("Datacenter") {
-                fields.remove("ID");
-            }
-            fields.retain(|name, _| !SUFFIXES.iter().any(|suffix| name.ends_with(suffix)));
-            fields.values_mut().for_each(normalize);
-        }
-        _ => {}
-    }
+const QUERIES: [&str; 5] = [
+    "web.service.conclave",
+    "blue.web.service.dc1.conclave",
+    "_web._tcp.service.conclave SRV",
+    "consul.service.conclave",
+    "ext.node.conclave",
+];
+
+fn records(ports: Ports, query: &str) -> Result<Value> {
+    Ok(json!(dig(ports.dns, &format!("{query} +short"))?.replace(".dc1", "").lines().collect::<BTreeSet<_>>()))
 }
 
 #[test]
 #[ignore = "long: downloads Consul"]
 fn replies_equal_those_of_consul() -> Result<()> {
-    let (member, reference, dir) = (Member::start(&[])?, Ports::free()?, tempfile::tempdir()?);
-    let _consul = reference.start_consul(&install("consul")?, dir.path())?;
-    // Consul's agent updates the catalog in the background.
-    let compare = |step: &str, read: &dyn Fn(Ports) -> Result<Value>| {
-        retry_until_ok(|| {
-            let mut replies = [read(member.ports)?, read(reference)?];
-            replies.iter_mut().for_each(normalize);
-            ensure!(replies[0] == replies[1], "{step}\nConclave: {}\nConsul:   {}", replies[0], replies[1]);
-            Ok(())
-        })
-    };
+    let pair = Pair::start()?;
+    let [ours, theirs] = pair.sides();
+    let mut differences = Differences::default();
     for (path, body) in WRITES {
-        member.ports.put(path, body)?;
-        reference.put(path, body)?;
+        // An agent updates the catalog before it replies.
+        differences.compare_replies(path, &ours.call("PUT", path, body)?, &theirs.call("PUT", path, body)?.ok()?);
         for read in READS {
-            compare(&format!("{read} after {path}"), &|ports| ports.get(read))?;
+            let place = format!("after {path}: {read}");
+            differences.compare_replies(&place, &ours.call("GET", read, "")?, &theirs.call("GET", read, "")?);
         }
-        for query in ["web.service.conclave", "blue.web.service.dc1.conclave", "_web._tcp.service.conclave SRV"] {
-            let records =
-                |ports: Ports| Ok(dig(ports.dns, &format!("{query} +short"))?.replace(".dc1", "").lines().collect());
-            compare(&format!("{query} after {path}"), &records)?;
+        for query in QUERIES {
+            differences.compare(
+                &format!("after {path}: {query}"),
+                &records(ours, query)?,
+                &records(theirs, query)?,
+                false,
+            );
         }
     }
-    Ok(())
+    lines_of("known.txt")?.iter().for_each(|pattern| differences.expect(pattern));
+    differences.finish()
 }
