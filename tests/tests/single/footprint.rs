@@ -171,3 +171,18 @@ async fn only_live_znodes_exhaust_the_quota() -> Result<()> {
     ensure!((76..=80).contains(&nodes), "{nodes} znodes fit");
     Ok(())
 }
+
+#[tokio::test]
+async fn an_etcd_snapshot_has_few_messages_and_little_padding() -> Result<()> {
+    let server = start(&[])?;
+    let mut client = Client::connect(&server.url()).await?;
+    write(&mut client, 0..2_000, 2_000).await?;
+
+    let mut stream = client.maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner();
+    let mut sizes = Vec::new();
+    while let Some(message) = stream.message().await? {
+        sizes.push(message.blob.len());
+    }
+    ensure!(sizes.len() <= 8 && (4_000_000..4_500_000).contains(&sizes.iter().sum::<usize>()), "{sizes:?}");
+    Ok(())
+}

@@ -25,6 +25,8 @@ pub const LINEAGE_HEADER: &str = "conclave-lineage";
 
 /// Bytes per message. Other clients of the same thread wait while one is sent.
 const CHUNK_BYTES: usize = 128 << 10;
+/// Go's gRPC clears a buffer of 1 MiB for each message above 32 KiB, which is a sixth of `etcdctl`'s time with small ones.
+const ETCD_CHUNK_BYTES: usize = 768 << 10;
 /// Messages that may be ready before the client takes them.
 const QUEUED_CHUNKS: usize = 4;
 
@@ -95,7 +97,7 @@ impl BackupSender {
     fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
         let export = Export::measure(view, point, &self.shared.temp_dir.clone(), &mut |bytes| self.throttle(bytes));
         self.remaining = export.bytes();
-        export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, self)).inspect_err(|error| {
+        export.write(&mut BufWriter::with_capacity(ETCD_CHUNK_BYTES, self)).inspect_err(|error| {
             if error.kind() != io::ErrorKind::BrokenPipe {
                 tracing::error!(target: "conclave", %error, "cannot complete the snapshot");
             }
@@ -121,7 +123,7 @@ impl BackupSender {
 
 impl Write for BackupSender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        let chunk = &bytes[..bytes.len().min(ETCD_CHUNK_BYTES)];
         self.send(Bytes::copy_from_slice(chunk)).map(|()| chunk.len())
     }
 
