@@ -68,6 +68,8 @@ pub struct ProposalResult {
     pub reply: Reply,
     pub revision: Revision,
     pub term: Term,
+    /// Its estimated share of the time that its batch took to apply.
+    pub apply_time: std::time::Duration,
 }
 
 /// This member's status, read from atomics without blocking.

@@ -169,7 +169,7 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
             auth_revision: status.revision,
         };
         match api.handle.propose(Kind::Authenticate(command), Bytes::new()).await {
-            Ok(ProposalResult { reply: Reply::Authenticated(index), revision, term }) => {
+            Ok(ProposalResult { reply: Reply::Authenticated(index), revision, term, .. }) => {
                 let header = Some(api.header(revision, term));
                 return Ok(codec::encode(&pb::AuthenticateResponse {
                     header,

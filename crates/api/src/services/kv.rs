@@ -36,6 +36,7 @@ macro_rules! headed {
             reply: conclave_state::state::Reply::$variant(mut response),
             revision,
             term,
+            ..
         } = $answer
         else {
             unreachable!(concat!("apply must return this reply type: ", stringify!($variant)));

@@ -8,7 +8,7 @@ use std::{
 };
 
 use conclave_replica::raft::turns::{Cost, Demand};
-use conclave_state::{lease, mvcc::Published};
+use conclave_state::{lease, mvcc::Published, state::Committed};
 use conclave_storage::{
     engine::{Family, Read, View},
     types::LeaseId,
@@ -25,13 +25,15 @@ const STEP_US: u64 = 1;
 const BYTES_PER_US: usize = 1_024;
 /// The time that counting may take for one command. It runs on the thread that serves the client.
 const COUNTING_US: u64 = 256;
+/// The [`weight`] of an unknown number of keys.
+const SCAN_WEIGHT: u32 = 256;
 
 /// Returns the demand of a command whose entry has `bytes`, or `None` if it never has to wait.
 pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Option<Demand> {
     let mut estimator = Estimator { published, counting_us: Some(COUNTING_US), signature: DefaultHasher::new() };
     let (work_us, order) = match command {
         Kind::DeleteRange(delete) => (estimator.delete(delete), None),
-        Kind::Txn(txn) => (estimator.txn(txn), None),
+        Kind::Txn(txn) | Kind::EssentialTxn(txn) => (estimator.txn(txn), None),
         Kind::LeaseRevoke(revoke) => (estimator.revoke(LeaseId(revoke.id)), None),
         Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) => {
             (write.ops.len() as u64 * WRITE_US, write.order)
@@ -48,6 +50,32 @@ pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Opt
         Some(order) => Some(Demand { client: order.session.cast_unsigned(), cost, is_ordered: true }),
         None => (!cost.is_trivial()).then(|| Demand { client: connection(), cost, is_ordered: false }),
     }
+}
+
+/// Returns an entry's weight when the time of its batch is divided up. Timing each entry would slow apply down.
+pub(crate) fn weight(committed: &Committed) -> u32 {
+    match committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref()) {
+        Some(Kind::DeleteRange(delete)) => range_weight(&delete.range_end),
+        Some(Kind::Txn(txn) | Kind::EssentialTxn(txn)) => txn_weight(txn),
+        Some(Kind::LeaseRevoke(_) | Kind::LeaseExpire(_)) => SCAN_WEIGHT,
+        Some(Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. })) => write.ops.len() as u32,
+        _ => 1,
+    }
+}
+
+fn txn_weight(txn: &pb::TxnRequest) -> u32 {
+    let compares = txn.compare.iter().map(|compare| range_weight(&compare.range_end));
+    let operations = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => range_weight(&range.range_end),
+        Some(Request::RequestDeleteRange(delete)) => range_weight(&delete.range_end),
+        Some(Request::RequestTxn(txn)) => txn_weight(txn),
+        Some(Request::RequestPut(_)) | None => 1,
+    });
+    compares.chain(operations).fold(0, u32::saturating_add)
+}
+
+fn range_weight(range_end: &[u8]) -> u32 {
+    if range_end.is_empty() { 1 } else { SCAN_WEIGHT }
 }
 
 /// The server runs all calls of a connection in one task, whatever its protocol.

@@ -40,7 +40,7 @@ use conclave_storage::{
     types::LeaseId,
 };
 
-use crate::{ProposalResult, runtime::queue::Queue, stages::raft::Event};
+use crate::{ProposalResult, metrics::work, runtime::queue::Queue, stages::raft::Event};
 
 /// Maximum waiting handlers per runtime. More than twice the proposal limit, because reads wait too.
 const SLOTS: usize = 1 << 14;
@@ -427,6 +427,9 @@ impl Future for Waiting {
         match std::mem::replace(&mut entry.wait, Wait::Free) {
             Wait::Ready(outcome) => {
                 waiters.close(slot);
+                if let Outcome::Response(Ok(result)) = &outcome {
+                    work::add(result.apply_time);
+                }
                 Poll::Ready(outcome)
             }
             Wait::Waiting(Some(waker)) if waker.will_wake(cx.waker()) => {

@@ -19,7 +19,7 @@
 //!
 //! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`).
 
-mod cost;
+pub(crate) mod cost;
 pub mod encode;
 pub mod leases;
 pub mod mailbox;

@@ -39,7 +39,7 @@ use conclave_wire::conclave::raft::v1::command::Kind;
 use super::{raft::Event, znode_feed::ZnodeFeed};
 use crate::{
     ProposalResult,
-    handle::mailbox::Outcome,
+    handle::{cost, mailbox::Outcome},
     maintenance::compaction_hashes,
     runtime::{
         queue::{Queue, Step, TakeResult},
@@ -84,6 +84,7 @@ pub(crate) struct ApplyThread<Io: LogIo> {
     /// Reused between batches.
     outcomes: Vec<(RequestToken, Outcome)>,
     operations: Vec<usize>,
+    weights: Vec<u32>,
     sorted: Sorted,
     znodes: ZnodeFeed,
     /// The term in which this member leads, if its leases start only with the first committed entry.
@@ -114,6 +115,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             slow_ms,
             outcomes: Vec::new(),
             operations: Vec::new(),
+            weights: Vec::new(),
             sorted: Sorted::default(),
             znodes: ZnodeFeed::default(),
             deferred_promotion: None,
@@ -219,6 +221,8 @@ impl<Io: LogIo> ApplyThread<Io> {
         let count = entries.len();
         self.operations.clear();
         self.operations.extend(entries.iter().map(super::apply_stats::operation));
+        self.weights.clear();
+        self.weights.extend(entries.iter().map(cost::weight));
         self.state.set_watched(self.shared.inbox.is_watched());
         let started = self.shared.host.now();
         let is_hashed = is_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
@@ -242,7 +246,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let mut digests = self.shared.findings.digests();
         applied.iter().for_each(|one| digests.add(one.index, one.digest));
         drop(digests);
-        self.notify(applied);
+        self.notify(applied, elapsed);
         Ok(())
     }
 
@@ -276,15 +280,18 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.count_leases();
         self.shared.findings.digests().add(snapshot.index, None);
         self.znodes.changes.incomplete = true;
-        self.notify(Vec::new());
+        self.notify(Vec::new(), Duration::ZERO);
     }
 
-    fn notify(&mut self, applied: Vec<Applied>) {
+    fn notify(&mut self, applied: Vec<Applied>, elapsed: Duration) {
         let mut leases = Vec::new();
         let term = self.shared.term();
         let (mut members_changed, mut more_ran_out) = (false, false);
         let is_lone = applied.len() == 1;
-        for one in applied {
+        // The first entries of a batch may have been skipped as already applied.
+        let weights = &self.weights[self.weights.len() - applied.len()..];
+        let time_per_weight = elapsed / weights.iter().copied().fold(0, u32::saturating_add).max(1);
+        for (one, weight) in applied.into_iter().zip(weights) {
             let effects = one.effects;
             members_changed |= effects.members_changed;
             if effects.storage_quota_changed {
@@ -316,7 +323,9 @@ impl<Io: LogIo> ApplyThread<Io> {
             let Some(request) = one.request else { continue };
             let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
             if request.member == identity.member.0 && same_boot && request.sequence != 0 {
-                let response = one.reply.map(|reply| ProposalResult { reply, revision: one.revision, term });
+                let apply_time = time_per_weight * *weight;
+                let response =
+                    one.reply.map(|reply| ProposalResult { reply, revision: one.revision, term, apply_time });
                 self.outcomes.push((RequestToken(request.sequence), Outcome::Response(response)));
             }
         }

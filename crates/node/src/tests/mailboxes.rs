@@ -90,7 +90,12 @@ impl World {
     }
 
     fn respond(&self, tokens: &[RequestToken]) {
-        let response = |revision| ProposalResult { reply: Reply::Done, revision: Revision(revision), term: Term(1) };
+        let response = |revision| ProposalResult {
+            reply: Reply::Done,
+            revision: Revision(revision),
+            term: Term(1),
+            apply_time: Default::default(),
+        };
         let mut outcomes: Vec<_> =
             tokens.iter().map(|token| (*token, Outcome::Response(Ok(response(token.0 as i64))))).collect();
         self.mailbox.deliver(&mut outcomes);

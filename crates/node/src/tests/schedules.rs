@@ -22,7 +22,12 @@ const ORDERS: usize = 20_000;
 const HANDLERS: usize = 3;
 
 fn outcome() -> Outcome {
-    Outcome::Response(Ok(ProposalResult { reply: Reply::Done, revision: Revision(1), term: Term(1) }))
+    Outcome::Response(Ok(ProposalResult {
+        reply: Reply::Done,
+        revision: Revision(1),
+        term: Term(1),
+        apply_time: Default::default(),
+    }))
 }
 
 /// Responds to each proposal until the queue closes.
