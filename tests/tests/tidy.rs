@@ -22,6 +22,7 @@ const NOT_IN_CORE: &[&str] =
 const CORE_EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("crates/storage/src/engine/memory.rs", "rand", "simulated crashes come from the caller's seed"),
     ("crates/storage/src/engine/memory.rs", "rand_chacha", "the same"),
+    ("crates/storage/src/engine/prefetch.rs", "HashMap", "a cache that is looked up by key, never walked"),
     ("crates/state/src/watch/groups.rs", "HashMap", "looked up by key on the hot path, never walked"),
     ("crates/state/src/watch/inbox.rs", "Instant", "bounds the watch thread's wait, and affects no result"),
 ];

@@ -30,7 +30,7 @@ use self_cell::self_cell;
 use crate::{
     error::{failed, open_error},
     families::{Db, EmptyCursor, Families, Handle},
-    garbage, manifest, tuning,
+    garbage, heads, manifest, tuning,
 };
 
 /// Maximum consecutive deleted or overwritten entries that a scan in `View::with_bounded_scans` skips. Skipping costs about as
@@ -46,6 +46,9 @@ const REWRITE_PART: i64 = 4;
 
 /// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
 const CHUNK_BYTES: u64 = 128 << 20;
+
+/// The usual size of the stamp of [`heads`].
+const STAMP_BYTES: usize = 256;
 
 const FILE_BYTES: &str = "rocksdb.live-sst-files-size";
 const MEMTABLE_BYTES: &str = "rocksdb.cur-size-all-mem-tables";
@@ -64,6 +67,8 @@ pub(crate) struct Rocks {
     unflushed: AtomicU64,
     /// Bytes of the large values that were deleted since `val` was last rewritten.
     released: AtomicU64,
+    /// Whether [`Family::Heads`] is in use. If not, it reads as empty and gets no stamp.
+    has_heads: AtomicBool,
     /// Must be the last field, so that it is dropped after the database is closed.
     dir: StoreDir,
 }
@@ -93,7 +98,14 @@ impl Rocks {
     pub(crate) fn open(path: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
         require_current_file(path)?;
         manifest::check(path)?;
-        Self::with(path, options, cache, |store, families| Db::open_cf_descriptors(store, path, families))
+        let rocks = Self::with(path, options, cache, |store, families| Db::open_cf_descriptors(store, path, families))?;
+
+        if heads::is_current(&rocks.families).map_err(|error| open_error(path, &error))? {
+            rocks.has_heads.store(true, Ordering::Relaxed);
+        } else {
+            heads::discard(&rocks.families, &rocks.without_log).map_err(|error| open_error(path, &error))?;
+        }
+        Ok(rocks)
     }
 
     /// Opens an existing store read-only. RocksDB's info log goes to the directory `log_dir`.
@@ -122,12 +134,12 @@ impl Rocks {
         open: impl FnOnce(&mut Options, Vec<ColumnFamilyDescriptor>) -> Result<Db, rocksdb::Error>,
     ) -> Result<Self, OpenError> {
         let floor = Arc::new(AtomicI64::new(Revision::NEVER.0));
-        let settings = Family::ALL.map(|family| tuning::family(family, options, cache, &floor));
+        let settings = Family::STORED.map(|family| tuning::family(family, options, cache, &floor));
         let families = Families::open(path, settings, options.format_guard.clone(), |families| {
             open(&mut tuning::store(options, cache), families)
         })
         .map_err(|error| open_error(path, &error))?;
-        if Family::ALL.into_iter().any(|family| family.is_optional() && families.get(family).is_some()) {
+        if Family::STORED.into_iter().any(|family| family.is_optional() && families.get(family).is_some()) {
             families.raise_format()?;
         }
         let mut without_log = WriteOptions::default();
@@ -136,14 +148,24 @@ impl Rocks {
         only_flushed.set_read_tier(ReadTier::Persisted);
         let (rewritten, unflushed) = (AtomicI64::new(0), AtomicU64::new(0));
         let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
-        Ok(Self { families, without_log, only_flushed, floor, rewritten, unflushed, released: AtomicU64::new(0), dir })
+        Ok(Self {
+            families,
+            without_log,
+            only_flushed,
+            floor,
+            rewritten,
+            unflushed,
+            released: AtomicU64::new(0),
+            has_heads: AtomicBool::new(false),
+            dir,
+        })
     }
 
     /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
     pub(crate) fn ingest(&self, tables: &[(Family, PathBuf)]) {
         let mut moved = IngestExternalFileOptions::default();
         moved.set_move_files(true);
-        for family in Family::ALL {
+        for family in Family::STORED {
             let own: Vec<_> = tables.iter().filter(|(of, _)| *of == family).map(|(_, path)| path).collect();
             if !own.is_empty() {
                 self.db()
@@ -204,7 +226,10 @@ impl Rocks {
 
     pub(crate) fn write(&self, batch: Batch) {
         // Preallocate to avoid copies. The batch and each record have a header of at most 12 bytes.
-        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + 12 * (1 + batch.keys()));
+        let head_bytes = batch.head_bytes();
+        let mut writes =
+            WriteBatch::with_capacity_bytes(batch.bytes() + head_bytes + STAMP_BYTES + 12 * (1 + batch.keys()));
+        let needs_stamp = self.has_heads.fetch_or(head_bytes > 0, Ordering::Relaxed) || head_bytes > 0;
         self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
         for (family, key, value) in batch.into_writes() {
             if family == Family::Val
@@ -212,6 +237,13 @@ impl Rocks {
                 && let Ok(Key::Val(id)) = Key::decode(family, &key)
             {
                 self.released.fetch_add(id.bytes.into(), Ordering::Relaxed);
+            }
+            if needs_stamp
+                && family == Family::Meta
+                && Key::decode(family, &key) == Ok(Key::Meta(MetaKey::Applied))
+                && let Some(position) = &value
+            {
+                writes.put_cf(self.required(Family::Heads), heads::STAMP_KEY, position);
             }
             let family = self.families.get_or_create(family);
             match value {
@@ -228,7 +260,7 @@ impl Rocks {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let _frozen = self.families.freeze();
-        let families: Vec<_> = Family::ALL.into_iter().filter_map(|family| self.families.get(family)).collect();
+        let families: Vec<_> = Family::STORED.into_iter().filter_map(|family| self.families.get(family)).collect();
         self.db().flush_cfs_opt(&families, &options).unwrap_or_else(|error| failed("flush", &error));
         let less = |bytes: u64| Some(bytes.saturating_sub(before));
         // Saturate, because concurrent flushes may subtract the same bytes.
@@ -315,14 +347,14 @@ impl Rocks {
         self.flush();
         let files = self.live_files();
         let has_files = |family: &Family| files.iter().any(|file| file.column_family_name == family.name());
-        Family::ALL.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
+        Family::STORED.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
     }
 
     pub(crate) fn ranges_with_garbage(&self, threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
         let files = self.live_files();
         let floor = Revision(self.floor.load(Ordering::Relaxed));
         let mut ranges = Vec::new();
-        for family in Family::ALL {
+        for family in Family::STORED {
             let mut own: Vec<_> = files.iter().filter(|file| file.column_family_name == family.name()).collect();
             let garbage = match family {
                 Family::Log => {
@@ -376,7 +408,7 @@ impl Rocks {
 
     /// Sums a property over all families.
     fn sum(&self, property: &str) -> u64 {
-        Family::ALL.into_iter().map(|family| self.property(family, property)).sum()
+        Family::STORED.into_iter().map(|family| self.property(family, property)).sum()
     }
 
     /// Returns the memtable size, capped at the unflushed bytes, because each memtable allocates at least one block.
@@ -391,7 +423,7 @@ impl Rocks {
 
     pub(crate) fn logical_bytes(&self) -> u64 {
         let stored_once = |property| {
-            let families = Family::ALL.into_iter().filter(|family| family.is_stored_once());
+            let families = Family::STORED.into_iter().filter(|family| family.is_stored_once());
             families.map(|family| self.property(family, property)).sum::<u64>()
         };
         let (once, memtables) = (stored_once(FILE_BYTES), self.memtables());
@@ -466,7 +498,11 @@ self_cell!(
 
 impl RocksView {
     fn iterator(&self, family: Family, options: ReadOptions) -> Option<RawIterator<'_>> {
-        let family = self.borrow_owner().families.get(family)?;
+        let rocks = self.borrow_owner();
+        if family == Family::Heads && !rocks.has_heads.load(Ordering::Relaxed) {
+            return None;
+        }
+        let family = rocks.families.get(family)?;
         Some(self.borrow_dependent().snapshot.raw_iterator_cf_opt(family, options))
     }
 

@@ -16,7 +16,7 @@ use crate::error::failed;
 /// In this mode a family can be created while other threads read.
 pub(crate) type Db = DBWithThreadMode<MultiThreaded>;
 pub(crate) type Handle<'a> = Arc<BoundColumnFamily<'a>>;
-type Handles<'a> = [OnceLock<Handle<'a>>; Family::ALL.len()];
+type Handles<'a> = [OnceLock<Handle<'a>>; Family::STORED.len()];
 
 self_cell!(
     /// The database and its handles, which are looked up by name once.
@@ -30,7 +30,7 @@ self_cell!(
 pub(crate) struct Families {
     open: Open,
     /// Also keeps the caches and filters of a family that is created later alive for as long as the database.
-    options: [Options; Family::ALL.len()],
+    options: [Options; Family::STORED.len()],
     creation: RwLock<()>,
     format_guard: Option<Arc<dyn FormatGuard>>,
 }
@@ -39,20 +39,20 @@ pub(crate) struct Families {
 pub(crate) fn existing(path: &Path) -> Result<Vec<Family>, rocksdb::Error> {
     let names = if path.join("CURRENT").exists() { Db::list_cf(&Options::default(), path)? } else { Vec::new() };
     let exists = |family: &Family| !family.is_optional() || names.iter().any(|name| name == family.name());
-    Ok(Family::ALL.into_iter().filter(exists).collect())
+    Ok(Family::STORED.into_iter().filter(exists).collect())
 }
 
 impl Families {
     pub(crate) fn open(
         path: &Path,
-        options: [Options; Family::ALL.len()],
+        options: [Options; Family::STORED.len()],
         format_guard: Option<Arc<dyn FormatGuard>>,
         open: impl FnOnce(Vec<ColumnFamilyDescriptor>) -> Result<Db, rocksdb::Error>,
     ) -> Result<Self, rocksdb::Error> {
         let describe = |family: Family| ColumnFamilyDescriptor::new(family.name(), options[family as usize].clone());
         let db = open(existing(path)?.into_iter().map(describe).collect())?;
         let open = Open::new(db, |db| {
-            Family::ALL.map(|family| db.cf_handle(family.name()).map_or_else(OnceLock::new, OnceLock::from))
+            Family::STORED.map(|family| db.cf_handle(family.name()).map_or_else(OnceLock::new, OnceLock::from))
         });
         Ok(Self { open, options, creation: RwLock::default(), format_guard })
     }

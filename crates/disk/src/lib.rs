@@ -4,6 +4,7 @@ mod database;
 mod error;
 mod families;
 mod garbage;
+mod heads;
 mod manifest;
 mod scrub;
 mod stores;

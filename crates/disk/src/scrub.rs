@@ -29,7 +29,7 @@ impl Scrub for RocksScrub {
     }
 
     fn is_done(&self) -> bool {
-        self.family == Family::ALL.len()
+        self.family == Family::STORED.len()
     }
 
     fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
@@ -43,7 +43,7 @@ impl Scrub for RocksScrub {
             },
         };
         // Errors such as too many open files do not justify discarding the state.
-        tracing::warn!(target: "conclave", problem, family = Family::ALL[self.family].name(), "scrub skipped a table");
+        tracing::warn!(target: "conclave", problem, family = Family::STORED[self.family].name(), "scrub skipped a table");
         (self.family, self.from) = (self.family + 1, Vec::new());
         Ok(())
     }
@@ -65,7 +65,7 @@ impl RocksScrub {
         let families = families::existing(path)?.into_iter().map(|family| (family.name(), options.clone()));
         let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
         let (mut read, mut pauses) = (0, 0);
-        while let Some(family) = Family::ALL.get(self.family) {
+        while let Some(family) = Family::STORED.get(self.family) {
             let Some(handle) = db.cf_handle(family.name()) else {
                 (self.family, self.from) = (self.family + 1, Vec::new());
                 continue;

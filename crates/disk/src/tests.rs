@@ -6,6 +6,7 @@ mod bounded_scan;
 mod corruption;
 mod defragment;
 mod empty_ranges;
+mod heads;
 mod large_values;
 mod multi_get;
 mod reclaim;

@@ -118,6 +118,12 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         settings.set_memtable_whole_key_filtering(true);
         settings.set_memtable_prefix_bloom_ratio(0.03);
     }
+    if family == Family::Heads {
+        // Scans step over overwrites and tombstones, as in `cur`.
+        settings.set_max_bytes_for_level_base(8 << 20);
+        settings.set_target_file_size_base(2 << 20);
+        settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
+    }
     if family == Family::Log {
         // History is dropped in whole files, so smaller files follow the floor more closely.
         settings.set_target_file_size_base(16 << 20);
@@ -144,6 +150,7 @@ fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
         | Family::LeaseKeys
         | Family::Meta
         | Family::Superseded
+        | Family::Heads
         | Family::Zk => 6,
         Family::Requests | Family::Auth | Family::Members => 48,
     };
@@ -164,8 +171,8 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
     table.set_block_size(match family {
         // A get that misses the cache reads a whole block, and a list pays for each block that it enters.
         Family::Cur => 8 << 10,
-        Family::Val => 16 << 10,
-        Family::Log => 32 << 10,
+        // A list reads one block for each large value, and at a past revision for each key that has changed since.
+        Family::Val | Family::Log => 16 << 10,
         _ => 4 << 10,
     });
     if family == Family::Cur {

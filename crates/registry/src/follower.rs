@@ -142,7 +142,10 @@ async fn changed_instances(
 ) -> Option<BTreeMap<InstanceKey, i64>> {
     let mut changed = BTreeMap::new();
     loop {
-        let chunk = mvcc::feed_within(&view.view, view.position, next, LOG_CHUNK_BYTES, MAX_REVISION_BYTES).ok()?;
+        let chunk = mvcc::feed_matching(&view.view, view.position, next, LOG_CHUNK_BYTES, MAX_REVISION_BYTES, &|key| {
+            sources.needs(key)
+        })
+        .ok()?;
         for change in chunk.changes.iter().flat_map(|(_, changes)| changes) {
             if change.kv.key.starts_with(EXPOSED) {
                 return None;

@@ -106,6 +106,16 @@ impl Sources {
         self.exposed.iter().map(|(_, prefix)| prefix_range(prefix)).chain([named]).collect()
     }
 
+    /// What [`Self::instances_of`] needs of a change to `key`.
+    pub(crate) fn needs(&self, key: &[u8]) -> mvcc::Needs {
+        let is_exposed = self.exposed.iter().any(|(_, prefix)| key.starts_with(prefix));
+        if is_exposed || InstanceKey::from_endpoint(key).is_some() {
+            mvcc::Needs::BothValues
+        } else {
+            mvcc::Needs::Metadata
+        }
+    }
+
     /// Returns the instances that a key with this value may describe.
     pub(crate) fn instances_of(&self, key: &[u8], value: &[u8]) -> Vec<InstanceKey> {
         if let Some(instance) = InstanceKey::from_internal(key) {

@@ -42,7 +42,9 @@ pub(super) async fn changes(api: &Api) -> Result<Tally, Error> {
     let (store, published, elapsed) = (api.handle.read_view(), api.handle.published().clone(), started.elapsed());
     let count = move || {
         let chunk = mvcc::read_past(&published, &store, from, |store| {
-            mvcc::feed_within(&store.view, store.position, from, MAX_CHANGE_BYTES, MAX_CHANGE_BYTES)
+            mvcc::feed_matching(&store.view, store.position, from, MAX_CHANGE_BYTES, MAX_CHANGE_BYTES, &|_| {
+                mvcc::Needs::Metadata
+            })
         })?;
         let mut tally = Tally::default();
         // A chunk that ends early covers a proportional part of the time.

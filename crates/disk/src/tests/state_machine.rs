@@ -29,3 +29,9 @@ fn an_install_survives_reopening() {
     let open = |number: usize| crate::open(&dir.path().join(number.to_string()), &small()).unwrap();
     state::tests::install::check_install_survives_reopening(&open);
 }
+
+#[test]
+fn reads_of_a_large_store_are_exact() {
+    let dir = tempfile::tempdir().unwrap();
+    mvcc::tests::large_store::check_reads_of_a_large_store(crate::open(dir.path(), &small()).unwrap());
+}

@@ -9,7 +9,8 @@
 //! - Only apply changes the table, in the entry's batch, so all members decide alike (`state` script `auth`).
 //! - A range is permitted exactly when the *union* of the user's permissions covers it (`permissions` tests against single
 //!   keys).
-//! - Permissions are never cached. They are read from the same state that they protect.
+//! - Permissions are those of the state that they protect. The engine drops each cached [`Account`] before the table
+//!   changes, and older views bypass the cache.
 //! - Passwords and tokens are stored only as hashes ([`User::password_hash`], [`Tokens`]).
 //! - Changing a password or recreating a user invalidates that user's tokens (`tokens` tests).
 //!
@@ -21,6 +22,7 @@
 //! `state::authorize` decides which permissions a request needs, including for a lease's keys. `api` hashes and signs.
 //! Client-visible behaviour follows etcd's `server/auth`.
 
+mod account;
 mod change;
 mod fixed_token;
 #[cfg(any(test, feature = "testing"))]
@@ -32,6 +34,7 @@ mod table;
 mod tests;
 mod tokens;
 
+pub use account::{Account, account};
 pub use change::*;
 pub use fixed_token::FixedToken;
 pub use permissions::{Access, PermittedRanges};

@@ -56,6 +56,12 @@ impl PermittedRanges {
         permissions
     }
 
+    /// Its approximate size in memory.
+    pub(super) fn bytes(&self) -> usize {
+        let end_bytes = |end: &End| if let End::Before(key) = end { key.len() } else { 0 };
+        self.spans.iter().map(|(start, end)| 2 * size_of::<(Vec<u8>, End)>() + start.len() + end_bytes(end)).sum()
+    }
+
     /// Permits every key.
     #[must_use]
     pub fn all() -> Self {

@@ -99,6 +99,12 @@ impl Budget {
         self.usage().pools.iter().sum()
     }
 
+    /// Bytes charged to one pool.
+    #[must_use]
+    pub fn used_in(&self, pool: Pool) -> usize {
+        self.usage().pools[pool as usize]
+    }
+
     /// How often a charge did not fit because of other charges.
     #[must_use]
     #[inline]

@@ -10,7 +10,7 @@ use conclave_storage::{
 use conclave_wire::mvccpb::KeyValue;
 
 use super::{
-    count,
+    count, heads,
     large::{self, LARGE_VALUE_BYTES, Value},
     past,
     query::{KeyRange, Span},
@@ -132,10 +132,13 @@ impl<'b> Changes<'b> {
             lease,
             value: reference.as_ref().map_or(Value::Inline(value), Value::Large),
         };
+
         let sub = self.log(Record { key, new: Some(new), before });
         let stored =
             Stored { create: new.create, modified: self.revision, sub, version: new.version, lease, value: new.value };
         self.batch.put(&Key::Cur(key), stored.encode());
+        heads::update(self.batch, key, before, Some(stored));
+
         let prev = match (before, &holder) {
             (Some(before), Some(holder)) => Some(self.previous(key.clone(), &before, holder)),
             _ => {
@@ -225,7 +228,9 @@ impl<'b> Changes<'b> {
         let before = Stored::decode(holder);
         let sub = self.log(Record { key: &key, new: None, before: Some(before) });
         self.batch.delete(&Key::Cur(&key));
+        heads::update(self.batch, &key, Some(before), None);
         self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
+
         let prev = self.previous(key, &before, holder);
         if self.collecting {
             let kv = KeyValue { key: prev.key.clone(), mod_revision: self.revision.0, ..KeyValue::default() };

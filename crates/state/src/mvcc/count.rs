@@ -9,9 +9,11 @@
 //!
 //! The index is updated in the same batch as `cur`, so they always agree. The model test compares it with a full scan.
 
+use bytes::Bytes;
 use conclave_storage::engine::{Batch, Cursor, Family, Key, Read};
 
 use super::{
+    heads::CurrentKeys,
     query::{KeyRange, Span},
     value::{decode_count, encode_count},
 };
@@ -57,7 +59,7 @@ fn end_after(key: &[u8]) -> Vec<u8> {
 
 /// How many keys exist now.
 pub fn count_all(read: &impl Read) -> u64 {
-    let zero = bytes::Bytes::from_static(&[0]);
+    let zero = Bytes::from_static(&[0]);
     count(read, &KeyRange::parse(&zero, &zero))
 }
 
@@ -91,13 +93,43 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
 }
 
 fn walk(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
-    let mut keys = read.scan(Family::Cur, from, to);
+    let mut keys = CurrentKeys::new(read, from, to, false);
     let mut total = 0;
-    while keys.valid() {
+    while keys.entry().is_some() {
         total += 1;
-        keys.next();
+        keys.advance();
     }
     total
+}
+
+/// A bucket in terms of user keys: `keys` of them lie in `start..end`.
+pub(super) struct BucketBounds {
+    /// Never empty.
+    pub(super) start: Vec<u8>,
+    pub(super) end: Option<Vec<u8>>,
+    pub(super) keys: u64,
+}
+
+/// Returns the bucket that `key` belongs in.
+pub(super) fn bucket_of(read: &impl Read, key: &[u8]) -> Option<BucketBounds> {
+    let bucket = Bucket::at(&read.scan(Family::Count, &end_after(key), None))?;
+    let left = left_of(read, &bucket.end);
+    let start = left.as_ref().and_then(|left| user_end(&left.end)).unwrap_or(&[0]).to_vec();
+    Some(BucketBounds { start, end: user_end(&bucket.end).map(<[u8]>::to_vec), keys: bucket.keys })
+}
+
+/// Splits `range` at the last end of a bucket inside it. The first part is `None` if there is no such end.
+pub(super) fn split_last_bucket(read: &impl Read, range: &KeyRange) -> (Option<KeyRange>, KeyRange) {
+    let Span::List { from, to } = range.span() else { return (None, range.clone()) };
+    // Every end has a final zero byte. Dropping that from the bound excludes an end that equals it.
+    let bound = to.map_or(AFTER_ALL.to_vec(), |to| [&[AFTER_KEY], to].concat());
+    let last = read.last_at_or_below(Family::Count, bound.strip_suffix(&[0]).unwrap_or(&bound));
+    let Some(end) = last.as_ref().and_then(|(end, _)| user_end(end)).filter(|end| from < *end) else {
+        return (None, range.clone());
+    };
+
+    let end = Bytes::copy_from_slice(end);
+    (Some(KeyRange::Between { from: Bytes::copy_from_slice(from), to: end.clone() }), range.at_or_above(end))
 }
 
 /// Counts a new key, which must already be in `cur`.

@@ -17,12 +17,12 @@ use prost::{
 };
 
 use super::{
-    Change, KeyRange, Kind, Position, count, feed,
+    Change, KeyRange, Kind, Position, count, feed, heads,
     large::Value,
     lost_history,
     past::{self, MissingHistory},
-    range::ReadRevision,
     value::{NewVersion, Record, Stored, encode_gone},
+    walk::ReadRevision,
 };
 
 /// One record of the list.
@@ -156,8 +156,11 @@ impl Adoption {
             batch.put(&Key::Log { revision, sub: self.next }, Record { key, new, before: None }.encode());
             self.next = self.next.next();
         }
-        if new.is_some() {
-            batch.put(&Key::Cur(key), Stored { create, modified: revision, sub, version, lease, value }.encode());
+
+        let after = new.map(|_| Stored { create, modified: revision, sub, version, lease, value });
+        heads::update(batch, key, before, after);
+        if let Some(after) = after {
+            batch.put(&Key::Cur(key), after.encode());
             if before.is_none() {
                 count::created(batch, key);
             }

@@ -11,8 +11,9 @@ use conclave_wire::mvccpb::KeyValue;
 
 use super::{
     Change, Position,
+    large::Value,
     past::{self, MissingHistory},
-    value::{Record, corrupt, share},
+    value::{ChangePosition, Record, corrupt, share},
 };
 use crate::error::Error;
 
@@ -24,6 +25,29 @@ pub struct FeedChunk {
     pub next: Revision,
 }
 
+/// What a reader needs of the changes to one key. A large value that is not needed is left empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Needs {
+    Nothing,
+    Metadata,
+    Value,
+    BothValues,
+}
+
+/// Tells what a reader needs of each key.
+pub type Interest<'i> = dyn Fn(&[u8]) -> Needs + 'i;
+
+impl Needs {
+    /// The length of the large values that are loaded.
+    fn loaded_bytes(self, change: &Record<'_>) -> usize {
+        match self {
+            Self::Nothing | Self::Metadata => 0,
+            Self::Value => change.new.map_or(0, |new| new.value.referenced_bytes()),
+            Self::BothValues => change.referenced_bytes(),
+        }
+    }
+}
+
 /// Reads about `max_bytes` of changes starting at revision `from`, and at least one complete revision if any exists.
 ///
 /// Returns `Err(Compacted)` if `from` is below the compacted revision. Changes of the compacted revision itself have no
@@ -32,17 +56,21 @@ pub struct FeedChunk {
 /// A concurrent compaction may drop the history, and the resulting gap also returns `Err(Compacted)`. Call this through
 /// [`super::read_past`].
 pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) -> Result<FeedChunk, Error> {
-    feed_within(read, at, from, max_bytes, usize::MAX)
+    feed_matching(read, at, from, max_bytes, usize::MAX, &|_| Needs::BothValues)
 }
 
-/// As [`feed`], but ends before a revision that takes more than `max_revision_bytes` of memory, even if that leaves the chunk
-/// empty. Read such a revision with [`changes_of`].
-pub fn feed_within(
+/// As [`feed`], but omits the changes of which nothing is needed. Their records still count towards both limits, so a
+/// revision in the chunk may have no changes.
+///
+/// Ends before a revision that takes more than `max_revision_bytes` of memory, even if that leaves the chunk empty. Read
+/// such a revision with [`changes_of`].
+pub fn feed_matching(
     read: &impl Read,
     at: Position,
     from: Revision,
     max_bytes: usize,
     max_revision_bytes: usize,
+    interest: &Interest<'_>,
 ) -> Result<FeedChunk, Error> {
     if from < at.compacted {
         return Err(Error::Compacted);
@@ -52,13 +80,12 @@ pub fn feed_within(
     if first == at.compacted && !has_changes(read, first) {
         first = first.next();
     }
+
     let mut chunk = FeedChunk { changes: Vec::new(), next: first };
-    let (mut bytes, mut revision_bytes) = (0, 0);
+    let mut bytes = 0;
+    let mut revision_bytes = 0;
     walk(read, first, at.revision, &mut |revision, sub, encoded| {
         if chunk.next <= revision {
-            if let Some((_, whole)) = chunk.changes.last_mut() {
-                fill_prev_values(whole);
-            }
             if bytes >= max_bytes && bytes > 0 {
                 return ControlFlow::Break(());
             }
@@ -66,7 +93,10 @@ pub fn feed_within(
             chunk.next = revision.next();
             revision_bytes = 0;
         }
-        let loaded_bytes = encoded.len() + Record::decode(encoded).referenced_bytes();
+
+        let record = Record::decode(encoded);
+        let needs = interest(record.key);
+        let loaded_bytes = encoded.len() + needs.loaded_bytes(&record);
         revision_bytes += size_of::<Change>() + loaded_bytes;
         if revision_bytes > max_revision_bytes {
             chunk.changes.pop();
@@ -74,12 +104,15 @@ pub fn feed_within(
             return ControlFlow::Break(());
         }
         bytes += loaded_bytes;
-        let holder = Bytes::copy_from_slice(encoded);
-        let change = change(read, revision, sub, &holder, revision > at.compacted);
-        chunk.changes.last_mut().expect("a revision was begun above").1.push(change);
+
+        if needs > Needs::Nothing {
+            let change = load_change(read, at, (revision, sub), encoded, needs);
+            chunk.changes.last_mut().expect("a revision was begun above").1.push(change);
+        }
         ControlFlow::Continue(())
     })?;
-    if let Some((_, whole)) = chunk.changes.last_mut() {
+
+    for (_, whole) in &mut chunk.changes {
         fill_prev_values(whole);
     }
     chunk.next = chunk.next.max(from);
@@ -87,21 +120,22 @@ pub fn feed_within(
 }
 
 /// Visits the changes of one revision as [`feed`] gives them, starting at `from`, which must exist. Returns the sub of the change
-/// that `visit` declined, or `None` at the end of the revision.
+/// that `visit` declined, or `None` at the end of the revision. `interest` omits only values, not changes.
 ///
 /// A compaction may overtake the read, so the caller must check the compacted revision afterwards.
 pub fn changes_of(
     view: &super::ReadView,
     revision: Revision,
     from: Sub,
+    interest: &Interest<'_>,
     visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
 ) -> Result<Option<Sub>, Error> {
     let key = |revision, sub| Key::Log { revision, sub }.encode();
     let mut log = view.view.scan(Family::Log, &key(revision, from), Some(&key(revision.next(), Sub(0))));
     let mut sub = from;
     while log.valid() && log.key() == key(revision, sub) {
-        let mut change =
-            change(&view.view, revision, sub, &Bytes::copy_from_slice(log.value()), revision > view.position.compacted);
+        let needs = interest(Record::decode(log.value()).key);
+        let mut change = load_change(&view.view, view.position, (revision, sub), log.value(), needs);
         // If the revision changed the key twice, watchers get the version from before the revision.
         if change.prev.take_if(|prev| prev.mod_revision == revision.0).is_some()
             && change.kv.create_revision != revision.0
@@ -142,16 +176,29 @@ fn fill_prev_values(changes: &mut [Change]) {
     }
 }
 
-pub(super) fn change(read: &impl Read, revision: Revision, sub: Sub, holder: &Bytes, with_prev: bool) -> Change {
+fn load_change(
+    read: &impl Read,
+    at: Position,
+    (revision, sub): ChangePosition,
+    encoded: &[u8],
+    needs: Needs,
+) -> Change {
+    let holder = &Bytes::copy_from_slice(encoded);
+    let load = |value: Value<'_>, is_needed: bool| {
+        if is_needed || !value.is_large() { value.to_shared(read, holder) } else { Bytes::new() }
+    };
+
     let record = Record::decode(holder);
     let key = share(holder, record.key);
-    let prev = record.before.filter(|_| with_prev).map(|before| before.key_value(read, key.clone(), holder));
+    let before = record.before.filter(|_| revision > at.compacted);
+    let prev = before.map(|before| before.with_value(key.clone(), load(before.value, needs == Needs::BothValues)));
+
     let mut kv = KeyValue { key, mod_revision: revision.0, ..KeyValue::default() };
     if let Some(new) = &record.new {
         kv.create_revision = new.create.0;
         kv.version = new.version;
         kv.lease = new.lease.0;
-        kv.value = new.value.to_shared(read, holder);
+        kv.value = load(new.value, needs >= Needs::Value);
     }
     Change { kind: record.kind(), sub, kv, prev }
 }
@@ -168,12 +215,23 @@ pub(super) fn walk(
     to: Revision,
     visit: &mut VisitChange<'_>,
 ) -> Result<(), MissingHistory> {
+    walk_from(read, (from, Sub(0)), to, visit)
+}
+
+/// As [`walk`], but may start within a revision.
+pub(super) fn walk_from(
+    read: &impl Read,
+    (from, first_sub): ChangePosition,
+    to: Revision,
+    visit: &mut VisitChange<'_>,
+) -> Result<(), MissingHistory> {
     if from > to {
         return Ok(());
     }
-    let bound = |revision| Key::Log { revision, sub: Sub(0) }.encode();
-    let mut log = read.scan(Family::Log, &bound(from), Some(&bound(to.next())));
-    let mut expected = (from, Sub(0));
+
+    let bound = |revision, sub| Key::Log { revision, sub }.encode();
+    let mut log = read.scan(Family::Log, &bound(from, first_sub), Some(&bound(to.next(), Sub(0))));
+    let mut expected = (from, first_sub);
     while log.valid() {
         let Ok(Key::Log { revision, sub }) = Key::decode(Family::Log, log.key()) else {
             corrupt("change's key", log.key())

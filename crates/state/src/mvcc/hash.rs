@@ -30,8 +30,8 @@ use super::{
     large::{Loaded, Value},
     past::MissingHistory,
     query::KeyRange,
-    range::ReadRevision,
     value::{NewVersion, Record, Stored},
+    walk::ReadRevision,
 };
 use crate::error::Error;
 

@@ -12,6 +12,7 @@
 //! - `gone`: user key → revision of its deletion. Serves historical lists.
 //! - `count`: end of a bucket → number of keys in it.
 //! - `val` and `superseded`: large values, and the revisions at which they can be deleted (`large`).
+//! - `heads`: user key → current version without its value. Local to the member, and serves reads that need no values.
 //!
 //! # Example: one key
 //!
@@ -39,8 +40,8 @@
 //!   complete once its revision is written, and history may be dropped at any time, in any order or partially (the
 //!   model test drops it after each compaction).
 //! - Counts are exact (`count`; the model test compares each with a scan).
-//! - The same changes produce the same bytes on every member. Nothing here uses a clock, randomness or an unordered
-//!   map.
+//! - The same changes produce the same bytes on every member, apart from `heads`. Nothing here uses a clock,
+//!   randomness or an unordered map.
 //! - A revision written in chunks has the same result after a crash between any two ([`Changes`]; model test).
 //! - Memory is bounded by the result size, or by a stated limit if the result is small: `select`, `hash`, [`Changes`].
 //!
@@ -48,7 +49,7 @@
 //!
 //! 1. For a committed entry, `state` creates a [`Changes`] over the batch, with the next revision.
 //! 2. `put` and `delete` write the change and the replaced version to `log`, and the new version to `cur` (or the
-//!    deletion to `gone`). They update `idx` and `count` as needed.
+//!    deletion to `gone`). They update `idx`, `count` and `heads` as needed.
 //! 3. `state` writes the batch and publishes a [`ReadView`], which makes the whole revision visible.
 //! 4. The result of [`Changes::take`] goes to the watch hub. Watchers that miss it read it with [`feed`].
 //! 5. A [`compact`] at the change's revision makes the replaced version unreachable, and one above it the change
@@ -58,7 +59,7 @@
 //!
 //! A view does not prevent history from being dropped. Historical reads, the feed and the hash therefore use
 //! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads need
-//! only `cur`, `val` and `count`, and stay valid in an old view indefinitely.
+//! only `cur`, `val`, `count` and `heads`, and stay valid in an old view indefinitely.
 //!
 //! # Related modules
 //!
@@ -69,14 +70,20 @@ mod large;
 mod large_check;
 mod value;
 
+mod effort;
+mod heads;
+mod hints;
 mod past;
 mod query;
 mod select;
+mod walk;
 
 mod browse;
 mod count;
+mod counter;
 mod deleted;
 mod range;
+mod range_read;
 mod totals;
 
 mod change;
@@ -97,13 +104,17 @@ pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use count::count_all;
 pub use deleted::{deletion_of_key, visit_deleted};
+pub use effort::Effort;
 pub use exchange::{Adoption, Exported, export_compacted, export_history};
-pub use feed::{FeedChunk, changes_of, feed, feed_within};
+pub use feed::{FeedChunk, Interest, Needs, changes_of, feed, feed_matching};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
+pub use heads::Backfill;
 pub use large::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL, pending_release, release_values};
 pub use large_check::check_large_values;
+pub use past::first_change;
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
-pub use range::{Measured, Sink, get, measure, range, range_into, read_chunk, read_chunk_while};
+pub use range::{Measured, get, measure, range, range_into, read_chunk, read_chunk_while};
+pub use range_read::{Progress, RangeRead, Sink, Visitor};
 pub use value::inline_value;
 
 use conclave_storage::{

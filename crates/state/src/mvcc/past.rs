@@ -5,7 +5,7 @@
 //! backwards from any later change in the same generation of the key: the first one in `idx`, or the current version.
 //! `idx` lists every deletion, so that ended generations are reachable, and one overwrite in [`STRIDE`], so that the
 //! chain is short. Indexing every overwrite would add a third memtable insertion, the main cost of a put
-//! (`docs/decisions/storage.md`).
+//! (`docs/decisions/storage.md`). A long list skips most of these chains with `hints`.
 //!
 //! A compaction applied after the view was taken can drop history during the read (see
 //! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`MissingHistory`]),
@@ -13,22 +13,24 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use conclave_storage::{
     engine::{Cursor, Family, Key, Read},
     types::{Revision, Sub},
 };
 
 use super::{
+    Effort, ReadView,
+    heads::CurrentKeys,
+    hints::ListHints,
     query::{KeyRange, Span},
     value::{ChangePosition, Record, Stored, corrupt, decode_gone},
+    walk::{Fields, Visit},
 };
 
 /// History referenced by `idx` is missing. Either it was dropped during the read, or this member has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MissingHistory;
-
-/// Called with each key and version in key order. Returns `Break` to stop.
-pub(super) type Visit<'v> = dyn FnMut(&[u8], Stored<'_>) -> ControlFlow<()> + 'v;
 
 /// Interval, in versions of a key, between entries in `idx`.
 const STRIDE: i64 = 8;
@@ -41,137 +43,225 @@ pub(super) fn is_indexed(change: &Record<'_>) -> bool {
 /// All revisions and subs of a change lie below this.
 const END: ChangePosition = (Revision(i64::MAX), Sub(u32::MAX));
 
-/// Visits the keys of `range` as they were at `revision`.
-pub(super) fn walk(
+/// The most keys that [`first_change`] looks at.
+const MAX_PROBED_KEYS: usize = 16;
+
+/// A key that exists now or has existed.
+struct Candidate<'a> {
+    key: &'a [u8],
+    current: Option<Stored<'a>>,
+    /// False if the key is known not to have been deleted after the revision that is read.
+    may_be_deleted: bool,
+}
+
+/// Merges `cur` and `gone`. Returns the key that `visit` declined, if any.
+fn candidates(
     read: &impl Read,
-    range: &KeyRange,
+    span: Span<'_>,
     revision: Revision,
-    visit: &mut Visit<'_>,
-) -> Result<(), MissingHistory> {
-    let (from, to) = match range.span() {
-        Span::Empty => return Ok(()),
-        Span::One(key) => return walk_one(read, key, revision, visit),
+    needs_values: bool,
+    mut visit: impl FnMut(Candidate<'_>) -> Result<ControlFlow<()>, MissingHistory>,
+) -> Result<Option<Bytes>, MissingHistory> {
+    let (from, to) = match span {
+        Span::Empty => return Ok(None),
+        Span::One(key) => {
+            let record = read.get(&Key::Cur(key));
+            let flow = visit(Candidate { key, current: record.as_deref().map(Stored::decode), may_be_deleted: true })?;
+            return Ok(flow.is_break().then(|| Bytes::copy_from_slice(key)));
+        }
         Span::List { from, to } => (from, to),
     };
-    let mut history = History { read, changes: read.scan(Family::Idx, &idx_key(from, (Revision(0), Sub(0))), None) };
-    let mut current = read.scan(Family::Cur, from, to);
+
+    let mut existing = CurrentKeys::new(read, from, to, needs_values);
     let mut gone = read.scan(Family::Gone, from, to);
-    // A key may be in both: `gone` keeps its entry when the key is created again.
-    while current.valid() || gone.valid() {
-        if current.valid() && (!gone.valid() || current.key() <= gone.key()) {
-            let twice = gone.valid() && current.key() == gone.key();
-            let stored = Stored::decode(current.value());
-            let flow = if stored.modified <= revision {
-                visit(current.key(), stored)
-            } else {
-                history.visit(current.key(), Some(stored.change_position()), revision, visit)?
-            };
-            if flow.is_break() {
-                return Ok(());
+    loop {
+        let gone_key = gone.valid().then(|| gone.key());
+        let (key, current) = match (existing.entry(), gone_key) {
+            (Some((key, record)), _) if gone_key.is_none_or(|gone_key| key <= gone_key) => {
+                (key, Some(Stored::decode(record)))
             }
-            current.next();
-            if twice {
-                gone.next();
-            }
-        } else {
-            if decode_gone(gone.value()) > revision && history.visit(gone.key(), None, revision, visit)?.is_break() {
-                return Ok(());
-            }
+            (_, Some(key)) => (key, None),
+            (_, None) => return Ok(None),
+        };
+        // A key may be in both: `gone` keeps its entry when the key is created again.
+        let is_in_cur = current.is_some();
+        let is_in_gone = gone_key == Some(key);
+
+        let may_be_deleted = is_in_gone && decode_gone(gone.value()) > revision;
+        if visit(Candidate { key, current, may_be_deleted })?.is_break() {
+            return Ok(Some(Bytes::copy_from_slice(key)));
+        }
+
+        if is_in_cur {
+            existing.advance();
+        }
+        if is_in_gone {
             gone.next();
         }
     }
-    Ok(())
 }
 
-/// The version of `key` that was valid at `revision`, if there was one.
+/// Implements [`super::walk::ReadRevision::walk_part`] for a past revision.
+pub(super) fn walk(
+    read: &impl Read,
+    span: Span<'_>,
+    revision: Revision,
+    fields: Fields,
+    effort: &mut Effort,
+    visit: &mut Visit<'_>,
+) -> Result<Option<Bytes>, MissingHistory> {
+    let mut history = History::new(read, span, revision, fields);
+    candidates(read, span, revision, fields == Fields::All, |Candidate { key, current, may_be_deleted }| {
+        if effort.is_spent() {
+            return Ok(ControlFlow::Break(()));
+        }
+        effort.spend(current.map_or(1, |current| fields.units(key, &current)));
+
+        if let Some(current) = current.filter(|current| history.is_answer(current)) {
+            return Ok(visit(key, current));
+        }
+        if !may_be_deleted && current.is_none_or(|current| current.create > revision) {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        let latest = current.map(|current| current.change_position());
+        let change = history.deciding_change(key, latest, effort)?;
+        let replaced = change.as_ref().and_then(|(_, encoded)| Record::decode(encoded).before);
+        let Some(version) = replaced.filter(|version| history.is_answer(version)) else {
+            return Ok(ControlFlow::Continue(()));
+        };
+        effort.spend(fields.units(key, &version));
+        Ok(visit(key, version))
+    })
+}
+
+/// Visits the version of `key` that was valid at `revision`, if there was one.
 pub(super) fn walk_one(
     read: &impl Read,
     key: &[u8],
     revision: Revision,
     visit: &mut Visit<'_>,
 ) -> Result<(), MissingHistory> {
-    let mut latest = None;
-    if let Some(bytes) = read.get(&Key::Cur(key)) {
-        let stored = Stored::decode(&bytes);
-        if stored.modified <= revision {
-            let _ = visit(key, stored);
-            return Ok(());
-        }
-        latest = Some(stored.change_position());
+    let mut effort = Effort::UNLIMITED;
+    walk(read, Span::One(key), revision, Fields::All, &mut effort, visit).map(drop)
+}
+
+/// Returns the first revision from `from` on that changes a key of `ranges`, or the view's next revision if none does.
+/// It follows each key's own history instead of reading the log, so it returns `None` unless the keys are few.
+///
+/// The result is valid only if the compacted revision is still below `from` afterwards.
+#[must_use]
+pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Option<Revision> {
+    if from <= view.position.compacted || ranges.len() > MAX_PROBED_KEYS {
+        return None;
     }
-    let changes = read.scan(Family::Idx, &idx_key(key, (revision.next(), Sub(0))), Some(&idx_key(key, END)));
-    let _ = History { read, changes }.visit(key, latest, revision, visit)?;
-    Ok(())
+    let before = Revision(from.0 - 1);
+    let keys = view.view.with_bounded_scans(|bounded| few_keys(&bounded, ranges, before))??;
+
+    let mut effort = Effort::UNLIMITED;
+    let mut first = view.position.revision.next();
+    for (key, latest) in keys {
+        if latest.is_some_and(|(modified, _)| modified < from) {
+            continue;
+        }
+        let mut history = History::new(&view.view, Span::One(&key), before, Fields::Metadata);
+        if let Some(((changed, _), encoded)) = history.deciding_change(&key, latest, &mut effort).ok()? {
+            let created = Record::decode(&encoded).before.map(|version| version.create);
+            first = first.min(created.filter(|created| *created >= from).unwrap_or(changed));
+        }
+    }
+    Some(first)
 }
 
-/// Counts the keys that `range` had at `revision` from its `current` count and the changes since.
-///
-/// Returns `None` if there are so many changes that walking the keys is cheaper, or if the log has a gap.
-pub(super) fn count_by_undoing(read: &impl Read, range: &KeyRange, revision: Revision, current: u64) -> Option<u64> {
-    let (growth, last) = growth_since(read, range, revision, current)?;
-    current.checked_add_signed(-growth).filter(|_| last > revision)
-}
-
-/// Returns how many keys `range` has gained after `revision`, and the last revision in the log.
-///
-/// Returns `None` if that costs more than walking `allowance` keys, or if the log has a gap.
-pub(super) fn growth_since(
+/// Returns the present and former keys of `ranges`, each with the change that made its current version.
+fn few_keys(
     read: &impl Read,
-    range: &KeyRange,
+    ranges: &[&KeyRange],
     revision: Revision,
-    mut allowance: u64,
-) -> Option<(i64, Revision)> {
-    /// A change costs as much as one key of the walk, and one more for each so many bytes.
-    const BYTES_PER_KEY: u64 = 4096;
-    let (mut growth, mut last) = (0, revision);
-    let mut log = read.scan(Family::Log, &Key::Log { revision: revision.next(), sub: Sub(0) }.encode(), None);
-    while log.valid() {
-        allowance = allowance.checked_sub(1 + log.value().len() as u64 / BYTES_PER_KEY)?;
-        match Key::decode(Family::Log, log.key()) {
-            Ok(Key::Log { revision, .. }) if revision <= last.next() => last = revision,
-            _ => return None,
+) -> Option<Vec<(Vec<u8>, Option<ChangePosition>)>> {
+    let mut keys = Vec::new();
+    for range in ranges {
+        let declined = candidates(read, range.span(), revision, false, |Candidate { key, current, .. }| {
+            keys.push((key.to_vec(), current.map(|current| current.change_position())));
+            Ok(if keys.len() > MAX_PROBED_KEYS { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        });
+        if declined != Ok(None) {
+            return None;
         }
-        let change = Record::decode(log.value());
-        if range.contains(change.key) {
-            growth += i64::from(change.new.is_some()) - i64::from(change.before.is_some());
-        }
-        log.next();
     }
-    Some((growth, last))
+    Some(keys)
 }
 
-/// Looks up superseded versions. For ascending keys, its cursor only moves forward.
+/// Looks up superseded versions of the keys in one span, which must be given in ascending order.
 struct History<'r, R> {
     read: &'r R,
-    changes: Cursor<'r>,
+    span: Span<'r>,
+    revision: Revision,
+    fields: Fields,
+    /// A cursor over `idx`, opened for the first key that has changed.
+    indexed: Option<Cursor<'r>>,
+    hints: Option<ListHints<'r>>,
 }
 
-impl<R: Read> History<'_, R> {
-    /// Visits the superseded version of `key` that was valid at `revision`, if any. `latest` is the change that made
-    /// the current version, if one exists.
-    fn visit(
+impl<'r, R: Read> History<'r, R> {
+    fn new(read: &'r R, span: Span<'r>, revision: Revision, fields: Fields) -> Self {
+        let hints = match span {
+            Span::List { from, to } => read.as_view().map(|view| ListHints::new(view, revision, from, to)),
+            Span::Empty | Span::One(_) => None,
+        };
+        Self { read, span, revision, fields, indexed: None, hints }
+    }
+
+    /// Whether a version that was still valid after the revision has the fields that the key had at the revision.
+    fn is_answer(&self, version: &Stored<'_>) -> bool {
+        let valid_since = if self.fields == Fields::Creation { version.create } else { version.modified };
+        valid_since <= self.revision
+    }
+
+    /// Follows the changes of `key` backwards, to one that either replaced the answer or shows that the key was created
+    /// after the revision. `latest` made the current version. Returns `None` if no change follows the revision.
+    fn deciding_change(
         &mut self,
         key: &[u8],
         latest: Option<ChangePosition>,
-        revision: Revision,
-        visit: &mut Visit<'_>,
-    ) -> Result<ControlFlow<()>, MissingHistory> {
-        self.changes.seek(&idx_key(key, (revision.next(), Sub(0))));
-        let is_named = self.changes.valid() && self.changes.key() < idx_key(key, END).as_slice();
-        let mut position = if is_named { Some(superseded_by(self.changes.key())) } else { latest };
-        while let Some((by, sub)) = position {
-            let bytes = self.read.get(&Key::Log { revision: by, sub }).ok_or(MissingHistory)?;
-            let record = Record::decode(&bytes);
-            position = match record.before {
-                _ if record.key != key => corrupt("superseding change", &bytes),
-                Some(before) if before.modified <= revision => return Ok(visit(key, before)),
-                Some(before) if before.change_position() < (by, sub) => Some(before.change_position()),
-                Some(_) => corrupt("superseding change", &bytes),
-                // Created after the revision that is read.
-                None => None,
-            };
+        effort: &mut Effort,
+    ) -> Result<Option<(ChangePosition, Bytes)>, MissingHistory> {
+        effort.spend(Effort::LOOKUP_UNITS);
+        if let Some(change) = self.hints.as_ref().and_then(|hints| hints.follow(key)) {
+            return Ok(Some(change));
         }
-        Ok(ControlFlow::Continue(()))
+
+        let Some(mut position) = self.first_indexed(key).or(latest) else { return Ok(None) };
+        loop {
+            let (revision, sub) = position;
+            let encoded = self.read.get(&Key::Log { revision, sub }).ok_or(MissingHistory)?;
+            let change = Record::decode(&encoded);
+            let too_new = change.before.filter(|before| before.create <= self.revision && !self.is_answer(before));
+            let earlier = too_new.map(|version| version.change_position());
+            if change.key != key || earlier.is_some_and(|earlier| earlier >= position) {
+                corrupt("superseding change", &encoded);
+            }
+            let Some(earlier) = earlier else { return Ok(Some((position, encoded))) };
+
+            position = earlier;
+            effort.spend(Effort::LOOKUP_UNITS);
+            if let Some(hints) = &mut self.hints {
+                hints.add_avoidable_lookup(effort);
+            }
+        }
+    }
+
+    /// Returns the first change of `key` after the revision that `idx` lists.
+    fn first_indexed(&mut self, key: &[u8]) -> Option<ChangePosition> {
+        let Self { read, span, .. } = *self;
+        let start = idx_key(key, (self.revision.next(), Sub(0)));
+        let end = idx_key(key, END);
+        let indexed = self.indexed.get_or_insert_with(|| match span {
+            Span::List { to, .. } => read.scan(Family::Idx, &start, to.map(Key::idx_prefix).as_deref()),
+            Span::Empty | Span::One(_) => read.scan(Family::Idx, &start, Some(&end)),
+        });
+        indexed.seek(&start);
+        (indexed.valid() && indexed.key() < end.as_slice()).then(|| superseded_by(indexed.key()))
     }
 }
 

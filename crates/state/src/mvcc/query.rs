@@ -4,6 +4,8 @@ use bytes::Bytes;
 use conclave_storage::types::{LeaseId, Revision};
 use conclave_wire::mvccpb::KeyValue;
 
+use super::walk::Fields;
+
 /// A range of user keys. In etcd's encoding, an empty `range_end` means one key, `"\0"` means no upper bound, and any
 /// other value is an exclusive end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -14,6 +16,7 @@ pub enum KeyRange {
 }
 
 /// A range in the form used for scans.
+#[derive(Clone, Copy)]
 pub(super) enum Span<'a> {
     /// The end is at or below the start. etcd returns an empty result, not an error.
     Empty,
@@ -159,6 +162,21 @@ impl Query {
             && at_most(self.max_mod, modified)
             && at_least(self.min_create, create)
             && at_most(self.max_create, create)
+    }
+
+    /// The fields that the result includes.
+    pub(super) fn fields(&self) -> Fields {
+        if self.keys_only { Fields::Metadata } else { Fields::All }
+    }
+
+    /// The fields to read of every key. With a limit, the others are read only for the keys that remain.
+    pub(super) fn fields_for_sorting(&self, sort: Sort) -> Fields {
+        match sort.target {
+            SortTarget::Value => Fields::All,
+            _ if self.limit == 0 => self.fields(),
+            SortTarget::Key | SortTarget::Create if self.min_mod.0 == 0 && self.max_mod.0 == 0 => Fields::Creation,
+            _ => Fields::Metadata,
+        }
     }
 
     /// Returns whether values are needed, for the result or for sorting.

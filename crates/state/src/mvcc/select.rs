@@ -1,116 +1,116 @@
 //! Sorts and limits range results without buffering the rows that the limit excludes.
 
-use std::{cmp::Ordering, ops::ControlFlow};
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use conclave_storage::types::{LeaseId, Revision};
 
-use super::{
-    Sink,
-    query::{Query, Sort, SortTarget, VersionRef},
-    value::Stored,
-};
+use super::query::{Sort, SortTarget, VersionRef};
 
-/// Keeps the first `limit` versions in a sort order. Holds at most about twice that many, so finding the oldest of many
-/// keys needs little memory.
-pub(super) struct TopN<'q> {
-    query: &'q Query,
-    sort: Sort,
+/// Keeps the first `limit` versions in a sort order. They are always sorted, so no single call takes long.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TopN {
+    rows: BTreeSet<Row>,
     bytes: usize,
-    offered: usize,
-    rows: Vec<Row>,
 }
 
-struct Row {
+/// A copy of one version.
+#[derive(Clone, Debug)]
+pub(super) struct Row {
     /// Key, then value: one allocation for both.
-    bytes: Vec<u8>,
+    bytes: Box<[u8]>,
     key_len: usize,
-    create: Revision,
-    modified: Revision,
-    version: i64,
-    lease: LeaseId,
+    /// Create revision, mod revision, version and lease.
+    numbers: [i64; 4],
+    sort: Sort,
+    /// If false, only the key and the sort target are certain, and the version must be read again.
+    pub(super) is_complete: bool,
 }
 
 impl Row {
-    fn new(key: &[u8], stored: &Stored<'_>, value: &[u8]) -> Self {
-        let mut bytes = Vec::with_capacity(key.len() + value.len());
-        bytes.extend_from_slice(key);
-        bytes.extend_from_slice(value);
-        let Stored { create, modified, version, lease, .. } = *stored;
-        Self { bytes, key_len: key.len(), create, modified, version, lease }
+    pub(super) fn version(&self) -> VersionRef<'_> {
+        let (key, value) = self.bytes.split_at(self.key_len);
+        let [create, modified, version, lease] = self.numbers;
+        VersionRef {
+            key,
+            create: Revision(create),
+            modified: Revision(modified),
+            version,
+            lease: LeaseId(lease),
+            value,
+        }
     }
 
-    /// Counts the row twice, for the spare capacity of the list and the sort's buffer.
+    /// Counts the row twice, because the nodes of the tree may be half empty.
     fn size(&self) -> usize {
         2 * size_of::<Self>() + self.bytes.len()
     }
+}
 
-    fn key(&self) -> &[u8] {
-        &self.bytes[..self.key_len]
-    }
-
-    fn value(&self) -> &[u8] {
-        &self.bytes[self.key_len..]
+impl Ord for Row {
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare(self.sort, self.version(), other.version())
     }
 }
 
-impl<'q> TopN<'q> {
-    /// Rows are discarded only once they take this much, so that a small limit does not cause a sort for every row.
-    const SLACK_BYTES: usize = 8 << 10;
-
-    pub(super) fn new(query: &'q Query, sort: Sort) -> Self {
-        Self { query, sort, bytes: 0, offered: 0, rows: Vec::new() }
+impl PartialOrd for Row {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
+}
 
-    /// The memory that the rows take.
+impl PartialEq for Row {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Row {}
+
+impl TopN {
+    /// The most memory that the rows take until more are offered.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn offer(&mut self, key: &[u8], stored: Stored<'_>, value: &[u8]) {
-        let (row, limit) = (Row::new(key, &stored, value), self.query.limit);
-        self.offered += 1;
+    /// Keeps `version` if it is among the first `limit` so far. A limit of 0 means none.
+    pub(super) fn offer(&mut self, version: VersionRef<'_>, is_complete: bool, sort: Sort, limit: usize) {
+        if let Some(last) = self.rows.last().filter(|_| self.rows.len() == limit) {
+            if compare(sort, version, last.version()).is_gt() {
+                return;
+            }
+            self.bytes -= last.size();
+            self.rows.pop_last();
+        }
+
+        let row = Row {
+            bytes: [version.key, version.value].concat().into(),
+            key_len: version.key.len(),
+            numbers: [version.create.0, version.modified.0, version.version, version.lease.0],
+            sort,
+            is_complete,
+        };
         self.bytes += row.size();
-        self.rows.push(row);
-        if limit > 0 && self.rows.len() >= limit.saturating_mul(2) && self.bytes >= Self::SLACK_BYTES {
-            self.order();
-            self.rows.truncate(limit);
-            self.bytes = self.rows.iter().map(Row::size).sum();
-        }
+        self.rows.insert(row);
     }
 
-    /// The sort is stable and rows arrive in key order, so a discarded row cannot belong in the result.
-    fn order(&mut self) {
-        let sort = self.sort;
-        self.rows.sort_by(|a, b| {
-            let ascending = compare(sort.target, a, b);
-            if sort.descending { ascending.reverse() } else { ascending }
-        });
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
     }
 
-    /// Sends the result to `sink` and returns whether the limit truncated it.
-    pub(super) fn emit(mut self, sink: &mut impl Sink) -> ControlFlow<(), bool> {
-        self.order();
-        let limit = if self.query.limit == 0 { usize::MAX } else { self.query.limit };
-        for row in self.rows.into_iter().take(limit) {
-            sink.push(VersionRef {
-                key: row.key(),
-                create: row.create,
-                modified: row.modified,
-                version: row.version,
-                lease: if self.query.includes_leases() { row.lease } else { LeaseId::NONE },
-                value: if self.query.keys_only { &[] } else { row.value() },
-            })?;
-        }
-        ControlFlow::Continue(self.offered > limit)
+    pub(super) fn pop_first(&mut self) -> Option<Row> {
+        self.rows.pop_first()
     }
 }
 
-fn compare(target: SortTarget, a: &Row, b: &Row) -> Ordering {
-    match target {
-        SortTarget::Key => a.key().cmp(b.key()),
+/// Ties are in ascending key order, in both directions.
+fn compare(sort: Sort, a: VersionRef<'_>, b: VersionRef<'_>) -> Ordering {
+    let ascending = match sort.target {
+        SortTarget::Key => a.key.cmp(b.key),
         SortTarget::Version => a.version.cmp(&b.version),
         SortTarget::Create => a.create.cmp(&b.create),
         SortTarget::Mod => a.modified.cmp(&b.modified),
-        SortTarget::Value => a.value().cmp(b.value()),
-    }
+        SortTarget::Value => a.value.cmp(b.value),
+    };
+    let order = if sort.descending { ascending.reverse() } else { ascending };
+    order.then_with(|| a.key.cmp(b.key))
 }

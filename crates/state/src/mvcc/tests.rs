@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), allow(dead_code, unused_imports, reason = "other crates use only the public items"))]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+pub mod large_store;
 mod model;
 mod world;
 
@@ -491,7 +492,7 @@ fn a_walk_stops_on_break() {
         world.revision(&[Op::Put(key.into(), "1".into(), 0)]);
     }
     world.revision(&[Op::Delete(KeyRange::One("b".into()))]);
-    for read_revision in [range::ReadRevision::Current, range::ReadRevision::Past(Revision(4))] {
+    for read_revision in [walk::ReadRevision::Current, walk::ReadRevision::Past(Revision(4))] {
         let mut seen = 0;
         read_revision
             .walk(&world.engine.view(), &all_keys(), &mut |_, _| {

@@ -5,54 +5,49 @@
 //! - A page at a fixed revision leaves the number of remaining keys for the page that follows it.
 
 use conclave_storage::{
-    engine::{Count, CountKey, Counts, Key, Read},
-    types::{Revision, Sub},
+    engine::{Count, CountKey, Read, View},
+    types::Revision,
 };
 
 use super::{
-    Position,
-    past::{self, MissingHistory},
+    Effort, Position,
+    counter::{Growth, GrowthStep, has_partial_revision},
     query::{KeyRange, Span},
 };
 
-/// The most changes that are read to correct a count. Counting again visits about as many keys.
-const MAX_CHANGES: u64 = 512;
+/// The most effort that is spent on correcting a count. Counting again takes about as much.
+const MAX_CORRECTION_UNITS: u64 = 512;
 
 /// The counts available to one read.
-pub(super) struct Totals<'r, R> {
-    read: &'r R,
+pub(super) struct Totals<'r> {
+    /// `None` during apply, which has no cached counts.
+    view: Option<&'r View>,
     at: Position,
     /// The revision that the request names, if any.
     fixed: Option<Revision>,
 }
 
-impl<'r, R: Read> Totals<'r, R> {
-    pub(super) fn new(read: &'r R, at: Position, requested: Revision) -> Self {
-        Self { read, at, fixed: (requested.0 > 0).then_some(requested) }
+impl<'r> Totals<'r> {
+    pub(super) fn new(read: &'r impl Read, at: Position, requested: Revision) -> Self {
+        Self { view: read.as_view(), at, fixed: (requested.0 > 0).then_some(requested) }
     }
 
-    /// Returns the number of keys in `range`. Calls `count` if no earlier count helps.
-    pub(super) fn get_or(
-        &self,
-        range: &KeyRange,
-        count: impl FnOnce() -> Result<u64, MissingHistory>,
-    ) -> Result<u64, MissingHistory> {
-        let Some((counts, key)) = self.slot(range) else { return count() };
-        let keys = match counts.get(&key) {
-            Some(known) if known.revision == self.revision() => return Ok(known.keys),
-            known => known.and_then(|known| self.corrected(counts, range, known)).map_or_else(count, Ok)?,
-        };
-        self.insert(range, keys);
-        Ok(keys)
+    /// Returns the number of keys in `range`, if an earlier count helps.
+    pub(super) fn get(&self, range: &KeyRange) -> Option<u64> {
+        let view = self.view?;
+        let known = view.counts().get(&self.key(range)?)?;
+        if known.revision == self.revision() {
+            return Some(known.keys);
+        }
+        self.corrected(view, range, known).inspect(|keys| self.insert(range, *keys))
     }
 
     pub(super) fn insert(&self, range: &KeyRange, keys: u64) {
-        // After a crash, a view can hold the first part of the next revision.
-        let next_change = Key::Log { revision: self.at.revision.next(), sub: Sub(0) };
-        if let Some((counts, key)) = self.slot(range)
-            && self.read.get(&next_change).is_none()
+        if let Some(view) = self.view
+            && let Some(key) = self.key(range)
+            && !has_partial_revision(view, self.at)
         {
-            counts.insert(key, Count { revision: self.revision(), keys });
+            view.counts().insert(key, Count { revision: self.revision(), keys });
         }
     }
 
@@ -60,20 +55,20 @@ impl<'r, R: Read> Totals<'r, R> {
         self.fixed.unwrap_or(self.at.revision)
     }
 
-    fn slot(&self, range: &KeyRange) -> Option<(Counts<'r>, CountKey)> {
+    fn key(&self, range: &KeyRange) -> Option<CountKey> {
         let Span::List { from, to } = range.span() else { return None };
-        Some((self.read.counts()?, CountKey { from: from.to_vec(), to: to.map(<[u8]>::to_vec), revision: self.fixed }))
+        Some(CountKey { from: from.to_vec(), to: to.map(<[u8]>::to_vec), revision: self.fixed })
     }
 
     /// Brings an older count up to the current revision, if that is cheaper than counting.
-    fn corrected(&self, counts: Counts<'_>, range: &KeyRange, known: Count) -> Option<u64> {
-        let allowance = known.keys.min(MAX_CHANGES);
-        let revisions = u64::try_from(self.at.revision.0 - known.revision.0).ok()?;
-        if revisions > allowance || known.revision < self.at.compacted {
+    fn corrected(&self, view: &View, range: &KeyRange, known: Count) -> Option<u64> {
+        if known.revision < self.at.compacted {
             return None;
         }
-        let (growth, last) = past::growth_since(self.read, range, known.revision, allowance)?;
-        let is_complete = last == self.at.revision && counts.has_history_after(known.revision);
-        known.keys.checked_add_signed(growth).filter(|_| is_complete)
+
+        let mut growth = Growth::new(view, known.revision, self.at, known.keys.min(MAX_CORRECTION_UNITS))?;
+        let mut effort = Effort::UNLIMITED;
+        let GrowthStep::Done(gained) = growth.step(view, range, &mut effort) else { return None };
+        known.keys.checked_add_signed(gained).filter(|_| view.counts().has_history_after(known.revision))
     }
 }

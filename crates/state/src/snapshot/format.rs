@@ -132,6 +132,7 @@ pub(super) fn family_code(family: Family) -> u32 {
         Family::Val => 12,
         Family::Superseded => 13,
         Family::Zk => 14,
+        Family::Heads => unreachable!("a snapshot holds only replicated families"),
     }
 }
 

@@ -31,7 +31,7 @@ use crate::{
     auth,
     error::Error,
     members::{self, Member},
-    mvcc::{Published, ReadView},
+    mvcc::{Backfill, Published, ReadView},
     quotas::Prefixes,
 };
 
@@ -52,6 +52,7 @@ pub struct State {
     /// The prefixes that have a quota (cached).
     pub(super) prefixes: Arc<Prefixes>,
     pub(super) published: Published,
+    pub(super) backfill: Backfill,
     watched: bool,
     recipients: Recipients,
     observer: Observer,
@@ -95,6 +96,7 @@ impl State {
             guarded,
             prefixes,
             published,
+            backfill: Backfill::default(),
             watched: true,
             recipients: Recipients::All,
             observer: Box::new(|_| {}),
@@ -209,6 +211,7 @@ impl State {
 
     /// Writes the batch and publishes the view. This precedes all responses, so clients read their own writes.
     fn commit(&mut self, writer: &mut Writer) {
+        self.backfill.step(&self.engine, &mut writer.batch);
         writer.write(&self.settled);
         self.published.store(Arc::new(ReadView {
             applied: self.settled.applied,
@@ -221,7 +224,8 @@ impl State {
     fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
         let Committed { index, term, entry, membership } = committed;
         let before = self.settled.position.revision;
-        let (is_complete, written_before) = (self.resume_point.is_none(), writer.digest());
+        let is_complete = self.resume_point.is_none();
+        let written_before = writer.digest();
         let mut applied = Applied {
             index,
             request: None,
@@ -230,6 +234,7 @@ impl State {
             effects: Effects::default(),
             digest: None,
         };
+
         if let Some(entry) = entry {
             let (header, command) = admit(index, entry)?;
             applied.request = header.request_id;
@@ -247,6 +252,7 @@ impl State {
             membership::leave(&mut work);
             applied.effects = work.finish().effects;
         }
+
         if membership {
             let settled = &self.settled.conf_state;
             let effect = applied.effects.reconfigured.get_or_insert_with(|| membership::unchanged(settled));
@@ -254,6 +260,7 @@ impl State {
         }
         self.settled.applied = index;
         self.settled.term = term;
+
         // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
         let written =
             if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(written_before) };
@@ -278,6 +285,7 @@ impl State {
             applied.reply = Err(error);
             return;
         }
+
         let resume_point = self.resume_point.take();
         // Authorize before the idempotency lookup, which could leak another caller's response. A partially written
         // entry was authorized before its first write.
@@ -288,6 +296,7 @@ impl State {
             applied.reply = Err(error);
             return;
         }
+
         let free_key = match (!idempotency_key.is_empty()).then(|| idempotency::find(&writer.batch, header)) {
             Some(Slot::Used(remembered)) => {
                 applied.revision = remembered.revision;
@@ -297,12 +306,14 @@ impl State {
             Some(Slot::Free(key)) => Some(key),
             None => None,
         };
+
         // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
         if let Err(error) = properties::check_alarms(self.raised, kind) {
             assert!(resume_point.is_none(), "a partly written entry was admitted");
             applied.reply = Err(error);
             return;
         }
+
         let mut work = match resume_point {
             Some(resume_point) => Work::resume(writer, &self.settled, resume_point),
             None => Work::begin(writer, &self.settled, applied.index).of_raft(of_raft),
@@ -310,17 +321,21 @@ impl State {
         work.no_space = self.raised.no_space;
         applied.reply = command::apply(&mut work, kind, terms);
         assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
+
+        // Refresh the cached copy of whatever the command may have changed.
         match kind {
             Kind::Alarm(_) => self.raised = ActiveAlarms::read(work.read()),
             Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.guarded = auth::status(work.read()).enabled,
             Kind::QuotaSet(_) => self.prefixes = Arc::new(Prefixes::read(work.read())),
             _ => {}
         }
+
         let done = work.finish();
         writer.prefixes = Arc::clone(&self.prefixes);
         self.settled.position = done.position;
         applied.revision = done.position.revision;
         applied.effects = done.effects;
+
         if let Some(key) = free_key {
             let remembered = Remembered {
                 index: applied.index,

@@ -7,10 +7,7 @@
 //! The rules follow etcd (`server/auth/store.go`, `apply/auth.go`), as does the order of errors: no user, old revision,
 //! no permission. See `docs/etcd-compatibility.md` for differences.
 
-use std::{
-    cell::{OnceCell, RefCell},
-    collections::BTreeSet,
-};
+use std::{cell::RefCell, collections::BTreeSet};
 
 use conclave_storage::{
     engine::Read,
@@ -24,7 +21,7 @@ use conclave_wire::{
 
 use super::query::prefix_end;
 use crate::{
-    auth::{self, Access, PermittedRanges, Status, User},
+    auth::{self, Access, Account, PermittedRanges},
     error::Error,
     lease,
 };
@@ -66,15 +63,18 @@ pub type Decision = Result<(), Error>;
 
 /// Checks that `caller` may make the request in the state `read`. `None` is an anonymous caller.
 pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
-    let status = auth::status(read);
-    if !status.enabled || matches!((request, caller), (Request::Open, _) | (Request::MemberOrRoot, None)) {
+    if matches!((request, caller), (Request::Open, _) | (Request::MemberOrRoot, None)) {
         return Ok(());
     }
-    let caller = caller.ok_or(Error::UserEmpty)?;
-    let user = auth::user(read, &caller.user);
-    let is_root = user.as_ref().is_some_and(User::is_root);
-    let (reads, writes, checked_leases) = Default::default();
-    Authorizer { read, caller, user, is_root, status, reads, writes, checked_leases }.authorize(request)
+    let Some(caller) = caller else {
+        return if auth::status(read).enabled { Err(Error::UserEmpty) } else { Ok(()) };
+    };
+
+    let account = auth::account(read, &caller.user);
+    if !account.status.enabled {
+        return Ok(());
+    }
+    Authorizer { read, caller, account: &account, checked_leases: RefCell::default() }.authorize(request)
 }
 
 /// Returns the keys that `caller` may read, for listings that omit the others. Rejects credentials as a range read does.
@@ -82,8 +82,9 @@ pub fn readable_ranges(read: &impl Read, caller: Option<&Caller>) -> Result<Perm
     match authorize(read, caller, &Request::Range { key: &[0], range_end: &[0] }) {
         Ok(()) => Ok(PermittedRanges::all()),
         Err(Error::PermissionDenied) => {
-            let user = caller.and_then(|caller| auth::user(read, &caller.user)).ok_or(Error::PermissionDenied)?;
-            Ok(PermittedRanges::of(read, &user, Access::Read))
+            let account = caller.map(|caller| auth::account(read, &caller.user));
+            let account = account.filter(|account| account.user.is_some()).ok_or(Error::PermissionDenied)?;
+            Ok(account.permitted(Access::Read).clone())
         }
         Err(error) => Err(error),
     }
@@ -92,13 +93,7 @@ pub fn readable_ranges(read: &impl Read, caller: Option<&Caller>) -> Result<Perm
 struct Authorizer<'a, R> {
     read: &'a R,
     caller: &'a Caller,
-    /// `None` if the user no longer exists.
-    user: Option<User>,
-    is_root: bool,
-    status: Status,
-    /// Cached, because a transaction checks each of its operations.
-    reads: OnceCell<PermittedRanges>,
-    writes: OnceCell<PermittedRanges>,
+    account: &'a Account,
     /// Leases that an earlier put of this request was checked for.
     checked_leases: RefCell<BTreeSet<i64>>,
 }
@@ -118,7 +113,7 @@ impl<R: Read> Authorizer<'_, R> {
             Request::ReadLeases => self.leases(),
             Request::User(name) => self.root().or_else(|reason| self.allow(name == self.caller.user, reason)),
             Request::Role(name) => {
-                let has = self.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
+                let has = self.account.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
                 self.root().or_else(|reason| self.allow(has, reason))
             }
         }
@@ -126,40 +121,32 @@ impl<R: Read> Authorizer<'_, R> {
 
     /// Allows access to the user's own data, unless the token predates a password change.
     fn allow(&self, own: bool, otherwise: Error) -> Decision {
-        let outdated = self.user.as_ref().is_some_and(|user| self.caller.auth_revision < user.since);
+        let outdated = self.account.user.as_ref().is_some_and(|user| self.caller.auth_revision < user.since);
         if own && !outdated { Ok(()) } else { Err(otherwise) }
     }
 
     /// Requires the root role. As in etcd, an old auth revision is accepted because the role is looked up now. A token
     /// that predates the current password is rejected.
     fn root(&self) -> Decision {
-        match &self.user {
+        match &self.account.user {
             None => Err(Error::UserNotFound),
             Some(user) if self.caller.auth_revision < user.since => Err(Error::AuthOldRevision),
-            Some(_) if self.is_root => Ok(()),
+            Some(_) if self.account.is_root => Ok(()),
             Some(_) => Err(Error::PermissionDenied),
         }
     }
 
-    /// Returns the user if its credentials are from the current auth revision.
-    fn present(&self) -> Result<&User, Error> {
-        if self.caller.auth_revision < self.status.revision {
+    /// Returns the user's permissions if its credentials are from the current auth revision.
+    fn permissions(&self, access: Access) -> Result<&PermittedRanges, Error> {
+        if self.caller.auth_revision < self.account.status.revision {
             return Err(Error::AuthOldRevision);
         }
-        self.user.as_ref().ok_or(Error::PermissionDenied)
-    }
-
-    fn permissions(&self, user: &User, access: Access) -> &PermittedRanges {
-        let created = match access {
-            Access::Read => &self.reads,
-            Access::Write => &self.writes,
-        };
-        created.get_or_init(|| PermittedRanges::of(self.read, user, access))
+        self.account.user.as_ref().map(|_| self.account.permitted(access)).ok_or(Error::PermissionDenied)
     }
 
     fn range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
-        let user = self.present()?;
-        if self.is_root || self.permissions(user, access).cover(key, range_end) {
+        let permitted = self.permissions(access)?;
+        if self.account.is_root || permitted.cover(key, range_end) {
             return Ok(());
         }
         Err(Error::PermissionDenied)
@@ -210,7 +197,7 @@ impl<R: Read> Authorizer<'_, R> {
     fn holds_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
         let mut from = Vec::new();
         while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {
-            match self.permissions(self.present()?, access).reach(&key) {
+            match self.permissions(access)?.reach(&key) {
                 None => return Ok(false),
                 Some(None) => return Ok(true),
                 Some(Some(end)) => from = end.to_vec(),

@@ -60,13 +60,17 @@ pub(super) fn branch(txn: &pb::TxnRequest, held: bool) -> &[pb::RequestOp] {
 
 fn holds_for_key(read: &impl Read, at: Position, compare: &Compare) -> bool {
     let mut held = holds_without_keys(compare);
-    // A query of keys only omits leases too.
-    let keys_only = !matches!(target(compare), Some(CompareTarget::Value | CompareTarget::Lease));
+    let keys_only = needs_only_keys(compare);
     scan(read, at, &Query { keys_only, ..Query::all(KeyRange::One(compare.key.clone())) }, |version| {
         held = satisfies(compare, version);
         true
     });
     held
+}
+
+/// A query of keys only omits leases too.
+fn needs_only_keys(compare: &Compare) -> bool {
+    !matches!(target(compare), Some(CompareTarget::Value | CompareTarget::Lease))
 }
 
 /// An empty range is like one key that was never written, except that every compare of its value fails.
@@ -108,6 +112,8 @@ fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*co
         edges.extend(end.map(|end| (end, false, id)));
     }
     edges.sort_unstable();
+
+    let keys_only = compares.iter().all(|compare| needs_only_keys(compare));
     let held = compares.iter().map(|compare| holds_without_keys(compare)).collect();
     let mut sweep = Sweep { compares: &compares, held, without_keys: BTreeSet::new(), active: BTreeMap::new() };
     for (position, (from, starts, id)) in edges.iter().enumerate() {
@@ -122,7 +128,7 @@ fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*co
             None => KeyRange::From(from.clone()),
         };
         if sweep.needs_keys() {
-            scan(read, at, &Query::all(range), |version| sweep.visit(version));
+            scan(read, at, &Query { keys_only, ..Query::all(range) }, |version| sweep.visit(version));
         }
     }
     compares.iter().zip(sweep.held).filter(|(_, held)| !held).map(|(compare, _)| ptr::from_ref(*compare)).collect()

@@ -17,7 +17,7 @@ use super::{apply::State, meta::Settled};
 use crate::{
     alarm::ActiveAlarms,
     auth,
-    mvcc::{Position, ReadView},
+    mvcc::{Backfill, Position, ReadView},
     quotas::Prefixes,
     snapshot::Records,
 };
@@ -124,6 +124,7 @@ impl State {
         assert_eq!((settled.applied, settled.term), (index, term), "the snapshot matches the installation in progress");
         self.engine.replace(store);
         self.resume_point = None;
+        self.backfill = Backfill::default();
         self.settled = settled;
         let view = self.engine.view();
         self.raised = ActiveAlarms::read(&view);

@@ -66,6 +66,7 @@ mod idempotency;
 mod install;
 mod membership;
 mod meta;
+mod prefetch;
 mod properties;
 mod query;
 mod rebootstrap;
@@ -106,11 +107,12 @@ pub use guard::{
 pub use hash::hash;
 pub use idempotency::{SHA256_LEVEL, WINDOW_KEYS, lease_id_for};
 pub use install::{NextState, Point};
+pub use prefetch::add_keys_to_prefetch;
 pub use properties::{Properties, changes_membership};
 pub use query::{header, prefix_end, query, range_reply};
 pub use rebootstrap::{BootstrapParams, RecordAction, level_of, record_action};
 pub use reply::Recipients;
-pub use txn::{is_read_only, is_serializable, read_txn};
+pub use txn::{TxnRead, is_read_only, is_serializable, read_txn};
 pub use versions::check_downgrade;
 
 /// The highest feature level this program understands.

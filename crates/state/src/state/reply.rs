@@ -68,9 +68,9 @@ pub(super) struct ReplyBudget {
 }
 
 /// Collects one range, and stops the read or its sort when the budget is exhausted.
-struct Collector<'b> {
-    budget: &'b mut ReplyBudget,
-    kvs: Vec<KeyValue>,
+pub(super) struct Collector<'b> {
+    pub(super) budget: &'b mut ReplyBudget,
+    pub(super) kvs: &'b mut Vec<KeyValue>,
 }
 
 impl Sink for Collector<'_> {
@@ -104,6 +104,10 @@ impl ReplyBudget {
         self.used <= self.max_bytes
     }
 
+    pub(super) fn used(&self) -> usize {
+        self.used
+    }
+
     /// Reads a range. None: the budget is exhausted.
     pub(super) fn range(
         &mut self,
@@ -116,14 +120,11 @@ impl ReplyBudget {
         if self.timed_out || self.used > self.max_bytes {
             return Ok(None);
         }
-        let mut sink = Collector { budget: self, kvs: Vec::new() };
+
+        let mut kvs = Vec::new();
+        let mut sink = Collector { budget: self, kvs: &mut kvs };
         let summary = mvcc::range_into(read, at, &query(r)?, &mut sink)?;
-        Ok(summary.map(|Summary { count, more }| pb::RangeResponse {
-            header: header(at.revision),
-            kvs: sink.kvs,
-            more,
-            count,
-        }))
+        Ok(summary.map(|Summary { count, more }| pb::RangeResponse { header: header(at.revision), kvs, more, count }))
     }
 
     /// The bytes that the response to a write holds, or the error that replaces it.

@@ -8,21 +8,23 @@ use std::slice::Iter;
 use conclave_storage::{
     engine::Read,
     mutants::{self, Mutant},
-    types::Revision,
 };
-use conclave_wire::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
+use conclave_wire::{
+    etcdserverpb::{self as pb, request_op::Request, response_op::Response},
+    mvccpb::KeyValue,
+};
 
 use super::{
     command,
     compare::{self, branch},
     query::{header, query},
-    reply::ReplyBudget,
+    reply::{Collector, ReplyBudget},
     spans::Spans,
     work::Work,
 };
 use crate::{
     error::Error,
-    mvcc::{self, Position, Published, ReadView},
+    mvcc::{self, Effort, Position, Progress, Published, RangeRead, ReadView, Summary},
 };
 
 /// Returns whether all operations are ranges, so that a view can serve the transaction without the log. A nested
@@ -49,26 +51,67 @@ pub fn read_txn(
     r: &pb::TxnRequest,
     max_bytes: usize,
 ) -> Result<pb::TxnResponse, Error> {
-    let path = compare::path(&view.view, view.position, r);
-    check(&view.view, view.position, r, &path)?;
-    let succeeded = path[0];
-    let ranges = || {
-        branch(r, succeeded).iter().map(|op| match &op.request {
-            Some(Request::RequestRange(range)) => range,
-            _ => unreachable!("the caller checked that the transaction is read-only"),
-        })
-    };
-    // If the oldest revision survives compaction during the read, so do the others.
-    let oldest = ranges().map(|range| range.revision).filter(|revision| *revision > 0).min();
-    mvcc::read_past(published, view, Revision(oldest.unwrap_or(0)), |view| {
-        let mut budget = ReplyBudget::new(max_bytes);
-        let replies = ranges().map(|range| {
-            let reply = budget.range(&view.view, view.position, range)?.ok_or(Error::TxnReplyTooLarge)?;
-            Ok(pb::ResponseOp { response: Some(Response::ResponseRange(reply)) })
-        });
-        let responses = replies.collect::<Result<Vec<_>, Error>>()?;
-        Ok(pb::TxnResponse { header: header(view.position.revision), succeeded, responses })
-    })
+    let response = TxnRead::start(view, r, max_bytes)?.step(published, view, r, Effort::UNLIMITED)?;
+    Ok(response.expect("the effort is unlimited"))
+}
+
+/// [`read_txn`] in steps of bounded effort. All calls must be given the same view and request.
+pub struct TxnRead {
+    succeeded: bool,
+    budget: ReplyBudget,
+    responses: Vec<pb::ResponseOp>,
+    /// The range that has paused, and its key-values so far.
+    paused: Option<(RangeRead, Vec<KeyValue>)>,
+}
+
+impl TxnRead {
+    /// Evaluates the compares, and checks the ranges of the branch that they select.
+    pub fn start(view: &ReadView, r: &pb::TxnRequest, max_bytes: usize) -> Result<Self, Error> {
+        let path = compare::path(&view.view, view.position, r);
+        check(&view.view, view.position, r, &path)?;
+        Ok(Self { succeeded: path[0], budget: ReplyBudget::new(max_bytes), responses: Vec::new(), paused: None })
+    }
+
+    /// The memory that the response so far and an unfinished sort hold.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.budget.used() + self.paused.as_ref().map_or(0, |(read, _)| read.held_bytes())
+    }
+
+    /// Continues until `effort` is spent. Returns the response once it is complete.
+    pub fn step(
+        &mut self,
+        published: &Published,
+        view: &ReadView,
+        r: &pb::TxnRequest,
+        mut effort: Effort,
+    ) -> Result<Option<pb::TxnResponse>, Error> {
+        let header = header(view.position.revision);
+        while let Some(op) = branch(r, self.succeeded).get(self.responses.len()) {
+            let (mut read, mut kvs) = match (self.paused.take(), &op.request) {
+                (Some(paused), _) => paused,
+                (None, Some(Request::RequestRange(range))) => (RangeRead::new(query(range)?), Vec::new()),
+                (None, _) => unreachable!("the caller checked that the transaction is read-only"),
+            };
+
+            let mut sink = Collector { budget: &mut self.budget, kvs: &mut kvs };
+            let progress = mvcc::read_past(published, view, read.query().revision, |view| {
+                read.step(&view.view, view.position, &mut sink, &mut effort)
+            })?;
+            match progress {
+                Progress::Paused => {
+                    self.paused = Some((read, kvs));
+                    return Ok(None);
+                }
+                Progress::Declined => return Err(Error::TxnReplyTooLarge),
+                Progress::Done(Summary { count, more }) => {
+                    let response = Response::ResponseRange(pb::RangeResponse { header, kvs, more, count });
+                    self.responses.push(pb::ResponseOp { response: Some(response) });
+                }
+            }
+        }
+        Ok(Some(pb::TxnResponse { header, succeeded: self.succeeded, responses: std::mem::take(&mut self.responses) }))
+    }
 }
 
 /// Whether prefix quotas can reject a transaction. Its writes count towards them either way.

@@ -12,7 +12,7 @@ use super::{
     encode::Shape,
     interval::{Interval, IntervalMap},
 };
-use crate::mvcc::{Change, KeyRange, Kind};
+use crate::mvcc::{Change, KeyRange, Kind, Needs};
 
 /// A group's slab index, reused after the group is removed.
 pub(super) type GroupId = usize;
@@ -31,6 +31,19 @@ pub(super) struct WatchOptions {
 }
 
 impl WatchOptions {
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.ranges.iter().any(|range| range.contains(key))
+    }
+
+    /// What the events carry.
+    pub(super) fn needs(&self) -> Needs {
+        match self.shape {
+            Shape { keys_only: true, .. } => Needs::Metadata,
+            Shape { prev_kv: false, .. } => Needs::Value,
+            Shape { prev_kv: true, .. } => Needs::BothValues,
+        }
+    }
+
     pub(super) fn wants(&self, kind: Kind) -> bool {
         match kind {
             Kind::Put => !self.no_put,
@@ -244,6 +257,24 @@ impl Groups {
             }
             ranges.stab(&change.kv.key, &mut hit);
         }
+    }
+
+    /// Returns the most that any group which `is_affected` accepts needs of a change to `key`.
+    pub(super) fn needs(&self, key: &[u8], is_affected: impl Fn(GroupId, &Group) -> bool) -> Needs {
+        let mut needs = Needs::Nothing;
+        let mut add = |ids: &Vec<GroupId>| {
+            for &id in ids {
+                let group = self.group(id);
+                if group.options.needs() > needs && is_affected(id, group) {
+                    needs = group.options.needs();
+                }
+            }
+        };
+        if let Some(ids) = self.keys.get(key) {
+            add(ids);
+        }
+        self.ranges.stab(key, &mut add);
+        needs
     }
 
     /// Clears the hits of the touched groups and frees large buffers.

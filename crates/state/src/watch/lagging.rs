@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    mvcc::{Change, FeedChunk, Position, ReadView, changes_of, feed_within},
+    mvcc::{Change, FeedChunk, Interest, KeyRange, Position, ReadView, changes_of, feed_matching, first_change},
 };
 
 /// Watchers served or canceled per step, which bounds the delay of new events. 4,096 frames take well under a
@@ -37,28 +37,39 @@ pub(super) struct Past {
     pub(super) position: Position,
     pub(super) feed: Feed,
     pub(super) changes: Changes,
+    pub(super) first_change: FirstChange,
 }
 
-pub(super) type Feed = Box<dyn Fn(Revision, usize) -> Result<FeedChunk, Error>>;
+/// Finds the next revision that concerns some ranges, as [`first_change`] does.
+pub(super) type FirstChange = Box<dyn Fn(&[&KeyRange], Revision) -> Option<Revision>>;
+
+/// Reads whole revisions, as [`feed_matching`] does.
+pub(super) type Feed = Box<dyn Fn(Revision, usize, &Interest<'_>) -> Result<FeedChunk, Error>>;
 
 /// Reads a part of one revision, as [`changes_of`] does.
 pub(super) type Changes =
-    Box<dyn Fn(Revision, Sub, &mut dyn FnMut(Change) -> ControlFlow<()>) -> Result<Option<Sub>, Error>>;
+    Box<dyn Fn(Revision, Sub, &Interest<'_>, &mut dyn FnMut(Change) -> ControlFlow<()>) -> Result<Option<Sub>, Error>>;
 
 impl Past {
     pub(super) fn of(view: Arc<ReadView>, max_revision_bytes: usize) -> Self {
-        let (position, same) = (view.position, Arc::clone(&view));
+        let position = view.position;
+        let for_feed = Arc::clone(&view);
+        let for_changes = Arc::clone(&view);
         Self {
             position,
-            feed: Box::new(move |from, max_bytes| {
-                feed_within(&view.view, position, from, max_bytes, max_revision_bytes)
+            feed: Box::new(move |from, max_bytes, interest| {
+                feed_matching(&for_feed.view, position, from, max_bytes, max_revision_bytes, interest)
             }),
-            changes: Box::new(move |revision, from, visit| changes_of(&same, revision, from, visit)),
+            changes: Box::new(move |revision, from, interest, visit| {
+                changes_of(&for_changes, revision, from, interest, visit)
+            }),
+            first_change: Box::new(move |ranges, from| first_change(&view, ranges, from)),
         }
     }
 }
 
-/// Whole revisions from `from` up to, but not with, `end`. Empty if the first one is too large to be read whole.
+/// The changes that the watchers of one step need, from a first revision up to, but not with, `end`. That equals the
+/// first revision if it is too large to be read whole.
 struct RevisionBatch {
     runs: Vec<Run>,
     end: Revision,
@@ -115,7 +126,17 @@ impl Hub {
             let end = runs.last().expect("the ring gives at least one revision").0.next();
             return Some(RevisionBatch { runs, end });
         }
-        let chunk = (history.feed)(from, self.options.catch_up_bytes);
+
+        // Watchers of a few keys jump to their next event, without reading the changes of other keys.
+        let groups = self.groups_lagging_from(from);
+        let ranges: Vec<&KeyRange> = groups.iter().flat_map(|id| &self.groups.group(*id).options.ranges).collect();
+        if let Some(next_event) = (history.first_change)(&ranges, from).filter(|revision| *revision > from) {
+            let end = next_event.min(self.revision.next());
+            return (open_history().position.compacted < from).then_some(RevisionBatch { runs: Vec::new(), end });
+        }
+
+        let interest = |key: &[u8]| self.groups.needs(key, |id, _| groups.contains(&id));
+        let chunk = (history.feed)(from, self.options.catch_up_bytes, &interest);
         // A view does not protect history, so a later compaction may have dropped data during the read.
         if open_history().position.compacted > from {
             return None;
@@ -124,25 +145,35 @@ impl Hub {
             Ok(chunk) => chunk,
             Err(error) => panic!("changes from revision {from} on are not compacted and cannot be read: {error}"),
         };
+
         // The store may be ahead of the hub. Later revisions arrive through `publish`.
         let end = chunk.next.min(self.revision.next());
-        let runs = chunk.changes.into_iter().filter(|(revision, _)| *revision < end);
+        let runs = chunk.changes.into_iter().filter(|(revision, changes)| *revision < end && !changes.is_empty());
         Some(RevisionBatch { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
     }
 
-    /// The watchers whose next revision lies in `revisions`.
-    pub(super) fn choose(&self, revisions: Range<Revision>) -> Served {
+    /// The first watchers whose next revision lies in `revisions`, each after its group and that revision.
+    fn lagging_in(&self, revisions: Range<Revision>) -> impl Iterator<Item = ((GroupId, Revision), (StreamId, i64))> {
         let first_at = |revision| (revision, StreamId(0), i64::MIN);
-        let mut served = Served::new();
-        for (next, id, watch_id) in
-            self.lagging_by_revision.range(first_at(revisions.start)..first_at(revisions.end)).take(WATCHERS_PER_STEP)
-        {
+        let listed = self.lagging_by_revision.range(first_at(revisions.start)..first_at(revisions.end));
+        listed.take(WATCHERS_PER_STEP).map(|(next, id, watch_id)| {
             match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
-                Some(Watcher::Lagging { group, next: same, .. }) if same == next => {
-                    served.entry((*group, *next)).or_default().push((*id, *watch_id));
-                }
+                Some(Watcher::Lagging { group, next: same, .. }) if same == next => ((*group, *next), (*id, *watch_id)),
                 other => panic!("a watcher listed as lagging at {next} is {other:?}"),
             }
+        })
+    }
+
+    /// The groups of all watchers that a batch which starts at `from` may serve, wherever it ends.
+    fn groups_lagging_from(&self, from: Revision) -> BTreeSet<GroupId> {
+        self.lagging_in(from..Revision(i64::MAX)).map(|((group, _), _)| group).collect()
+    }
+
+    /// The watchers that a batch of `revisions` serves.
+    pub(super) fn choose(&self, revisions: Range<Revision>) -> Served {
+        let mut served = Served::new();
+        for (position, watcher) in self.lagging_in(revisions) {
+            served.entry(position).or_default().push(watcher);
         }
         served
     }

@@ -48,7 +48,8 @@
 //! 3. A full outbox rejects it and becomes *held*; its watchers lag as their events arrive. Once the stream's task has
 //!    emptied it, the task sends [`Input::Drained`] and the hub resumes.
 //! 4. Lagging watchers are served from the ring of recent changes or from the store, one batch per step, in `turns`.
-//!    Watchers that need the same batch share it. They are synced again at the hub's revision.
+//!    Watchers that need the same batch share it, and it holds only the changes and values that they need. They are
+//!    synced again at the hub's revision.
 //! 5. A watcher ends when its client cancels it, its stream closes, or its next revision is compacted.
 //!
 //! A full inbox records only the revision, and all synced watchers lag from there. With no watchers, it does the same

@@ -12,7 +12,7 @@ use super::{encode, groups::WatchOptions};
 use crate::{
     error::Error,
     memory::{Budget, Charge, Pool},
-    mvcc::{self, Change, Published},
+    mvcc::{self, Change, Needs, Published},
 };
 
 /// Changes `first..=last` of one revision. Both ends are events of the response; changes in between may not be.
@@ -105,31 +105,34 @@ impl StoredEvents {
         mut at: EventCursor,
         max_bytes: usize,
     ) -> Result<(Bytes, Option<EventCursor>), Error> {
-        let (view, shape) = (published.load_full(), self.options.shape);
+        let view = published.load_full();
+        let shape = self.options.shape;
+        let interest = |key: &[u8]| if self.options.covers(key) { self.options.needs() } else { Needs::Nothing };
+
         let mut out = BytesMut::with_capacity(max_bytes.min(self.bytes - at.bytes) + encode::MORE_FRAGMENTS.len());
         while let Some(span) = self.spans.get(at.span) {
-            let next = mvcc::changes_of(&view, span.revision, at.sub.unwrap_or(span.first), &mut |change| {
-                if change.sub > span.last {
-                    return ControlFlow::Break(());
-                }
-                if self.options.wants(change.kind)
-                    && self.options.ranges.iter().any(|range| range.contains(&change.kv.key))
-                {
-                    let length = encode::field_len(&change, shape);
-                    if !out.is_empty() && out.len() + length > max_bytes {
+            let next =
+                mvcc::changes_of(&view, span.revision, at.sub.unwrap_or(span.first), &interest, &mut |change| {
+                    if change.sub > span.last {
                         return ControlFlow::Break(());
                     }
-                    out.reserve(length + encode::MORE_FRAGMENTS.len());
-                    encode::write_field(&change, shape, &mut out);
-                }
-                ControlFlow::Continue(())
-            })?;
+                    if self.options.wants(change.kind) && self.options.covers(&change.kv.key) {
+                        let length = encode::field_len(&change, shape);
+                        if !out.is_empty() && out.len() + length > max_bytes {
+                            return ControlFlow::Break(());
+                        }
+                        out.reserve(length + encode::MORE_FRAGMENTS.len());
+                        encode::write_field(&change, shape, &mut out);
+                    }
+                    ControlFlow::Continue(())
+                })?;
             at.sub = next.filter(|sub| *sub <= span.last);
             if at.sub.is_some() {
                 break;
             }
             at.span += 1;
         }
+
         at.bytes += out.len();
         let more = at.span < self.spans.len();
         let as_measured = if more { at.bytes < self.bytes } else { at.bytes == self.bytes };

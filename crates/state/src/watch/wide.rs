@@ -67,8 +67,10 @@ impl Hub {
     /// Scans one slice.
     pub(super) fn continue_scan(&mut self, history: &Past, open_history: &dyn Fn() -> Past) {
         let Some((mut index, from)) = self.wide.scan.take() else { return };
-        let (mut changes, mut bytes) = (Vec::new(), 0);
-        let next = (history.changes)(index.revision, from, &mut |change| {
+        let interest = |key: &[u8]| self.groups.needs(key, |_, group| index.groups.contains_key(&group.serial));
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let next = (history.changes)(index.revision, from, &interest, &mut |change| {
             if bytes > self.options.catch_up_bytes {
                 return ControlFlow::Break(());
             }
@@ -76,6 +78,7 @@ impl Hub {
             changes.push(change);
             ControlFlow::Continue(())
         });
+
         let Index { revision, compacted, .. } = index;
         let compacted_now = open_history().position.compacted;
         if !index.is_valid(compacted_now) {
@@ -84,6 +87,7 @@ impl Hub {
         let next =
             next.unwrap_or_else(|error| panic!("revision {revision} is not compacted and cannot be read: {error}"));
         self.stats.add_catch_up_chunk();
+
         self.groups.match_all(changes.iter(), |_, group| index.groups.contains_key(&group.serial), &mut self.touched);
         for group in self.touched.iter().map(|id| self.groups.group(*id)) {
             let new = || {
@@ -93,6 +97,7 @@ impl Hub {
             group.hits.iter().for_each(|hit| events.push(&changes[*hit as usize]));
         }
         self.groups.clear_hits(&mut self.touched);
+
         if let Some(next) = next {
             self.wide.scan = Some((index, next));
         } else {

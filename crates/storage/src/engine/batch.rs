@@ -1,17 +1,17 @@
 //! Pending writes, layered over a view of the store.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     ops::Bound::{Excluded, Included, Unbounded},
 };
 
 use bytes::Bytes;
 use self_cell::self_cell;
 
-use super::{Cursor, Family, Key, Read, View, backend::BoxedCursor, writes::Writes};
+use super::{AuthValues, Cursor, Family, Key, Read, View, backend::BoxedCursor, writes::Writes};
 
 /// One lazily created cursor per family.
-pub(super) type Finders<'v> = [Option<BoxedCursor<'v>>; Family::ALL.len()];
+pub(super) type Finders<'v> = [Option<BoxedCursor<'v>>; Family::STORED.len()];
 type SharedFinders<'v> = RefCell<Finders<'v>>;
 
 self_cell!(
@@ -28,16 +28,26 @@ self_cell!(
 /// Entries are applied one at a time but written together, so each must see the writes of earlier ones.
 pub struct Batch {
     base: Base,
-    families: [Writes; Family::ALL.len()],
+    families: [Writes; Family::STORED.len()],
     bytes: usize,
     digest: u32,
+    /// The last record that was read from the store's `cur`, with its key. A conditional update reads it twice.
+    last_read: RefCell<Option<(Vec<u8>, Bytes)>>,
+    cold_reads: Cell<usize>,
 }
 
 impl Batch {
     /// An empty batch over `base`, which must be the newest view: there is one writer.
     #[must_use]
     pub fn new(base: View) -> Self {
-        Self { base: Base::new(base, |_| SharedFinders::default()), families: Default::default(), bytes: 0, digest: 0 }
+        Self {
+            base: Base::new(base, |_| SharedFinders::default()),
+            families: Default::default(),
+            bytes: 0,
+            digest: 0,
+            last_read: RefCell::default(),
+            cold_reads: Cell::new(0),
+        }
     }
 
     #[inline]
@@ -48,6 +58,40 @@ impl Batch {
     #[inline]
     pub fn delete(&mut self, key: &Key<'_>) {
         self.set(key, None);
+    }
+
+    /// Puts or deletes an entry of [`Family::Heads`]. It does not count in [`Self::bytes`], so that batches end at the
+    /// same points with and without that index.
+    pub fn set_head(&mut self, key: &[u8], head: Option<Bytes>) {
+        self.families[Family::Heads as usize].insert(key.to_vec(), head);
+    }
+
+    /// Reads a key of `cur` that this batch has not written.
+    fn get_current(&self, key: &[u8]) -> Option<Bytes> {
+        let view = self.base.borrow_owner();
+        if let Some(record) = view.caches.recent.get(Family::Cur, key, view.batches) {
+            return Some(record);
+        }
+        let mut last_read = self.last_read.borrow_mut();
+        if let Some((_, record)) = last_read.as_ref().filter(|(last_key, _)| last_key == key) {
+            return Some(record.clone());
+        }
+
+        let record = view.caches.prefetched.get(key, view.batches).unwrap_or_else(|| view.raw.get(Family::Cur, key))?;
+        self.cold_reads.set(self.cold_reads.get() + 1);
+        let (last_key, last_record) = last_read.get_or_insert_default();
+        key.clone_into(last_key);
+        last_record.clone_from(&record);
+        Some(record)
+    }
+
+    /// The number of records that were read from `cur`, and were not among the recent writes.
+    pub(super) fn cold_reads(&self) -> usize {
+        self.cold_reads.get()
+    }
+
+    pub(super) fn keys_in(&self, family: Family) -> usize {
+        self.families[family as usize].len()
     }
 
     /// Looks up several keys of one family. This is cheaper than separate `get` calls, especially for ascending keys.
@@ -120,6 +164,12 @@ impl Batch {
         self.bytes
     }
 
+    /// Bytes of the entries from [`Self::set_head`].
+    #[must_use]
+    pub fn head_bytes(&self) -> usize {
+        self.written(Family::Heads).map(|(key, head)| key.len() + head.map_or(0, Bytes::len)).sum()
+    }
+
     /// Returns the number of keys put or deleted.
     #[inline]
     pub fn keys(&self) -> usize {
@@ -139,14 +189,25 @@ impl Batch {
 
     /// Returns all writes, ordered by family and key. `None` is a delete.
     pub fn into_writes(self) -> impl Iterator<Item = (Family, Vec<u8>, Option<Bytes>)> {
-        let families = Family::ALL.into_iter().zip(self.families);
+        let families = Family::STORED.into_iter().zip(self.families);
         families.flat_map(|(family, writes)| writes.into_all().map(move |(key, value)| (family, key, value)))
     }
 }
 
 impl Read for Batch {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        self.own(key).cloned().unwrap_or_else(|| self.base.borrow_owner().get(key))
+        self.own(key).cloned().unwrap_or_else(|| match key {
+            Key::Cur(key) => self.get_current(key),
+            _ => self.base.borrow_owner().get(key),
+        })
+    }
+
+    fn as_view(&self) -> Option<&View> {
+        None
+    }
+
+    fn auth_values(&self) -> Option<AuthValues<'_>> {
+        self.base.borrow_owner().auth_values().filter(|_| self.keys_in(Family::Auth) == 0)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {

@@ -70,7 +70,7 @@ struct Range {
 struct Ranges(BTreeMap<Vec<u8>, Range>);
 
 struct State {
-    families: [Ranges; Family::ALL.len()],
+    families: [Ranges; Family::STORED.len()],
     /// Includes the batch being written, so no view is newer.
     batches: u64,
 }
@@ -90,7 +90,7 @@ impl EmptyRanges {
     pub(super) fn before_write(&self, batch: &Batch) {
         let mut state = lock(&self.state);
         state.batches += 1;
-        for (family, ranges) in Family::ALL.into_iter().zip(&mut state.families).filter(|(_, of)| !of.0.is_empty()) {
+        for (family, ranges) in Family::STORED.into_iter().zip(&mut state.families).filter(|(_, of)| !of.0.is_empty()) {
             for (key, _) in batch.written(family).filter(|(_, value)| value.is_some()) {
                 ranges.remove_key(key, self.min_tombstones);
             }

@@ -24,10 +24,12 @@ pub enum Family {
     Val,
     Superseded,
     Zk,
+    /// User key → its record in `cur` without the value. An incomplete index that each member keeps for itself.
+    Heads,
 }
 
 impl Family {
-    /// All families, in the order in which `as usize` numbers them.
+    /// All families of the replicated state, in the order in which `as usize` numbers them.
     pub const ALL: [Self; 14] = [
         Self::Cur,
         Self::Log,
@@ -45,11 +47,18 @@ impl Family {
         Self::Zk,
     ];
 
+    /// [`Self::ALL`], followed by the family that is in no snapshot, backup or hash.
+    pub const STORED: [Self; Self::ALL.len() + 1] = {
+        let mut families = [Self::Heads; Self::ALL.len() + 1];
+        families.split_at_mut(Self::ALL.len()).0.copy_from_slice(&Self::ALL);
+        families
+    };
+
     /// Whether the family is created only by its first write. These need feature level 3, and a version that does not
     /// know a family cannot open a store that has it.
     #[must_use]
     pub fn is_optional(self) -> bool {
-        self > Self::Meta
+        self > Self::Meta && self != Self::Heads
     }
 
     /// Whether members compare their writes to this family, entry by entry.
@@ -66,7 +75,8 @@ impl Family {
             | Self::Requests
             | Self::Meta
             | Self::Val
-            | Self::Superseded => false,
+            | Self::Superseded
+            | Self::Heads => false,
         }
     }
 
@@ -87,7 +97,8 @@ impl Family {
             | Self::Auth
             | Self::Members
             | Self::Meta
-            | Self::Superseded => false,
+            | Self::Superseded
+            | Self::Heads => false,
         }
     }
 
@@ -109,6 +120,8 @@ impl Family {
             Self::Val => "val",
             Self::Superseded => "superseded",
             Self::Zk => "zk",
+            // Every RocksDB store has this family, so older versions can still open the store.
+            Self::Heads => "default",
         }
     }
 }
@@ -336,7 +349,7 @@ impl<'a> Key<'a> {
     pub fn decode(family: Family, bytes: &'a [u8]) -> Result<Self, Malformed> {
         let malformed = Malformed { family, length: bytes.len() };
         let key = match family {
-            Family::Cur => Some(Self::Cur(bytes)),
+            Family::Cur | Family::Heads => Some(Self::Cur(bytes)),
             Family::Gone => Some(Self::Gone(bytes)),
             Family::Count => Some(Self::Count(bytes)),
             Family::Zk => Some(Self::Zk(bytes)),

@@ -56,7 +56,7 @@ pub struct MemoryEngine {
 type Versions = Vec<(u64, Option<Bytes>)>;
 
 struct MemoryState {
-    families: [BTreeMap<Vec<u8>, Versions>; Family::ALL.len()],
+    families: [BTreeMap<Vec<u8>, Versions>; Family::STORED.len()],
     /// Number of the last batch.
     sequence: u64,
     /// The oldest batch that a crash can roll back to.
@@ -282,7 +282,7 @@ impl MemoryState {
     }
 
     fn hide_all(&mut self) {
-        for family in Family::ALL {
+        for family in Family::STORED {
             let visible = |(key, versions): (&Vec<u8>, &Versions)| at(versions, self.sequence).map(|_| key.clone());
             let keys: Vec<Vec<u8>> = self.families[family as usize].iter().filter_map(visible).collect();
             keys.into_iter().for_each(|key| self.set(family, key, None));

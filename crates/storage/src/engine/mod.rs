@@ -35,11 +35,14 @@ mod batch;
 mod cursor;
 mod writes;
 
+mod auth_cache;
 mod count_cache;
 mod empty_ranges;
+mod hints;
 pub mod history;
 mod memory;
 mod multi_get;
+mod prefetch;
 mod seek_cache;
 mod skipping;
 pub mod sweep;
@@ -60,19 +63,23 @@ use std::sync::{
 use bytes::Bytes;
 
 use crate::types::Revision;
+use auth_cache::AuthCache;
 use backend::{Backend, RawReplacement, RawView, Scrub};
 use batch::Finders;
 use count_cache::CountCache;
 use empty_ranges::EmptyRanges;
+use prefetch::Prefetched;
 use skipping::SkippingCursor;
 use value_cache::ValueCache;
 
+pub use auth_cache::AuthValues;
 pub use batch::Batch;
 pub use count_cache::{Count, CountKey, Counts};
 pub use cursor::Cursor;
 pub use error::{
     DIVERGED_FILE, EXIT_STORE, MARKER_FILES, OpenError, corruption_report, exit_on_corruption, fatal, set_report_dir,
 };
+pub use hints::{HintScan, Hints};
 pub use history::droppable;
 pub use key::{Family, Key, Malformed, MetaKey, ValueId};
 pub use memory::{MemoryCounts, MemoryEngine};
@@ -110,6 +117,9 @@ impl Default for EngineOptions {
 /// Small, so that simulations see both cache hits and misses.
 const RECENT_IN_MEMORY: usize = 4 << 10;
 
+/// Enough hints for a list of 30,000 keys.
+const MIN_HINT_BYTES: usize = 256 << 10;
+
 /// Scans remember a run of this many tombstones. Stepping over it takes about 5 µs.
 const MIN_TOMBSTONE_RUN: u64 = 64;
 /// Small, so that simulations use the remembered runs.
@@ -140,6 +150,11 @@ struct Caches {
     recent: ValueCache,
     empty: EmptyRanges,
     counts: CountCache,
+    auth: AuthCache,
+    hints: Hints,
+    prefetched: Prefetched,
+    /// A reader has found a key that [`Family::Heads`] should list and does not.
+    lacks_heads: AtomicBool,
 }
 
 impl Caches {
@@ -148,6 +163,10 @@ impl Caches {
             recent: ValueCache::new(recent_bytes),
             empty: EmptyRanges::new(min_tombstones),
             counts: CountCache::new(),
+            auth: AuthCache::new(),
+            hints: Hints::new((recent_bytes / 2).max(MIN_HINT_BYTES)),
+            prefetched: Prefetched::new(recent_bytes / 2),
+            lacks_heads: AtomicBool::new(false),
         }
     }
 }
@@ -191,10 +210,11 @@ pub trait Read {
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_>;
     /// The last entry of `family` whose encoded key is at or below `at`.
     fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)>;
-    /// The cached key counts. A batch has none, because it may hold part of a revision.
-    fn counts(&self) -> Option<Counts<'_>> {
-        None
-    }
+    /// Gives access to counts, hints and heads. A batch does without them: it may hold part of a revision, and its
+    /// results must not depend on data that only this member has.
+    fn as_view(&self) -> Option<&View>;
+    /// The values that were computed from `auth`. `None` for a batch that has changed that family.
+    fn auth_values(&self) -> Option<AuthValues<'_>>;
 }
 
 /// A key range of one family that is compacted in one step.
@@ -248,7 +268,17 @@ impl Engine {
     /// Writes the batch atomically. It is not durable until a flush.
     pub fn write(&self, batch: Batch) {
         self.caches.empty.before_write(&batch);
-        self.caches.recent.record(batch, |batch| self.backend.write(batch));
+        if batch.keys_in(Family::Auth) > 0 {
+            self.caches.auth.before_change(self.caches.recent.written() + 1);
+        }
+        let write = |batch| self.backend.write(batch);
+        self.caches.recent.record(batch, |batch| self.caches.prefetched.write(batch, write));
+    }
+
+    /// Returns whether a reader has called [`View::report_missing_head`] since the last call.
+    #[must_use]
+    pub fn take_missing_head_report(&self) -> bool {
+        self.caches.lacks_heads.swap(false, Ordering::Relaxed)
     }
 
     /// Starts building a replacement for the whole store. Dropping it frees its space.
@@ -262,7 +292,8 @@ impl Engine {
     pub fn replace(&self, by: Replacement) {
         self.caches.empty.before_replace();
         self.caches.counts.before_replace(self.caches.recent.written() + 1);
-        self.caches.recent.replace(|| by.0.commit());
+        self.caches.auth.before_change(self.caches.recent.written() + 1);
+        self.caches.recent.replace(|| self.caches.prefetched.replace(|| by.0.commit()));
     }
 
     /// Makes all writes durable, atomically across families. Blocks.
@@ -359,6 +390,22 @@ impl View {
         (!gave_up.load(Ordering::Relaxed)).then_some(found)
     }
 
+    /// The cached key counts.
+    #[must_use]
+    pub fn counts(&self) -> Counts<'_> {
+        Counts(self)
+    }
+
+    #[must_use]
+    pub fn hints(&self) -> &Hints {
+        &self.caches.hints
+    }
+
+    /// Asks the writer to complete [`Family::Heads`], unless a scan of this view ended early.
+    pub fn report_missing_head(&self) {
+        self.caches.lacks_heads.fetch_or(!self.has_given_up(), Ordering::Relaxed);
+    }
+
     fn has_given_up(&self) -> bool {
         self.gave_up.as_ref().is_some_and(|gave_up| gave_up.load(Ordering::Relaxed))
     }
@@ -398,8 +445,12 @@ impl Read for View {
         })
     }
 
-    fn counts(&self) -> Option<Counts<'_>> {
-        Some(Counts(self))
+    fn as_view(&self) -> Option<&View> {
+        Some(self)
+    }
+
+    fn auth_values(&self) -> Option<AuthValues<'_>> {
+        Some(AuthValues(self))
     }
 
     fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod prefetch;
 mod value_cache;
 
 use std::cell::Cell;

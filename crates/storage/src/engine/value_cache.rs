@@ -37,7 +37,7 @@ pub(super) struct ValueCache {
 
 /// The seek caches, valid for a store with exactly `batches` batches.
 struct Found {
-    families: [SeekCache; Family::ALL.len()],
+    families: [SeekCache; Family::STORED.len()],
     batches: u64,
 }
 
@@ -63,7 +63,7 @@ impl ValueCache {
         let (firsts, rest) = (bytes / SEEK_CACHE_DIVISOR, bytes - bytes / SEEK_CACHE_DIVISOR);
         Self {
             values: CACHED.map(|_| Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight))),
-            found: Mutex::new(Found { families: Family::ALL.map(|_| SeekCache::new(firsts)), batches: 0 }),
+            found: Mutex::new(Found { families: Family::STORED.map(|_| SeekCache::new(firsts)), batches: 0 }),
             written: AtomicU64::new(0),
         }
     }
@@ -115,7 +115,7 @@ impl ValueCache {
         }
         let mut found = self.found();
         found.batches = number;
-        for (family, firsts) in Family::ALL.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
+        for (family, firsts) in Family::STORED.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
             batch.written(family).for_each(|(key, value)| firsts.written(key, value));
         }
         drop(found);

@@ -1,11 +1,11 @@
 //! Applies each operation to both a real key space and the model.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use conclave_storage::{
     engine::{Batch, Engine, Family, Key, Read},
-    types::{LeaseId, Revision, Sub},
+    types::{LeaseId, LogIndex, Revision, Sub},
 };
 use conclave_wire::mvccpb::KeyValue;
 use rand::{RngExt, SeedableRng};
@@ -13,8 +13,8 @@ use rand_chacha::ChaCha8Rng;
 
 use super::model::{ExpectedRead, Model};
 use crate::mvcc::{
-    Change, Changes, KeyRange, Kind, Position, Query, Sort, SortTarget, VersionRef, compact, count::count, feed,
-    hash::hash_in_passes, range,
+    Change, Changes, Effort, KeyRange, Kind, Position, Progress, Query, RangeRead, ReadView, Sort, SortTarget, Summary,
+    VersionRef, Visitor, compact, count::count, feed, first_change, hash::hash_in_passes, range,
 };
 
 const LENGTHS: [usize; 7] = [0, 0, 1, 1, 2, 2, crate::mvcc::LARGE_VALUE_BYTES];
@@ -99,6 +99,7 @@ impl World {
             for _ in 0..3 {
                 let query = self.query(revision..revision + 1);
                 self.check_range(&query);
+                self.check_first_change(&query.range, revision);
             }
         }
         let query = self.query(-1..1);
@@ -188,11 +189,23 @@ impl World {
     }
 
     pub(super) fn check_range(&self, query: &Query) {
+        let in_steps = read_in_steps(&self.engine.view(), self.at, query, 1);
         let mut kvs = Vec::new();
         let summary = range(&self.engine.view(), self.at, query, &mut |version| kvs.push(owned(version)));
         let summary = summary.unwrap_or_else(|error| panic!("{error} for {query:?} at {:?}", self.at));
+        assert_eq!((&in_steps.0, in_steps.1), (&kvs, summary), "{query:?} at {:?}", self.at);
         let response = ExpectedRead { kvs, count: summary.count, more: summary.more };
         assert_eq!(response, self.model.range(query), "{query:?} at {:?}", self.at);
+    }
+
+    fn check_first_change(&self, range: &KeyRange, from: i64) {
+        let view = ReadView { applied: LogIndex(0), position: self.at, guarded: false, view: self.engine.view() };
+        let Some(found) = first_change(&view, &[range], Revision(from)) else {
+            return assert!(from == self.at.compacted.0 || !matches!(range, KeyRange::One(_)));
+        };
+        let first = self.model.feed(from).into_iter().find(|(.., kv, _)| range.contains(&kv.key));
+        let expected = first.map_or(self.at.revision.0 + 1, |(revision, ..)| revision);
+        assert_eq!(found.0, expected, "{range:?} from {from} at {:?}", self.at);
     }
 
     pub(super) fn check_feed(&mut self, from: i64) {
@@ -216,6 +229,22 @@ impl World {
         assert_eq!(hash.hash, self.model.hash(revision), "hash of {revision} at {:?}", self.at);
         assert_eq!((hash.revision, hash.compacted), (Revision(revision), self.at.compacted));
     }
+}
+
+/// Reads a range with a pause after every `units` of effort.
+pub(super) fn read_in_steps(read: &impl Read, at: Position, query: &Query, units: usize) -> (Vec<KeyValue>, Summary) {
+    let mut kvs = Vec::new();
+    let mut sink = Visitor(|version: VersionRef<'_>| {
+        kvs.push(owned(version));
+        ControlFlow::Continue(())
+    });
+    let mut range = RangeRead::new(query.clone());
+    for _ in 0..100_000 {
+        if let Progress::Done(summary) = range.step(read, at, &mut sink, &mut Effort::new(units)).expect("readable") {
+            return (kvs, summary);
+        }
+    }
+    panic!("{query:?} makes no progress");
 }
 
 fn flat(revision: i64, changes: &[Change]) -> impl Iterator<Item = (i64, u32, Kind, KeyValue, Option<KeyValue>)> + '_ {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Batch, Engine},
+    engine::{Batch, Engine, MemoryEngine},
     types::{LeaseId, LogIndex, Revision, Sub},
 };
 use conclave_wire::mvccpb::{Event, event::EventType};
@@ -18,6 +18,7 @@ use crate::{
 };
 
 struct Member {
+    memory: MemoryEngine,
     engine: Engine,
     position: Position,
     delivered: BTreeMap<Revision, Vec<Change>>,
@@ -27,12 +28,13 @@ struct Member {
 
 impl Member {
     fn new() -> Self {
-        let engine = Engine::memory();
+        let memory = MemoryEngine::new(0);
+        let engine = Engine::from(memory.clone());
         let position = Position { revision: Revision::FIRST, compacted: Revision::NEVER };
         let view = ReadView { applied: LogIndex(0), position, guarded: false, view: engine.view() };
         // With no ring and small batches, everything is read from the store in many steps.
         let hub = Hub::new(HubOptions { ring_bytes: 0, catch_up_bytes: 300, ..options() }, &view);
-        Self { engine, position, delivered: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
+        Self { memory, engine, position, delivered: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
     }
 
     fn write(&mut self, rng: &mut ChaCha8Rng) {
@@ -58,6 +60,35 @@ impl Member {
         let published = if lost { Published::TooMany } else { Published::Changes(changes.clone().into()) };
         self.delivered.insert(revision, changes);
         self.inbox.publish(revision, published);
+    }
+
+    fn put(&mut self, key: String, value_bytes: usize) {
+        let revision = self.position.revision.next();
+        let mut batch = Batch::new(self.engine.view());
+        let mut changes = Changes::new(&mut batch, revision, Sub(0));
+        changes.put(&key.into(), &vec![revision.0 as u8; value_bytes].into(), LeaseId::NONE);
+        self.delivered.insert(revision, changes.take());
+        self.engine.write(batch);
+        self.position.revision = revision;
+        self.inbox.publish(revision, Published::TooMany);
+    }
+
+    /// Watches each range from its revision, checks the events, and returns the bytes that were read from the engine.
+    fn replay(&mut self, watches: &[(i64, KeyRange)]) -> usize {
+        self.settle();
+        let before = self.memory.bytes_read();
+        let (stream, outbox) = self.open();
+        watches.iter().for_each(|(start, range)| self.watch(stream, *start, range.clone()));
+        self.settle();
+
+        let delivered = events(&outbox);
+        for (id, (start, range)) in (0..).zip(watches) {
+            let mut expected = self.expected_events(*start);
+            expected.retain(|event| event.kv.as_ref().is_some_and(|kv| range.contains(&kv.key)));
+            assert!(delivered[&id] == expected, "{range:?} from {start}");
+        }
+        assert!(self.inbox.send(Input::Close { stream }));
+        self.memory.bytes_read() - before
     }
 
     fn settle(&mut self) {
@@ -156,4 +187,38 @@ fn lagging_watchers_read_the_real_store() {
     assert_eq!(delivered[&6], [Event { r#type: 99, ..Event::default() }], "compacted");
     assert_eq!(delivered[&7], member.expected_events(middle));
     assert_eq!(delivered[&8], member.expected_events(middle + 1));
+}
+
+#[test]
+fn watchers_of_different_keys_and_revisions_miss_no_event() {
+    let mut rng = ChaCha8Rng::seed_from_u64(6);
+    let mut member = Member::new();
+    (0..200).for_each(|_| member.write(&mut rng));
+    for watchers in (1..5).cycle().take(40) {
+        let random_watch = |_| {
+            let key = format!("{}{}", rng.random_range(0..4), rng.random_range(0..3));
+            let end = if rng.random_ratio(1, 4) { "4" } else { "" };
+            (rng.random_range(1..150), KeyRange::parse(&key.into(), &end.into()))
+        };
+        member.replay(&(0..watchers).map(random_watch).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_resumed_watch_reads_no_unrelated_values() {
+    let prefix = KeyRange::parse(&"own/".into(), &"own0".into());
+    // A watch of many keys reads the whole log, which holds all but the large values.
+    for (range, own_keys, value_bytes) in
+        [(KeyRange::One("own/0".into()), 1, 2000), (prefix.clone(), 3, 2000), (prefix, 20, 60_000)]
+    {
+        let mut member = Member::new();
+        for number in 0..600 {
+            member.put(format!("other/{}", number % 100), value_bytes);
+            if number % 200 == 0 {
+                (0..own_keys).for_each(|own| member.put(format!("own/{own}"), 4000));
+            }
+        }
+        let bytes = member.replay(&[(1, range)]);
+        assert!(bytes < 60 * value_bytes, "{bytes} bytes for {own_keys} keys");
+    }
 }

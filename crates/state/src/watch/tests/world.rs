@@ -185,8 +185,9 @@ impl World {
             let store = store.clone();
             Past {
                 position,
-                feed: Box::new(move |from, max_bytes| store.borrow_mut().feed(position, from, max_bytes)),
-                changes: Box::new(|_, _, _| unreachable!("this feed gives every revision whole")),
+                feed: Box::new(move |from, max_bytes, _| store.borrow_mut().feed(position, from, max_bytes)),
+                first_change: Box::new(|_, _| None),
+                changes: Box::new(|_, _, _, _| unreachable!("this feed gives every revision whole")),
             }
         };
         self.hub.step_with(&self.inbox, &past, self.now_ms)

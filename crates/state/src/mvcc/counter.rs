@@ -1,0 +1,152 @@
+//! Counts the keys of a range at any revision, in steps.
+//!
+//! The count index gives the current number. For a past revision, the changes since are undone if they are few.
+//! Otherwise the keys are walked, which needs history only for those that were deleted since.
+
+use std::ops::ControlFlow;
+
+use conclave_storage::{
+    engine::{Key, Read},
+    types::{Revision, Sub},
+};
+
+use super::{
+    Effort, Position, count, feed,
+    past::MissingHistory,
+    query::KeyRange,
+    value::{ChangePosition, Record},
+    walk::{Fields, ReadRevision},
+};
+
+/// The effort of using the count index, which cannot pause: it walks parts of two buckets.
+const INDEX_UNITS: usize = 1000;
+/// The cost of undoing all changes is extrapolated once they have taken this much.
+const SAMPLE_UNITS: u64 = 512;
+
+/// A count in progress.
+#[derive(Clone, Debug)]
+pub(super) struct Counter {
+    /// While walking, only the part that remains.
+    range: KeyRange,
+    method: Method,
+}
+
+#[derive(Clone, Debug)]
+enum Method {
+    NotStarted,
+    Index,
+    Undo { current_keys: u64, growth: Growth },
+    Walk { keys: u64 },
+}
+
+impl Counter {
+    pub(super) fn new(range: KeyRange) -> Self {
+        Self { range, method: Method::NotStarted }
+    }
+
+    /// Continues until `effort` is spent. Returns the number of keys once it is known.
+    pub(super) fn step(
+        &mut self,
+        read: &impl Read,
+        at: Position,
+        revision: ReadRevision,
+        effort: &mut Effort,
+    ) -> Result<Option<u64>, MissingHistory> {
+        loop {
+            self.method = match &mut self.method {
+                Method::NotStarted if matches!(self.range, KeyRange::One(_)) => Method::Walk { keys: 0 },
+                Method::NotStarted if !effort.covers(INDEX_UNITS) => {
+                    self.method = Method::Index;
+                    return Ok(None);
+                }
+                Method::NotStarted | Method::Index => {
+                    effort.spend(INDEX_UNITS);
+                    let current_keys = count::count(read, &self.range);
+                    let ReadRevision::Past(past) = revision else { return Ok(Some(current_keys)) };
+                    let growth = Growth::new(read, past, at, current_keys);
+                    growth.map_or(Method::Walk { keys: 0 }, |growth| Method::Undo { current_keys, growth })
+                }
+                Method::Undo { current_keys, growth } => match growth.step(read, &self.range, effort) {
+                    GrowthStep::Paused => return Ok(None),
+                    GrowthStep::Done(gained) => return Ok(Some(current_keys.saturating_add_signed(-gained))),
+                    GrowthStep::Abandoned => Method::Walk { keys: 0 },
+                },
+                Method::Walk { keys } => {
+                    let next = revision.walk_part(read, &self.range, Fields::Creation, effort, &mut |_, _| {
+                        *keys += 1;
+                        ControlFlow::Continue(())
+                    })?;
+                    let Some(next) = next else { return Ok(Some(*keys)) };
+                    self.range = self.range.at_or_above(next);
+                    return Ok(None);
+                }
+            };
+        }
+    }
+}
+
+/// Returns whether the store holds the first part of the next revision, as it can after a crash.
+pub(super) fn has_partial_revision(read: &impl Read, at: Position) -> bool {
+    read.get(&Key::Log { revision: at.revision.next(), sub: Sub(0) }).is_some()
+}
+
+/// Adds up how many keys a range has gained between two revisions, from the change log.
+#[derive(Clone, Debug)]
+pub(super) struct Growth {
+    after: Revision,
+    until: Revision,
+    next: ChangePosition,
+    gained: i64,
+    spent_units: u64,
+    max_units: u64,
+}
+
+pub(super) enum GrowthStep {
+    Paused,
+    Done(i64),
+    /// The changes cost too much, or the log has a gap.
+    Abandoned,
+}
+
+impl Growth {
+    /// Covers the changes after `after`. Returns `None` if they are sure to cost more than `max_units`.
+    pub(super) fn new(read: &impl Read, after: Revision, at: Position, max_units: u64) -> Option<Self> {
+        let revisions = u64::try_from(at.revision.0 - after.0).ok()?;
+        let next = (after.next(), Sub(0));
+        let growth = Self { after, until: at.revision, next, gained: 0, spent_units: 0, max_units };
+        (revisions <= max_units && !has_partial_revision(read, at)).then_some(growth)
+    }
+
+    pub(super) fn step(&mut self, read: &impl Read, range: &KeyRange, effort: &mut Effort) -> GrowthStep {
+        let mut interruption = None;
+        let walked = feed::walk_from(read, self.next, self.until, &mut |revision, sub, encoded| {
+            self.next = (revision, sub);
+            if self.expected_units() > self.max_units {
+                interruption = Some(GrowthStep::Abandoned);
+                return ControlFlow::Break(());
+            }
+            if effort.is_spent() {
+                interruption = Some(GrowthStep::Paused);
+                return ControlFlow::Break(());
+            }
+
+            let units = Effort::of_record(encoded.len());
+            effort.spend(units);
+            self.spent_units += units as u64;
+            let change = Record::decode(encoded);
+            if range.contains(change.key) {
+                self.gained += i64::from(change.new.is_some()) - i64::from(change.before.is_some());
+            }
+            ControlFlow::Continue(())
+        });
+        if walked.is_err() { GrowthStep::Abandoned } else { interruption.unwrap_or(GrowthStep::Done(self.gained)) }
+    }
+
+    fn expected_units(&self) -> u64 {
+        if self.spent_units < SAMPLE_UNITS {
+            return self.spent_units;
+        }
+        let (reached, _) = self.next;
+        self.spent_units.saturating_mul(self.until.0.abs_diff(self.after.0)) / reached.0.abs_diff(self.after.0)
+    }
+}

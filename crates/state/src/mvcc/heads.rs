@@ -1,0 +1,215 @@
+//! Lists current keys without reading their values.
+//!
+//! In `cur`, 1 MB of key names can lie among 100 MB of values. So a key with a long value also has a *head*: its record
+//! without the value, in a family of its own. Keys with short values have none, and their writes cost nothing extra.
+//!
+//! # Invariants
+//!
+//! - A head may be missing, but is never outdated. It is written and deleted in the same batch as its key.
+//! - Heads are used for a whole bucket of the count index or not at all. If there are as many heads as the bucket has
+//!   keys, none is missing. Otherwise the reader stays with `cur`.
+//! - Heads are not replicated, and apply never reads them. A store from a snapshot or an older version starts with none,
+//!   and [`Backfill`] adds them once a reader has missed one.
+
+use std::{collections::VecDeque, ops::Range};
+
+use bytes::Bytes;
+use conclave_storage::engine::{Batch, Cursor, Engine, Family, Read, View};
+
+use super::{
+    Effort,
+    count::{self, BucketBounds},
+    large::Value,
+    value::Stored,
+};
+
+/// Stepping over a shorter value costs little more than reading a head. Raising this limit or lowering the next would
+/// leave outdated heads in existing stores.
+const MIN_VALUE_BYTES: usize = 512;
+/// Bounds the memory for the heads of one bucket.
+const MAX_KEY_BYTES: usize = 512;
+/// A reader turns to the heads after it has stepped over this much, which costs about as much as loading a bucket.
+const SWITCH_BYTES: usize = 48 << 10;
+/// The work that [`Backfill`] adds to one batch.
+const BACKFILL_EFFORT: Effort = Effort::new(128);
+
+fn needs_head(key: &[u8], version: &Stored<'_>) -> bool {
+    version.value.len() >= MIN_VALUE_BYTES && (1..=MAX_KEY_BYTES).contains(&key.len())
+}
+
+fn encode(version: Stored<'_>) -> Bytes {
+    Stored { value: Value::Inline(&[]), ..version }.encode()
+}
+
+/// Follows a change of `key` in `cur`.
+pub(super) fn update(batch: &mut Batch, key: &[u8], before: Option<Stored<'_>>, after: Option<Stored<'_>>) {
+    let head = after.filter(|after| needs_head(key, after)).map(encode);
+    if head.is_some() || before.is_some_and(|before| needs_head(key, &before)) {
+        batch.set_head(key, head);
+    }
+}
+
+/// One pass over all keys that writes their heads, a few with each batch.
+#[derive(Debug, Default)]
+pub enum Backfill {
+    #[default]
+    NotNeeded,
+    From(Vec<u8>),
+    Done,
+}
+
+impl Backfill {
+    /// Adds the next heads to `batch`, if a reader has missed one.
+    pub fn step(&mut self, engine: &Engine, batch: &mut Batch) {
+        if matches!(self, Self::NotNeeded) && engine.take_missing_head_report() {
+            *self = Self::From(Vec::new());
+        }
+        let Self::From(from) = self else { return };
+
+        let mut effort = BACKFILL_EFFORT;
+        let mut heads = Vec::new();
+        let mut records = batch.scan(Family::Cur, from, None);
+        while records.valid() && !effort.is_spent() {
+            effort.spend(Effort::of_record(records.key().len() + records.value().len()));
+            let version = Stored::decode(records.value());
+            if needs_head(records.key(), &version) {
+                heads.push((records.key().to_vec(), encode(version)));
+            }
+            records.next();
+        }
+        *self = if records.valid() { Self::From(records.key().to_vec()) } else { Self::Done };
+        drop(records);
+
+        for (key, head) in heads {
+            batch.set_head(&key, Some(head));
+        }
+    }
+}
+
+/// A cursor over the current keys of a range. If values are not needed, it reads heads where that is cheaper.
+pub(super) struct CurrentKeys<'r> {
+    /// Its position is the cursor's, except while `heads` has entries.
+    records: Cursor<'r>,
+    heads: LoadedHeads,
+    /// `None` if heads must not be used.
+    view: Option<&'r View>,
+    to: Option<&'r [u8]>,
+    /// The end of the last bucket whose heads were loaded, complete or not. `None` is the end of the key space.
+    bucket_end: Option<Vec<u8>>,
+    /// Bytes of values that were stepped over since the last key without a head.
+    skipped_bytes: usize,
+    is_finished: bool,
+}
+
+/// The unread heads of one bucket.
+#[derive(Default)]
+struct LoadedHeads {
+    bytes: Vec<u8>,
+    /// Where each key and its head are in `bytes`.
+    entries: VecDeque<(Range<usize>, Range<usize>)>,
+}
+
+impl LoadedHeads {
+    fn push(&mut self, key: &[u8], head: &[u8]) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(head);
+        self.entries.push_back((start..start + key.len(), start + key.len()..self.bytes.len()));
+    }
+}
+
+impl<'r> CurrentKeys<'r> {
+    pub(super) fn new(read: &'r impl Read, from: &[u8], to: Option<&'r [u8]>, needs_values: bool) -> Self {
+        Self {
+            records: read.scan(Family::Cur, from, to),
+            heads: LoadedHeads::default(),
+            view: read.as_view().filter(|_| !needs_values),
+            to,
+            bucket_end: Some(Vec::new()),
+            skipped_bytes: 0,
+            is_finished: false,
+        }
+    }
+
+    /// Returns the key and its encoded version, whose value may be left empty. `None` after the last key.
+    #[inline]
+    pub(super) fn entry(&self) -> Option<(&[u8], &[u8])> {
+        match self.heads.entries.front() {
+            Some((key, head)) => Some((&self.heads.bytes[key.clone()], &self.heads.bytes[head.clone()])),
+            None => (!self.is_finished && self.records.valid()).then(|| (self.records.key(), self.records.value())),
+        }
+    }
+
+    #[inline]
+    pub(super) fn advance(&mut self) {
+        let Some(view) = self.view else { return self.records.next() };
+        if self.heads.entries.pop_front().is_none() {
+            self.records.next();
+            self.switch_if_cheaper(view);
+        } else if self.heads.entries.is_empty() {
+            self.enter_next_bucket(view);
+        }
+    }
+
+    fn switch_if_cheaper(&mut self, view: &View) {
+        if !self.records.valid() {
+            return;
+        }
+        let record = self.records.value();
+        if self.skipped_bytes == 0 && record.len() < MIN_VALUE_BYTES {
+            return;
+        }
+
+        let key = self.records.key();
+        let is_untried = self.bucket_end.as_deref().is_some_and(|end| end <= key);
+        let may_have_head = is_untried && needs_head(key, &Stored::decode(record));
+        self.skipped_bytes = if may_have_head { self.skipped_bytes + record.len() } else { 0 };
+        if self.skipped_bytes < SWITCH_BYTES {
+            return;
+        }
+
+        self.skipped_bytes = 0;
+        let key = key.to_vec();
+        if !self.load_bucket(view, &key) && !has_head(view, &key) {
+            view.report_missing_head();
+        }
+    }
+
+    fn enter_next_bucket(&mut self, view: &View) {
+        let to = self.to;
+        let Some(from) = self.bucket_end.take().filter(|end| to.is_none_or(|to| end.as_slice() < to)) else {
+            self.is_finished = true;
+            return;
+        };
+        if !self.load_bucket(view, &from) {
+            self.records.seek(&from);
+        }
+    }
+
+    /// Loads the heads from `from` to the end of its bucket or of the range. Returns whether they can be used.
+    fn load_bucket(&mut self, view: &View, from: &[u8]) -> bool {
+        let Some(BucketBounds { start, end, keys }) = count::bucket_of(view, from) else { return false };
+
+        self.heads.bytes.clear();
+        let mut found = 0;
+        let mut heads = view.scan(Family::Heads, &start, end.as_deref());
+        while heads.valid() {
+            let key = heads.key();
+            if from <= key && self.to.is_none_or(|to| key < to) {
+                self.heads.push(key, heads.value());
+            }
+            found += 1;
+            heads.next();
+        }
+
+        if found != keys {
+            self.heads.entries.clear();
+        }
+        self.bucket_end = end;
+        !self.heads.entries.is_empty()
+    }
+}
+
+fn has_head(view: &View, key: &[u8]) -> bool {
+    view.scan(Family::Heads, key, Some(&[key, &[0]].concat())).valid()
+}

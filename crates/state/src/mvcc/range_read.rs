@@ -1,0 +1,376 @@
+//! Executes a range query in steps of bounded effort. Results follow etcd 3.7's `server/etcdserver/txn/range.go`.
+//!
+//! | Phase | Unsorted query | Sorted query |
+//! |---|---|---|
+//! | Walk | Sends keys to the sink, up to the limit | Keeps the best rows |
+//! | Count | Counts the keys that the walk did not reach | The same |
+//! | Emit | | Loads the values of the rows, and sends them |
+//!
+//! A paused read holds no cursor, so another thread can continue it.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::Read,
+    types::{LeaseId, Revision},
+};
+
+use super::{
+    Effort, Position, count,
+    counter::Counter,
+    past::MissingHistory,
+    query::{KeyRange, Query, Sort, SortTarget, Summary, VersionRef},
+    select::{Row, TopN},
+    totals::Totals,
+    value::Stored,
+    walk::{Fields, ReadRevision},
+};
+use crate::error::Error;
+
+/// Receives the result of a range, and stops the read when it has no more memory.
+pub trait Sink {
+    /// Takes the next version of the result.
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()>;
+
+    /// Allows a sort to hold `bytes` in all until the read ends.
+    fn reserve(&mut self, bytes: usize) -> ControlFlow<()>;
+}
+
+/// A sink that calls a function with each version, and does not limit a sort's memory.
+pub struct Visitor<F>(pub F);
+
+impl<F: FnMut(VersionRef<'_>) -> ControlFlow<()>> Sink for Visitor<F> {
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
+        self.0(version)
+    }
+
+    fn reserve(&mut self, _: usize) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+}
+
+/// How a step of a [`RangeRead`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The effort is spent.
+    Paused,
+    /// The sink stopped the read. Only an unsorted read may be continued, and repeats the declined version.
+    Declined,
+    Done(Summary),
+}
+
+/// A range query in progress.
+#[derive(Clone, Debug)]
+pub struct RangeRead {
+    query: Query,
+    phase: Phase,
+    /// The keys to walk next. In the count phase, the keys to count.
+    rest: KeyRange,
+    /// Keys before `rest` that were put off, because a read of the last keys starts at the end.
+    earlier: Option<KeyRange>,
+    /// Keys that were walked, within the revision bounds or not.
+    walked: u64,
+    /// Keys within the revision bounds, including any that exceed the limit.
+    matched: usize,
+    /// For a page of a list, the range from its first key. Clients derive a page's start from the previous page in
+    /// different ways, but this is the same.
+    from_first_key: Option<KeyRange>,
+    best: TopN,
+}
+
+#[derive(Clone, Debug)]
+enum Phase {
+    Start,
+    Walk,
+    Count(Counter),
+    Emit { keys: u64 },
+}
+
+/// The store as one step sees it.
+struct Source<'r, R> {
+    read: &'r R,
+    at: Position,
+    revision: ReadRevision,
+}
+
+/// Why a walk ended before the end of its range.
+enum Interruption {
+    Effort,
+    Sink,
+    Limit,
+}
+
+/// `None` if the read goes on with its next phase.
+type PhaseResult = Result<Option<Progress>, MissingHistory>;
+
+impl RangeRead {
+    #[must_use]
+    pub fn new(query: Query) -> Self {
+        Self {
+            rest: query.range.clone(),
+            query,
+            phase: Phase::Start,
+            earlier: None,
+            walked: 0,
+            matched: 0,
+            from_first_key: None,
+            best: TopN::default(),
+        }
+    }
+
+    #[must_use]
+    pub fn query(&self) -> &Query {
+        &self.query
+    }
+
+    /// The memory that a sort holds.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.best.bytes()
+    }
+
+    /// Names the revision that has been read so far, so that later steps may use newer views.
+    pub fn pin(&mut self, revision: Revision) {
+        self.query.revision = revision;
+    }
+
+    /// Continues the read. Unless the query names a revision, all steps must use the same view.
+    ///
+    /// A concurrent compaction may drop history, so run each step through [`super::read_past`].
+    pub fn step(
+        &mut self,
+        read: &impl Read,
+        at: Position,
+        sink: &mut impl Sink,
+        effort: &mut Effort,
+    ) -> Result<Progress, Error> {
+        let source = Source { read, at, revision: ReadRevision::of(at, self.query.revision)? };
+        loop {
+            let progress = match &mut self.phase {
+                Phase::Start => {
+                    self.start(&source);
+                    None
+                }
+                Phase::Walk => match self.query.sort {
+                    Some(sort) => self.select(&source, sort, sink, effort)?,
+                    None => self.list(&source, sink, effort)?,
+                },
+                Phase::Count(counter) => {
+                    let Some(rest) = counter.step(read, at, source.revision, effort)? else {
+                        return Ok(Progress::Paused);
+                    };
+                    self.totals(&source).insert(self.counted_range(), self.walked + rest);
+                    self.finish_count(&source, self.walked + rest);
+                    None
+                }
+                &mut Phase::Emit { keys } => Some(self.emit(&source, keys, sink, effort)?),
+            };
+            if let Some(progress) = progress {
+                return Ok(progress);
+            }
+        }
+    }
+
+    fn start(&mut self, source: &Source<'_, impl Read>) {
+        if self.query.count_only {
+            return self.start_count(source);
+        }
+
+        self.phase = Phase::Walk;
+        let is_reversed = self.query.sort.is_some_and(|sort| sort.target == SortTarget::Key && sort.descending);
+        if is_reversed && self.query.limit > 0 {
+            (self.earlier, self.rest) = count::split_last_bucket(source.read, &self.query.range);
+        }
+    }
+
+    /// Whether the client will probably ask for the keys after these next.
+    fn is_page(&self) -> bool {
+        self.query.revision.0 > 0 && self.query.limit > 0 && self.query.sort.is_none() && !self.query.count_only
+    }
+
+    fn exceeds_limit(&self) -> bool {
+        self.query.limit > 0 && self.matched > self.query.limit
+    }
+
+    /// Sends the keys within the revision bounds to the sink, up to the limit.
+    fn list(&mut self, source: &Source<'_, impl Read>, sink: &mut impl Sink, effort: &mut Effort) -> PhaseResult {
+        let is_page = self.is_page();
+        let query = &self.query;
+        let mut interruption = Interruption::Effort;
+        let next = source.revision.walk_part(source.read, &self.rest, query.fields(), effort, &mut |key, stored| {
+            if is_page && self.from_first_key.is_none() {
+                self.from_first_key = Some(query.range.at_or_above(Bytes::copy_from_slice(key)));
+            }
+            if query.admits(stored.create, stored.modified) {
+                if query.limit > 0 && self.matched == query.limit {
+                    self.matched += 1;
+                    interruption = Interruption::Limit;
+                    return ControlFlow::Break(());
+                }
+                if send(source.read, query, key, stored, sink).is_break() {
+                    interruption = Interruption::Sink;
+                    return ControlFlow::Break(());
+                }
+                self.matched += 1;
+            }
+            self.walked += 1;
+            ControlFlow::Continue(())
+        })?;
+        Ok(self.after_walk(source, next, interruption))
+    }
+
+    /// Offers the keys within the revision bounds to the sort.
+    fn select(
+        &mut self,
+        source: &Source<'_, impl Read>,
+        sort: Sort,
+        sink: &mut impl Sink,
+        effort: &mut Effort,
+    ) -> PhaseResult {
+        let query = &self.query;
+        // Without a sort order, etcd takes one key more than the limit and sorts only those.
+        let stops_early = sort.after_limit && !query.is_filtered() && query.limit > 0;
+        let fields = query.fields_for_sorting(sort);
+
+        let mut interruption = Interruption::Effort;
+        let next = source.revision.walk_part(source.read, &self.rest, fields, effort, &mut |key, stored| {
+            if stops_early && self.matched > query.limit {
+                interruption = Interruption::Limit;
+                return ControlFlow::Break(());
+            }
+            self.walked += 1;
+            if !query.admits(stored.create, stored.modified) {
+                return ControlFlow::Continue(());
+            }
+
+            let is_at_hand = !stored.value.is_large() && !stored.value.encoded().is_empty();
+            let has_value = query.reads_values() && (fields == Fields::All || is_at_hand);
+            let is_later_version = matches!(source.revision, ReadRevision::Past(past) if stored.modified > past);
+            let is_complete = (has_value || query.keys_only) && !is_later_version;
+            let value = stored.value.load_if(has_value, source.read);
+            self.best.offer(project(query, key, stored, &value), is_complete, sort, query.limit);
+            self.matched += 1;
+
+            let flow = sink.reserve(self.best.bytes());
+            if flow.is_break() {
+                interruption = Interruption::Sink;
+            }
+            flow
+        })?;
+        Ok(self.after_walk(source, next, interruption))
+    }
+
+    /// Decides how to go on after a walk that ended before `next`.
+    fn after_walk(
+        &mut self,
+        source: &Source<'_, impl Read>,
+        next: Option<Bytes>,
+        interruption: Interruption,
+    ) -> Option<Progress> {
+        if let Some(next) = next {
+            self.rest = self.rest.at_or_above(next);
+            match interruption {
+                Interruption::Effort => return Some(Progress::Paused),
+                Interruption::Sink => return Some(Progress::Declined),
+                Interruption::Limit => self.start_count(source),
+            }
+            return None;
+        }
+
+        match self.earlier.take() {
+            None => self.phase = Phase::Emit { keys: self.walked },
+            // No earlier key can be among the last ones.
+            Some(earlier) if self.exceeds_limit() => {
+                self.rest = earlier;
+                self.start_count(source);
+            }
+            Some(earlier) => (self.earlier, self.rest) = count::split_last_bucket(source.read, &earlier),
+        }
+        None
+    }
+
+    fn totals<'r, R: Read>(&self, source: &Source<'r, R>) -> Totals<'r> {
+        Totals::new(source.read, source.at, self.query.revision)
+    }
+
+    fn counted_range(&self) -> &KeyRange {
+        self.from_first_key.as_ref().unwrap_or(&self.query.range)
+    }
+
+    fn start_count(&mut self, source: &Source<'_, impl Read>) {
+        match self.totals(source).get(self.counted_range()) {
+            Some(keys) => self.finish_count(source, keys),
+            None => self.phase = Phase::Count(Counter::new(self.rest.clone())),
+        }
+    }
+
+    fn finish_count(&mut self, source: &Source<'_, impl Read>, keys: u64) {
+        if self.is_page() {
+            // A read that races with a compaction can see any number of keys. Its revision is never read again.
+            self.totals(source).insert(&self.rest, keys.saturating_sub(self.walked));
+        }
+        self.phase = Phase::Emit { keys };
+    }
+
+    fn emit(
+        &mut self,
+        source: &Source<'_, impl Read>,
+        keys: u64,
+        sink: &mut impl Sink,
+        effort: &mut Effort,
+    ) -> Result<Progress, MissingHistory> {
+        while !effort.is_spent()
+            && let Some(row) = self.best.pop_first()
+        {
+            if self.emit_row(source, &row, sink, effort)?.is_break() {
+                return Ok(Progress::Declined);
+            }
+        }
+        if !self.best.is_empty() {
+            return Ok(Progress::Paused);
+        }
+
+        let count = i64::try_from(keys).expect("fewer keys than revisions");
+        Ok(Progress::Done(Summary { count, more: self.exceeds_limit() }))
+    }
+
+    /// `effort` must not be spent yet.
+    fn emit_row(
+        &self,
+        source: &Source<'_, impl Read>,
+        row: &Row,
+        sink: &mut impl Sink,
+        effort: &mut Effort,
+    ) -> Result<ControlFlow<()>, MissingHistory> {
+        let version = row.version();
+        if row.is_complete {
+            effort.spend(Effort::of_record(version.key.len() + version.value.len()));
+            return Ok(sink.push(if self.query.keys_only { VersionRef { value: &[], ..version } } else { version }));
+        }
+
+        let key = KeyRange::One(Bytes::copy_from_slice(version.key));
+        let declined =
+            source.revision.walk_part(source.read, &key, self.query.fields(), effort, &mut |key, stored| {
+                send(source.read, &self.query, key, stored, sink)
+            })?;
+        effort.spend(Effort::LOOKUP_UNITS);
+        Ok(if declined.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+}
+
+/// Sends the fields of a version that `query` asks for.
+pub(super) fn send(
+    read: &impl Read,
+    query: &Query,
+    key: &[u8],
+    stored: Stored<'_>,
+    sink: &mut impl Sink,
+) -> ControlFlow<()> {
+    sink.push(project(query, key, stored, &stored.value.load_if(!query.keys_only, read)))
+}
+
+fn project<'a>(query: &Query, key: &'a [u8], stored: Stored<'_>, value: &'a [u8]) -> VersionRef<'a> {
+    let lease = if query.includes_leases() { stored.lease } else { LeaseId::NONE };
+    VersionRef { key, create: stored.create, modified: stored.modified, version: stored.version, lease, value }
+}

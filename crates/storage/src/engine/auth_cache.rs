@@ -1,0 +1,78 @@
+//! Holds values that are computed from the `auth` family, such as a user's merged permissions.
+//!
+//! Any write to the family empties the cache *before* it reaches the store. Only views that include the last such write
+//! may use the cache, and they all see the same records.
+
+use std::{
+    any::Any,
+    sync::{Arc, Mutex},
+};
+
+use quick_cache::{Weighter, unsync::Cache};
+
+use super::View;
+use crate::sync::lock;
+
+/// Enough for about 20,000 permissions.
+const MAX_BYTES: usize = 4 << 20;
+/// A larger value is charged only this much. It would otherwise never be cached, although it costs most to compute.
+const MAX_CHARGED_BYTES: usize = MAX_BYTES / 4;
+/// Per-entry overhead in bytes: two allocations, a slot and its links.
+const OVERHEAD: usize = 256;
+
+struct Entry {
+    value: Arc<dyn Any + Send + Sync>,
+    bytes: usize,
+}
+
+#[derive(Clone)]
+struct Weight;
+
+impl Weighter<String, Entry> for Weight {
+    fn weight(&self, name: &String, entry: &Entry) -> u64 {
+        (name.len() + entry.bytes.min(MAX_CHARGED_BYTES) + OVERHEAD) as u64
+    }
+}
+
+pub(super) struct AuthCache(Mutex<State>);
+
+struct State {
+    entries: Cache<String, Entry, Weight>,
+    /// The number of the last batch that changed the family.
+    changed_by: u64,
+}
+
+impl AuthCache {
+    pub(super) fn new() -> Self {
+        let entries = Cache::with_weighter(MAX_BYTES / 1024, MAX_BYTES as u64, Weight);
+        Self(Mutex::new(State { entries, changed_by: 0 }))
+    }
+
+    /// Must be called before batch number `batch` changes the family or replaces the store.
+    pub(super) fn before_change(&self, batch: u64) {
+        let mut state = lock(&self.0);
+        state.entries.clear();
+        state.changed_by = batch;
+    }
+}
+
+/// One view's access to the cache.
+#[derive(Clone, Copy)]
+pub struct AuthValues<'v>(pub(super) &'v View);
+
+impl AuthValues<'_> {
+    #[must_use]
+    pub fn get<T: Any + Send + Sync>(self, name: &str) -> Option<Arc<T>> {
+        let state = lock(&self.0.caches.auth.0);
+        let entry = state.entries.get(name).filter(|_| self.0.batches >= state.changed_by)?;
+        Arc::clone(&entry.value).downcast().ok()
+    }
+
+    /// Stores a value that was computed from this view and takes `bytes` of memory.
+    pub fn insert<T: Any + Send + Sync>(self, name: &str, value: Arc<T>, bytes: usize) {
+        let mut state = lock(&self.0.caches.auth.0);
+        if self.0.batches >= state.changed_by {
+            state.entries.insert(name.to_owned(), Entry { value, bytes });
+        }
+    }
+}
