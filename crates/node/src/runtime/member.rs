@@ -115,6 +115,7 @@ pub(crate) struct Running {
     raft: JoinHandle<()>,
     log: JoinHandle<()>,
     apply: JoinHandle<()>,
+    prefetch: Vec<JoinHandle<()>>,
     watch: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     space: JoinHandle<()>,
@@ -256,6 +257,7 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
         catch_up_reader: Arc::clone(&raft.catch_up_reader),
         scrub: scrub::start(Arc::clone(&shared), engine.scrub(), reader, config.integrity.scrub, seed)?,
         apply: spawn("apply", move || apply.run())?,
+        prefetch: shared.prefetcher.start(&engine)?,
         watch: spawn("watch", move || watch.run())?,
         reclaim: spawn("reclaim", move || reclaim.run())?,
         space: spawn("space", move || space.run())?,
@@ -319,6 +321,8 @@ impl Running {
         self.catch_up_reader.close();
         self.applies.close();
         join(self.apply);
+        self.shared.prefetcher.stop();
+        self.prefetch.into_iter().for_each(join);
         self.shared.inbox.stop();
         join(self.watch);
         self.shared.reclaim.stop();

@@ -164,7 +164,8 @@ impl<Io: LogIo> ApplyThread<Io> {
                         self.promote(term);
                     }
                     for entry in entries {
-                        let (bytes, entry) = (entry.data.len(), decode(entry));
+                        let bytes = entry.data.len();
+                        let entry = decode(entry);
                         if is_housekeeping(&entry) || is_compaction(&entry) {
                             // Do not make earlier requests wait for housekeeping. A compaction's hash needs the view before it.
                             self.apply(&mut batch)?;
@@ -213,9 +214,9 @@ impl<Io: LogIo> ApplyThread<Io> {
     }
 
     fn apply(&mut self, batch: &mut Batch) -> Result<(), Failure> {
-        if batch.entries.is_empty() {
-            return Ok(());
-        }
+        let Some(last) = batch.entries.last() else { return Ok(()) };
+        self.shared.prefetcher.wait_for(last.index);
+
         let entries = std::mem::take(&mut batch.entries);
         batch.bytes = 0;
         let count = entries.len();

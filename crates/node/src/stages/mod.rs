@@ -11,6 +11,7 @@ pub(crate) mod apply_stats;
 pub(crate) mod catch_up;
 pub(crate) mod log;
 pub(crate) mod poison;
+pub(crate) mod prefetch;
 pub(crate) mod raft;
 pub mod reclaim;
 mod rest;

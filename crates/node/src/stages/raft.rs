@@ -406,6 +406,7 @@ impl<Io: LogIo> RaftThread<Io> {
         self.track_heartbeats(now_ms, &effects.send);
         self.transport.send(effects.send);
         if let Some(persist) = effects.persist {
+            self.shared.prefetcher.offer(&persist.batch.entries);
             self.log.push(persist);
         }
         for fetch in effects.fetch {
