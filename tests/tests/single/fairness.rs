@@ -19,7 +19,6 @@ fn list(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: format!("{prefix}/").into(), range_end: format!("{prefix}0").into(), ..Default::default() }
 }
 
-/// Sorting needs the pool, however few keys there are.
 fn newest(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest {
         limit: 1,
@@ -36,7 +35,7 @@ async fn a_light_read_overtakes_another_connections_long_reads() -> Result<()> {
     let gauge = |name| metric(cluster.members[0].client, &format!("conclave_pool_{name}{{pool=\"reader\"}}"));
     let busy = Client::connect(&cluster.members[0].url()).await?;
     let mut light = Client::connect(&cluster.members[0].url()).await?;
-    for (prefix, keys) in [("short", 64), ("longer", 65), ("big", 30_000)] {
+    for (prefix, keys) in [("short", 64), ("longer", 500), ("big", 30_000)] {
         let put = |n| pb::PutRequest { key: format!("{prefix}/{n}").into(), ..Default::default() };
         let success = (0..keys).map(|n| pb::RequestOp { request: Some(Request::RequestPut(put(n))) }).collect();
         light.kv.txn(pb::TxnRequest { success, ..Default::default() }).await?;
@@ -55,8 +54,57 @@ async fn a_light_read_overtakes_another_connections_long_reads() -> Result<()> {
     })
     .await?;
 
-    ensure!(light.kv.range(newest("short")).await?.into_inner().count == 64);
-    ensure!(light.kv.range(list("longer")).await?.into_inner().kvs.len() == 65);
+    ensure!(light.kv.range(newest("longer")).await?.into_inner().count == 500);
+    ensure!(light.kv.range(list("longer")).await?.into_inner().kvs.len() == 500);
     ensure!(gauge("waiting_jobs")? > 0.0, "the light reads waited for the whole flood");
+    Ok(())
+}
+
+/// The jobs of one connection run in order, so only slices let its later read finish before its earlier ones.
+#[tokio::test]
+async fn sorted_and_past_reads_run_in_slices() -> Result<()> {
+    const READS: u32 = 40;
+    let cluster =
+        Cluster::unproxied(Kind::Conclave, 1, ["--reader-threads=1", "--max-txn-ops=30000"].map(str::to_owned).into())?;
+    let waiting = || metric(cluster.members[0].client, "conclave_pool_waiting_jobs{pool=\"reader\"}");
+    let mut client = Client::connect(&cluster.members[0].url()).await?;
+    let mut revision = 0;
+    for (prefix, keys) in [("small", 500), ("big", 30_000), ("big", 30_000)] {
+        let put = |n| pb::PutRequest { key: format!("{prefix}/{n}").into(), ..Default::default() };
+        let success = (0..keys).map(|n| pb::RequestOp { request: Some(Request::RequestPut(put(n))) }).collect();
+        let response = client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await?.into_inner();
+        revision = response.header.unwrap_or_default().revision - 1;
+    }
+
+    let past = pb::RangeRequest { revision, ..list("big") };
+    for (request, is_txn) in
+        [(newest("big"), false), (past, false), (pb::RangeRequest { revision, ..newest("big") }, true)]
+    {
+        let mut reads = JoinSet::new();
+        for _ in 0..READS {
+            let mut kv = client.kv.clone();
+            let request = request.clone();
+            let success = vec![pb::RequestOp { request: Some(Request::RequestRange(request.clone())) }];
+            let txn = pb::TxnRequest { success, ..Default::default() };
+            reads.spawn(
+                async move { if is_txn { kv.txn(txn).await.map(drop) } else { kv.range(request).await.map(drop) } },
+            );
+        }
+        eventually("queue", async || {
+            ensure!(waiting()? >= f64::from(READS - 1));
+            Ok(())
+        })
+        .await?;
+
+        ensure!(client.kv.range(newest("small")).await?.into_inner().count == 500);
+        ensure!(waiting()? > 0.0, "the short read waited for all of {request:?}");
+
+        reads.shutdown().await;
+        eventually("empty queue", async || {
+            ensure!(waiting()? == 0.0);
+            Ok(())
+        })
+        .await?;
+    }
     Ok(())
 }

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use conclave_state::{
     error::Error,
-    memory::{Pool, UNCHARGED_BYTES},
-    mvcc::ReadView,
-    state::{self, Request},
+    memory::{Budget, Charge, Pool, UNCHARGED_BYTES},
+    mvcc::{Published, ReadView},
+    state::{self, Request, TxnRead},
 };
 use conclave_storage::types::Revision;
 use conclave_wire::{
@@ -16,7 +16,10 @@ use conclave_wire::{
     etcdserverpb as pb,
 };
 
-use super::range::ReadCost;
+use super::{
+    range::ReadCost,
+    slices::{self, SLICE, Slice},
+};
 use crate::{
     Api,
     pipeline::{
@@ -24,6 +27,7 @@ use crate::{
         metadata::Metadata,
         status::Status,
     },
+    policy::budget::{BuildError, largest_guess},
 };
 
 /// The most that a read-only txn collects on a runtime, before it is charged.
@@ -129,25 +133,55 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
             }
         }
     }
+
     let published = api.handle.published().clone();
-    Box::pin(api.build(0, move |memory| {
-        // The size is unknown, so the allowance grows until the response fits. Half of it is for the encoded copy.
-        let (largest, mut charge) = (crate::policy::budget::largest_guess(memory), memory.empty(Pool::Replies));
-        for allowance in [largest / 64, largest / 16, largest / 4, largest] {
-            charge.grow_to(allowance)?;
-            match state::read_txn(&published, &view, &request, allowance / 2) {
-                Err(Error::TxnReplyTooLarge) => {}
-                response => {
-                    let reply = encode(response?);
-                    codec::check_length(reply.len())?;
-                    charge.set(reply.len());
-                    return Ok(reply.with(Some(charge)));
-                }
-            }
-        }
-        Err(memory.too_large(Pool::Replies).into())
+    Box::pin(slices::run(api, None, move |memory, paused: Option<LongTxn>| {
+        let txn = paused.map_or_else(|| LongTxn::start(memory, &view, &request, largest_guess(memory) / 64), Ok)?;
+        txn.step(memory, &published, &view, &request, encode)
     }))
     .await
+}
+
+/// A read-only txn on the reader pool. Its size is unknown, so it starts again with a larger allowance until it fits.
+struct LongTxn {
+    read: TxnRead,
+    /// Half of it is for the encoded copy.
+    allowance: usize,
+    charge: Charge,
+}
+
+impl LongTxn {
+    fn start(memory: &Budget, view: &ReadView, request: &pb::TxnRequest, allowance: usize) -> Result<Self, BuildError> {
+        Ok(Self { read: TxnRead::start(view, request, allowance / 2)?, allowance, charge: memory.empty(Pool::Replies) })
+    }
+
+    fn step(
+        mut self,
+        memory: &Budget,
+        published: &Published,
+        view: &ReadView,
+        request: &pb::TxnRequest,
+        encode: impl Fn(pb::TxnResponse) -> Encoded,
+    ) -> Result<Slice<Self, Encoded>, BuildError> {
+        self.charge.grow_to(self.allowance)?;
+        match self.read.step(published, view, request, SLICE) {
+            Ok(Some(response)) => {
+                let reply = encode(response);
+                codec::check_length(reply.len())?;
+                self.charge.set(reply.len());
+                Ok(Slice::Done(reply.with(Some(self.charge))))
+            }
+            Ok(None) => {
+                self.charge.set(self.read.held_bytes());
+                Ok(Slice::Paused { held_bytes: self.charge.bytes(), state: self })
+            }
+            Err(Error::TxnReplyTooLarge) if (1..=largest_guess(memory) / 4).contains(&self.allowance) => {
+                Ok(Slice::Paused { held_bytes: 0, state: Self::start(memory, view, request, 4 * self.allowance)? })
+            }
+            Err(Error::TxnReplyTooLarge) => Err(memory.too_large(Pool::Replies).into()),
+            Err(error) => Err(error.into()),
+        }
+    }
 }
 
 /// Returns the ranges of both branches, which are a read-only txn's only operations.

@@ -26,6 +26,7 @@ pub(crate) mod range_stream;
 pub(crate) mod reflection;
 pub(crate) mod registry;
 pub(crate) mod session;
+mod slices;
 pub(crate) mod snapshot;
 pub(crate) mod upgrade;
 pub(crate) mod watch;

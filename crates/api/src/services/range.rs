@@ -5,8 +5,8 @@ use std::{ops::ControlFlow, sync::Arc};
 use bytes::Bytes;
 use conclave_state::{
     error::Error,
-    memory::Pool,
-    mvcc::{self, KeyRange, Published, Query, ReadView, Summary},
+    memory::{Budget, Pool},
+    mvcc::{self, Effort, KeyRange, Progress, Published, Query, RangeRead, ReadView, Summary},
     state::{self, Request},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -15,6 +15,7 @@ use prost::Message;
 use super::{
     range_cursor::{Next, RangeCursor, ViewGuard},
     range_encoder::{self, RangeReply},
+    slices::{self, SLICE, Slice},
 };
 use crate::{
     Api,
@@ -27,19 +28,15 @@ use crate::{
     policy::budget::BuildError,
 };
 
-/// A longer response would delay the runtime's other calls, however few keys it has.
-const INLINE_BYTES: usize = 8 << 20;
-
-/// The most that one job measures before other reads get the thread.
-const MEASURE_BYTES: usize = 4 << 20;
+/// The most that a count, or a list with a small limit, does on the runtime. More would delay its other calls.
+const INLINE: Effort = Effort::new(8192);
 
 /// Lists of up to this many keys are read on the runtime. At 0.2-0.3 µs per key, that costs less than two thread
 /// hand-offs. It is also twice kube-apiserver's page size.
 const INLINE_LIMIT: usize = 1000;
 
-/// A list without a small limit is first tried on the runtime within these bounds, since most prefixes are small.
-const TRIAL_KEYS: usize = 64;
-const TRIAL_BYTES: usize = 256 << 10;
+/// Any other list starts on the runtime with this much, since most ranges are small.
+const TRIAL: Effort = Effort::new(128);
 
 /// The response to a unary call.
 pub(crate) enum Reply {
@@ -65,52 +62,90 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let view = api.reading(&metadata, request.serializable, &requested).await?;
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
-    let inline = |view: &ReadView| {
-        let reply = RangeReply::new(&api.memory, INLINE_BYTES.min(max_buffered_bytes(api)));
-        read(api.handle.published(), view, &query, &header, reply).map(|(reply, _)| reply)
-    };
-    let attempt = match ReadCost::of(&query, &view) {
-        ReadCost::Long => read_if_short(api, &view, &query, &header).map(Ok),
-        cost => cost.at_once(&view, inline),
-    };
-    match attempt {
-        Some(Ok(reply)) => Ok(Reply::Complete(reply)),
-        Some(Err(BuildError::Failed(status))) => Err(status),
-        Some(Err(BuildError::Memory(_))) | None => Box::pin(read_long(api, view, query, header)).await,
-    }
-}
 
-/// Returns the response to a list that could be long, if it turns out to be short.
-fn read_if_short(api: &Api, view: &ReadView, query: &Query, header: &pb::ResponseHeader) -> Option<Encoded> {
-    // Unless the limit alone made the read long, the trial is long too and does not run.
-    let trial = Query { limit: TRIAL_KEYS, ..query.clone() };
-    let attempt = ReadCost::of(&trial, view).at_once(view, |view| {
-        let reply = RangeReply::new(&api.memory, TRIAL_BYTES.min(max_buffered_bytes(api)));
-        read(api.handle.published(), view, &trial, header, reply)
+    let (cost, effort) = match ReadCost::of(&query, &view) {
+        ReadCost::Long => (ReadCost::Scan, TRIAL),
+        cost => (cost, INLINE),
+    };
+    let attempt = cost.at_once(&view, |view| {
+        BufferedRange::new(&api.memory, &query, &header).step(api.handle.published(), view, effort)
     });
-    let (reply, summary) = attempt?.ok()?;
-    (!summary.more).then_some(reply)
+    let started = match attempt {
+        Some(Ok(Slice::Done(reply))) => return Ok(Reply::Complete(reply)),
+        Some(Err(BuildError::Failed(status))) => return Err(status),
+        Some(Ok(Slice::Paused { state, .. })) => Some(state),
+        Some(Err(BuildError::Memory(_))) | None => None,
+    };
+    Box::pin(read_long(api, view, query, header, started)).await
 }
 
-/// A response that can be streamed takes no more of the budget than this.
-fn max_buffered_bytes(api: &Api) -> usize {
-    api.memory.largest(Pool::Replies) / 8
+fn can_stream(query: &Query) -> bool {
+    query.is_plain() && !matches!(query.range, KeyRange::One(_))
 }
 
-async fn read_long(api: &Api, view: Arc<ReadView>, query: Query, header: pb::ResponseHeader) -> Result<Reply, Status> {
-    let can_stream = query.is_plain() && !matches!(query.range, KeyRange::One(_));
-    let max_bytes = if can_stream { max_buffered_bytes(api) } else { usize::MAX };
+/// Continues a read on the reader pool.
+async fn read_long(
+    api: &Api,
+    view: Arc<ReadView>,
+    query: Query,
+    header: pb::ResponseHeader,
+    started: Option<Box<BufferedRange>>,
+) -> Result<Reply, Status> {
     let whole = {
-        let (published, view, query) = (api.handle.published().clone(), Arc::clone(&view), query.clone());
-        api.build(0, move |memory| match read(&published, &view, &query, &header, RangeReply::new(memory, max_bytes)) {
-            Err(BuildError::Memory(_)) if can_stream => Ok(None),
-            outcome => outcome.map(|(reply, _)| Some(reply)),
+        let published = api.handle.published().clone();
+        let view = Arc::clone(&view);
+        let query = query.clone();
+        slices::run(api, started, move |memory, paused| {
+            let range = paused.map_or_else(|| BufferedRange::new(memory, &query, &header), |range| *range);
+            match range.step(&published, &view, SLICE) {
+                Ok(Slice::Paused { state, held_bytes }) => Ok(Slice::Paused { state, held_bytes }),
+                Ok(Slice::Done(reply)) => Ok(Slice::Done(Some(reply))),
+                Err(BuildError::Memory(_)) if can_stream(&query) => Ok(Slice::Done(None)),
+                Err(error) => Err(error),
+            }
         })
     };
     Ok(match whole.await? {
         Some(reply) => Reply::Complete(reply),
         None => Reply::Large(Box::new(LargeRange::measure(api, view, query, header).await?)),
     })
+}
+
+/// A response that is being built in memory.
+struct BufferedRange {
+    read: RangeRead,
+    reply: RangeReply,
+}
+
+impl BufferedRange {
+    fn new(memory: &Budget, query: &Query, header: &pb::ResponseHeader) -> Self {
+        // A response that can be streamed leaves most of the budget to those that cannot.
+        let max_bytes = if can_stream(query) { memory.largest(Pool::Replies) / 8 } else { usize::MAX };
+        let mut reply = RangeReply::new(memory, max_bytes);
+        reply.header(header);
+        Self { read: RangeRead::new(query.clone()), reply }
+    }
+
+    fn step(
+        mut self,
+        published: &Published,
+        view: &ReadView,
+        mut effort: Effort,
+    ) -> Result<Slice<Box<Self>, Encoded>, BuildError> {
+        let progress = mvcc::read_past(published, view, self.read.query().revision, |view| {
+            self.read.step(&view.view, view.position, &mut self.reply, &mut effort)
+        })?;
+        match progress {
+            Progress::Paused => {
+                Ok(Slice::Paused { held_bytes: self.read.held_bytes() + self.reply.len(), state: Box::new(self) })
+            }
+            Progress::Declined => Err(self.reply.exhausted().into()),
+            Progress::Done(summary) => {
+                self.reply.summary(summary);
+                Ok(Slice::Done(self.reply.finish()?))
+            }
+        }
+    }
 }
 
 /// A response that is read twice: once for the length that gRPC sends first, and then in chunks as the client takes them.
@@ -125,15 +160,13 @@ pub(crate) struct LargeRange {
 impl LargeRange {
     async fn measure(api: &Api, view: Arc<ReadView>, query: Query, header: pb::ResponseHeader) -> Result<Self, Status> {
         let (start, guard) = RangeCursor::new(api.handle.published(), view, query);
-        let (mut cursor, mut length) = (start.clone(), 0);
+        let mut cursor = start.clone();
+        let mut length = 0;
         let Summary { count, more } = loop {
             let _acquisition = api.measuring.acquire().await;
             let slice = api.build(0, move |_| {
                 let mut bytes = 0;
                 let next = cursor.advance(|version| {
-                    if bytes >= MEASURE_BYTES {
-                        return ControlFlow::Break(());
-                    }
                     bytes += range_encoder::field_len(version);
                     ControlFlow::Continue(())
                 })?;
@@ -154,7 +187,9 @@ impl LargeRange {
     }
 
     pub(crate) async fn send(&self, api: &Api, out: &Outgoing) -> Result<(), Status> {
-        let (mut cursor, mut head, max_bytes) = (self.cursor.clone(), Some(self.head.clone()), api.chunk_bytes());
+        let mut cursor = self.cursor.clone();
+        let mut head = Some(self.head.clone());
+        let max_bytes = api.chunk_bytes();
         loop {
             let backlog = out.backlog.clone();
             let chunk = api.build(max_bytes, move |memory| {
@@ -170,7 +205,9 @@ impl LargeRange {
             if let Some(head) = head.take() {
                 out.start(self.length, head).await;
             }
-            out.send_chunks(chunk).await;
+            if chunk.len() > 0 {
+                out.send_chunks(chunk).await;
+            }
             let Next::More(next) = next else { return Ok(()) };
             cursor = *next;
             out.flush().await;
@@ -194,7 +231,7 @@ impl ReadCost {
         let few = query.count_only || (1..=INLINE_LIMIT).contains(&query.limit);
         match &query.range {
             KeyRange::One(_) => Self::Lookup,
-            // The count index covers only the current revision. A past read visits every key.
+            // A past read may need lookups for every key.
             _ if current && query.is_plain() && few => Self::Scan,
             _ => Self::Long,
         }
@@ -208,18 +245,4 @@ impl ReadCost {
             Self::Long => None,
         }
     }
-}
-
-fn read(
-    published: &Published,
-    view: &ReadView,
-    query: &Query,
-    header: &pb::ResponseHeader,
-    mut reply: RangeReply<'_>,
-) -> Result<(Encoded, Summary), BuildError> {
-    reply.header(header);
-    let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut reply);
-    let summary = mvcc::read_past(published, view, query.revision, read)?.ok_or_else(|| reply.exhausted())?;
-    reply.summary(summary);
-    Ok((reply.finish()?, summary))
 }

@@ -44,7 +44,7 @@ const KV_LEASE: u8 = 6 << 3;
 /// A RangeResponse built in chunks, which are never moved once full. Zero-valued fields are omitted, as in proto3.
 ///
 /// It is charged to the budget as it grows, and stops the read when it cannot grow.
-pub(crate) struct RangeReply<'m> {
+pub(crate) struct RangeReply {
     /// The first chunk, once `buffer` holds a later one.
     first: Option<BytesMut>,
     /// The chunks between `first` and `buffer`.
@@ -55,14 +55,14 @@ pub(crate) struct RangeReply<'m> {
     keys: usize,
     /// No key-value but the first may take the message beyond this length.
     max_bytes: usize,
-    memory: &'m Budget,
+    memory: Budget,
     charge: Option<Charge>,
     /// The part of the charge that a sort holds.
     sort_bytes: usize,
     exhausted: Option<Exhausted>,
 }
 
-impl Sink for RangeReply<'_> {
+impl Sink for RangeReply {
     fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
         let length = key_value_len(version);
         let whole = delimited_len(length);
@@ -88,8 +88,8 @@ impl Sink for RangeReply<'_> {
     }
 }
 
-impl<'m> RangeReply<'m> {
-    pub(crate) fn new(memory: &'m Budget, max_bytes: usize) -> Self {
+impl RangeReply {
+    pub(crate) fn new(memory: &Budget, max_bytes: usize) -> Self {
         /// A typical key and value (Kubernetes: about 1 KiB).
         const LIKELY: usize = 1024;
         let mut buffer = BytesMut::with_capacity(RESERVE + NUMBERS + LIKELY);
@@ -102,7 +102,7 @@ impl<'m> RangeReply<'m> {
             buffer,
             keys: 0,
             max_bytes,
-            memory,
+            memory: memory.clone(),
             charge: None,
             sort_bytes: 0,
             exhausted: None,

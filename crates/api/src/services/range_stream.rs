@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use conclave_state::{
     memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
-    mvcc::{self, Published, Query, ReadView, Sink, VersionRef},
+    mvcc::{self, Progress, Published, RangeRead, ReadView, Sink, VersionRef},
     state::{self, Request},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -12,6 +12,7 @@ use conclave_wire::etcdserverpb as pb;
 use super::{
     range_cursor::{Next, RangeCursor},
     range_encoder::{self, RangeReply},
+    slices::{self, SLICE, Slice},
 };
 use crate::{
     Api,
@@ -38,19 +39,25 @@ pub(crate) async fn range_stream(
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
     let view = api.reading(metadata, request.serializable, &requested).await?;
     let header = api.header(view.position.revision, api.handle.status().term);
-    let (query, published, max_bytes) = (state::query(&request)?, api.handle.published().clone(), api.chunk_bytes());
+    let query = state::query(&request)?;
+    let published = api.handle.published().clone();
+    let max_bytes = api.chunk_bytes();
+
     if query.sort.is_some() || query.count_only {
-        let backlog = out.backlog.clone();
-        let chunks = api.build(0, move |memory| {
-            let chunks = Chunks::new(memory, max_bytes).read(&published, &view, &query, &header)?;
-            Ok(chunks.into_iter().map(|chunk| chunk.pending_in(&backlog)).collect::<Vec<_>>())
+        let chunks = slices::run(api, None, move |memory, paused: Option<(Chunks, RangeRead)>| {
+            let (chunks, read) =
+                paused.unwrap_or_else(|| (Chunks::new(memory, max_bytes), RangeRead::new(query.clone())));
+            chunks.step(read, &published, &view, &header)
         });
-        for chunk in chunks.await? {
+        let chunks: Vec<_> = Box::pin(chunks).await?.into_iter().map(|chunk| chunk.pending_in(&out.backlog)).collect();
+        for chunk in chunks {
             out.send_encoded(chunk).await;
         }
         return Ok(());
     }
-    let ((mut cursor, _view), mut max_keys) = (RangeCursor::new(&published, view, query), FIRST_CHUNK);
+
+    let (mut cursor, _view) = RangeCursor::new(&published, view, query);
+    let mut max_keys = FIRST_CHUNK;
     loop {
         let backlog = out.backlog.clone();
         let chunk = api.build(max_bytes, move |memory| {
@@ -59,13 +66,18 @@ pub(crate) async fn range_stream(
             if let Next::Done(summary) = next {
                 chunk.header(&header);
                 chunk.summary(summary);
+            } else if chunk.keys() == 0 {
+                return Ok((None, next));
             }
-            Ok((chunk.finish_streamed()?.pending_in(&backlog), next))
+            Ok((Some(chunk.finish_streamed()?.pending_in(&backlog)), next))
         });
         let (chunk, next) = chunk.await?;
-        out.send_encoded(chunk).await;
+        if let Some(chunk) = chunk {
+            out.send_encoded(chunk).await;
+            max_keys = usize::MAX;
+        }
         let Next::More(next) = next else { return Ok(()) };
-        (cursor, max_keys) = (*next, usize::MAX);
+        cursor = *next;
         out.flush().await;
     }
 }
@@ -73,45 +85,57 @@ pub(crate) async fn range_stream(
 /// Builds all chunks at once, for a request with a sort target. Together they equal the response of Range.
 ///
 /// etcd sorts each chunk by itself and continues after its last key, so beyond the first chunk it repeats keys.
-struct Chunks<'m> {
-    memory: &'m Budget,
+struct Chunks {
+    memory: Budget,
     max_bytes: usize,
-    full: Vec<RangeReply<'m>>,
-    open: RangeReply<'m>,
+    full: Vec<RangeReply>,
+    open: RangeReply,
     sort: Charge,
     exhausted: Option<Exhausted>,
 }
 
-impl<'m> Chunks<'m> {
-    fn new(memory: &'m Budget, max_bytes: usize) -> Self {
-        let (open, sort) = (RangeReply::new(memory, max_bytes), memory.empty(Pool::Replies));
-        Self { memory, max_bytes, full: Vec::new(), open, sort, exhausted: None }
+impl Chunks {
+    fn new(memory: &Budget, max_bytes: usize) -> Self {
+        let open = RangeReply::new(memory, max_bytes);
+        let sort = memory.empty(Pool::Replies);
+        Self { memory: memory.clone(), max_bytes, full: Vec::new(), open, sort, exhausted: None }
     }
 
-    fn read(
+    fn step(
         mut self,
+        mut read: RangeRead,
         published: &Published,
         view: &ReadView,
-        query: &Query,
         header: &pb::ResponseHeader,
-    ) -> Result<Vec<Encoded>, BuildError> {
-        let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut self);
-        let Some(summary) = mvcc::read_past(published, view, query.revision, read)? else {
-            // The chunks take about as much as the sort.
-            let requested = 2 * self.sort.bytes();
-            let permanent = requested > self.memory.largest(Pool::Replies);
-            return Err(self.exhausted.unwrap_or(Exhausted { requested, permanent, ..self.open.exhausted() }).into());
-        };
-        self.open.header(header);
-        self.open.summary(summary);
-        self.full.into_iter().chain([self.open]).map(|chunk| Ok(chunk.finish_streamed()?)).collect()
+    ) -> Result<Slice<(Self, RangeRead), Vec<Encoded>>, BuildError> {
+        let mut effort = SLICE;
+        let progress = mvcc::read_past(published, view, read.query().revision, |view| {
+            read.step(&view.view, view.position, &mut self, &mut effort)
+        })?;
+
+        let held_bytes = self.sort.bytes() + self.full.iter().map(RangeReply::len).sum::<usize>() + self.open.len();
+        match progress {
+            Progress::Paused => Ok(Slice::Paused { held_bytes, state: (self, read) }),
+            Progress::Declined => {
+                // The chunks take about as much as the sort, or more if it has left out the values.
+                let requested = (2 * self.sort.bytes()).max(held_bytes + self.max_bytes);
+                let permanent = requested > self.memory.largest(Pool::Replies);
+                Err(self.exhausted.unwrap_or(Exhausted { requested, permanent, ..self.open.exhausted() }).into())
+            }
+            Progress::Done(summary) => {
+                self.open.header(header);
+                self.open.summary(summary);
+                let chunks = self.full.into_iter().chain([self.open]).map(RangeReply::finish_streamed);
+                Ok(Slice::Done(chunks.collect::<Result<_, Status>>()?))
+            }
+        }
     }
 }
 
-impl Sink for Chunks<'_> {
+impl Sink for Chunks {
     fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
         if self.open.keys() > 0 && self.open.len() + range_encoder::field_len(version) > self.max_bytes {
-            self.full.push(std::mem::replace(&mut self.open, RangeReply::new(self.memory, self.max_bytes)));
+            self.full.push(std::mem::replace(&mut self.open, RangeReply::new(&self.memory, self.max_bytes)));
         }
         self.open.push(version)
     }
