@@ -78,7 +78,8 @@ impl Ticks {
     }
 }
 
-fn read(path: &Path) -> Result<f64> {
+/// Returns the microseconds in a `schedstat` file.
+pub(super) fn read(path: &Path) -> Result<f64> {
     let text = fs::read_to_string(path).context("read the scheduler's count")?;
     let ns: u64 = text.split_whitespace().next().context("an empty count")?.parse()?;
     Ok(ns as f64 / 1e3)

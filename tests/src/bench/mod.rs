@@ -21,6 +21,7 @@ mod flood;
 mod floors;
 mod goals;
 mod guarded;
+mod history;
 mod leases;
 pub mod lock_costs;
 mod locks;
@@ -56,6 +57,7 @@ const PAGES: &[(&str, Measure)] = &[
     ("small-calls", one::small_calls),
     ("flood", flood::run),
     ("goals", goals::run),
+    ("history", history::run),
     ("slow-disk", slow_disk::run),
     ("one-member", one::run),
     ("three-members", three::run),
