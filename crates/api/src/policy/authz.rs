@@ -185,8 +185,9 @@ impl Api {
         let request = Request::WriteLease(session);
         let check = |view: Arc<ReadView>| {
             if let Some(caller) = metadata.caller.as_ref().filter(|_| view.guarded && metadata.token.is_some()) {
-                let user = auth::user(&view.view, &caller.user).ok_or(Error::InvalidAuthToken)?;
-                if caller.auth_revision < user.since.max(auth::status(&view.view).tokens_since) {
+                let account = auth::account(&view.view, &caller.user);
+                let user = account.user.as_ref().ok_or(Error::InvalidAuthToken)?;
+                if caller.auth_revision < user.since.max(account.status.tokens_since) {
                     return Err(Error::InvalidAuthToken);
                 }
             }
@@ -269,7 +270,8 @@ impl Api {
     /// Permissions are still checked at the current auth revision.
     fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
         if let Some(known) = metadata.caller.as_ref().filter(|_| view.guarded) {
-            return Ok(Some(Caller { auth_revision: auth::status(&view.view).revision, ..known.clone() }));
+            let auth_revision = auth::account(&view.view, &known.user).status.revision;
+            return Ok(Some(Caller { auth_revision, ..known.clone() }));
         }
         if !view.guarded {
             return without_auth(metadata);
@@ -286,10 +288,10 @@ impl Api {
         }
         let (hash, index) = tokens::parse(token).ok_or(Error::InvalidAuthToken)?;
         let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
-        let status = auth::status(&view.view);
-        if !issued.holds(status, auth::user(&view.view, &issued.user).as_ref()) {
+        let account = auth::account(&view.view, &issued.user);
+        if !issued.holds(account.status, account.user.as_ref()) {
             return Err(Error::InvalidAuthToken);
         }
-        Ok(Some(Caller { user: issued.user, auth_revision: status.revision }))
+        Ok(Some(Caller { user: issued.user, auth_revision: account.status.revision }))
     }
 }
