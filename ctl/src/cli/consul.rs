@@ -26,6 +26,61 @@ Examples:
 
 Run it on the services' machine. It runs their HTTP, TCP and script checks. SIGHUP reloads the files.")]
     Register(ConsulRegister),
+    /// Manage the tokens with which Consul's clients authenticate
+    #[command(subcommand)]
+    Token(ConsulToken),
+}
+
+/// `consul token`
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum ConsulToken {
+    /// Create a token for a user, and print its secret
+    #[command(after_help = "\
+Examples:
+  conclavectl consul token create alice
+  conclavectl consul token create vault --rules=vault.hcl")]
+    Create(TokenUser),
+    /// Give a user the secret of an existing token, so that programs keep their settings
+    #[command(after_help = "\
+Examples:
+  conclavectl consul token import vault --rules=vault.hcl
+  conclavectl consul token import vault --from=consul1:8500 --accessor=6a1253d2-1785-24fd-91c2-f8e78c745511
+
+Without --from, the secret is read from standard input.")]
+    Import {
+        #[command(flatten)]
+        target: TokenUser,
+        /// Read the secret and its rules from this Consul agent, with a management token in CONSUL_HTTP_TOKEN
+        #[arg(long, value_name = "SOURCE", requires = "accessor")]
+        from: Option<String>,
+        /// The token's accessor ID in Consul
+        #[arg(long, value_name = "ID", requires = "from")]
+        accessor: Option<String>,
+    },
+    /// List the IDs and users of the tokens
+    #[command(after_help = "\
+Examples:
+  conclavectl consul token list")]
+    List,
+    /// Revoke a token; its user remains
+    #[command(after_help = "\
+Examples:
+  conclavectl consul token delete 9f86d081-884c-7d65-9a2f-eaa0c55ad015")]
+    Delete {
+        /// The ID that `list` shows
+        #[arg(value_name = "ID")]
+        id: String,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct TokenUser {
+    /// The user whose permissions the token has
+    #[arg(value_name = "USER")]
+    pub(crate) name: String,
+    /// A Consul policy in HCL or JSON; creates the user or replaces its rules, and may be repeated
+    #[arg(long, value_name = "FILE")]
+    pub(crate) rules: Vec<PathBuf>,
 }
 
 #[derive(Clone, Debug, Args)]

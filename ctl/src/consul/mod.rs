@@ -1,10 +1,12 @@
 //! Consul's side of a move: its HTTP API, its configuration files, and the checks that its agent runs.
 
+mod acl_rules;
 mod api;
 mod definitions;
 pub(crate) mod hcl;
 mod local_check;
 
+pub(crate) use acl_rules::Rules;
 pub(crate) use api::{Api, ApiError, encoded};
 pub(crate) use definitions::{Definition, Definitions, Kind};
 pub(crate) use local_check::LocalCheck;

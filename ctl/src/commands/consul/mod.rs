@@ -2,6 +2,7 @@
 
 mod import;
 mod register;
+mod token;
 
 use super::Session;
 use crate::{
@@ -17,6 +18,7 @@ pub(super) async fn run(globals: &Globals, command: Consul) -> Result<(), Failur
     }
     match command {
         Consul::Import(args) => import::run(&session, &args).await,
+        Consul::Token(command) => token::run(&session, command).await,
         Consul::Register(args) => register::run(&session, &args).await,
     }
 }

@@ -1,0 +1,259 @@
+//! `consul token`: manages the tokens of Consul's clients. Each step can be repeated, and a token becomes valid in the last.
+
+use std::path::PathBuf;
+
+use conclave_state::{auth::FixedToken, error::Error};
+use conclave_wire::{
+    authpb::{Permission, UserAddOptions},
+    etcdserverpb::{self as pb, auth_client::AuthClient},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    cli::consul::{ConsulToken, TokenUser},
+    client::{Client, Repeat, prompt_password},
+    commands::{Session, rpc},
+    consul::{Api, Rules, encoded, text},
+    failure::{Failure, code},
+    print::{Format, draw, emit, quote},
+};
+
+pub(super) async fn run(session: &Session, command: ConsulToken) -> Result<(), Failure> {
+    let is_json = matches!(session.printer.format, Format::Json);
+    let print = |json: Value, plain: String| emit(if is_json { format!("{json}\n") } else { plain }.as_bytes());
+    let describe = |token: &FixedToken| json!({ "id": token.accessor_id(), "user": token.user });
+    let mut tokens = Tokens { client: session.client() };
+    match command {
+        ConsulToken::Create(TokenUser { name, rules }) => {
+            let secret = random_secret();
+            let token = FixedToken::new(&secret, &name);
+            tokens.issue(&token, read_rules(&rules)?).await?;
+            print(json!({ "id": token.accessor_id(), "user": name, "secret": secret }), format!("{secret}\n"))
+        }
+        ConsulToken::Import { target: TokenUser { name, rules }, from, accessor } => {
+            let mut rules = read_rules(&rules)?;
+            let secret = match from.zip(accessor) {
+                Some((source, accessor)) => {
+                    let consul = Api::consul(&source, tokens.client.config.command_timeout)?;
+                    fetch(&consul, &accessor, rules.get_or_insert_default()).await?
+                }
+                None => prompt_password("Secret: ")
+                    .map_err(|error| Failure::new(code::INVALID_INPUT, format!("cannot read the secret: {error}")))?,
+            };
+            let token = FixedToken::new(check_secret(secret.trim())?, &name);
+            tokens.issue(&token, rules).await?;
+            print(describe(&token), format!("Token {} imported\n", token.accessor_id()))
+        }
+        ConsulToken::List => {
+            let valid = tokens.valid().await?;
+            let rows: Vec<_> =
+                valid.iter().map(|token| vec![token.accessor_id(), quote(token.user.as_bytes())]).collect();
+            print(valid.iter().map(describe).collect(), draw(&["ID", "USER"], &rows))
+        }
+        ConsulToken::Delete { id } => {
+            tokens.delete(&id).await?;
+            print(json!({ "id": id }), format!("Token {id} deleted\n"))
+        }
+    }
+}
+
+/// Some programs require a secret in the form of a UUID.
+fn random_secret() -> String {
+    let hex = format!("{:032x}", rand::random::<u128>());
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|digits| &hex[digits]).join("-")
+}
+
+fn check_secret(secret: &str) -> Result<&str, Failure> {
+    // The server reads a token with a colon as USER:PASSWORD.
+    if secret.is_empty() || !secret.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':') {
+        return Err(Failure::new(code::INVALID_INPUT, "a secret must be printable ASCII without spaces or colons"));
+    }
+    Ok(secret)
+}
+
+fn read_rules(paths: &[PathBuf]) -> Result<Option<Rules>, Failure> {
+    let mut rules = Rules::default();
+    for path in paths {
+        let added =
+            std::fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|source| rules.add(&source));
+        added.map_err(|reason| Failure::new(code::INVALID_INPUT, format!("{}: {reason}", path.display())))?;
+    }
+    Ok((!paths.is_empty()).then_some(rules))
+}
+
+/// Reads a token from Consul. Adds the rules of its policies, roles and service identities, and returns its secret.
+async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String, Failure> {
+    let read = async |kind: &str, id: &str| -> Result<Value, Failure> {
+        let found: Value = consul.get(&format!("acl/{kind}/{}", encoded(id))).await?;
+        if found.is_object() {
+            Ok(found)
+        } else {
+            Err(Failure::new(code::ERROR, format!("Consul has no {kind} {id:?}")))
+        }
+    };
+    let list = |object: &Value, field: &str| object[field].as_array().cloned().unwrap_or_default();
+    let refused = |reason: &str| Failure::new(code::ERROR, format!("cannot import the token: {reason}"));
+
+    let token = read("token", accessor).await?;
+    let secret = text(&token, "SecretID").to_owned();
+    if secret == "<hidden>" {
+        return Err(refused("Consul hides its secret; CONSUL_HTTP_TOKEN needs acl = \"write\""));
+    }
+    if !text(&token, "ExpirationTime").is_empty() {
+        return Err(refused("it expires, and an imported token would not"));
+    }
+    if !text(&token, "Rules").is_empty() {
+        return Err(refused("it has legacy rules; translate them with `consul acl translate-rules`, and pass --rules"));
+    }
+
+    let mut holders = Vec::new();
+    for role in list(&token, "Roles") {
+        holders.push(read("role", text(&role, "ID")).await?);
+    }
+    let datacenter = consul.get::<Value>("agent/self").await?["Config"]["Datacenter"].clone();
+    let applies =
+        |item: &Value| list(item, "Datacenters").is_empty() || list(item, "Datacenters").contains(&datacenter);
+    for holder in holders.iter().chain([&token]) {
+        for link in list(holder, "Policies") {
+            let policy = read("policy", text(&link, "ID")).await?;
+            if applies(&policy) {
+                rules.add(text(&policy, "Rules")).map_err(|reason| refused(&reason))?;
+            }
+        }
+        for identity in list(holder, "ServiceIdentities").iter().filter(|identity| applies(identity)) {
+            let name = text(identity, "ServiceName");
+            let policy =
+                json!({ "service": { name: { "policy": "write" } }, "service_prefix": { "": { "policy": "read" } } });
+            rules.add(&policy.to_string()).map_err(|reason| refused(&reason))?;
+        }
+        let unsupported =
+            ["NodeIdentities", "TemplatedPolicies"].into_iter().filter(|field| !list(holder, field).is_empty());
+        rules.left_out.extend(unsupported.map(str::to_owned));
+    }
+    Ok(secret)
+}
+
+/// Turns the `expected` error into `None`.
+fn unless<T>(expected: Error, result: Result<T, impl Into<Failure>>) -> Result<Option<T>, Failure> {
+    let result: Result<T, Failure> = result.map_err(Into::into);
+    match result {
+        Err(failure) if failure.text().contains(expected.text()) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+struct Tokens {
+    client: Client,
+}
+
+impl Tokens {
+    /// Includes the tokens whose user was deleted or has lost the role.
+    async fn all(&mut self) -> Result<Vec<FixedToken>, Failure> {
+        let roles = rpc!(self.client, Repeat::Yes, AuthClient.role_list, pb::AuthRoleListRequest {})?.roles;
+        Ok(roles.iter().filter_map(|role| FixedToken::from_role(role)).collect())
+    }
+
+    async fn roles_of(&mut self, user: &str) -> Result<Option<Vec<String>>, Failure> {
+        let request = pb::AuthUserGetRequest { name: user.to_owned() };
+        let found = unless(Error::UserNotFound, rpc!(self.client, Repeat::Yes, AuthClient.user_get, request))?;
+        Ok(found.map(|user| user.roles))
+    }
+
+    async fn is_valid(&mut self, token: &FixedToken) -> Result<bool, Failure> {
+        Ok(self.roles_of(&token.user).await?.is_some_and(|roles| roles.contains(&token.role())))
+    }
+
+    async fn valid(&mut self) -> Result<Vec<FixedToken>, Failure> {
+        let mut valid = Vec::new();
+        for token in self.all().await? {
+            if self.is_valid(&token).await? {
+                valid.push(token);
+            }
+        }
+        valid.sort_by(|a, b| a.user.cmp(&b.user));
+        Ok(valid)
+    }
+
+    async fn delete(&mut self, id: &str) -> Result<(), Failure> {
+        let mut found = self.all().await?;
+        found.retain(|token| token.accessor_id() == id);
+        if found.is_empty() {
+            // The argument is not repeated, because it may be a secret.
+            return Err(Failure::new(code::ERROR, "no token has this ID"));
+        }
+        for token in found {
+            let request = pb::AuthRoleDeleteRequest { role: token.role() };
+            unless(Error::RoleNotFound, rpc!(self.client, Repeat::Yes, AuthClient.role_delete, request))?;
+        }
+        Ok(())
+    }
+
+    async fn issue(&mut self, token: &FixedToken, rules: Option<Rules>) -> Result<(), Failure> {
+        let user = &token.user;
+        for other in self.all().await? {
+            if other.digest == token.digest && other.user != *user && self.is_valid(&other).await? {
+                return Err(Failure::new(code::ERROR, format!("the user {:?} already has this secret", other.user)));
+            }
+        }
+        match (rules, self.roles_of(user).await?) {
+            (Some(rules), roles) => self.set_rules(user, &roles.unwrap_or_default(), rules).await?,
+            (None, Some(_)) => {}
+            (None, None) => {
+                return Err(Failure::new(code::ERROR, format!("there is no user {user:?}")).hint("--rules creates it."));
+            }
+        }
+
+        self.add_role(user, &token.role()).await?;
+        if !rpc!(self.client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?.enabled {
+            eprintln!("Warning: authentication is off, so the cluster does not check tokens yet");
+        }
+        Ok(())
+    }
+
+    /// Creates the user if necessary, and gives it exactly the permissions of the rules.
+    async fn set_rules(&mut self, user: &str, roles: &[String], mut rules: Rules) -> Result<(), Failure> {
+        let role = format!("consul-rules:{user}");
+        if let Some(other) = roles.iter().find(|other| **other != role && FixedToken::from_role(other).is_none()) {
+            let text = format!("the user {user:?} has the role {other:?}, so the token would exceed its rules");
+            return Err(Failure::new(code::ERROR, text).hint("Choose a new user name."));
+        }
+
+        let options = Some(UserAddOptions { no_password: true });
+        let request = pb::AuthUserAddRequest { name: user.to_owned(), options, ..Default::default() };
+        unless(Error::UserAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.user_add, request))?;
+        self.add_role(user, &role).await?;
+        self.set_permissions(&role, &rules.permissions()).await?;
+        for rule in rules.left_out {
+            eprintln!("Left out: {rule}");
+        }
+        Ok(())
+    }
+
+    async fn add_role(&mut self, user: &str, role: &str) -> Result<(), Failure> {
+        let request = pb::AuthRoleAddRequest { name: role.to_owned() };
+        unless(Error::RoleAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.role_add, request))?;
+        let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
+        rpc!(self.client, Repeat::Yes, AuthClient.user_grant_role, request)?;
+        Ok(())
+    }
+
+    /// Grants before it revokes, so that running programs keep what both versions allow.
+    async fn set_permissions(&mut self, role: &str, wanted: &[Permission]) -> Result<(), Failure> {
+        let request = pb::AuthRoleGetRequest { role: role.to_owned() };
+        let former = rpc!(self.client, Repeat::Yes, AuthClient.role_get, request)?.perm;
+        for permission in wanted.iter().filter(|permission| !former.contains(permission)) {
+            let request = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(permission.clone()) };
+            rpc!(self.client, Repeat::Yes, AuthClient.role_grant_permission, request)?;
+        }
+        for Permission { key, range_end, .. } in former {
+            if !wanted.iter().any(|kept| kept.key == key && kept.range_end == range_end) {
+                let request = pb::AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end };
+                unless(
+                    Error::PermissionNotGranted,
+                    rpc!(self.client, Repeat::Yes, AuthClient.role_revoke_permission, request),
+                )?;
+            }
+        }
+        Ok(())
+    }
+}

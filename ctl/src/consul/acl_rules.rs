@@ -1,0 +1,189 @@
+//! Translates the rules of Consul's ACL policies into permissions. A rule without an equivalent is left out, not widened.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use conclave_state::state::prefix_end;
+use conclave_wire::authpb::{Permission, permission::Type};
+use serde_json::Value;
+
+use super::hcl;
+
+const KEY_PREFIX: &str = "/consul/kv/";
+const ALL_SERVICES: &str = "*";
+
+/// In order of precedence among rules for the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Policy {
+    Read,
+    Write,
+    Deny,
+}
+
+impl Policy {
+    fn permission(self, key: Bytes, range_end: Bytes) -> Option<Permission> {
+        let perm_type = match self {
+            Self::Read => Type::Read,
+            Self::Write => Type::Readwrite,
+            Self::Deny => return None,
+        };
+        Some(Permission { perm_type: perm_type.into(), key, range_end })
+    }
+}
+
+/// The merged rules of a token's policies.
+#[derive(Debug, Default)]
+pub(crate) struct Rules {
+    keys: BTreeMap<String, Policy>,
+    key_prefixes: BTreeMap<String, Policy>,
+    services: BTreeMap<String, Policy>,
+    service_prefixes: BTreeMap<String, Policy>,
+    /// Describes the rules that have no equivalent.
+    pub(crate) left_out: BTreeSet<String>,
+}
+
+impl Rules {
+    /// Adds a policy in HCL or JSON.
+    pub(crate) fn add(&mut self, source: &str) -> Result<(), String> {
+        let source = source.trim_start_matches('\u{feff}');
+        let policy: Value = if source.trim_start().starts_with('{') {
+            serde_json::from_str(source).map_err(|error| error.to_string())?
+        } else {
+            hcl::parse(source)?
+        };
+
+        for (resource, blocks) in policy.as_object().into_iter().flatten() {
+            let rules = match resource.to_ascii_lowercase().as_str() {
+                "key" => &mut self.keys,
+                "key_prefix" => &mut self.key_prefixes,
+                "service" => &mut self.services,
+                "service_prefix" => &mut self.service_prefixes,
+                // The right to use sessions follows from the right to write keys.
+                "session" | "session_prefix" => continue,
+                _ => {
+                    self.left_out.insert(format!("the rules for {resource:?}"));
+                    continue;
+                }
+            };
+            for block in hcl::as_list(blocks.clone()) {
+                let named = block.as_object().ok_or_else(|| format!("{resource} must be a block with a name"))?;
+                for (name, settings) in named {
+                    let policy = policy_of(settings)
+                        .ok_or_else(|| format!("{resource} {name:?} needs a policy of read, list, write or deny"))?;
+                    rules.entry(name.clone()).and_modify(|earlier| *earlier = policy.max(*earlier)).or_insert(policy);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn permissions(&mut self) -> Vec<Permission> {
+        [self.key_permissions(), self.service_permissions()].concat()
+    }
+
+    /// Splits the keys into ranges in which one rule applies: that for the exact key, or else for the longest prefix.
+    fn key_permissions(&self) -> Vec<Permission> {
+        let stored = |name: &str| Bytes::from(format!("{KEY_PREFIX}{name}"));
+        let prefixes =
+            self.key_prefixes.iter().map(|(name, policy)| (stored(name)..prefix_end(&stored(name)), *policy));
+        let keys = self.keys.iter().map(|(name, policy)| (stored(name)..stored(&format!("{name}\0")), *policy));
+        // Of the rules that cover a key, the most specific is last.
+        let rules: Vec<_> = prefixes.chain(keys).collect();
+
+        let bounds: BTreeSet<&Bytes> = rules.iter().flat_map(|(range, _)| [&range.start, &range.end]).collect();
+        let permission = |(&from, &to): (&&Bytes, &&Bytes)| {
+            let (_, policy) = rules.iter().rfind(|(range, _)| range.contains(from))?;
+            policy.permission(from.clone(), to.clone())
+        };
+        bounds.iter().zip(bounds.iter().skip(1)).filter_map(permission).collect()
+    }
+
+    fn service_permissions(&mut self) -> Vec<Permission> {
+        let mut granted = Vec::new();
+        for (prefix, policy) in self.service_prefixes.iter().filter(|(_, policy)| **policy != Policy::Deny) {
+            // The permission on all services has no exceptions.
+            let mut all = self.services.values().chain(self.service_prefixes.values());
+            if prefix.is_empty() && all.all(|other| other == policy || *other == Policy::Write) {
+                granted.push((ALL_SERVICES, *policy));
+            } else {
+                self.left_out.insert(format!("service_prefix {prefix:?}: a permission covers one service or all"));
+            }
+        }
+        for (name, policy) in self.services.iter().filter(|(_, policy)| **policy != Policy::Deny) {
+            // The key prefix of any other name could cover more than the service.
+            if name.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && !name.contains(['/', '%'])
+                && name != "conclave"
+            {
+                granted.push((name.as_str(), *policy));
+            } else {
+                self.left_out.insert(format!("service {name:?}"));
+            }
+        }
+
+        let permission = |(name, policy): (&str, Policy)| {
+            let prefix = Bytes::from(format!("{name}/"));
+            policy.permission(prefix.clone(), prefix_end(&prefix))
+        };
+        granted.into_iter().filter_map(permission).collect()
+    }
+}
+
+fn policy_of(settings: &Value) -> Option<Policy> {
+    let parse = |settings: Value| {
+        let (_, policy) = settings.as_object()?.iter().find(|(field, _)| field.eq_ignore_ascii_case("policy"))?;
+        match policy.as_str()? {
+            "read" | "list" => Some(Policy::Read),
+            "write" => Some(Policy::Write),
+            "deny" => Some(Policy::Deny),
+            _ => None,
+        }
+    };
+    hcl::as_list(settings.clone()).into_iter().map(parse).collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn access(rules: &mut Rules, key: &str) -> Option<Type> {
+        let covers =
+            |permission: &Permission| (&permission.key[..]..&permission.range_end[..]).contains(&key.as_bytes());
+        rules.permissions().into_iter().find(covers).map(|permission| permission.perm_type())
+    }
+
+    #[test]
+    fn the_most_specific_rule_decides_and_deny_wins_a_tie() -> Result<(), String> {
+        let mut rules = Rules::default();
+        rules.add("\u{feff}key_prefix \"\" { policy = \"read\" }\r\nkey_prefix \"a/\" { policy = \"write\" }")?;
+        rules.add(r#"key_prefix "a/s" { policy = "deny" } key "a/s" { policy = "read" } operator = "read""#)?;
+        rules.add(r#"{"key_prefix": {"a/s": {"policy": "write"}}}"#)?;
+
+        let found =
+            ["", "a", "a/", "a/s", "a/s1", "a/t", "b"].map(|key| access(&mut rules, &format!("{KEY_PREFIX}{key}")));
+        let [read, write] = [Type::Read, Type::Readwrite].map(Some);
+        assert_eq!(found, [read, read, write, read, None, write, read]);
+        assert_eq!(access(&mut rules, "/consul/~state/"), None);
+        assert_eq!(Vec::from_iter(rules.left_out), [r#"the rules for "operator""#]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_rule_for_all_services_is_left_out_if_it_has_an_exception() -> Result<(), String> {
+        let mut rules = Rules::default();
+        rules.add(r#"service_prefix "" { policy = "read" } service "web" { policy = "write" }"#)?;
+        assert_eq!(["*/", "web/"].map(|key| access(&mut rules, key)), [Some(Type::Read), Some(Type::Readwrite)]);
+
+        rules.add(r#"service "vault" { policy = "deny" } service "" { policy = "write" }"#)?;
+        assert_eq!(["*/", "/registry"].map(|key| access(&mut rules, key)), [None, None]);
+        assert_eq!(rules.left_out.len(), 2);
+        Ok(())
+    }
+
+    #[test]
+    fn malformed_rules_are_rejected() {
+        for source in [r#"key "a" { policy = "all" }"#, r#"key "a" {}"#, r#"key = "read""#, "key {", "{"] {
+            assert!(Rules::default().add(source).is_err(), "{source}");
+        }
+    }
+}
