@@ -54,8 +54,8 @@ use tokio::sync::{Semaphore, watch::Receiver};
 use self::traces::Traces;
 
 pub use admission::{
-    Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, Operation, OperationKind, Outcome, Principal,
-    Protocol, Sender,
+    Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, KeyChange, KeyFeed, Operation, OperationKind,
+    Outcome, Principal, Protocol, ReadMeter, Sender,
 };
 pub use call::{Call, check_headers, is_grpc, is_watch, within};
 pub use inspect::{

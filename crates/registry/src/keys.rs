@@ -28,7 +28,7 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
 /// Whether only the root role may write `key` directly, because the server acts on its value.
 #[must_use]
 pub fn is_reserved(key: &[u8]) -> bool {
-    [REGISTRATIONS, HEARTBEATS, EXPOSED].iter().any(|prefix| key.starts_with(prefix))
+    [REGISTRATIONS, HEARTBEATS, EXPOSED, crate::consul_records::RECORDS].iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// Returns the service that a stored key registers, exposes or gives an endpoint.

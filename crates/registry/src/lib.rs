@@ -14,6 +14,7 @@
 
 mod catalog;
 mod change;
+pub mod consul_records;
 mod error;
 mod essential;
 mod follower;

@@ -1,7 +1,7 @@
 //! A request that a [`super::Gate`] has admitted, from its start to its record.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, OnceCell},
     future::poll_fn,
     pin::Pin,
     rc::Rc,
@@ -34,6 +34,8 @@ pub struct Admitted {
     name: &'static str,
     /// Empty unless the audit log or a load report needs it.
     key: String,
+    /// The audited operations of a request that names its keys in its body.
+    operations: OnceCell<Vec<(&'static str, String)>>,
     credential_kind: Option<&'static str>,
     started: Instant,
     /// The time that the client asked to wait.
@@ -72,6 +74,7 @@ impl Admitted {
             principal: Principal::UNRESTRICTED,
             name: operation.name,
             key: if needs_key { operation.key.to_string() } else { String::new() },
+            operations: OnceCell::new(),
             credential_kind: credentials.token.as_ref().map(|_| "token").or(certified.map(|_| "certificate")),
             started: Instant::now(),
             waited: Cell::default(),
@@ -134,6 +137,13 @@ impl Admitted {
         }
     }
 
+    /// Gives the audit log the kind and key of each of the request's operations.
+    pub fn name_operations<'a>(&self, operations: impl Iterator<Item = (&'static str, &'a str)>) {
+        if self.api.admission.audit().is_some() {
+            self.operations.get_or_init(|| operations.map(|(kind, key)| (kind, key.to_owned())).collect());
+        }
+    }
+
     /// Sets the outcome of the request.
     pub fn end(&self, code: Code) {
         self.code.set(code);
@@ -149,6 +159,8 @@ impl Admitted {
         let sender = self.ticket.sender();
         let is_read = self.kind != OperationKind::Write;
         let operations = [(if is_read { "read" } else { "write" }, self.key.as_str())];
+        let named: Vec<_> =
+            self.operations.get().into_iter().flatten().map(|(kind, key)| (*kind, key.as_str())).collect();
         audit.record(&ForeignCall {
             member: self.api.member,
             origin: sender.origin,
@@ -156,7 +168,7 @@ impl Admitted {
             credential_kind: self.credential_kind,
             service: sender.protocol.name(),
             method: self.name,
-            operations: if self.key.is_empty() { &[] } else { &operations },
+            operations: if self.key.is_empty() { &named[..] } else { &operations[..] },
             is_read,
             is_denied: outcome == Outcome::Denied,
             error: (code != Code::Ok).then(|| format!("{code:?}")),

@@ -4,7 +4,12 @@ use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Ar
 
 use conclave_net::tls::PresentedCertificate;
 use conclave_node::handle::Handle;
-use conclave_state::{auth, error::Code, mvcc::ReadView, state::Request};
+use conclave_state::{
+    auth::{self, FixedToken},
+    error::Code,
+    mvcc::ReadView,
+    state::Request,
+};
 use conclave_wire::etcdserverpb::AuthenticateRequest;
 use ring::digest::{SHA256, digest};
 
@@ -71,7 +76,11 @@ impl Identities {
         let current = match principal.caller() {
             Some(_) if !self.api.is_guarded() && !self.api.limits.pre_auth.admits_all() => return Err(AUTH_IS_OFF),
             _ if !self.api.is_guarded() => Some(Principal::UNRESTRICTED),
-            Some(caller) => self.principal(&caller.user, Some(caller.auth_revision)),
+            Some(caller) => match principal.fixed_token() {
+                Some(token) if token.is_valid(&self.handle().read_view().view) => self.by_fixed_token(token.clone()),
+                Some(_) => None,
+                None => self.principal(&caller.user, Some(caller.auth_revision)),
+            },
             None => None,
         };
         current.ok_or(BAD_CREDENTIALS)
@@ -95,11 +104,16 @@ impl Identities {
         self.handle().read_view()
     }
 
+    fn by_fixed_token(&self, token: FixedToken) -> Option<Principal> {
+        let principal = self.principal(&token.user, None)?;
+        Some(Principal { fixed_token: Some(Arc::new(token)), ..principal })
+    }
+
     async fn by_token(&self, token: &str) -> Option<Principal> {
         let metadata = Metadata { token: Some(token.parse().ok()?), ..Metadata::default() };
-        let identify = |view: Arc<ReadView>| {
-            let caller = self.api.authorize_in_view(&view, &metadata, &Request::AnyUser).ok()??;
-            self.principal(&caller.user, Some(caller.auth_revision))
+        let identify = |view: Arc<ReadView>| match self.api.authorize_in_view(&view, &metadata, &Request::AnyUser) {
+            Ok(Some(caller)) => self.principal(&caller.user, Some(caller.auth_revision)),
+            _ => self.by_fixed_token(FixedToken::find(&view.view, token)?),
         };
         match identify(self.handle().read_view()) {
             Some(principal) => Some(principal),

@@ -27,6 +27,7 @@ mod json_reply;
 mod member;
 mod principal;
 mod request;
+mod store;
 pub(crate) mod ticket;
 
 pub use admitted::Admitted;
@@ -36,3 +37,4 @@ pub use json_reply::JsonReply;
 pub use member::Admission;
 pub use principal::Principal;
 pub use request::{Completed, Cost, Operation, OperationKind, Outcome, Protocol, Sender};
+pub use store::{KeyChange, KeyFeed, ReadMeter};

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use conclave_state::{
-    auth::{self, Access, PermittedRanges},
+    auth::{self, Access, FixedToken, PermittedRanges},
     mvcc::ReadView,
 };
 use conclave_storage::types::LogIndex;
@@ -29,16 +29,17 @@ pub(super) struct Grants {
 pub struct Principal {
     /// `None` while authentication is disabled.
     pub(super) grants: Option<Arc<Grants>>,
+    pub(super) fixed_token: Option<Arc<FixedToken>>,
 }
 
 impl Principal {
-    pub(crate) const UNRESTRICTED: Self = Self { grants: None };
+    pub(crate) const UNRESTRICTED: Self = Self { grants: None, fixed_token: None };
 
     /// A caller without any permission.
     pub(super) fn nobody() -> Self {
         let nothing = || Some(PermittedRanges::default());
         let grants = Grants { caller: Caller::default(), since: 0, readable: nothing(), writable: nothing() };
-        Self { grants: Some(Arc::new(grants)) }
+        Self { grants: Some(Arc::new(grants)), fixed_token: None }
     }
 
     /// Returns `None` if the user does not exist or has changed its password since the caller was authenticated.
@@ -47,7 +48,7 @@ impl Principal {
         let ranges = |access| (!user.is_root()).then(|| PermittedRanges::of(&view.view, &user, access));
         let grants =
             Grants { caller, since: user.since, readable: ranges(Access::Read), writable: ranges(Access::Write) };
-        Some(Self { grants: Some(Arc::new(grants)) })
+        Some(Self { grants: Some(Arc::new(grants)), fixed_token: None })
     }
 
     #[must_use]
@@ -64,6 +65,24 @@ impl Principal {
     #[must_use]
     pub fn may_read_all(&self) -> bool {
         self.readable().is_none_or(all_services::covers_all)
+    }
+
+    /// Returns the caller's name and record, if its credentials are valid in `view`.
+    #[must_use]
+    pub fn user_in(&self, view: &ReadView) -> Option<(&str, auth::User)> {
+        let caller = self.caller()?;
+        let user = auth::user(&view.view, &caller.user)?;
+        let is_valid = match self.fixed_token() {
+            Some(token) => user.roles.contains(&token.role()),
+            None => user.since <= caller.auth_revision,
+        };
+        is_valid.then_some((caller.user.as_str(), user))
+    }
+
+    /// The token that the caller presented, if it is one that never expires.
+    #[must_use]
+    pub fn fixed_token(&self) -> Option<&FixedToken> {
+        self.fixed_token.as_deref()
     }
 
     fn writable(&self) -> Option<&PermittedRanges> {

@@ -10,7 +10,7 @@ use conclave_state::{
 use conclave_wire::conclave::admin::v1 as pb;
 
 use super::{
-    Allowance, PAGE_BYTES, Scope, keys,
+    Allowance, PAGE_BYTES, Scope, consul_locks, keys,
     leases::{self, MAX_EXAMINED_KEYS},
     lock_clients,
 };
@@ -29,8 +29,9 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
     let scope = Scope::of(api, &metadata).await?;
     let mut page = api.readers.run(move || page(&scope, &request)).await?;
     let entries = page.locks.iter_mut().flat_map(|lock| &mut lock.queue);
-    leases::fill_remaining(api, entries.filter_map(|entry| Some((entry.key.as_ref()?.lease, &mut entry.remaining_ms))))
-        .await;
+    let queued = entries.filter_map(|entry| Some((entry.key.as_ref()?.lease, &mut entry.remaining_ms)));
+    let sessions = page.consul_locks.iter_mut().filter(|lock| lock.lease != 0);
+    leases::fill_remaining(api, queued.chain(sessions.map(|lock| (lock.lease, &mut lock.remaining_ms)))).await;
     lock_clients::fill(api, &mut page.locks).await;
     Ok(codec::encode(&page))
 }
@@ -65,7 +66,14 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
         locks.extend(prefixes.iter().map(|prefix| (prefix.clone(), read_queue(scope, prefix, 1, &mut queues))));
         locks.len() < PAGE_LOCKS && bytes < PAGE_BYTES && !queues.is_spent()
     });
-    pb::ListLocksResponse { header: scope.header, locks: locks.into_values().collect(), next, ..Default::default() }
+    let (consul_locks, consul_next) = consul_locks::page(scope, &request.consul_from);
+    pb::ListLocksResponse {
+        header: scope.header,
+        locks: locks.into_values().collect(),
+        next,
+        consul_locks,
+        consul_next,
+    }
 }
 
 /// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`. `marker` is `/LEASE`.

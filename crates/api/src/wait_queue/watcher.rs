@@ -22,6 +22,8 @@ pub(crate) enum EventFilter {
     Puts,
     Deletes,
     Both,
+    /// Both types, without values.
+    Keys,
 }
 
 /// An event with its response header. `None` means that events may have been missed, and the caller must reread the
@@ -47,7 +49,7 @@ impl<'a> InternalWatcher<'a> {
             no_delete: of == EventFilter::Puts,
             prev_kv: false,
             fragment: false,
-            keys_only: false,
+            keys_only: of == EventFilter::Keys,
         };
         stream.send(Input::Create { stream: stream.id, create })?;
         Ok(Self { stream, frames: Vec::new(), events: VecDeque::new() })

@@ -1,0 +1,58 @@
+//! The part of ListLocks that lists the keys held by Consul sessions.
+
+use bytes::Bytes;
+use conclave_registry::consul_records::{Entry, Session, Table};
+use conclave_state::{
+    mvcc::{self, Browse, KeyRange},
+    state::prefix_end,
+};
+use conclave_wire::conclave::admin::v1::ConsulLock;
+
+use super::{PAGE_BYTES, Scope};
+
+const PAGE_LOCKS: usize = 50;
+
+/// Returns the locks from the key `from` on, and the first key of the next page.
+pub(super) fn page(scope: &Scope, from: &[u8]) -> (Vec<ConsulLock>, Bytes) {
+    let first = Table::Values.key(from);
+    let end = prefix_end(Table::Values.prefix());
+    let holder_key = |value_key: &[u8]| match value_key.strip_prefix(Table::Values.prefix()) {
+        Some(key) => Table::Holders.key(key),
+        None => prefix_end(Table::Holders.prefix()),
+    };
+    let readable = scope.readable.within(&first, Some(&end[..]));
+    let ranges: Vec<_> = readable
+        .map(|(from, to)| KeyRange::Between { from: holder_key(from), to: holder_key(to.unwrap_or_default()) })
+        .collect();
+
+    let mut locks = Vec::new();
+    let mut next = Bytes::new();
+    let mut examined = 0;
+    let mut bytes = 0;
+    mvcc::browse(&scope.store.view, &ranges, &mut |holder| {
+        let key = Table::Holders.name(holder.key);
+        if examined == PAGE_LOCKS || bytes >= PAGE_BYTES {
+            next = Bytes::copy_from_slice(key);
+            return Browse::Stop;
+        }
+        examined += 1;
+        locks.extend(read_lock(scope, key).inspect(|lock| bytes += key.len() + lock.name.len()));
+        Browse::Next
+    });
+    (locks, next)
+}
+
+fn read_lock(scope: &Scope, key: &[u8]) -> Option<ConsulLock> {
+    let entry = Entry::read(&scope.store, key)?;
+    let session = Session::read(&scope.store, &entry.session?)?;
+    Some(ConsulLock {
+        key: entry.key,
+        lock_index: entry.meta.lock_index,
+        lease: Table::Alive.get(&scope.store, &session.id)?.lease,
+        session: session.id,
+        name: session.name,
+        node: session.node,
+        user: session.owner,
+        remaining_ms: None,
+    })
+}
