@@ -6,6 +6,8 @@ use super::{SessionId, Stat, Zxid};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
 pub enum Code {
+    /// The store is full. Clients before 3.7 do not know `QuotaExceeded`, and some crash on it.
+    SystemError = -1,
     RuntimeInconsistency = -2,
     Marshalling = -5,
     Unimplemented = -6,

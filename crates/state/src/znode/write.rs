@@ -154,7 +154,7 @@ impl Executor<'_> {
         let no_space = self.no_space;
         let node = self.access(path, perms::ADMIN)?;
         let grows = acl::size(&acl) > acl::size(&node.acl);
-        require(!(no_space && grows), Code::QuotaExceeded)?;
+        require(!(no_space && grows), Code::SystemError)?;
         node.fields.aversion = next_version(node.fields.aversion, *version)?;
         node.acl = acl;
         Ok(OpResult::AclSet(node.stat()))
@@ -186,7 +186,7 @@ impl Executor<'_> {
 
     fn check_quotas(&mut self, path: &str, change: Usage) -> Result<(), Code> {
         let grows = change.count > 0 || change.bytes > 0;
-        require(!(self.no_space && grows), Code::QuotaExceeded)?;
+        require(!(self.no_space && grows), Code::SystemError)?;
         if self.write.enforce_quotas { quota::check(&mut self.edit, path, change, self.changes) } else { Ok(()) }
     }
 }

@@ -177,7 +177,7 @@ impl Version {
             Op::SetData(set) => {
                 let (mzxid, data) = (self.zxid, set.data.clone().unwrap_or_default());
                 let node = self.node(&set.path)?;
-                fail_if(no_space && data.len() > node.data.len(), Code::QuotaExceeded)?;
+                fail_if(no_space && data.len() > node.data.len(), Code::SystemError)?;
                 fail_if(![-1, node.stat.version].contains(&set.version), Code::BadVersion)?;
                 let version = node.stat.version + 1;
                 let stat = Stat { mzxid, mtime: time_ms, version, data_length: length(&data), ..node.stat };
@@ -197,7 +197,7 @@ impl Version {
         let path = if has(SEQUENTIAL) { format!("{}{number:010}", create.path) } else { create.path.clone() };
         fail_if(self.nodes.contains_key(&path), Code::NodeExists)?;
         fail_if(is_below_ephemeral, Code::NoChildrenForEphemerals)?;
-        fail_if(no_space, Code::QuotaExceeded)?;
+        fail_if(no_space, Code::SystemError)?;
         let (zxid, data) = (self.zxid, create.data.clone().unwrap_or_default());
         let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time_ms, mtime: time_ms, ..Stat::default() };
         let stat =

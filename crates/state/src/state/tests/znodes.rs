@@ -287,10 +287,10 @@ fn the_no_space_alarm_rejects_only_growth() {
     let mut fixture = Fixture::new();
     fixture.write([create("/a", "12", 0)]).unwrap();
     fixture.world.apply(Kind::Alarm(Alarm { r#type: 1, member: 1, raised: true }));
-    assert_eq!(fixture.write([create("/b", "", 0)]), Err(Code::QuotaExceeded));
-    assert_eq!(fixture.write([set("/a", "123")]), Err(Code::QuotaExceeded));
+    assert_eq!(fixture.write([create("/b", "", 0)]), Err(Code::SystemError));
+    assert_eq!(fixture.write([set("/a", "123")]), Err(Code::SystemError));
     let acl = vec![Acl { perms: perms::ALL, scheme: "sasl".into(), id: "a-long-user-name".into() }];
-    assert_eq!(fixture.write([Op::SetAcl(SetAcl { path: "/a".into(), acl, version: -1 })]), Err(Code::QuotaExceeded));
+    assert_eq!(fixture.write([Op::SetAcl(SetAcl { path: "/a".into(), acl, version: -1 })]), Err(Code::SystemError));
     assert!(fixture.write([set("/a", "34"), delete("/a")]).is_ok() && fixture.attach(None, "").is_some());
 }
 

@@ -96,7 +96,7 @@ async fn znodes_count_towards_the_backend_quota() -> Result<()> {
         codes.push(session.call(&create).await?.code);
     }
     codes.dedup();
-    assert_eq!(codes, [0, Code::QuotaExceeded as i32]);
+    assert_eq!(codes, [0, Code::SystemError as i32]);
     let alarms = Client::connect(&server.url()).await?.maintenance.alarm(pb::AlarmRequest::default()).await?;
     assert_eq!(alarms.into_inner().alarms.len(), 1);
     session.succeed(&request::set_data("/n0000000000", b"smaller", -1)).await.map(drop)
