@@ -42,6 +42,11 @@ impl<'b> Edit<'b> {
         Self { batch, summary, zxid: summary.zxid + 1, slots: BTreeMap::new(), events: Vec::new() }
     }
 
+    /// Returns the cluster's feature level.
+    pub(super) fn level(&self) -> u32 {
+        crate::version::cluster(&*self.batch).level
+    }
+
     fn slot(&mut self, path: &str) -> &mut Slot {
         if !self.slots.contains_key(path) {
             let before = table::node(self.batch, path);

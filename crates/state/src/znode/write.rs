@@ -21,6 +21,8 @@ use super::{
 const MAX_ACL_BYTES_PER_WRITE: usize = 32 << 20;
 
 const ANY_VERSION: i32 = -1;
+/// The feature level from which no write gives a znode [`ANY_VERSION`].
+const VERSION_SKIP_LEVEL: u32 = 4;
 
 /// ZooKeeper's create modes.
 mod mode {
@@ -125,7 +127,7 @@ impl Executor<'_> {
         require(!BUILT_IN.contains(&path.as_str()), Code::BadArguments)?;
         self.access(parent_of(path)?, perms::DELETE)?;
         let node = self.node(path)?;
-        next_version(node.fields.version, *version)?;
+        check_version(node.fields.version, *version)?;
         require(node.fields.children == 0, Code::NotEmpty)?;
         self.edit.delete(path);
         Ok(OpResult::Deleted)
@@ -137,9 +139,12 @@ impl Executor<'_> {
         let new_bytes = data.as_ref().map_or(0, Bytes::len) as u64;
         let change = Usage { count: 0, bytes: new_bytes.cast_signed() - old_bytes.cast_signed() };
         self.check_quotas(path, change)?;
+        let current = self.edit.existing(path).fields.version;
+        let version = self.next_version(current, *version)?;
+
         let zxid = self.edit.zxid;
         let node = self.edit.existing(path);
-        node.fields.version = next_version(node.fields.version, *version)?;
+        node.fields.version = version;
         (node.fields.mzxid, node.fields.mtime) = (zxid, self.time_ms);
         node.set_data(data.clone());
         let stat = node.stat();
@@ -155,15 +160,26 @@ impl Executor<'_> {
         let node = self.access(path, perms::ADMIN)?;
         let grows = acl::size(&acl) > acl::size(&node.acl);
         require(!(no_space && grows), Code::SystemError)?;
-        node.fields.aversion = next_version(node.fields.aversion, *version)?;
+        let current = node.fields.aversion;
+        let version = self.next_version(current, *version)?;
+
+        let node = self.edit.existing(path);
+        node.fields.aversion = version;
         node.acl = acl;
         Ok(OpResult::AclSet(node.stat()))
     }
 
     fn check(&mut self, Check { path, version }: &Check) -> Result<OpResult, Code> {
         require(is_valid_path(path), Code::BadArguments)?;
-        next_version(self.access(path, perms::READ)?.fields.version, *version)?;
+        check_version(self.access(path, perms::READ)?.fields.version, *version)?;
         Ok(OpResult::Checked)
+    }
+
+    /// A version that wraps skips [`ANY_VERSION`], at which every conditional write would succeed.
+    fn next_version(&self, current: i32, expected: i32) -> Result<i32, Code> {
+        check_version(current, expected)?;
+        let next = current.wrapping_add(1);
+        Ok(if next == ANY_VERSION && self.edit.level() >= VERSION_SKIP_LEVEL { 0 } else { next })
     }
 
     fn node(&mut self, path: &str) -> Result<&mut Node, Code> {
@@ -200,6 +216,6 @@ fn parent_of(path: &str) -> Result<&str, Code> {
     split_path(path).filter(|_| !path.contains('\0')).map(|(parent, _)| parent).ok_or(Code::BadArguments)
 }
 
-fn next_version(current: i32, expected: i32) -> Result<i32, Code> {
-    require(expected == ANY_VERSION || expected == current, Code::BadVersion).map(|()| current.wrapping_add(1))
+fn check_version(current: i32, expected: i32) -> Result<(), Code> {
+    require(expected == ANY_VERSION || expected == current, Code::BadVersion)
 }
