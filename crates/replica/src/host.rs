@@ -68,7 +68,7 @@ impl Host {
         self.simulator.as_deref().map_or_else(rand::random, Simulator::random)
     }
 
-    /// Milliseconds since 1970. No decision depends on this clock.
+    /// Milliseconds since 1970. Only the leader's affects the state, through ZooKeeper commands.
     pub fn wall_clock_ms(&self) -> i64 {
         let system = || {
             let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -163,14 +163,18 @@ impl Handle {
         self.submit(None, self.zk_command(Action::Close(order)), Bytes::new()).map(PendingWrite)
     }
 
-    /// Deletes the containers and TTL nodes that are due.
+    /// Deletes the containers and TTL nodes that are due by the leader's clock.
     ///
     /// # Errors
     /// As for [`Handle::propose`].
     pub async fn zk_reap(&self) -> Result<(), Error> {
-        let mut more = self.zk_tree().may_need_reaping(self.shared.host.wall_clock_ms());
+        // Followers ask too, because the leader may have no ZooKeeper listener. They leave the time to the leader.
+        let now_ms = self.shared.leading().then(|| self.shared.host.wall_clock_ms());
+        let reap = ZkCommand { time_ms: now_ms.unwrap_or(0), action: Some(Action::Reap(ZkReap {})) };
+
+        let mut more = self.zk_tree().may_need_reaping(now_ms.unwrap_or(i64::MAX));
         while more {
-            let reply = self.propose(self.zk_command(Action::Reap(ZkReap {})), Bytes::new()).await?.reply;
+            let reply = self.propose(Kind::Zookeeper(reap.clone()), Bytes::new()).await?.reply;
             more = reply == state::Reply::ZooKeeper(Reply::Reaped { more: true });
         }
         Ok(())

@@ -18,6 +18,7 @@ use conclave_replica::{
     raft::{
         core::Fetch,
         driver::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
+        leader_clock,
         message::{LeaseQuery, Message, MessageKind},
         request::RequestToken,
         turns::Turns,
@@ -296,7 +297,10 @@ impl<Io: LogIo> RaftThread<Io> {
             }
             Event::Read(tokens) => Input::Read(tokens),
             Event::Persisted(persisted) => Input::Persisted(persisted),
-            Event::Message(message) => Input::Message(self.unless_compared(now_ms, message)?),
+            Event::Message(message) => {
+                let message = self.unless_compared(now_ms, message)?;
+                Input::Message(leader_clock::stamp(message, || self.shared.host.wall_clock_ms()))
+            }
             Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
             Event::LeaseResponses(reported) => Input::LeaseResponses(reported),
             Event::MoreRanOut => return None,

@@ -42,6 +42,7 @@ pub mod core;
 pub mod driver;
 mod forward;
 mod isolation;
+pub mod leader_clock;
 mod links;
 pub mod message;
 pub(crate) mod outstanding;
