@@ -3,11 +3,14 @@
 //! Clients use zxids as fencing tokens, and reject a server that is behind them. They may have seen later changes at the
 //! tree's source, or in an earlier restore of the same backup. Skipping an epoch covers the first case. The backup knows
 //! nothing about the second, so the first session after a restore also raises the zxid to the current time.
+//!
+//! Below [`CLOCK_LEVEL`] no command can do that. There, clusters with different members at least start at different
+//! points of the epoch, which keeps their zxids and session IDs apart.
 
 use conclave_storage::engine::Batch;
 
 use super::{Summary, Zxid};
-use crate::version;
+use crate::{members, version};
 
 /// ZooKeeper keeps the leader's epoch above this many bits of a zxid.
 const COUNTER_BITS: u32 = 32;
@@ -15,6 +18,8 @@ const COUNTER_BITS: u32 = 32;
 const CLOCK_LEVEL: u32 = 4;
 /// More than a cluster can use, so its zxid never overtakes the clock.
 const ZXIDS_PER_MS: Zxid = 1_000;
+/// The clock's zxid in the year 2005. A lower one stays far behind the clock after a restore.
+const MIN_CLOCK_ZXID: Zxid = 1 << 50;
 /// Keeps a wrong clock from using up the range. The right one reaches this in the year 2255.
 const MAX_CLOCK_ZXID: Zxid = 1 << 53;
 
@@ -27,11 +32,25 @@ pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
     }
 }
 
-/// Prepares an older state to be served again. Every procedure that brings one back must call this.
+/// Prepares an older state to be served again. Every procedure that brings one back must call this, after it has stored
+/// the initial members.
 pub fn mark_restored(batch: &mut Batch, bump: u64) {
     start_epoch(batch, bump);
+
+    let mut summary = Summary::read(batch);
+    if summary.zxid > 0 {
+        let ids: Vec<u8> = members::initial_members(batch).iter().flat_map(|(id, _)| id.0.to_le_bytes()).collect();
+        summary.zxid += Zxid::from(crc32c::crc32c(&ids));
+    }
     if version::cluster(batch).level >= CLOCK_LEVEL {
-        Summary { restored: true, ..Summary::read(batch) }.write(batch);
+        summary.restored = true;
+        // The zxid has moved by up to three epochs. If it followed the clock, the clock must move too, or it would not count.
+        if summary.zxid >= MIN_CLOCK_ZXID {
+            summary.clock_lead = summary.clock_lead.saturating_add(3 << COUNTER_BITS).saturating_add_unsigned(bump);
+        }
+    }
+    if summary != Summary::default() {
+        summary.write(batch);
     }
 }
 
@@ -39,7 +58,8 @@ pub fn mark_restored(batch: &mut Batch, bump: u64) {
 pub(super) fn advance_to_clock(batch: &mut Batch, now_ms: i64) {
     let summary = Summary::read(batch);
     if summary.restored {
-        let zxid = summary.zxid.max(now_ms.saturating_mul(ZXIDS_PER_MS).min(MAX_CLOCK_ZXID));
+        let clock = now_ms.saturating_mul(ZXIDS_PER_MS).min(MAX_CLOCK_ZXID);
+        let zxid = summary.zxid.max(clock.saturating_add(summary.clock_lead));
         Summary { zxid, restored: false, ..summary }.write(batch);
     }
 }

@@ -55,8 +55,8 @@ pub(super) fn begin(writer: &mut impl ChunkedWriter, import: u64, end: &[u8], ch
     session::end_all_sessions(writer, changes);
     table::delete_range(writer, &[], end);
 
-    let Summary { zxid, restored, .. } = Summary::read(writer.batch());
-    Summary { zxid, restored, import, importing: Some(0), ..Summary::default() }.write(writer.batch());
+    let Summary { zxid, restored, clock_lead, .. } = Summary::read(writer.batch());
+    Summary { zxid, restored, clock_lead, import, importing: Some(0), ..Summary::default() }.write(writer.batch());
 }
 
 /// Adds the next znodes of the running import.

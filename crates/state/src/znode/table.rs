@@ -58,6 +58,9 @@ pub struct Summary {
     /// No client has connected since the state was restored.
     #[prost(bool, tag = "9")]
     pub restored: bool,
+    /// How far restores have moved the zxid ahead of the clock, at most.
+    #[prost(int64, tag = "10")]
+    pub clock_lead: Zxid,
 }
 
 impl Summary {
