@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Acl, Attached, SessionId, Zxid, acl};
+use super::{Acl, Attached, Order, SessionId, Version, Zxid, acl};
 
-/// The memory that events may hold. A session can own more ephemeral znodes than fit.
+/// The memory that events may hold, and versions too. A session can own more ephemeral znodes than fit.
 const MAX_EVENT_BYTES: usize = 64 << 20;
 
 /// The types of watch events, by their numbers on the wire.
@@ -40,8 +40,11 @@ pub enum SessionChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     pub events: Vec<Event>,
+    pub versions: Vec<Version>,
+    /// The writes that took a zxid, whether they succeeded or not.
+    pub writes: Vec<(Order, Zxid)>,
     pub sessions: Vec<SessionChange>,
-    /// Events are missing, so clients must reconnect and set their watches again.
+    /// Events or versions are missing, so clients must reconnect and set their watches again.
     pub incomplete: bool,
     /// The number of sessions that ended by expiry.
     pub expired: u64,
@@ -49,16 +52,28 @@ pub struct Changes {
     pub over_quota: Option<String>,
     /// An estimate of the memory that `events` holds.
     pub event_bytes: usize,
+    pub version_bytes: usize,
 }
 
 impl Changes {
     /// Adds the effects of later commands.
     pub fn append(&mut self, mut later: Self) {
         self.add_events(later.events);
+        later.versions.into_iter().for_each(|version| self.add_version(version));
+        self.writes.append(&mut later.writes);
         self.sessions.append(&mut later.sessions);
         self.incomplete |= later.incomplete;
         self.expired += later.expired;
         self.over_quota = later.over_quota.or(self.over_quota.take());
+    }
+
+    pub(super) fn add_version(&mut self, version: Version) {
+        self.version_bytes += version.bytes();
+        if self.version_bytes > MAX_EVENT_BYTES {
+            self.incomplete = true;
+        } else {
+            self.versions.push(version);
+        }
     }
 
     pub(super) fn add_events(&mut self, mut events: Vec<Event>) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_storage::engine::Batch;
 
 use super::{
-    Changes, Event, EventKind, Node, NodeKind, Summary, Zxid, child_list,
+    Changes, Event, EventKind, Node, NodeKind, Summary, Version, Zxid, child_list,
     node::StoredNode,
     quota::{self, Usage},
     split_path, table,
@@ -40,6 +40,12 @@ impl<'b> Edit<'b> {
     pub(super) fn begin(batch: &'b mut Batch) -> Self {
         let summary = Summary::read(batch);
         Self { batch, summary, zxid: summary.zxid + 1, slots: BTreeMap::new(), events: Vec::new() }
+    }
+
+    /// Begins further changes at the tree's last zxid.
+    pub(super) fn amend(batch: &'b mut Batch) -> Self {
+        let edit = Self::begin(batch);
+        Self { zxid: edit.summary.zxid, ..edit }
     }
 
     /// Returns the cluster's feature level.
@@ -131,14 +137,16 @@ impl<'b> Edit<'b> {
         self.events.clear();
     }
 
-    /// Stores the changes and the summary, and adds the events to `changes`.
+    /// Stores the changes and the summary, and adds the events and versions to `changes`.
     pub(super) fn commit(self, changes: &mut Changes) {
-        let Self { batch, mut summary, slots, events, .. } = self;
+        let Self { batch, mut summary, slots, events, zxid } = self;
         // Children come first, because a rebuild of their parent's list reads them.
         for (path, slot) in slots.into_iter().rev().filter(|(_, slot)| slot.before != slot.after) {
             slot.update_totals(&mut summary, &path);
             slot.update_index(batch, &path);
+            let node = slot.after.clone();
             slot.store(batch, &path);
+            changes.add_version(Version { zxid, path, node });
         }
         summary.write(batch);
         changes.add_events(events);

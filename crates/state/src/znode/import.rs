@@ -114,7 +114,7 @@ pub(crate) fn finish_records(batch: &mut Batch, zxid: Zxid) -> Result<(), Error>
     edit.summary.importing = None;
     edit.commit(&mut Changes::default());
     // The source's usage includes ephemeral znodes.
-    quota::measure_all(batch);
+    quota::measure_all(batch, &mut Changes::default());
     Ok(())
 }
 

@@ -139,6 +139,12 @@ impl Node {
         }
     }
 
+    /// Returns the total length of the children's names.
+    #[must_use]
+    pub fn child_name_bytes(&self) -> usize {
+        self.fields.list_bytes as usize - self.fields.children as usize * super::child_list::entry_bytes(b"")
+    }
+
     pub(super) fn data_bytes(&self) -> u64 {
         self.fields.inline.as_ref().map_or(self.fields.external_bytes, |data| data.len() as u64)
     }

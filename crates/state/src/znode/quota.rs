@@ -105,18 +105,18 @@ pub(super) fn check(edit: &mut Edit<'_>, path: &str, change: Usage, changes: &mu
 }
 
 /// Measures the subtree whose usage the znode at `path` holds. Does nothing for other znodes.
-pub(super) fn measure(batch: &mut Batch, path: &str) {
+pub(super) fn measure(batch: &mut Batch, path: &str, changes: &mut Changes) {
     let Some(quota) = subject(path, STATS) else { return };
     let top = table::node(batch, quota).map(|node| Usage::of(&node)).unwrap_or_default();
     let below = table::descendants(batch, quota, |key, value| Usage::of(&table::decode_node(key, value)));
     let used = below.fold(top, Usage::plus);
-    let mut edit = Edit::begin(batch);
+    let mut edit = Edit::amend(batch);
     used.write(&mut edit, quota);
-    edit.commit(&mut Changes::default());
+    edit.commit(changes);
 }
 
 /// Measures the subtrees of all quotas.
-pub(super) fn measure_all(batch: &mut Batch) {
+pub(super) fn measure_all(batch: &mut Batch, changes: &mut Changes) {
     let paths: Vec<_> = table::descendants(batch, QUOTAS, |key, _| table::node_path(key)).collect();
-    paths.iter().for_each(|path| measure(batch, path));
+    paths.iter().for_each(|path| measure(batch, path, changes));
 }

@@ -1,28 +1,48 @@
 //! Reads the tree.
 
-use std::sync::OnceLock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use conclave_storage::engine::View;
 
-use super::{Node, SessionId, Summary, Zxid, child_list, path, session, staging::Staging, table};
+use super::{Node, RecentVersions, SessionId, Summary, Zxid, child_list, path, session, staging::Staging, table};
 
 /// An immutable view of the tree. It checks no ACLs: see [`permits`](super::permits).
 pub struct Tree {
     view: View,
     summary: OnceLock<Summary>,
+    /// Changes after `view`, which count up to the zxid.
+    recent: Option<(Arc<RecentVersions>, Zxid)>,
 }
 
 impl Tree {
     #[must_use]
     pub fn new(view: View) -> Self {
-        Self { view, summary: OnceLock::new() }
+        Self { view, summary: OnceLock::new(), recent: None }
+    }
+
+    /// Returns the tree at a zxid within the next batch, whose versions are `recent`. This advances what ZooKeeper's
+    /// requests read, but not the summary, the sessions or [`Self::children_after`].
+    #[must_use]
+    pub fn advanced_to(&self, zxid: Zxid, recent: Arc<RecentVersions>) -> Self {
+        Self { recent: Some((recent, zxid)), ..Self::new(self.view.clone()) }
+    }
+
+    fn recent_versions(&self, path: &str) -> impl Iterator<Item = Option<&Node>> {
+        self.recent.as_ref().map(|(recent, zxid)| recent.of(path, *zxid)).into_iter().flatten()
+    }
+
+    fn recent_below(&self, path: &str) -> Vec<(&str, Option<&Node>)> {
+        self.recent.as_ref().map(|(recent, zxid)| recent.below(path, *zxid)).unwrap_or_default()
     }
 
     /// Returns the zxid of the last change.
     #[must_use]
     pub fn zxid(&self) -> Zxid {
-        self.summary().zxid
+        self.recent.as_ref().map_or_else(|| self.summary().zxid, |(_, zxid)| *zxid)
     }
 
     #[must_use]
@@ -39,17 +59,40 @@ impl Tree {
     /// Returns the znode at a path, which need not be valid.
     #[must_use]
     pub fn node(&self, path: &str) -> Option<Node> {
-        table::node(&self.view, path)
+        self.recent_versions(path).next().map_or_else(|| table::node(&self.view, path), |node| node.cloned())
     }
 
     /// Returns the data of `node`, which this view has at `path`. `None` is ZooKeeper's null.
     #[must_use]
     pub fn data(&self, path: &str, node: &Node) -> Option<Bytes> {
-        table::data(&self.view, path, node)
+        // A version with external data has kept the data of its predecessor.
+        let last_set = self.recent_versions(path).flatten().find(|version| version.fields.external_bytes == 0);
+        table::data(&self.view, path, last_set.unwrap_or(node))
     }
 
     /// Visits the sorted names of the children of `node`, which this view has at `path`.
     pub fn children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
+        if self.recent_versions(path).next().is_none() {
+            return self.stored_children(path, node, visit);
+        }
+
+        let as_child = |(below, node)| Some((path::split_path(below).filter(|(parent, _)| *parent == path)?.1, node));
+        let changed: BTreeMap<&str, Option<&Node>> = self.recent_below(path).into_iter().filter_map(as_child).collect();
+        let mut present = changed.iter().filter(|(_, node)| node.is_some()).map(|(name, _)| *name).peekable();
+        if let Some(stored) = table::node(&self.view, path) {
+            self.stored_children(path, &stored, |name| {
+                while let Some(earlier) = present.next_if(|other| *other < name) {
+                    visit(earlier);
+                }
+                if !changed.contains_key(name) {
+                    visit(name);
+                }
+            });
+        }
+        present.for_each(visit);
+    }
+
+    fn stored_children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
         if node.fields.unlisted {
             table::children(&self.view, path, "", |name, _| visit(name))
                 .take(node.fields.children as usize)
@@ -69,16 +112,26 @@ impl Tree {
     /// Counts the znodes below `path`.
     #[must_use]
     pub fn descendants(&self, path: &str) -> u64 {
-        if path == path::ROOT {
-            return self.summary().nodes.saturating_sub(1);
-        }
-        table::descendants(&self.view, path, |_, _| 1_u64).sum()
+        let stored = if path == path::ROOT {
+            self.summary().nodes.saturating_sub(1)
+        } else {
+            table::descendants(&self.view, path, |_, _| 1_u64).sum()
+        };
+        self.recent_below(path).into_iter().fold(stored, |count, (below, node)| {
+            count + u64::from(node.is_some()) - u64::from(table::node(&self.view, below).is_some())
+        })
     }
 
     /// Returns the paths of a session's ephemeral znodes.
     #[must_use]
     pub fn ephemerals(&self, session: SessionId) -> Vec<String> {
-        table::ephemerals(&self.view, session, "").collect()
+        let stored = table::ephemerals(&self.view, session, "");
+        let mut paths: Vec<_> = stored.filter(|path| self.recent_versions(path).next().is_none()).collect();
+        for (path, node) in self.recent_below(path::ROOT) {
+            paths.extend(node.filter(|node| node.fields.owner == session).map(|_| path.to_owned()));
+        }
+        paths.sort();
+        paths
     }
 
     /// Returns whether a session with this ID and password is open.

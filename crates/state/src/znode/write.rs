@@ -47,13 +47,15 @@ pub(super) fn apply(
     let ops = write.ops.iter().enumerate();
     let results: Result<Vec<_>, _> =
         ops.map(|(index, op)| executor.execute(op.op.as_ref()).map_err(|code| Failed { index, code })).collect();
-    let Executor { mut edit, changes, .. } = executor;
+    let mut edit = executor.edit;
     if results.is_err() {
         edit.roll_back();
     }
     let zxid = edit.zxid;
     edit.summary.zxid = zxid;
     edit.commit(changes);
+    changes.writes.push((write.order.unwrap_or_default(), zxid));
+
     // A multi can create one znode many times, and each measurement scans a subtree.
     let mut measured = BTreeSet::new();
     for result in results.iter().flatten() {
@@ -61,14 +63,14 @@ pub(super) fn apply(
             && quota::is_stats_node(path)
             && measured.insert(path)
         {
-            quota::measure(batch, path);
+            quota::measure(batch, path, changes);
         }
     }
     WriteOutcome::Applied { zxid, results }
 }
 
-struct Executor<'a> {
-    edit: Edit<'a>,
+struct Executor<'b, 'a> {
+    edit: Edit<'b>,
     write: &'a ZkWrite,
     time_ms: i64,
     no_space: bool,
@@ -76,7 +78,7 @@ struct Executor<'a> {
     changes: &'a mut Changes,
 }
 
-impl Executor<'_> {
+impl Executor<'_, '_> {
     fn execute(&mut self, op: Option<&Op>) -> Result<OpResult, Code> {
         require(self.acl_bytes <= MAX_ACL_BYTES_PER_WRITE, Code::BadArguments)?;
         match op.ok_or(Code::Unimplemented)? {
