@@ -6,7 +6,7 @@ use conclave_state::{
     znode::{Acl, Node, NodeKind, STAGED_IMPORT_LEVEL, Stat, Tree, is_valid_path, split_path},
 };
 use conclave_wire::conclave::{
-    admin::v1 as pb,
+    admin::v1::{self as pb, import_znodes_request::Step},
     raft::v1::{ZkCommand, command::Kind, zk_command::Action},
 };
 
@@ -37,8 +37,11 @@ pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let request: pb::ImportZnodesRequest = codec::decode(message)?;
     let can_stage = api.handle.has_level(STAGED_IMPORT_LEVEL).await;
     // Older members do not know this step, and nothing is staged below that level.
-    if !can_stage && matches!(request.step, Some(pb::import_znodes_request::Step::Abort(_))) {
+    if !can_stage && matches!(request.step, Some(Step::Abort(_))) {
         return Err(Error::ZnodeImportInvalid.into());
+    }
+    if !can_stage && matches!(request.step, Some(Step::BeginSubtree(_) | Step::FinishSubtree(_))) {
+        return Err(Error::UpgradeNotFinalized.into());
     }
     let action = if can_stage { Action::StagedImport(request) } else { Action::Import(request) };
 

@@ -13,7 +13,10 @@ use conclave_storage::{
     mutants::{self, Mutant},
     types::{LeaseId, LogIndex, Term},
 };
-use conclave_wire::conclave::raft::v1::{ZkAttach, ZkCommand, command::Kind, zk_command::Action};
+use conclave_wire::conclave::{
+    admin::v1::import_znodes_request::Step,
+    raft::v1::{ZkAttach, ZkCommand, command::Kind, zk_command::Action},
+};
 
 use crate::{
     log::{EntryKind, LogEntry},
@@ -71,8 +74,13 @@ impl UnappliedEntries {
             Some(Kind::Zookeeper(ZkCommand { action: Some(action), .. })) => match action {
                 Action::Attach(ZkAttach { session: Some(session), .. }) => Subject::ZooKeeperSession(session),
                 Action::Close(order) => Subject::ZooKeeperSession(order.session),
-                // An import can end every session.
-                Action::Import(_) | Action::StagedImport(_) => Subject::AllZooKeeperSessions,
+                Action::Import(import) | Action::StagedImport(import) => match import.step {
+                    // These steps can end every session.
+                    Some(Step::Begin(_) | Step::Finish(_)) => Subject::AllZooKeeperSessions,
+                    Some(Step::Batch(_) | Step::Abort(_) | Step::BeginSubtree(_) | Step::FinishSubtree(_)) | None => {
+                        return;
+                    }
+                },
                 Action::Attach(_) | Action::Write(_) | Action::Expire(_) | Action::Reap(_) => return,
             },
             Some(Kind::LeaseCheckpoint(checkpoints))

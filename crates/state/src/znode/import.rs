@@ -31,8 +31,8 @@ pub(super) fn apply(
     let summary = Summary::read(writer.batch());
     let step = request.step.as_ref().filter(|_| request.id != 0).ok_or(Error::ZnodeImportInvalid)?;
     match (step, summary.importing) {
-        (Step::Abort(_), _) => return Err(Error::ZnodeImportInvalid),
-        (Step::Begin(_), _) | (Step::Finish(_), None) if request.id == summary.import => {}
+        (Step::Abort(_) | Step::BeginSubtree(_), _) => return Err(Error::ZnodeImportInvalid),
+        (Step::Begin(_), _) | (Step::Finish(_) | Step::FinishSubtree(_), None) if request.id == summary.import => {}
         (Step::Begin(begin), None) if !begin.replace && summary.holds_znodes() => {
             return Err(Error::ZnodesExist);
         }
@@ -87,7 +87,7 @@ pub(super) fn check_record(record: &Record, mut exists: impl FnMut(&str) -> bool
     Ok(())
 }
 
-fn last_zxid(record: &Record) -> Zxid {
+pub(super) fn last_zxid(record: &Record) -> Zxid {
     record.czxid.max(record.mzxid).max(record.pzxid)
 }
 
@@ -129,7 +129,7 @@ pub(super) fn add_built_in(edit: &mut Edit<'_>) {
 }
 
 /// Visits every znode that is not ephemeral, each after its parent.
-pub(crate) fn visit_records<E>(read: &impl Read, visit: impl FnMut(Record) -> Result<(), E>) -> Result<(), E> {
+pub fn visit_records<E>(read: &impl Read, visit: impl FnMut(Record) -> Result<(), E>) -> Result<(), E> {
     let decode = |key: &[u8], value: &[u8]| (table::node_path(key), table::decode_node(key, value));
     table::scan(read, &[table::NODES], &[table::NODES + 1], decode)
         .filter(|(_, node)| node.fields.owner == 0)
@@ -137,7 +137,7 @@ pub(crate) fn visit_records<E>(read: &impl Read, visit: impl FnMut(Record) -> Re
         .try_for_each(visit)
 }
 
-fn to_node(record: Record) -> Node {
+pub(super) fn to_node(record: Record) -> Node {
     let Record { czxid, mzxid, pzxid, ctime, mtime, version, aversion, children_created, container, ttl_ms, .. } =
         record;
     let base = Fields { inline: record.data, container, ttl_ms, ..Fields::default() };

@@ -29,6 +29,7 @@ mod recent;
 mod reply;
 mod session;
 mod staging;
+mod subtree;
 mod table;
 mod tree;
 mod write;
@@ -44,13 +45,15 @@ pub use conclave_wire::conclave::{
     },
 };
 pub use epoch::mark_restored;
-pub(crate) use import::{add_records, finish_records, visit_records};
+pub use import::visit_records;
+pub(crate) use import::{add_records, finish_records};
 pub use node::{Node, NodeKind, Stat};
 pub use path::{BUILT_IN, CONFIG, child_path, is_valid_path, split_path};
 pub use recent::{RecentVersions, Version};
 pub use reply::{Attached, Code, Failed, OpResult, Reply, WriteOutcome};
 pub(crate) use session::end_all_sessions;
 pub use session::{all_sessions, password_hash};
+pub use subtree::is_valid_chroot;
 pub(crate) use table::ChunkedWriter;
 pub use table::Summary;
 pub use tree::Tree;

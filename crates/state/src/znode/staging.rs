@@ -1,4 +1,4 @@
-//! Replaces a tree in one log entry, so that an interrupted import loses nothing.
+//! Replaces or extends a tree in one log entry, so that an interrupted import loses nothing.
 //!
 //! Each batch is validated and stored beside the tree, which clients keep using. The finish step then deletes the tree
 //! and builds the new one from those batches. It cannot fail once it has deleted anything.
@@ -11,22 +11,41 @@ use conclave_wire::conclave::admin::v1::{
 };
 use prost::Message;
 
-use super::{Changes, ChunkedWriter, Summary, import, table};
+use super::{Changes, ChunkedWriter, Summary, Zxid, import, quota, subtree, table};
 use crate::error::Error;
 
 /// The import whose znodes wait to replace the tree.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Staging {
     #[prost(fixed64, tag = "1")]
     import: u64,
     /// The number of staged znodes.
     #[prost(uint64, tag = "2")]
     received: u64,
+    /// Set if the znodes are added to the tree instead.
+    #[prost(message, optional, tag = "3")]
+    subtree: Option<Subtree>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Subtree {
+    #[prost(string, tag = "1")]
+    chroot: String,
+    /// The highest zxid of the staged znodes.
+    #[prost(int64, tag = "2")]
+    zxid: Zxid,
+    /// The number of znodes that the finish step has added, once it has begun.
+    #[prost(uint64, optional, tag = "3")]
+    added: Option<u64>,
 }
 
 impl Staging {
     pub(super) fn read(read: &impl Read) -> Option<Self> {
         table::get(read, table::STAGING)
+    }
+
+    fn is_complete(&self, finish: ZnodeImportFinish) -> bool {
+        finish.total == self.received && finish.zxid <= import::MAX_ZXID
     }
 }
 
@@ -42,14 +61,21 @@ pub(super) fn apply(
     let has_old_tree = summary.holds_znodes() && summary.importing.is_none() && summary.import != request.id;
     let staging = Staging::read(writer.batch());
 
-    match (step, staging.filter(|staging| staging.import == request.id)) {
-        (Step::Begin(_), Some(_)) => {}
+    match (step, staging.clone().filter(|staging| staging.import == request.id)) {
+        (Step::Begin(_) | Step::BeginSubtree(_), Some(_)) => {}
         (Step::Begin(begin), None) if begin.replace && has_old_tree && !no_space => {
             discard(writer);
-            table::put(writer.batch(), table::STAGING, &Staging { import: request.id, received: 0 });
+            table::put(writer.batch(), table::STAGING, &Staging { import: request.id, received: 0, subtree: None });
         }
+        (Step::BeginSubtree(begin), None) => {
+            subtree::check_vacant(writer.batch(), &begin.chroot)?;
+            discard(writer);
+            let subtree = Some(Subtree { chroot: begin.chroot.clone(), zxid: 0, added: None });
+            table::put(writer.batch(), table::STAGING, &Staging { import: request.id, received: 0, subtree });
+        }
+        (Step::FinishSubtree(finish), Some(own)) => add_subtree(writer, &own, *finish, changes)?,
         (Step::Batch(znodes), Some(own)) => stage(writer.batch(), own, znodes)?,
-        (Step::Finish(finish), Some(own)) => replace_tree(writer, own, *finish, changes)?,
+        (Step::Finish(finish), Some(own)) => replace_tree(writer, &own, *finish, changes)?,
         (Step::Abort(_), _) if staging.is_some() => discard(writer),
         _ => import::apply(writer, request, no_space, changes)?,
     }
@@ -60,7 +86,7 @@ fn batch_key(offset: u64) -> Vec<u8> {
     table::numbered_key(table::STAGED_BATCHES, offset.cast_signed(), "")
 }
 
-fn stage(batch: &mut Batch, staging: Staging, znodes: &ZnodeImportBatch) -> Result<(), Error> {
+fn stage(batch: &mut Batch, mut staging: Staging, znodes: &ZnodeImportBatch) -> Result<(), Error> {
     if znodes.offset > staging.received {
         return Err(Error::ZnodeImportInvalid);
     }
@@ -77,6 +103,9 @@ fn stage(batch: &mut Batch, staging: Staging, znodes: &ZnodeImportBatch) -> Resu
         paths.insert(&record.path);
     }
 
+    if let Some(subtree) = &mut staging.subtree {
+        subtree.zxid = znodes.nodes.iter().map(import::last_zxid).fold(subtree.zxid, Zxid::max);
+    }
     paths.iter().for_each(|path| table::put(batch, &path_key(path), &()));
     table::put(batch, &batch_key(znodes.offset), znodes);
     table::put(batch, table::STAGING, &Staging { received: staging.received + paths.len() as u64, ..staging });
@@ -86,11 +115,11 @@ fn stage(batch: &mut Batch, staging: Staging, znodes: &ZnodeImportBatch) -> Resu
 /// After a crash, this runs again on what was written. The summary tells how far it got.
 fn replace_tree(
     writer: &mut impl ChunkedWriter,
-    staging: Staging,
+    staging: &Staging,
     finish: ZnodeImportFinish,
     changes: &mut Changes,
 ) -> Result<(), Error> {
-    if finish.total != staging.received || finish.zxid > import::MAX_ZXID {
+    if !staging.is_complete(finish) || staging.subtree.is_some() {
         return Err(Error::ZnodeImportInvalid);
     }
 
@@ -106,6 +135,39 @@ fn replace_tree(
 
     discard(writer);
     import::finish(writer.batch(), finish.zxid)
+}
+
+/// After a crash, this runs again on what was written. [`Subtree::added`] tells how far it got.
+fn add_subtree(
+    writer: &mut impl ChunkedWriter,
+    staging: &Staging,
+    finish: ZnodeImportFinish,
+    changes: &mut Changes,
+) -> Result<(), Error> {
+    let is_complete = staging.is_complete(finish) && finish.total > 0;
+    let target = staging.subtree.as_ref().filter(|_| is_complete).ok_or(Error::ZnodeImportInvalid)?;
+    if target.added.is_none() {
+        // A client may have taken the path since the import began.
+        subtree::check_vacant(writer.batch(), &target.chroot)?;
+        subtree::begin(writer.batch(), finish.zxid.max(target.zxid), changes);
+    }
+
+    let mut added = target.added.unwrap_or(0);
+    while added < finish.total {
+        let key = batch_key(added);
+        let znodes: ZnodeImportBatch = table::get(writer.batch(), &key).unwrap_or_else(|| table::corrupt(&key));
+        added += znodes.nodes.len() as u64;
+        subtree::add(writer.batch(), &target.chroot, znodes.nodes, changes);
+
+        let subtree = Some(Subtree { added: Some(added), ..target.clone() });
+        table::put(writer.batch(), table::STAGING, &Staging { subtree, ..*staging });
+        writer.write_if_full();
+    }
+
+    discard(writer);
+    quota::measure_all(writer.batch(), changes);
+    Summary { import: staging.import, ..Summary::read(writer.batch()) }.write(writer.batch());
+    Ok(())
 }
 
 /// Deletes the staged znodes. Their import's record goes last, so that a repetition after a crash takes the same path.

@@ -1,0 +1,93 @@
+//! Adds another ensemble's tree below a chroot, while clients use the rest. To them it is one write.
+
+use conclave_storage::engine::Batch;
+
+use super::{
+    BUILT_IN, Changes, EventKind, Record, Summary, Zxid,
+    edit::Edit,
+    epoch::start_epoch,
+    import::{add_built_in, to_node},
+    is_valid_path,
+    path::{QUOTAS, ROOT, stem},
+    table,
+};
+use crate::error::Error;
+
+/// Returns whether an imported tree may have this path as its root.
+#[must_use]
+pub fn is_valid_chroot(path: &str) -> bool {
+    is_valid_path(path) && !ancestors(path).chain([path]).any(|path| BUILT_IN.contains(&path))
+}
+
+/// Returns the paths between the root and `path`, shortest first.
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').skip(1).map(|(end, _)| &path[..end])
+}
+
+/// Fails unless a znode can be created at `chroot`.
+pub(super) fn check_vacant(batch: &Batch, chroot: &str) -> Result<(), Error> {
+    if !is_valid_chroot(chroot) {
+        return Err(Error::ZnodePathInvalid);
+    }
+    if Summary::read(batch).importing.is_some() {
+        return Err(Error::ZnodeImportUnfinished);
+    }
+    let is_ephemeral = |path| table::node(batch, path).is_some_and(|node| node.fields.owner != 0);
+    if table::node(batch, chroot).is_some() || ancestors(chroot).any(is_ephemeral) {
+        return Err(Error::ZnodesExist);
+    }
+    Ok(())
+}
+
+/// Moves the tree to a zxid after its own and the source's.
+pub(super) fn begin(batch: &mut Batch, source_zxid: Zxid, changes: &mut Changes) {
+    let mut edit = Edit::begin(batch);
+    add_built_in(&mut edit);
+    edit.summary.zxid = edit.summary.zxid.max(source_zxid);
+    edit.commit(changes);
+    start_epoch(batch, 0);
+}
+
+/// Adds the source's next znodes. The caller measures the quotas afterwards.
+pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes: &mut Changes) {
+    let mut edit = Edit::amend(batch);
+    for record in records.into_iter().filter(|record| record.path == ROOT || !BUILT_IN.contains(&record.path.as_str()))
+    {
+        let limited_path = record.path.strip_prefix(QUOTAS).filter(|rest| rest.starts_with('/'));
+        let path =
+            limited_path.map_or_else(|| [chroot, stem(&record.path)].concat(), |rest| [QUOTAS, chroot, rest].concat());
+        let may_have_old_parent = limited_path.is_some() || record.path == ROOT;
+        // Only a quota can meet an existing znode. The cluster's own quota stays.
+        if edit.node(&path).is_some() || !create_ancestors(&mut edit, &path) {
+            continue;
+        }
+
+        if may_have_old_parent {
+            edit.create(&path, to_node(record));
+        } else {
+            // An imported parent's Stat already counts this child.
+            edit.insert(&path, to_node(record));
+            edit.notify(EventKind::Created, &path);
+        }
+    }
+    edit.commit(changes);
+}
+
+/// Returns `false` if an ancestor is ephemeral.
+fn create_ancestors(edit: &mut Edit<'_>, path: &str) -> bool {
+    let zxid = edit.zxid;
+    for ancestor in ancestors(path) {
+        match edit.node(ancestor).map(|node| node.fields.owner) {
+            Some(0) => {}
+            Some(_) => return false,
+            None => {
+                let data = Some(bytes::Bytes::new());
+                edit.create(
+                    ancestor,
+                    to_node(Record { data, czxid: zxid, mzxid: zxid, pzxid: zxid, ..Record::default() }),
+                );
+            }
+        }
+    }
+    true
+}
