@@ -223,7 +223,7 @@ impl Bound {
             metrics: Listener::all(self.metrics, &secured.metrics),
             http: Listener::all(self.http, &secured.client),
             front_ends: (self.front_ends, secured.client.clone()),
-            zookeeper: Listener::all(self.zookeeper, &secured.client),
+            zookeeper: Listener::all(self.zookeeper, &secured.zookeeper.clone().or(secured.client.clone())),
         }
     }
 }

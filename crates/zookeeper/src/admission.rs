@@ -75,6 +75,11 @@ impl Worker {
         self.frontend.services.admission.admit(user.map(|(_, name)| name))
     }
 
+    /// Starts measuring an admitted read again, because its wait for earlier requests is not work.
+    pub(crate) fn reissue(&self, permit: Permit) -> Permit {
+        self.frontend.services.admission.admit(None).unwrap_or(permit)
+    }
+
     pub(crate) fn record(&self, record: &Record<'_, '_>) {
         self.frontend.services.admission.record(record);
     }

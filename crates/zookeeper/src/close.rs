@@ -35,7 +35,10 @@ pub enum Close {
     Limit(&'static str),
     #[error("authentication failed")]
     AuthFailed,
-    #[error("authentication is on and the client has no verified credentials; see --zookeeper-allow-anonymous")]
+    #[error(
+        "authentication is on and the client has no verified credentials; see --zookeeper-allow-anonymous \
+         and --zookeeper-require-auth"
+    )]
     AuthRequired,
     #[error(
         "the client is not served until authentication is enabled; see --pre-auth-users and --client-cert-optional"

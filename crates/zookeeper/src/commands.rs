@@ -2,56 +2,74 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use conclave_state::members;
+use conclave_state::{alarm::Kind, members, znode};
 
 use crate::{
     Peer, Worker,
-    auth::admission::{CertificateCheck, must_wait_for_auth},
+    auth::admission::{is_certified, must_wait_for_auth},
     codec::Opcode,
     lock,
+    metrics::Traffic,
+    monitoring,
     watches::Client,
 };
 
 /// The supported words.
-pub const COMMANDS: [&str; 13] =
-    ["conf", "cons", "dirs", "dump", "envi", "isro", "mntr", "ruok", "srvr", "stat", "wchc", "wchp", "wchs"];
-/// Words that reveal addresses, sessions or paths.
-const SENSITIVE: [&str; 4] = ["cons", "dump", "wchc", "wchp"];
+pub const COMMANDS: [&str; 15] = [
+    "conf", "cons", "crst", "dirs", "dump", "envi", "isro", "mntr", "ruok", "srst", "srvr", "stat", "wchc", "wchp",
+    "wchs",
+];
+/// Words that reveal addresses, sessions or paths, or that change statistics.
+const SENSITIVE: [&str; 6] = ["cons", "crst", "dump", "srst", "wchc", "wchp"];
 
 /// The ZooKeeper release whose protocol is served. Parsers require a build date, which reproducible builds do not have.
-const VERSION: &str = concat!("3.9.5-conclave-", env!("CARGO_PKG_VERSION"), ", built on 01/01/1970 00:00 UTC");
+pub(crate) const VERSION: &str =
+    concat!("3.9.5-conclave-", env!("CARGO_PKG_VERSION"), ", built on 01/01/1970 00:00 UTC");
 
 /// Returns the response, or `None` if the bytes are not a word. As a frame length, any word would exceed 1 GiB.
 pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> Option<String> {
     let word = str::from_utf8(word).ok().filter(|_| word.iter().all(u8::is_ascii_lowercase))?;
     let is_enabled = |word| worker.options().commands.contains(word);
-    let is_certified = peer.subject.is_some() && !CertificateCheck::default().rejects(worker, peer);
-    let is_trusted = (is_certified || !worker.requires_credentials()) && !must_wait_for_auth(worker, peer);
+    let is_trusted =
+        (is_certified(worker, peer) || !worker.requires_credentials()) && !must_wait_for_auth(worker, peer);
     let lines = match word {
         _ if !is_enabled(word) => vec![format!("{word} is not executed because it is not in the whitelist.")],
         _ if SENSITIVE.contains(&word) && !is_trusted => {
             vec![format!("{word} is not executed because authentication is on and there is no client certificate.")]
         }
         "ruok" => return Some("imok".to_owned()),
-        "isro" => return Some(if mode(worker).is_some() { "rw" } else { "null" }.to_owned()),
+        "isro" if mode(worker).is_none() => return Some("null".to_owned()),
+        "isro" => return Some(if has_alarm(worker, Kind::NO_SPACE) { "ro" } else { "rw" }.to_owned()),
         "envi" => environment(),
         _ => match mode(worker) {
-            Some(mode) => Report { worker, mode, now_ms }.lines(word, is_trusted && is_enabled("cons"))?,
+            Some(mode) => Report { worker, peer, mode, now_ms }.lines(word, is_trusted)?,
             None => vec!["This ZooKeeper instance is not currently serving requests".to_owned()],
         },
     };
     Some(lines.join("\n") + "\n")
 }
 
+pub(crate) fn has_alarm(worker: &Worker, kind: Kind) -> bool {
+    worker.handle.alarms().iter().any(|alarm| alarm.kind == kind)
+}
+
 /// Returns the member's role in ZooKeeper's terms, or `None` if it cannot serve clients.
 fn mode(worker: &Worker) -> Option<&'static str> {
     let status = worker.handle.status();
-    Some(match status.leader.filter(|_| worker.is_serving())? {
+    let opens_sessions = worker.handle.agreed_versions().level >= znode::LEVEL
+        && worker.frontend.registry.tree().summary().importing.is_none()
+        && !has_alarm(worker, Kind::CORRUPT);
+    Some(match status.leader.filter(|_| worker.is_serving() && opens_sessions)? {
         _ if status.learner => "observer",
         leader if leader != status.member => "follower",
         _ if !members::all(&worker.handle.read_view().view).has_other_than(status.member) => "standalone",
         _ => "leader",
     })
+}
+
+/// As in ZooKeeper, the connection that sent the word counts too.
+pub(crate) fn connections(worker: &Worker) -> usize {
+    worker.frontend.registry.counts().connections + 1
 }
 
 fn environment() -> Vec<String> {
@@ -66,6 +84,7 @@ fn environment() -> Vec<String> {
 /// Describes a member that serves clients.
 struct Report<'a> {
     worker: &'a Worker,
+    peer: &'a Peer,
     mode: &'static str,
     now_ms: u64,
 }
@@ -73,9 +92,11 @@ struct Report<'a> {
 impl Report<'_> {
     fn lines(&self, word: &str, may_list_clients: bool) -> Option<Vec<String>> {
         let registry = &self.worker.frontend.registry;
-        let clients = |detailed| {
+        let clients = |detailed: bool| {
             let clients = if may_list_clients { registry.clients() } else { Vec::new() };
-            clients.iter().map(|client| self.client(client, detailed)).chain([String::new()]).collect()
+            // Parsers of `stat` expect the connection that sent the word. go-zookeeper's parser of `cons` fails on it.
+            let own = (!detailed).then(|| format!(" /{}[0](queued=0,recved=1,sent=0)", self.peer.address));
+            clients.iter().map(|client| self.client(client, detailed)).chain(own).chain([String::new()]).collect()
         };
         let watches = || registry.watches().into_iter().map(|(session, path)| (format!("{session:#x}"), path));
         let by_path = || group(watches().map(|(session, path)| (path, session)));
@@ -84,7 +105,17 @@ impl Report<'_> {
             "srvr" => [vec![version], self.server()].concat(),
             "stat" => [vec![version, "Clients:".to_owned()], clients(false), self.server()].concat(),
             "cons" => clients(true),
-            "mntr" => self.monitoring(),
+            "mntr" => monitoring::lines(self.worker, self.mode, self.now_ms),
+            "crst" => {
+                for client in registry.clients() {
+                    lock(&client.statistics).connection.traffic = Traffic::default();
+                }
+                vec!["Connection stats reset.".to_owned()]
+            }
+            "srst" => {
+                registry.reset_traffic();
+                vec!["Server stats reset.".to_owned()]
+            }
             "conf" => self.configuration(),
             "dirs" => vec![format!("datadir_size: {}", self.worker.handle.size().on_disk)],
             "dump" => self.sessions(),
@@ -102,51 +133,18 @@ impl Report<'_> {
         let registry = &self.worker.frontend.registry;
         let ((traffic, outstanding), summary) = (registry.traffic(), registry.tree().summary());
         let (min, mean, max) = (traffic.min_latency_ms, traffic.mean_latency_ms(), traffic.max_latency_ms);
-        vec![
+        let mut lines = vec![
             format!("Latency min/avg/max: {min}/{mean:.4}/{max}"),
             format!("Received: {}", traffic.received),
             format!("Sent: {}", traffic.sent()),
-            format!("Connections: {}", self.connections()),
+            format!("Connections: {}", connections(self.worker)),
             format!("Outstanding: {outstanding}"),
             format!("Zxid: {:#x}", summary.zxid),
             format!("Mode: {}", self.mode),
             format!("Node count: {}", summary.nodes),
-        ]
-    }
-
-    /// As in ZooKeeper, the connection that sent the word counts too.
-    fn connections(&self) -> usize {
-        self.worker.frontend.registry.counts().connections + 1
-    }
-
-    fn monitoring(&self) -> Vec<String> {
-        let (registry, handle) = (&self.worker.frontend.registry, &self.worker.handle);
-        let ((traffic, outstanding), summary) = (registry.traffic(), registry.tree().summary());
-        let line = |name, value: &dyn Display| format!("zk_{name}\t{value}");
-        let mut lines = vec![
-            line("version", &VERSION),
-            line("server_state", &self.mode),
-            line("uptime", &self.now_ms),
-            line("avg_latency", &format_args!("{:.4}", traffic.mean_latency_ms())),
-            line("max_latency", &traffic.max_latency_ms),
-            line("min_latency", &traffic.min_latency_ms),
-            line("packets_received", &traffic.received),
-            line("packets_sent", &traffic.sent()),
-            line("num_alive_connections", &self.connections()),
-            line("outstanding_requests", &outstanding),
-            line("znode_count", &summary.nodes),
-            line("watch_count", &registry.counts().watches),
-            line("ephemerals_count", &summary.ephemerals),
-            line("approximate_data_size", &summary.bytes),
-            line("global_sessions", &summary.sessions),
         ];
-        if self.mode == "leader" {
-            let members = members::all(&handle.read_view().view);
-            let connected = || members.iter().filter(|member| handle.connected_for(member.id).is_some());
-            lines.push(line("quorum_size", &members.voters().size()));
-            lines.push(line("learners", &connected().count()));
-            lines.push(line("synced_followers", &connected().filter(|member| member.votes()).count()));
-        }
+        // ZooKeeper's own value for sizes that it has not measured.
+        lines.extend((self.mode == "leader").then(|| "Proposal sizes last/min/max: -1/-1/-1".to_owned()));
         lines
     }
 
@@ -176,10 +174,12 @@ impl Report<'_> {
     }
 
     fn client(&self, client: &Client, detailed: bool) -> String {
-        let (activity, started_ms) = (*lock(&client.activity), self.worker.frontend.services.started_unix_ms);
+        let started_ms = self.worker.frontend.services.started_unix_ms;
+        let statistics = *lock(&client.statistics);
+        let activity = statistics.connection;
         let traffic = activity.traffic;
         let mut fields = vec![
-            format!("queued={}", traffic.outstanding()),
+            format!("queued={}", statistics.outstanding),
             format!("recved={}", traffic.received),
             format!("sent={}", traffic.sent()),
         ];

@@ -1,7 +1,7 @@
 //! The state that connections share: per member and per thread.
 
 use std::{
-    cell::RefCell,
+    pin::Pin,
     rc::Rc,
     sync::{
         Arc,
@@ -9,20 +9,29 @@ use std::{
     },
 };
 
-use conclave_node::{handle::Handle, metrics::Text};
-use conclave_state::memory::Budget;
+use conclave_node::{
+    handle::Handle,
+    metrics::{Kind, Text},
+};
+use conclave_state::memory::{Budget, Pool};
 
 use crate::{
     Close, Options, Users,
     admission::{Admission, Unlimited},
     children::ChildrenCache,
+    memory::{MemoryQueue, SharedBodies},
     metrics::{Counters, Metrics},
     watches::Registry,
 };
 
+/// Runs a job on another thread, or drops it if too many are waiting. The future completes in both cases.
+pub type ReaderPool = Box<dyn Fn(Box<dyn FnOnce() + Send>) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync>;
+
 /// The parts of the server that the front end uses.
 pub struct Services {
     pub memory: Budget,
+    /// Without a pool, scans run on the connection's thread.
+    pub readers: Option<ReaderPool>,
     pub users: Users,
     pub admission: Box<dyn Admission>,
     /// The Unix time at which the connections' clock reads zero.
@@ -33,6 +42,7 @@ impl Default for Services {
     fn default() -> Self {
         Self {
             memory: Budget::unlimited(),
+            readers: None,
             users: Users::default(),
             admission: Box::new(Unlimited),
             started_unix_ms: 0,
@@ -46,6 +56,8 @@ pub struct Frontend {
     pub(crate) services: Services,
     pub(crate) registry: Arc<Registry>,
     pub(crate) metrics: Metrics,
+    pub(crate) request_memory: MemoryQueue,
+    pub(crate) bodies: SharedBodies,
     available: AtomicBool,
 }
 
@@ -56,7 +68,15 @@ impl Frontend {
         let registry = Registry::new(handle.zk_tree(), services.memory.clone(), options.max_watches_per_connection);
         handle.zk_subscribe(registry.clone());
         registry.catch_up(handle.zk_tree());
-        Arc::new(Self { options, services, registry, metrics: Metrics::default(), available: AtomicBool::new(true) })
+        Arc::new(Self {
+            request_memory: MemoryQueue::new(services.memory.clone(), Pool::Requests),
+            bodies: SharedBodies::new(services.memory.clone()),
+            options,
+            services,
+            registry,
+            metrics: Metrics::default(),
+            available: AtomicBool::new(true),
+        })
     }
 
     /// While the front end is unavailable, it disconnects its clients so that they try another member.
@@ -70,6 +90,9 @@ impl Frontend {
     /// Adds the front end's metrics to a scrape.
     pub fn write_metrics(&self, text: &mut Text) {
         self.metrics.write(text, self.registry.counts());
+        let help = "Large ZooKeeper requests and replies that wait for client memory.";
+        let waiting = self.request_memory.waiting() + self.bodies.memory.waiting();
+        text.single("conclave_zookeeper_memory_waiters", Kind::Gauge, help, waiting);
     }
 }
 
@@ -78,14 +101,14 @@ pub struct Worker {
     pub(crate) frontend: Arc<Frontend>,
     pub(crate) handle: Handle,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) children: RefCell<ChildrenCache>,
+    pub(crate) children: Arc<ChildrenCache>,
 }
 
 impl Worker {
     /// `handle` must belong to the calling thread's runtime.
     #[must_use]
     pub fn new(frontend: Arc<Frontend>, handle: Handle) -> Rc<Self> {
-        Rc::new(Self { counters: frontend.metrics.add_thread(), frontend, handle, children: RefCell::default() })
+        Rc::new(Self { counters: frontend.metrics.add_thread(), frontend, handle, children: Arc::default() })
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -100,6 +123,7 @@ impl Worker {
 
     /// Returns whether clients need verified credentials.
     pub(crate) fn requires_credentials(&self) -> bool {
-        !self.options().allow_anonymous && self.handle.published().load().guarded
+        let options = self.options();
+        !options.required_schemes.is_empty() || (!options.allow_anonymous && self.handle.published().load().guarded)
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - A session's requests take effect and are answered in order. Consecutive writes are pipelined; any other request
-//!   waits for the writes before it (`connection::writes`).
+//! - A session's requests take effect and are answered in order. Writes are pipelined, also across reads
+//!   (`connection::session`).
 //! - A reply with a given zxid follows every watch event up to that zxid, and precedes every later one. If an event
 //!   is lost, the connection closes before its next reply (`watches`).
 //! - A reply is sent only while the session is certain to outlive the client's read timeout (`connection::liveness`).
@@ -25,7 +25,9 @@ mod connection;
 mod frontend;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+mod memory;
 mod metrics;
+mod monitoring;
 mod options;
 mod watches;
 
@@ -34,7 +36,7 @@ pub use auth::{Peer, Users, certificate_subject};
 pub use close::Close;
 pub use commands::COMMANDS;
 pub use connection::Connection;
-pub use frontend::{Frontend, Services, Worker};
+pub use frontend::{Frontend, ReaderPool, Services, Worker};
 pub use options::{BeforeAuth, Options};
 
 /// Ignores poisoning, because a panic stops the process.

@@ -40,10 +40,6 @@ impl Traffic {
         self.replies + self.events
     }
 
-    pub(crate) fn outstanding(self) -> u64 {
-        self.received.saturating_sub(self.replies)
-    }
-
     pub(crate) fn mean_latency_ms(self) -> f64 {
         self.total_latency_ms as f64 / self.replies.max(1) as f64
     }
@@ -58,6 +54,27 @@ pub(crate) struct Activity {
     pub(crate) last_zxid: i64,
     pub(crate) last_reply_ms: u64,
     pub(crate) last_latency_ms: u64,
+}
+
+/// What other threads know about a connection's activity.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Statistics {
+    /// Its traffic is that since the last `crst`.
+    pub(crate) connection: Activity,
+    /// The traffic since the last `srst`.
+    pub(crate) server: Traffic,
+    pub(crate) outstanding: u64,
+}
+
+impl Statistics {
+    /// Moves the traffic out of `latest`, and copies the rest.
+    pub(crate) fn take_from(&mut self, latest: &mut Activity) {
+        let added = std::mem::take(&mut latest.traffic);
+        self.connection = Activity { traffic: self.connection.traffic, ..*latest };
+        self.connection.traffic.add(added);
+        self.server.add(added);
+        self.outstanding = (self.outstanding + added.received).saturating_sub(added.replies);
+    }
 }
 
 /// One thread's counters.
@@ -90,6 +107,11 @@ impl Metrics {
         let next_ms = &self.next_warning_ms[category as usize];
         let due_ms = next_ms.load(Relaxed);
         now_ms >= due_ms && next_ms.compare_exchange(due_ms, now_ms + 1_000, Relaxed, Relaxed).is_ok()
+    }
+
+    /// Returns the number of connections that were closed for such a reason.
+    pub(crate) fn closed(&self, category: Category) -> u64 {
+        lock(&self.threads).iter().map(|thread| thread.closed[category as usize].get()).sum()
     }
 
     pub(crate) fn write(&self, text: &mut Text, counts: Counts) {

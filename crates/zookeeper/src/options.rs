@@ -22,6 +22,14 @@ pub struct Options {
     pub before_auth: BeforeAuth,
     /// The `digest` identity that bypasses ACLs.
     pub super_digest: Option<String>,
+    /// The SASL users that bypass ACLs.
+    pub sasl_super_users: BTreeSet<String>,
+    /// The certificate subject that bypasses ACLs.
+    pub x509_super_user: Option<String>,
+    /// Every client bypasses ACLs.
+    pub skip_acl: bool,
+    /// If there are any, every client needs verified credentials of one of these schemes.
+    pub required_schemes: BTreeSet<String>,
     /// The enabled four-letter words.
     pub commands: BTreeSet<String>,
     /// The ports and the directory that `conf` reports.
@@ -39,6 +47,13 @@ pub enum BeforeAuth {
     Closed,
 }
 
+impl Options {
+    /// Returns whether valid credentials of this scheme verify a client.
+    pub(crate) fn accepts_scheme(&self, scheme: &str) -> bool {
+        self.required_schemes.is_empty() || self.required_schemes.contains(scheme)
+    }
+}
+
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -54,6 +69,10 @@ impl Default for Options {
             certificate_role: None,
             before_auth: BeforeAuth::Open,
             super_digest: None,
+            sasl_super_users: BTreeSet::new(),
+            x509_super_user: None,
+            skip_acl: false,
+            required_schemes: BTreeSet::new(),
             commands: BTreeSet::new(),
             port: None,
             tls_port: None,

@@ -374,8 +374,7 @@ flags! {
         "audit-log-rotation" Text, "{\"maxsize\": 100, \"maxbackups\": 10}", Works,
             "Rotation settings for the audit log file, in the format of --log-rotation-config-json.";
         "listen-zookeeper-urls" Text, "", Works,
-            "URLs to listen on for ZooKeeper clients: zk://HOST:PORT, or zks://HOST:PORT with the client TLS flags. None by \
-             default.";
+            "URLs to listen on for ZooKeeper clients: zk://HOST:PORT, or zks://HOST:PORT with TLS. None by default.";
         "zookeeper-min-session-timeout" Duration, "4s", Works, "Shortest session timeout that a ZooKeeper client gets.";
         "zookeeper-max-session-timeout" Duration, "40s", Works, "Longest session timeout that a ZooKeeper client gets.";
         "zookeeper-max-request-bytes" Number, "1048575", Works,
@@ -391,12 +390,23 @@ flags! {
             "File with a user:password line for each ZooKeeper user of SASL DIGEST-MD5. It is read at start.";
         "zookeeper-super-digest" Text, "", Works,
             "The digest identity that bypasses znode ACLs, as USER:HASH, where HASH is the base64 SHA-1 of USER:PASSWORD.";
+        "zookeeper-sasl-super-users" Text, "", Works, "SASL users that bypass znode ACLs, separated by commas.";
+        "zookeeper-x509-super-user" Text, "", Works, "The certificate subject that bypasses znode ACLs, such as CN=admin,O=Example.";
+        "zookeeper-skip-acl" Bool, "false", Works, "Let every ZooKeeper client bypass znode ACLs. They are still stored.";
+        "zookeeper-require-auth" Text, "", Works,
+            "Schemes of which every ZooKeeper client must use one, even while authentication is off: sasl, digest, x509. None by default.";
+        "zookeeper-cert-file" Text, "", Works, "Certificate of zks:// listeners. If empty, they use the client TLS flags.";
+        "zookeeper-key-file" Text, "", Works, "Private key of --zookeeper-cert-file.";
+        "zookeeper-trusted-ca-file" Text, "", Works, "With --zookeeper-cert-file, require client certificates from these CAs.";
+        "zookeeper-crl-file" Text, "", Works, "With --zookeeper-cert-file, the list of revoked client certificates.";
+        "zookeeper-client-cert-optional" Bool, "false", Works,
+            "With --zookeeper-trusted-ca-file, also accept ZooKeeper clients without a certificate.";
         "zookeeper-allow-anonymous" Bool, "false", Works,
             "Serve ZooKeeper clients that have no certificate or listed password even while authentication is enabled.";
         "zookeeper-certificate-role" Text, "", Works,
             "While authentication is enabled, accept a ZooKeeper client's certificate only if its common name is a user with this role or the role root. Empty accepts all.";
         "zookeeper-commands" Text, "conf,envi,isro,mntr,ruok,srvr,stat", Works,
-            "Enabled four-letter words, or * for all. The others are cons, dirs, dump, wchc, wchp and wchs.";
+            "Enabled four-letter words, or * for all. The others are cons, crst, dirs, dump, srst, wchc, wchp and wchs.";
         "termination-log" Text, "/dev/termination-log", Works,
             "File that receives the reason for a fatal exit, if it exists.";
         "health-checks-targets" Text, "", Works,

@@ -15,6 +15,8 @@ use super::{Addresses, DeferredLog, Values};
 pub struct TlsConfig {
     pub client: TlsFlags,
     pub peer: TlsFlags,
+    /// Replaces `client` for ZooKeeper clients.
+    pub zookeeper: Option<TlsFlags>,
     pub pre_auth: PreAuth,
 }
 
@@ -105,7 +107,12 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
                     cannot verify: remove those two flags, or set --peer-cert-file and --peer-key-file"
             .to_owned());
     }
-    Ok(TlsConfig { pre_auth: pre_auth(values, &client)?, client, peer })
+    Ok(TlsConfig {
+        pre_auth: pre_auth(values, &client)?,
+        zookeeper: super::zookeeper::tls(values, &client)?,
+        client,
+        peer,
+    })
 }
 
 fn pre_auth(values: &Values<'_>, client: &TlsFlags) -> Result<PreAuth, String> {

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, fmt::Display, path::PathBuf, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use conclave_net::url::{Endpoint, Url};
+use conclave_net::{
+    tls::TlsFlags,
+    url::{Endpoint, Url},
+};
 use conclave_zookeeper::{COMMANDS, Options};
 
 use super::Values;
@@ -17,6 +20,8 @@ pub struct ZooKeeperConfig {
     pub options: Options,
     pub users_file: Option<PathBuf>,
     pub reap_interval: Duration,
+    /// As in ZooKeeper, these do not keep the server from starting.
+    pub unknown_commands: BTreeSet<String>,
 }
 
 impl ZooKeeperConfig {
@@ -32,6 +37,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         urls.iter().map(|text| url(values, text).map_err(|reason| format!("--listen-zookeeper-urls={text}: {reason}")));
     let urls = urls.collect::<Result<BTreeSet<_>, _>>()?;
     let port = |tls| urls.iter().find(|url| url.tls == tls).map(|url| url.port);
+    let (commands, unknown_commands) = commands(values);
     let options = Options {
         min_session_timeout_ms: milliseconds(values, "zookeeper-min-session-timeout")?,
         max_session_timeout_ms: milliseconds(values, "zookeeper-max-session-timeout")?,
@@ -43,7 +49,11 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         allow_anonymous: values.boolean("zookeeper-allow-anonymous"),
         certificate_role: Some(values.text("zookeeper-certificate-role")).filter(|role| !role.is_empty()),
         super_digest: super_digest(values)?,
-        commands: commands(values)?,
+        sasl_super_users: list(values, "zookeeper-sasl-super-users"),
+        x509_super_user: Some(values.text("zookeeper-x509-super-user")).filter(|subject| !subject.is_empty()),
+        skip_acl: values.boolean("zookeeper-skip-acl"),
+        required_schemes: required_schemes(values, port(true).is_some())?,
+        commands,
         port: port(false),
         tls_port: port(true),
         ..Options::default()
@@ -54,6 +64,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
     Ok(ZooKeeperConfig {
         listen: urls.into_iter().map(Endpoint::from).collect(),
         options,
+        unknown_commands,
         users_file: Some(values.text("zookeeper-sasl-users-file")).filter(|path| !path.is_empty()).map(PathBuf::from),
         reap_interval: Duration::from_millis(milliseconds(values, "zookeeper-reap-interval")?.into()),
     })
@@ -67,8 +78,9 @@ fn url(values: &Values<'_>, text: &str) -> Result<Url, &'static str> {
     let url = text.to_ascii_lowercase().strip_prefix("zk").and_then(|rest| Url::parse(&format!("http{rest}")).ok());
     let url = url.ok_or("expected zk://HOST:PORT or zks://HOST:PORT")?;
     url.check_bindable().map_err(|_| "the host must be an IP address or localhost")?;
-    if url.tls && values.text("cert-file").is_empty() && !values.boolean("auto-tls") {
-        return Err("TLS needs --cert-file and --key-file");
+    let has_certificate = ["cert-file", "zookeeper-cert-file"].iter().any(|flag| !values.text(flag).is_empty());
+    if url.tls && !has_certificate && !values.boolean("auto-tls") {
+        return Err("TLS needs --cert-file and --key-file, or --zookeeper-cert-file and --zookeeper-key-file");
     }
     if !url.tls && !url.is_loopback() && values.boolean("secure-by-default") {
         return Err("other hosts could connect without TLS, and --secure-by-default refuses that: use zks");
@@ -108,13 +120,61 @@ fn super_digest(values: &Values<'_>) -> Result<Option<String>, String> {
     }
 }
 
-fn commands(values: &Values<'_>) -> Result<BTreeSet<String>, String> {
+/// Returns the supported words and the others.
+fn commands(values: &Values<'_>) -> (BTreeSet<String>, BTreeSet<String>) {
     let words = list(values, "zookeeper-commands");
     if words.contains("*") {
-        return Ok(COMMANDS.map(str::to_owned).into());
+        return (COMMANDS.map(str::to_owned).into(), BTreeSet::new());
     }
-    match words.iter().find(|word| !COMMANDS.contains(&word.as_str())) {
-        Some(word) => Err(format!("--zookeeper-commands: {word:?} is not one of {}", COMMANDS.join(", "))),
-        None => Ok(words),
+    words.into_iter().partition(|word| COMMANDS.contains(&word.as_str()))
+}
+
+fn required_schemes(values: &Values<'_>, has_tls: bool) -> Result<BTreeSet<String>, String> {
+    let schemes = list(values, "zookeeper-require-auth");
+    if !schemes.is_empty() && values.boolean("zookeeper-allow-anonymous") {
+        return Err("--zookeeper-require-auth cannot be combined with --zookeeper-allow-anonymous".to_owned());
     }
+
+    let has = |flag: &str| !values.text(flag).is_empty();
+    let has_users = has("zookeeper-sasl-users-file");
+    let verifies_certificates = if has("zookeeper-cert-file") {
+        has("zookeeper-trusted-ca-file")
+    } else {
+        has("trusted-ca-file") || values.boolean("client-cert-auth")
+    };
+    for scheme in &schemes {
+        let (is_possible, needs) = match scheme.as_str() {
+            "sasl" => (has_users, "--zookeeper-sasl-users-file"),
+            "digest" => (has_users || has("zookeeper-super-digest"), "--zookeeper-sasl-users-file"),
+            "x509" => (has_tls && verifies_certificates, "a zks:// listener with a trusted CA"),
+            _ => return Err(format!("--zookeeper-require-auth: {scheme:?} is not one of sasl, digest, x509")),
+        };
+        if !is_possible {
+            return Err(format!("--zookeeper-require-auth={scheme} needs {needs}"));
+        }
+    }
+    Ok(schemes)
+}
+
+/// Returns the TLS settings of `zks://` listeners, if they have their own. Versions and ciphers are those of `client`.
+pub(super) fn tls(values: &Values<'_>, client: &TlsFlags) -> Result<Option<TlsFlags>, String> {
+    let path = |name: &str| PathBuf::from(values.text(name));
+    let own = TlsFlags {
+        cert_file: path("zookeeper-cert-file"),
+        key_file: path("zookeeper-key-file"),
+        trusted_ca_file: path("zookeeper-trusted-ca-file"),
+        crl_file: path("zookeeper-crl-file"),
+        client_cert_optional: values.boolean("zookeeper-client-cert-optional"),
+        ..TlsFlags::default()
+    };
+    if own == TlsFlags::default() {
+        return Ok(None);
+    }
+    if own.cert_file.as_os_str().is_empty() || own.key_file.as_os_str().is_empty() {
+        return Err(
+            "separate TLS settings for zks:// need both --zookeeper-cert-file and --zookeeper-key-file".to_owned()
+        );
+    }
+    let cipher_suites = client.cipher_suites.clone();
+    Ok(Some(TlsFlags { prefix: "zookeeper-", versions: client.versions, cipher_suites, ..own }))
 }

@@ -16,13 +16,16 @@ pub(super) struct TlsSetup {
     pub(super) client: Option<Arc<Server>>,
     pub(super) peer: Option<Arc<Server>>,
     pub(super) metrics: Option<Arc<Server>>,
+    /// Set if ZooKeeper clients have their own certificates.
+    pub(super) zookeeper: Option<Arc<Server>>,
     pub(super) dialer: Arc<Dialer>,
 }
 
 impl TlsSetup {
     /// Returns the certificates for inspection at run time.
     pub(super) fn certificates(&self) -> Arc<Certificates> {
-        let servers = [&self.client, &self.peer, &self.metrics].into_iter().flatten().cloned().collect();
+        let servers =
+            [&self.client, &self.peer, &self.metrics, &self.zookeeper].into_iter().flatten().cloned().collect();
         Arc::new(Certificates { servers, dialer: Arc::clone(&self.dialer) })
     }
 
@@ -34,7 +37,7 @@ impl TlsSetup {
 
     /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
-        let TlsConfig { client, peer, .. } = &config.tls;
+        let TlsConfig { client, peer, zookeeper, .. } = &config.tls;
         let server = |wanted: bool, listener, flags, hosts_count| {
             wanted.then(|| Server::new(listener, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
         };
@@ -43,12 +46,16 @@ impl TlsSetup {
             .iter()
             .chain(&config.listen_client_http)
             .chain(front_ends::urls(config))
-            .chain(&config.zookeeper.listen);
+            .chain(config.zookeeper.listen.iter().filter(|_| zookeeper.is_none()));
         let for_members = config.listen_peer.iter().any(Endpoint::tls);
         Ok(Self {
             client: server(for_clients.any(Endpoint::tls), "client", client, false)?,
             peer: server(for_members, "peer", peer, !peer.skip_client_san_verification)?,
             metrics: server(config.listen_metrics.iter().any(Endpoint::tls), "metrics", client, true)?,
+            zookeeper: match zookeeper {
+                Some(flags) => server(config.zookeeper.listen.iter().any(Endpoint::tls), "zookeeper", flags, false)?,
+                None => None,
+            },
             dialer: Arc::new(Dialer::new(peer, config.gates.local_address)?),
         })
     }

@@ -13,7 +13,7 @@ use std::{
 use conclave_api::Common;
 use conclave_node::{handle::Handle, runtime::readiness::Integrity};
 use conclave_state::memory::Budget;
-use conclave_zookeeper::{BeforeAuth, Frontend, Peer, Services, Users, Worker, certificate_subject};
+use conclave_zookeeper::{BeforeAuth, Frontend, Peer, ReaderPool, Services, Users, Worker, certificate_subject};
 use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
 
 use self::admission::ZooKeeperAdmission;
@@ -44,6 +44,7 @@ pub(super) fn start(
     let (started, since_epoch) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
     let services = Services {
         memory: common.memory.clone(),
+        readers: Some(reader_pool(common)),
         users: load_users(&config.zookeeper)?,
         admission: Box::new(ZooKeeperAdmission::new(Arc::clone(&common.admission), handle.status().member)),
         started_unix_ms: since_epoch.as_millis() as u64,
@@ -53,7 +54,7 @@ pub(super) fn start(
     options.handshake_timeout_ms = config.limits.headers.as_millis() as u64;
     options.before_auth = match &config.tls.pre_auth {
         rules if !rules.users.is_empty() => BeforeAuth::Closed,
-        rules if rules.needs_certificate => BeforeAuth::NeedsCertificate,
+        rules if rules.needs_certificate && config.tls.zookeeper.is_none() => BeforeAuth::NeedsCertificate,
         _ => BeforeAuth::Open,
     };
     let frontend = Frontend::new(handle, options, services);
@@ -76,7 +77,21 @@ pub(super) fn start(
             tracing::warn!(url, "listening without TLS where other hosts can connect: traffic is not encrypted");
         }
     }
+    for word in &config.zookeeper.unknown_commands {
+        tracing::warn!(word, "ignoring an unsupported word in --zookeeper-commands");
+    }
+    if !handle.read_view().guarded && !config.zookeeper.options.skip_acl {
+        tracing::warn!("until authentication is enabled, any client of the etcd port can bypass znode ACLs");
+    }
     Ok((frontend, makers))
+}
+
+fn reader_pool(common: &Common) -> ReaderPool {
+    let readers = Arc::clone(&common.readers);
+    Box::new(move |job| {
+        let readers = Arc::clone(&readers);
+        Box::pin(async move { readers.run(job).await.unwrap_or_default() })
+    })
 }
 
 fn load_users(config: &ZooKeeperConfig) -> Result<Users, String> {

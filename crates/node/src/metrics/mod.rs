@@ -27,5 +27,5 @@ pub use audit::{AuditCounters, DropReason};
 pub use calls::{API_VERSIONS, Calls, HANDLING_MS, MethodCounts};
 pub use checked::{CheckCounters, CheckGuard};
 pub use local::{Counter, Durations};
-pub use process::process;
+pub use process::{file_limit, open_files, process};
 pub use text::{Kind, Text};

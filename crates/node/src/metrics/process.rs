@@ -23,9 +23,7 @@ pub fn process(text: &mut Text) {
             text.single("process_start_time_seconds", Kind::Gauge, help, start);
         }
     }
-    if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        // One of them is the directory that is being read.
-        let open = open.count().saturating_sub(1);
+    if let Some(open) = open_files() {
         text.single("process_open_fds", Kind::Gauge, "Number of open file descriptors.", open);
         text.single("os_fd_used", Kind::Gauge, "The number of used file descriptors.", open);
     }
@@ -36,11 +34,23 @@ pub fn process(text: &mut Text) {
         "Limit of the address space, in bytes.",
         address_space,
     );
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    if let Some(limit) = limit {
+    if let Some(limit) = file_limit() {
         text.single("process_max_fds", Kind::Gauge, "Maximum number of open file descriptors.", limit);
         text.single("os_fd_limit", Kind::Gauge, "The file descriptor limit.", limit);
     }
+}
+
+/// Returns the number of open file descriptors.
+#[must_use]
+pub fn open_files() -> Option<usize> {
+    // One of them is the directory that is being read.
+    Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
+}
+
+/// Returns the limit on file descriptors, if there is one.
+#[must_use]
+pub fn file_limit() -> Option<u64> {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
 
 /// The exported fields of `/proc/self/stat`. See proc_pid_stat(5).

@@ -21,6 +21,13 @@ pub(crate) fn is_locked_out(worker: &Worker, peer: &Peer) -> bool {
     !has_passwords && worker.requires_credentials() && CertificateCheck::default().rejects(worker, peer)
 }
 
+/// Returns whether the client's certificate verifies it.
+pub(crate) fn is_certified(worker: &Worker, peer: &Peer) -> bool {
+    peer.subject.is_some()
+        && worker.options().accepts_scheme("x509")
+        && !CertificateCheck::default().rejects(worker, peer)
+}
+
 /// Checks one connection's certificate against `--zookeeper-certificate-role`.
 #[derive(Default)]
 pub(crate) struct CertificateCheck {

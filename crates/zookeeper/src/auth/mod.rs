@@ -13,12 +13,12 @@ pub(crate) mod sasl;
 mod subject;
 mod users;
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 
 use conclave_state::znode::{self, Acl, Code, Identity};
 use subtle::ConstantTimeEq;
 
-use crate::Frontend;
+use crate::{Frontend, Options};
 
 pub use subject::certificate_subject;
 pub use users::Users;
@@ -47,7 +47,9 @@ impl Peer {
 }
 
 pub(crate) struct Credentials {
-    identities: Vec<Identity>,
+    identities: Arc<Vec<Identity>>,
+    /// The first identity exists only to bypass ACLs.
+    skips_acls: bool,
     /// The latest verified identity.
     verified: Option<Identity>,
     sasl: sasl::Exchange,
@@ -55,6 +57,11 @@ pub(crate) struct Credentials {
 
 fn identity(scheme: &str, id: String) -> Identity {
     Identity { scheme: scheme.to_owned(), id }
+}
+
+/// The identity that every ACL permits.
+fn super_identity() -> Identity {
+    identity("super", String::new())
 }
 
 /// Returns an identity's name, without the password hash of a digest.
@@ -66,10 +73,30 @@ pub(crate) fn user_name(identity: &Identity) -> &str {
 }
 
 impl Credentials {
-    pub(crate) fn new(peer: &Peer, nonce: &[u8]) -> Self {
-        let verified = peer.subject.clone().map(|subject| identity("x509", subject));
-        let identities = [identity("ip", peer.address.ip().to_string())].into_iter().chain(verified.clone()).collect();
-        Self { identities, verified, sasl: sasl::Exchange::new(nonce) }
+    pub(crate) fn new(options: &Options, peer: &Peer, nonce: &[u8]) -> Self {
+        let certificate = peer.subject.clone().map(|subject| identity("x509", subject));
+        let is_super = peer.subject.is_some() && peer.subject == options.x509_super_user;
+        let identities = [
+            options.skip_acl.then(super_identity),
+            Some(identity("ip", peer.address.ip().to_string())),
+            is_super.then(super_identity),
+            certificate.clone(),
+        ];
+        Self {
+            identities: Arc::new(identities.into_iter().flatten().collect()),
+            skips_acls: options.skip_acl,
+            verified: certificate.filter(|_| options.accepts_scheme("x509")),
+            sasl: sasl::Exchange::new(nonce),
+        }
+    }
+
+    /// Returns the identities that `whoAmI` lists.
+    pub(crate) fn presented(&self) -> &[Identity] {
+        &self.identities[usize::from(self.skips_acls)..]
+    }
+
+    pub(crate) fn shared_identities(&self) -> Arc<Vec<Identity>> {
+        Arc::clone(&self.identities)
     }
 
     pub(crate) fn identities(&self) -> &[Identity] {
@@ -98,9 +125,10 @@ impl Credentials {
                 let super_digest = frontend.options.super_digest.as_ref();
                 let is_super = super_digest.is_some_and(|id| id.as_bytes().ct_eq(digest.id.as_bytes()).into());
                 if is_super {
-                    self.add(identity("super", String::new()), false)?;
+                    self.add(super_identity(), false)?;
                 }
-                self.add(digest, is_super || frontend.services.users.accept(secret))
+                let is_valid = is_super || frontend.services.users.accept(secret);
+                self.add(digest, is_valid && frontend.options.accepts_scheme("digest"))
             }
             // The transport has already established these.
             "ip" | "x509" if self.find(scheme).is_some() => Ok(()),
@@ -109,10 +137,13 @@ impl Credentials {
     }
 
     /// Handles a `sasl` request, and returns the token for the client.
-    pub(crate) fn continue_sasl(&mut self, users: &Users, token: &[u8]) -> Result<String, Code> {
-        let (response, user) = self.sasl.step(users, token).ok_or(Code::AuthFailed)?;
+    pub(crate) fn continue_sasl(&mut self, frontend: &Frontend, token: &[u8]) -> Result<String, Code> {
+        let (response, user) = self.sasl.step(&frontend.services.users, token).ok_or(Code::AuthFailed)?;
         if let Some(user) = user {
-            self.add(identity("sasl", user), true)?;
+            if frontend.options.sasl_super_users.contains(&user) {
+                self.add(super_identity(), false)?;
+            }
+            self.add(identity("sasl", user), frontend.options.accepts_scheme("sasl"))?;
         }
         Ok(response)
     }
@@ -131,7 +162,7 @@ impl Credentials {
         if is_verified {
             self.verified = Some(identity.clone());
         }
-        self.identities.push(identity);
+        Arc::make_mut(&mut self.identities).push(identity);
         Ok(())
     }
 }

@@ -90,8 +90,13 @@ pub struct Writer<'a>(pub &'a mut Vec<u8>);
 impl Writer<'_> {
     /// Writes a record after its length.
     pub fn frame(&mut self, record: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
+        self.frame_start(0, record)
+    }
+
+    /// Like [`Self::frame`], for a record whose last `rest_bytes` are sent separately.
+    pub(crate) fn frame_start(&mut self, rest_bytes: usize, record: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         let start = self.i32(0).0.len();
-        let length = record(self).0.len() - start;
+        let length = record(self).0.len() - start + rest_bytes;
         self.0[start - 4..start].copy_from_slice(&count(length).to_be_bytes());
         self
     }

@@ -12,6 +12,7 @@ const CONTAINER_FLAGS: i32 = 4;
 const TTL_FLAGS: RangeInclusive<i32> = 5..=6;
 
 /// The handshake, which opens a session or resumes one.
+#[derive(Clone)]
 pub(crate) struct Connect {
     pub(crate) last_zxid_seen: Zxid,
     pub(crate) timeout_ms: i32,
@@ -92,7 +93,7 @@ pub(crate) enum Read {
 }
 
 /// The part of a node that a read returns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Projection {
     Stat,
     Data,

@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// A connection takes no more input, and produces no more replies, while it buffers this much.
-const FULL_BYTES: usize = 64 << 10;
+pub(super) const FULL_BYTES: usize = 64 << 10;
 /// The capacity that an empty buffer keeps.
 const IDLE_CAPACITY: usize = 4 << 10;
 
@@ -37,6 +37,11 @@ impl Buffer {
             self.bytes.drain(..std::mem::take(&mut self.consumed));
             self.bytes.shrink_to(IDLE_CAPACITY.max(4 * self.bytes.len()));
         }
+    }
+
+    /// Returns the size that the first frame declares.
+    pub(super) fn frame_bytes(&self) -> usize {
+        self.bytes().first_chunk().map_or(0, |length| length.len() + u32::from_be_bytes(*length) as usize)
     }
 
     /// Removes the first complete frame whose record matches. Returns whether there was one.

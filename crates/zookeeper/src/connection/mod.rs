@@ -6,12 +6,17 @@
 //! # Invariants
 //!
 //! - A connection reads no more while a request waits and its input is full, and starts no request while its output is full.
+//! - A shortage of memory delays a large request or reply, and closes nothing.
 //! - One poll starts a bounded number of requests.
 
 mod buffer;
 mod eviction;
 mod handshake;
+mod large;
 mod liveness;
+mod output;
+mod query;
+mod queue;
 mod reads;
 mod responder;
 mod session;
@@ -23,23 +28,24 @@ use std::{
     task::{Context, Poll},
 };
 
-use conclave_state::znode::Attached;
+use conclave_state::{memory::Charge, znode::Attached};
 
 use crate::{
     Close, Peer, Worker,
     auth::{
         Credentials,
-        admission::{CertificateCheck, is_locked_out, must_wait_for_auth},
+        admission::{CertificateCheck, is_certified, is_locked_out, must_wait_for_auth},
     },
     close::Category,
     codec::Connect,
     commands,
     watches::Client,
 };
-use buffer::Buffer;
+use buffer::{Buffer, FULL_BYTES};
+use output::Output;
 use session::Session;
 
-/// The pause before a rejected proposal or a failed renewal is tried again.
+/// The pause before a rejected proposal, a failed renewal or a request for memory is tried again.
 const RETRY_MS: u64 = 20;
 const PASSWORD_BYTES: usize = 16;
 
@@ -51,9 +57,19 @@ enum Phase {
     New,
     Attaching {
         started_ms: u64,
+        /// Set if the client has already logged in, and has its response to the handshake.
+        credentials: Option<Box<Credentials>>,
         attach: Operation<Result<(Connect, Option<Attached>), Close>>,
     },
     Established(Box<Session>),
+}
+
+/// The memory for an incomplete request that has filled the input. It is reserved whole, or many half-read requests could
+/// wait for each other.
+enum FrameMemory {
+    NotNeeded,
+    Waiting { retry_ms: u64, reserve: Operation<Charge> },
+    Reserved(Charge),
 }
 
 /// The protocol state of one connection.
@@ -69,7 +85,10 @@ pub struct Connection {
     phase: Phase,
     input: Buffer,
     input_ended: bool,
-    output: Buffer,
+    frame_memory: FrameMemory,
+    output: Output,
+    /// The handshake of a client that must log in before its session is resumed.
+    deferred: Option<Connect>,
 }
 
 impl Connection {
@@ -86,20 +105,26 @@ impl Connection {
             phase: Phase::New,
             input,
             input_ended: false,
+            frame_memory: FrameMemory::NotNeeded,
             output,
+            deferred: None,
         }
     }
 
     /// Returns whether to read from the client. Not reading is how the protocol slows a client down.
     #[must_use]
     pub fn wants_input(&self) -> bool {
-        // Without a backlog, the input is one incomplete frame whose length has been checked.
-        let is_backlogged = match &self.phase {
+        let limit = if let FrameMemory::Reserved(charge) = &self.frame_memory { charge.bytes() } else { FULL_BYTES };
+        !self.input_ended && self.input.bytes().len() < limit
+    }
+
+    /// Without a backlog, the input is one incomplete frame whose length has been checked.
+    fn is_backlogged(&self) -> bool {
+        match &self.phase {
             Phase::New => false,
             Phase::Attaching { .. } => true,
             Phase::Established(session) => session.has_waiting_request(),
-        };
-        !(self.input_ended || (is_backlogged && self.input.is_full()))
+        }
     }
 
     pub fn receive(&mut self, bytes: &[u8]) {
@@ -112,10 +137,10 @@ impl Connection {
         self.input_ended = true;
     }
 
-    /// Returns the bytes to send.
+    /// Returns the next bytes to send. More may follow once they are consumed.
     #[must_use]
     pub fn output(&self) -> &[u8] {
-        self.output.bytes()
+        self.output.chunk()
     }
 
     /// Discards bytes that were sent. Returns whether that lets the connection make progress.
@@ -125,27 +150,43 @@ impl Connection {
         was_full
     }
 
-    /// Returns the bytes that have been received but not decoded.
+    /// Returns the memory that only the client can free, by reading replies or completing a request.
     #[must_use]
-    pub fn input_bytes(&self) -> usize {
-        self.input.bytes().len()
+    pub fn backlog_bytes(&self) -> usize {
+        let incomplete = match &self.frame_memory {
+            FrameMemory::Reserved(charge) => charge.bytes(),
+            FrameMemory::NotNeeded if !self.is_backlogged() => self.input.bytes().len(),
+            FrameMemory::NotNeeded | FrameMemory::Waiting { .. } => 0,
+        };
+        incomplete + self.output.total_bytes()
     }
 
-    /// Returns the size of all unanswered requests, complete or not.
+    /// Returns the size of the unanswered requests that the caller must charge to the memory budget.
     #[must_use]
     pub fn request_bytes(&self) -> usize {
-        self.input_bytes() + self.session().map_or(0, Session::request_bytes)
+        let input = if matches!(self.frame_memory, FrameMemory::NotNeeded) { self.input.bytes().len() } else { 0 };
+        input + self.session().map_or(0, Session::request_bytes)
+    }
+
+    /// Like [`Self::request_bytes`], for unsent replies and events.
+    #[must_use]
+    pub fn reply_bytes(&self) -> usize {
+        self.output.buffered_bytes()
     }
 
     /// Returns when to poll again even if nothing else happens.
     #[must_use]
     pub fn deadline_ms(&self) -> Option<u64> {
-        self.session().map_or(Some(self.handshake_deadline_ms()), Session::deadline_ms)
+        let handshake = (self.session().is_none() || self.deferred.is_some()).then(|| self.handshake_deadline_ms());
+        let memory = if let FrameMemory::Waiting { retry_ms, .. } = self.frame_memory { Some(retry_ms) } else { None };
+        [handshake, memory, self.session().and_then(Session::deadline_ms)].into_iter().flatten().min()
     }
 
     /// Makes all possible progress. Once this is ready, the caller sends the remaining output and closes the connection.
     pub fn poll(&mut self, cx: &mut Context<'_>, now_ms: u64) -> Poll<Close> {
-        self.advance(cx, now_ms).map_or_else(Poll::Ready, |()| Poll::Pending)
+        let Err(reason) = self.advance(cx, now_ms) else { return Poll::Pending };
+        self.frame_memory = FrameMemory::NotNeeded;
+        Poll::Ready(reason)
     }
 
     /// Counts and logs the end of the connection, and lets the session's timeout run from its last request.
@@ -184,15 +225,22 @@ impl Connection {
         if !matches!(self.phase, Phase::New) {
             self.check_admission()?;
         }
-        if let Phase::Attaching { started_ms, attach } = &mut self.phase
+        if let Phase::Attaching { started_ms, credentials, attach } = &mut self.phase
             && let (started_ms, Poll::Ready((connect, session))) = (*started_ms, attach.as_mut().poll(cx)?)
         {
-            self.establish(connect, session, started_ms)?;
+            let credentials = credentials.take().map(|credentials| *credentials);
+            self.establish(connect, session, credentials, started_ms)?;
         }
         let is_late = now_ms >= self.handshake_deadline_ms();
+        let is_input_paused = match self.frame_memory {
+            FrameMemory::NotNeeded => self.input.is_full() && self.is_backlogged(),
+            FrameMemory::Waiting { .. } => true,
+            FrameMemory::Reserved(_) => false,
+        };
         let is_idle = match &mut self.phase {
+            Phase::Established(_) if is_late && self.deferred.is_some() => return Err(Close::HandshakeTimeout),
             Phase::Established(session) => {
-                session.poll(cx, &mut self.input, &mut self.output, now_ms)?;
+                session.poll(cx, &mut self.input, &mut self.output, is_input_paused, now_ms)?;
                 if self.input_ended {
                     session.forbid_delays();
                 }
@@ -205,7 +253,48 @@ impl Connection {
             _ if is_late => return Err(Close::HandshakeTimeout),
             phase => matches!(phase, Phase::New),
         };
+        if self.resume_after_login(now_ms) {
+            return self.advance(cx, now_ms);
+        }
+        self.reserve_frame(cx, now_ms);
         if self.input_ended && is_idle { Err(Close::Finished) } else { Ok(()) }
+    }
+
+    /// Returns whether a deferred handshake has now started.
+    fn resume_after_login(&mut self, now_ms: u64) -> bool {
+        let Phase::Established(session) = &mut self.phase else { return false };
+        let Some(verified) = session.finished_login() else { return false };
+        let Some(connect) = self.deferred.take() else { return false };
+
+        let unused = Credentials::new(self.worker.options(), &self.peer, &[]);
+        let credentials = Some(Box::new(std::mem::replace(verified, unused)));
+        let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect, false));
+        self.phase = Phase::Attaching { started_ms: now_ms, credentials, attach };
+        true
+    }
+
+    fn reserve_frame(&mut self, cx: &mut Context<'_>, now_ms: u64) {
+        if !self.input.is_full() || self.is_backlogged() {
+            self.frame_memory = FrameMemory::NotNeeded;
+            return;
+        }
+
+        let bytes = self.input.frame_bytes();
+        let mut reserve = match std::mem::replace(&mut self.frame_memory, FrameMemory::NotNeeded) {
+            FrameMemory::Reserved(charge) if charge.bytes() >= bytes => {
+                self.frame_memory = FrameMemory::Reserved(charge);
+                return;
+            }
+            FrameMemory::Waiting { reserve, .. } => reserve,
+            FrameMemory::NotNeeded | FrameMemory::Reserved(_) => {
+                let worker = Rc::clone(&self.worker);
+                Box::pin(async move { worker.frontend.request_memory.reserve(bytes).await })
+            }
+        };
+        self.frame_memory = match reserve.as_mut().poll(cx) {
+            Poll::Ready(charge) => FrameMemory::Reserved(charge),
+            Poll::Pending => FrameMemory::Waiting { retry_ms: now_ms + RETRY_MS, reserve },
+        };
     }
 
     fn check_admission(&mut self) -> Result<(), Close> {
@@ -236,27 +325,41 @@ impl Connection {
                 // Resuming renews the session, so a client that keeps reconnecting would keep its ephemeral znodes.
                 return Err(Close::CertificateRejected);
             }
-            let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect));
-            self.phase = Phase::Attaching { started_ms: now_ms, attach };
+            let needs_login = self.worker.requires_credentials() && !is_certified(&self.worker, &self.peer);
+            let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect, needs_login));
+            self.phase = Phase::Attaching { started_ms: now_ms, credentials: None, attach };
         }
         Ok(())
     }
 
-    fn establish(&mut self, connect: Connect, session: Option<Attached>, started_ms: u64) -> Result<(), Close> {
+    fn establish(
+        &mut self,
+        connect: Connect,
+        session: Option<Attached>,
+        verified: Option<Credentials>,
+        started_ms: u64,
+    ) -> Result<(), Close> {
+        let handshake = verified.is_none().then_some(connect);
         let Some(session) = session else {
-            self.output.writer().connected(&connect, None);
+            if let Some(connect) = &handshake {
+                self.output.writer().connected(connect, None);
+            }
             return Err(Close::SessionEnded);
         };
         let registration =
             self.worker.frontend.registry.register(Client::new(session, self.peer.address, started_ms))?;
 
         // The handshake has brought this member up to date. Without its certificate, the client can still use a password.
-        if self.certificate_check.rejects(&self.worker, &self.peer) {
+        if verified.is_none() && self.certificate_check.rejects(&self.worker, &self.peer) {
             self.peer.subject = None;
         }
-        let credentials = Credentials::new(&self.peer, &self.random[PASSWORD_BYTES..]);
+        let credentials = verified
+            .unwrap_or_else(|| Credentials::new(self.worker.options(), &self.peer, &self.random[PASSWORD_BYTES..]));
+        if registration.client.awaits_login() {
+            self.deferred.clone_from(&handshake);
+        }
         self.phase =
-            Phase::Established(Box::new(Session::new(Rc::clone(&self.worker), registration, credentials, connect)));
+            Phase::Established(Box::new(Session::new(Rc::clone(&self.worker), registration, credentials, handshake)));
         Ok(())
     }
 }

@@ -1,11 +1,12 @@
 //! Writes a session's replies and watch events in zxid order, and counts them.
 
+use bytes::Bytes;
 use conclave_state::znode::{Code, EventKind, Zxid, perms};
 use conclave_storage::mutants::{self, Mutant};
 
-use super::buffer::Buffer;
+use super::output::Output;
 use crate::{
-    Close, Worker,
+    Close, Permit, Worker,
     auth::Credentials,
     codec::{Opcode, PING_XID, Writer},
     metrics::Activity,
@@ -22,6 +23,14 @@ pub(super) struct Call {
     pub(super) opcode: Opcode,
     pub(super) bytes: usize,
     pub(super) received_ms: u64,
+    /// Set when the request starts.
+    pub(super) permit: Option<Permit>,
+}
+
+impl Call {
+    pub(super) fn new(xid: i32, opcode: Opcode, bytes: usize, received_ms: u64) -> Self {
+        Self { xid, opcode, bytes, received_ms, permit: None }
+    }
 }
 
 pub(super) struct Responder<'a> {
@@ -29,7 +38,7 @@ pub(super) struct Responder<'a> {
     pub(super) registration: &'a Registration,
     pub(super) credentials: &'a Credentials,
     pub(super) activity: &'a mut Activity,
-    pub(super) output: &'a mut Buffer,
+    pub(super) output: &'a mut Output,
     pub(super) now_ms: u64,
 }
 
@@ -83,6 +92,15 @@ impl Responder<'_> {
         result: Result<(), Code>,
     ) -> Result<Result<(), Code>, Close> {
         self.reply(call, zxid, result, |out, ()| out)
+    }
+
+    /// Like [`Self::reply`], for a body that is already encoded.
+    pub(super) fn reply_large(&mut self, call: Call, zxid: Zxid, body: Bytes) -> Result<(), Close> {
+        self.send_events(zxid)?;
+        self.output.writer().frame_start(body.len(), |out| out.reply_header(call.xid, zxid, Ok(())));
+        self.output.append_body(body);
+        self.count(call, zxid);
+        Ok(())
     }
 
     /// The Java client reads a token even from a failed SASL reply.

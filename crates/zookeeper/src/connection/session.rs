@@ -1,4 +1,8 @@
 //! Executes the requests of an established session in order.
+//!
+//! A request is *started* as soon as there is space, and *answered* when it reaches the front of the queue. Take the
+//! requests W1, R, W2. W2 is proposed without waiting for W1, so both can share a log sync. R must see W1 but not W2: the
+//! registry keeps the tree as it was just before W2, and sets R's watch at that point.
 
 use std::{
     rc::Rc,
@@ -6,16 +10,20 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use conclave_state::{
     error::Error,
-    znode::{Attached, Code, SessionId},
+    znode::{Attached, Code, SessionId, Zxid},
 };
 use conclave_storage::mutants::{self, Mutant};
 
 use super::{
-    Operation,
+    Operation, RETRY_MS,
     buffer::Buffer,
     liveness::Liveness,
+    output::Output,
+    queue::Queue,
+    reads::{Answer, watch_change},
     responder::{Call, NO_ZXID, Responder},
     writes::{Completed, Pipeline},
 };
@@ -25,11 +33,19 @@ use crate::{
     codec::{Connect, Opcode, PING_XID, Request},
     lock,
     metrics::Activity,
-    watches::Registration,
+    watches::{ReadPoint, Registration},
 };
 
 /// Requests that a connection starts before it lets the other connections of its thread run.
 const REQUESTS_PER_POLL: usize = 256;
+
+/// A read that has taken effect and waits for its body.
+struct LargeRead {
+    call: Call,
+    request: Request,
+    zxid: Zxid,
+    body: Operation<Result<Bytes, Close>>,
+}
 
 pub(super) struct Session {
     worker: Rc<Worker>,
@@ -38,12 +54,24 @@ pub(super) struct Session {
     liveness: Liveness,
     /// The handshake, until it is answered.
     handshake: Option<Connect>,
+    /// The request before those in `queue`.
+    large: Option<LargeRead>,
+    queue: Queue,
     writes: Pipeline,
-    /// The request after those in `writes`.
+    /// The result of the first write in `queue`, until the reads before it are answered.
+    completed: Option<Completed>,
+    /// The state for those reads.
+    read_point: Option<ReadPoint>,
+    /// The request after those in `queue`.
     next: Option<(Call, Request)>,
-    /// Catches up with the leader while `next` is a `sync`.
+    /// When to ask again for the admission of `next`.
+    throttled_until_ms: u64,
+    /// Catches up with the leader while the first request is a `sync`.
     sync: Option<Operation<Result<(), Error>>>,
+    /// Its traffic is that of the current poll.
     activity: Activity,
+    /// Since when the member has not read the connection, so that the client's pings cannot arrive.
+    paused_since_ms: Option<u64>,
     /// The time of the current poll.
     now_ms: u64,
     /// The last poll stopped only to let other connections run.
@@ -55,7 +83,7 @@ impl Session {
         worker: Rc<Worker>,
         registration: Registration,
         credentials: Credentials,
-        handshake: Connect,
+        handshake: Option<Connect>,
     ) -> Self {
         let (session, now_ms) = (registration.client.session, registration.client.established_ms);
         let session = Self {
@@ -63,25 +91,44 @@ impl Session {
             registration,
             credentials,
             liveness: Liveness::new(session, now_ms),
-            handshake: Some(handshake),
+            handshake,
+            large: None,
+            queue: Queue::default(),
+            completed: None,
+            read_point: None,
             writes: Pipeline::new(session),
             next: None,
+            throttled_until_ms: 0,
             sync: None,
-            activity: Activity::default(),
+            activity: Activity { last_reply_ms: now_ms, ..Activity::default() },
+            paused_since_ms: None,
             now_ms,
             has_yielded: false,
         };
         if session.unverified().is_some() {
             session.registration.mark_unverified();
+        } else if session.credentials.is_verified() {
+            session.registration.mark_verified();
         }
-        session.worker.counters.requests[Opcode::CreateSession as usize].add(1);
-        session.audit(Opcode::CreateSession, false, Some(Ok(())), Vec::new);
+        if session.handshake.is_some() {
+            session.worker.counters.requests[Opcode::CreateSession as usize].add(1);
+            session.record(Call::new(0, Opcode::CreateSession, 0, now_ms), false, Some(Ok(())), 0, Vec::new);
+        }
         session
     }
 
     /// Returns whether every request taken from the input has been answered.
     pub(super) fn is_idle(&self) -> bool {
-        self.handshake.is_none() && self.next.is_none() && self.writes.is_empty()
+        self.handshake.is_none() && self.next.is_none() && self.oldest_started().is_none()
+    }
+
+    fn oldest_started(&self) -> Option<Call> {
+        self.large.as_ref().map(|read| read.call).or(self.queue.front().map(|(call, _)| *call))
+    }
+
+    /// Returns the credentials of a client that has logged in, and whose session must now be resumed.
+    pub(super) fn finished_login(&mut self) -> Option<&mut Credentials> {
+        (self.registration.client.awaits_login() && self.credentials.is_verified()).then_some(&mut self.credentials)
     }
 
     pub(super) fn has_waiting_request(&self) -> bool {
@@ -94,7 +141,8 @@ impl Session {
     }
 
     pub(super) fn request_bytes(&self) -> usize {
-        self.writes.bytes() + self.next.as_ref().map_or(0, |(call, _)| call.bytes)
+        let large = self.large.as_ref().map_or(0, |read| read.call.bytes);
+        large + self.queue.read_bytes() + self.writes.bytes() + self.next.as_ref().map_or(0, |(call, _)| call.bytes)
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
@@ -102,19 +150,27 @@ impl Session {
             return Some(self.now_ms);
         }
         // A deadline in the past belongs to work that is waiting for something else.
-        let deadlines = [self.liveness.deadline_ms(), self.writes.deadline_ms()];
+        let deadlines = [
+            self.liveness.deadline_ms(),
+            self.writes.deadline_ms(),
+            self.large.as_ref().map(|_| self.now_ms + RETRY_MS),
+            Some(self.throttled_until_ms),
+            self.ping_due_ms(),
+            self.heartbeat_due_ms(),
+        ];
         deadlines.into_iter().flatten().filter(|deadline_ms| *deadline_ms > self.now_ms).min()
     }
 
     /// Returns the session if its client's last requests have not renewed it yet.
     pub(super) fn owed_renewal(&self) -> Option<SessionId> {
-        self.liveness.is_renewal_owed().then_some(self.registration.client.session.session)
+        let client = &self.registration.client;
+        (self.liveness.is_renewal_owed() && !client.awaits_login()).then_some(client.session.session)
     }
 
     /// Returns the session if its client needs verified credentials and has none.
     pub(super) fn unverified(&self) -> Option<Attached> {
         let is_unverified = !self.credentials.is_verified() && self.worker.requires_credentials();
-        is_unverified.then_some(self.registration.client.session)
+        (is_unverified && !self.registration.client.awaits_login()).then_some(self.registration.client.session)
     }
 
     /// Makes all possible progress.
@@ -122,72 +178,99 @@ impl Session {
         &mut self,
         cx: &mut Context<'_>,
         input: &mut Buffer,
-        output: &mut Buffer,
+        output: &mut Output,
+        is_input_paused: bool,
         now_ms: u64,
     ) -> Result<(), Close> {
-        (self.now_ms, self.has_yielded) = (now_ms, false);
+        self.now_ms = now_ms;
+        self.has_yielded = false;
+        self.paused_since_ms = self.paused_since_ms.or(Some(now_ms)).filter(|_| is_input_paused && !output.is_full());
+
         let result = self.run(cx, input, output);
-        *lock(&self.registration.client.activity) = self.activity;
+        lock(&self.registration.client.statistics).take_from(&mut self.activity);
+        if result.is_err() {
+            // Other connections may be queued behind it for memory.
+            self.large = None;
+        }
         result
     }
 
-    fn run(&mut self, cx: &mut Context<'_>, input: &mut Buffer, output: &mut Buffer) -> Result<(), Close> {
+    fn run(&mut self, cx: &mut Context<'_>, input: &mut Buffer, output: &mut Output) -> Result<(), Close> {
         // A session that ends at its own request still gets the reply, and needs no renewal for it.
         if !self.writes.is_closing()
             && let Some(reason) = self.registration.client.poll_closed(cx)
         {
             return Err(reason);
         }
+        if self.registration.client.awaits_login() {
+            self.answer_handshake(output);
+        }
         let mut budget = REQUESTS_PER_POLL;
-        loop {
+        while self.finished_login().is_none() {
             self.take_request(input)?;
-            if !self.writes.is_closing() {
-                let is_waiting = !self.is_idle() && !output.is_full();
+            if !self.writes.is_closing() && !self.registration.client.awaits_login() {
+                let is_waiting = (!self.is_idle() || self.paused_since_ms.is_some()) && !output.is_full();
                 self.liveness.poll(cx, &self.worker, self.now_ms, is_waiting)?;
                 if !self.is_idle() && !self.liveness.may_reply(self.now_ms) {
                     return Ok(());
                 }
             }
-            if let Some(handshake) = self.handshake.take() {
-                output.writer().connected(&handshake, Some(self.registration.client.session));
-            }
-            while let Some(write) = self.writes.poll(cx, &self.worker, self.credentials.identities(), self.now_ms)? {
-                self.finish_write(write, output)?;
-            }
-            let Some((call, _)) = self.next.as_ref().filter(|_| !output.is_full()) else { break };
+            self.answer_handshake(output);
             if budget == 0 {
                 self.has_yielded = true;
                 break;
             }
-            // These can scan many nodes without filling the output.
-            let is_scan =
-                matches!(call.opcode, Opcode::GetAllChildrenNumber | Opcode::GetEphemerals | Opcode::MultiRead);
-            budget = if is_scan { 0 } else { budget - 1 };
-            if self.start_next(cx, output)?.is_pending() && !self.answer_blocked_ping(input, output)? {
+
+            // This can look up many nodes without filling the output.
+            let is_multi = self.large.as_ref().is_some_and(|read| read.call.opcode == Opcode::MultiRead);
+            let has_started = !output.is_full() && self.start_next(output)?;
+            let has_answered = self.answer_oldest(cx, output)?;
+            if !has_started && !has_answered && !self.answer_blocked_ping(input, output)? {
                 break;
             }
+            budget = if is_multi && has_answered { 0 } else { budget - 1 };
         }
-        // A write in flight may turn out to precede the queued events.
-        if self.writes.is_empty() {
+        // A request that has taken effect may precede the queued events.
+        if !self.queue.has_write() && self.large.is_none() {
             self.send_events(output)?;
         }
         Ok(())
     }
 
-    /// Answers a ping ahead of a write or `sync` that is slow, or the client would give up its connection. Clients match
-    /// such a reply by its xid, not by its position. Returns whether there was a ping to answer.
-    fn answer_blocked_ping(&mut self, input: &mut Buffer, output: &mut Buffer) -> Result<bool, Close> {
-        let oldest =
-            self.writes.unanswered().map(|(call, _)| call).chain(self.next.iter().map(|(call, _)| call)).next();
-        let is_slow = oldest.is_some_and(|call| self.now_ms >= call.received_ms + self.liveness.interval_ms());
-        if !is_slow || !self.liveness.may_reply(self.now_ms) || self.is_denied(Opcode::Ping) {
+    fn answer_handshake(&mut self, output: &mut Output) {
+        if let Some(handshake) = self.handshake.take() {
+            output.writer().connected(&handshake, Some(self.registration.client.session));
+        }
+    }
+
+    /// Returns when a ping stops waiting for the requests before it, if there may be one.
+    fn ping_due_ms(&self) -> Option<u64> {
+        let next = self.next.as_ref().map(|(call, _)| *call);
+        let oldest = self.oldest_started().or(next).filter(|_| next.is_some() || self.queue.has_ping())?;
+        Some(oldest.received_ms + self.liveness.interval_ms())
+    }
+
+    /// Returns when to answer a ping that may be stuck in the socket. Clients give up after two thirds of the timeout.
+    fn heartbeat_due_ms(&self) -> Option<u64> {
+        let timeout_ms = u64::from(self.registration.client.session.timeout_ms);
+        let earliest_ms = self.paused_since_ms? + self.liveness.interval_ms();
+        Some(earliest_ms.max(self.activity.last_reply_ms + timeout_ms / 2))
+    }
+
+    /// Answers a ping ahead of a request that is slow, or the client would give up its connection. Clients match such a
+    /// reply by its xid, not by its position. Returns whether there was a ping to answer.
+    fn answer_blocked_ping(&mut self, input: &mut Buffer, output: &mut Output) -> Result<bool, Close> {
+        let is_past = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| self.now_ms >= due_ms);
+        let needs_heartbeat = is_past(self.heartbeat_due_ms());
+        let is_due = needs_heartbeat || is_past(self.ping_due_ms());
+        if !is_due || output.is_full() || !self.liveness.may_reply(self.now_ms) || self.is_denied(Opcode::Ping) {
             return Ok(false);
         }
 
-        if self.next.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
+        if !self.queue.remove_ping() && self.next.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
             // A ping consists of an xid and its opcode.
             let opcode = Opcode::Ping.number().to_be_bytes();
-            if !input.remove_frame(|record| record.get(size_of::<i32>()..) == Some(&opcode[..])) {
+            if !input.remove_frame(|record| record.get(size_of::<i32>()..) == Some(&opcode[..])) && !needs_heartbeat {
                 return Ok(false);
             }
             self.activity.traffic.received += 1;
@@ -196,11 +279,12 @@ impl Session {
 
         // The tree's zxid could be later than that of the unanswered write.
         let zxid = self.activity.last_zxid;
-        let ping = Call { xid: PING_XID, opcode: Opcode::Ping, bytes: 0, received_ms: self.now_ms };
+        let ping = Call::new(PING_XID, Opcode::Ping, 0, self.now_ms);
+        self.record(ping, true, Some(Ok(())), 0, Vec::new);
         self.responder(output).reply_empty(ping, zxid, Ok(())).map(|_| true)
     }
 
-    fn send_events(&mut self, output: &mut Buffer) -> Result<(), Close> {
+    fn send_events(&mut self, output: &mut Output) -> Result<(), Close> {
         let zxid = self.registration.tree().zxid();
         self.responder(output).send_events(zxid)
     }
@@ -212,7 +296,7 @@ impl Session {
         self.next = input.take_frame(self.worker.options().max_request_bytes, |record| {
             let bytes = record.rest().len();
             let (xid, opcode, request) = Request::decode(record)?;
-            Ok((Call { xid, opcode, bytes, received_ms: self.now_ms }, request))
+            Ok((Call::new(xid, opcode, bytes, self.now_ms), request))
         })?;
         if self.next.is_some() {
             self.activity.traffic.received += 1;
@@ -221,24 +305,103 @@ impl Session {
         Ok(())
     }
 
-    /// Starts the next request, unless it has to wait.
-    fn start_next(&mut self, cx: &mut Context<'_>, output: &mut Buffer) -> Result<Poll<()>, Close> {
-        let Some((call, request)) = self.next.take() else { return Ok(Poll::Pending) };
+    /// Starts the next request, unless it has to wait. Returns whether it did.
+    fn start_next(&mut self, output: &mut Output) -> Result<bool, Close> {
+        let Some((mut call, request)) = self.next.take() else { return Ok(false) };
         let is_denied = self.is_denied(call.opcode);
+        let is_first = self.oldest_started().is_none();
+        let can_join = match &request {
+            _ if is_denied || self.writes.is_closing() => false,
+            // These come only at the start or the end of a connection.
+            _ if matches!(call.opcode, Opcode::CloseSession | Opcode::SetWatches | Opcode::SetWatches2) => false,
+            Request::Write(_) => self.writes.accepts(&self.worker),
+            Request::Read(_) => self.queue.accepts_read(),
+            Request::Auth { .. } | Request::Sasl { .. } | Request::Invalid(_) => false,
+        };
+        if (is_first || can_join) && self.now_ms >= self.throttled_until_ms {
+            call.permit = self.worker.admit(call.opcode, &self.credentials);
+            if call.permit.is_none() {
+                self.throttled_until_ms = self.now_ms + RETRY_MS;
+            }
+        }
+        if call.permit.is_none() {
+            self.next = Some((call, request));
+            return Ok(false);
+        }
+
         match request {
-            Request::Write(write) if !is_denied && self.writes.accepts(&self.worker, call.opcode) => {
+            Request::Write(write) if !is_denied => {
+                self.request_read_point();
+                self.queue.push_write(call);
                 self.writes.push(call, write);
             }
-            Request::Read(_) if mutants::is(Mutant::ZkReadOvertakesWrite) => {
-                self.answer(call, &request, is_denied, output)?
-            }
-            _ if !self.writes.is_empty() || (call.opcode == Opcode::Sync && self.poll_sync(cx)?.is_pending()) => {
-                self.next = Some((call, request));
-                return Ok(Poll::Pending);
-            }
-            _ => self.answer(call, &request, is_denied, output)?,
+            Request::Read(_) if mutants::is(Mutant::ZkReadOvertakesWrite) => self.answer(call, request, output)?,
+            Request::Read(_) if can_join => self.queue.push_read(call, request),
+            _ => self.answer(call, request, output)?,
         }
-        Ok(Poll::Ready(()))
+        Ok(true)
+    }
+
+    /// Makes the reads at the end of the queue take effect just before the next write.
+    fn request_read_point(&self) {
+        let mut reads = self.queue.last_reads().peekable();
+        if reads.peek().is_some() {
+            let changes = reads.filter_map(|request| match request {
+                Request::Read(read) => watch_change(read, &self.credentials),
+                _ => None,
+            });
+            self.registration.client.request_read_point(self.writes.next_sequence(), changes.collect());
+        }
+    }
+
+    /// Advances the oldest started request, unless it has to wait. Returns whether it did.
+    fn answer_oldest(&mut self, cx: &mut Context<'_>, output: &mut Output) -> Result<bool, Close> {
+        if self.completed.is_none()
+            && let Some(completed) = self.writes.poll(cx, &self.worker, self.credentials.identities(), self.now_ms)?
+        {
+            self.read_point = self.registration.client.take_read_point(completed.zxid);
+            self.completed = Some(completed);
+        }
+
+        if let Some(mut read) = self.large.take() {
+            let Poll::Ready(body) = read.body.as_mut().poll(cx)? else {
+                self.large = Some(read);
+                return Ok(false);
+            };
+            // The pool has reported the work. The time since the permit was spent waiting.
+            let call = Call { permit: None, ..read.call };
+            self.record(call, true, Some(Ok(())), body.len(), || audit::describe(call.opcode, &read.request));
+            self.responder(output).reply_large(call, read.zxid, body)?;
+            return Ok(true);
+        }
+
+        let Some((call, is_write)) = self.queue.front().map(|(call, read)| (*call, read.is_none())) else {
+            return Ok(false);
+        };
+        let is_ready = if self.queue.has_write() {
+            // A later write also does the work of a `sync`.
+            self.sync = None;
+            self.completed.is_some() && (is_write || !output.is_full())
+        } else {
+            !output.is_full() && (call.opcode != Opcode::Sync || self.poll_sync(cx)?.is_ready())
+        };
+        if !is_ready {
+            return Ok(false);
+        }
+
+        match self.queue.pop() {
+            Some(_) if self.completed.is_some() && self.read_point.is_none() => return Err(Close::EventsLost),
+            Some(read) => {
+                let permit = call.permit.map(|permit| self.worker.reissue(permit));
+                self.answer(Call { permit, ..call }, read, output)?;
+            }
+            None => {
+                self.read_point = None;
+                let completed = self.completed.take().expect("a write is ready once it has completed");
+                self.finish_write(completed, output)?;
+            }
+        }
+        Ok(true)
     }
 
     /// An unverified client may only authenticate, and cannot keep its session alive by trying.
@@ -247,7 +410,7 @@ impl Session {
         let may_authenticate = self.now_ms < client.established_ms + u64::from(client.session.timeout_ms);
         let is_exempt =
             self.credentials.is_verified() || (may_authenticate && matches!(opcode, Opcode::Auth | Opcode::Sasl));
-        !is_exempt && self.worker.requires_credentials()
+        !is_exempt && (client.awaits_login() || self.worker.requires_credentials())
     }
 
     fn poll_sync(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, Close> {
@@ -262,36 +425,49 @@ impl Session {
     }
 
     /// Answers a request that does not go through the log.
-    fn answer(&mut self, call: Call, request: &Request, is_denied: bool, output: &mut Buffer) -> Result<(), Close> {
+    fn answer(&mut self, call: Call, request: Request, output: &mut Output) -> Result<(), Close> {
         // Earlier events are filtered by the identities that the connection had when they happened.
         if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) {
             self.send_events(output)?;
         }
+        let is_denied = self.is_denied(call.opcode);
+        let unsent = output.total_bytes();
         let frontend = &self.worker.frontend;
-        let result = match request {
+        let result = match &request {
             _ if is_denied => self.responder(output).reply_empty(call, NO_ZXID, Err(Code::AuthRequired))?,
-            Request::Read(read) => self.responder(output).read(call, read)?,
+            Request::Read(read) => {
+                let mut point = self.read_point.take();
+                let answer = self.responder(output).read(call, read, point.as_mut())?;
+                self.read_point = point;
+                match answer {
+                    Answer::Sent(result) => result,
+                    Answer::Large { zxid, body } => {
+                        self.large = Some(LargeRead { call, request, zxid, body });
+                        return Ok(());
+                    }
+                }
+            }
             Request::Auth { scheme, credentials } => {
                 let result = self.credentials.authenticate(frontend, scheme, credentials);
                 self.responder(output).reply_empty(call, NO_ZXID, result)?
             }
             Request::Sasl { token } => {
-                let result = self.credentials.continue_sasl(&frontend.services.users, token);
+                let result = self.credentials.continue_sasl(frontend, token);
                 self.responder(output).reply_sasl(call, result)
             }
             Request::Invalid(code) => {
                 let zxid = if *code == Code::Unimplemented { -1 } else { self.registration.tree().zxid() };
                 self.responder(output).reply_empty(call, zxid, Err(*code))?
             }
-            Request::Write(_) => unreachable!("an empty pipeline accepts every permitted write"),
+            // It was denied when it started.
+            Request::Write(_) => self.responder(output).reply_empty(call, NO_ZXID, Err(Code::AuthRequired))?,
         };
         if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) && self.credentials.is_verified() {
             self.registration.mark_verified();
         }
-        if call.opcode != Opcode::Ping || is_denied {
-            let is_read = matches!(request, Request::Read(_));
-            self.audit(call.opcode, is_read, Some(result), || audit::describe(call.opcode, request));
-        }
+        let is_read = matches!(request, Request::Read(_));
+        let reply_bytes = output.total_bytes() - unsent;
+        self.record(call, is_read, Some(result), reply_bytes, || audit::describe(call.opcode, &request));
         match result {
             Err(Code::AuthRequired) => Err(Close::AuthRequired),
             Err(Code::AuthFailed) => Err(Close::AuthFailed),
@@ -300,47 +476,50 @@ impl Session {
         }
     }
 
-    fn finish_write(&mut self, completed: Completed, output: &mut Buffer) -> Result<(), Close> {
+    fn finish_write(&mut self, completed: Completed, output: &mut Output) -> Result<(), Close> {
         let Completed { call, write, zxid, results } = completed;
         let result = results.as_ref().map(|_| ()).map_err(|failed| failed.code);
-        self.audit(call.opcode, false, Some(result), || audit::describe_writes(&write.ops));
         self.worker.counters.write_durations.observe(Duration::from_millis(self.now_ms - call.received_ms));
         // A multi reports its failure in the body.
         let header = if call.opcode == Opcode::Multi { Ok(()) } else { result };
-        let _code =
+        let unsent = output.total_bytes();
+        let sent =
             self.responder(output).reply(call, zxid, header, |out, ()| match (call.opcode, results.as_deref()) {
                 (Opcode::Multi, _) => out.multi_results(&write.result_types, &results),
                 (opcode, Ok([result])) => out.write_result(opcode, result),
                 _ => out,
-            })?;
+            });
+
+        let reply_bytes = output.total_bytes() - unsent;
+        self.record(call, false, Some(result), reply_bytes, || audit::describe_writes(&write.ops));
+        let _code = sent?;
         if call.opcode == Opcode::CloseSession { Err(Close::SessionEnded) } else { Ok(()) }
     }
 
-    fn responder<'a>(&'a mut self, output: &'a mut Buffer) -> Responder<'a> {
+    fn responder<'a>(&'a mut self, output: &'a mut Output) -> Responder<'a> {
         let Self { worker, registration, credentials, activity, now_ms, .. } = self;
         Responder { worker, registration, credentials, activity, output, now_ms: *now_ms }
     }
 
-    fn audit<'a>(
+    fn record<'a>(
         &'a self,
-        opcode: Opcode,
+        call: Call,
         is_read: bool,
         result: Option<Result<(), Code>>,
+        reply_bytes: usize,
         operations: impl Fn() -> Vec<(&'static str, &'a str)>,
     ) {
-        let from = self.registration.client.address;
-        let user = self.credentials.user();
         self.worker.record(&Record {
-            from,
-            user,
-            opcode,
-            permit: None,
+            from: self.registration.client.address,
+            user: self.credentials.user(),
+            opcode: call.opcode,
+            permit: call.permit,
             operations: &operations,
             is_read,
             result,
-            request_bytes: 0,
-            reply_bytes: 0,
-            elapsed_ms: 0,
+            request_bytes: call.bytes,
+            reply_bytes,
+            elapsed_ms: self.now_ms - call.received_ms,
         });
     }
 }
@@ -348,8 +527,9 @@ impl Session {
 impl Drop for Session {
     /// Writes in flight may still take effect, so they are audited too.
     fn drop(&mut self) {
-        for (call, write) in self.writes.unanswered() {
-            self.audit(call.opcode, false, None, || audit::describe_writes(&write.ops));
+        let completed = self.completed.take().map(|completed| (completed.call, completed.write));
+        for (call, write) in completed.iter().chain(self.writes.unanswered()) {
+            self.record(*call, false, None, 0, || audit::describe_writes(&write.ops));
         }
     }
 }

@@ -71,20 +71,23 @@ impl Pipeline {
     }
 
     /// Pipelining stops once half of the member's capacity is in use, which leaves the rest to other clients.
-    pub(super) fn accepts(&self, worker: &Worker, opcode: Opcode) -> bool {
+    pub(super) fn accepts(&self, worker: &Worker) -> bool {
         if self.is_empty() {
             return true;
         }
         let free = worker.handle.write_capacity();
-        opcode != Opcode::CloseSession
-            && !self.is_closing()
-            && self.queue.len() < worker.options().max_writes_per_connection
+        self.queue.len() < worker.options().max_writes_per_connection
             && self.bytes < MAX_PIPELINED_BYTES.min(free.bytes / 16)
             && worker.handle.proposals_pending() < free.writes
     }
 
     pub(super) fn forbid_delays(&self) {
         self.proposals.iter().for_each(PendingWrite::forbid_delay);
+    }
+
+    /// Returns the sequence number that the next pushed write gets.
+    pub(super) fn next_sequence(&self) -> u64 {
+        self.first.sequence + self.queue.len() as u64
     }
 
     pub(super) fn push(&mut self, call: Call, write: Write) {

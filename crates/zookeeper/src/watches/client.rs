@@ -9,25 +9,31 @@ use std::{
 
 use conclave_state::znode::{Attached, Event, Zxid};
 
-use crate::{Close, lock, metrics::Activity};
+use super::{ReadPoint, WatchChange};
+use crate::{Close, lock, metrics::Statistics};
+
+/// The generation of a connection whose session is resumed only after its login. No log entry has this index.
+pub(crate) const AWAITS_LOGIN: u64 = 0;
 
 /// Events wait here only until their connection is polled and its writes complete.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// A connection with a session.
-#[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) session: Attached,
     pub(crate) address: SocketAddr,
     pub(crate) established_ms: u64,
-    pub(crate) activity: Mutex<Activity>,
+    pub(crate) statistics: Mutex<Statistics>,
     inbox: Mutex<Inbox>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Inbox {
     events: VecDeque<Arc<Event>>,
     bytes: usize,
+    /// By the sequence number of the write that follows. The connection's pipeline bounds both queues.
+    requested_points: VecDeque<(u64, Vec<(String, WatchChange)>)>,
+    reached_points: VecDeque<ReadPoint>,
     closed: Option<Close>,
     events_lost: bool,
     waker: Option<Waker>,
@@ -39,7 +45,29 @@ fn size(event: &Event) -> usize {
 
 impl Client {
     pub(crate) fn new(session: Attached, address: SocketAddr, established_ms: u64) -> Self {
-        Self { session, address, established_ms, activity: Mutex::default(), inbox: Mutex::default() }
+        Self { session, address, established_ms, statistics: Mutex::default(), inbox: Mutex::default() }
+    }
+
+    pub(crate) fn awaits_login(&self) -> bool {
+        self.session.generation == AWAITS_LOGIN
+    }
+
+    /// Asks for the state just before a write, which must not have been proposed yet.
+    pub(crate) fn request_read_point(&self, sequence: u64, changes: Vec<(String, WatchChange)>) {
+        lock(&self.inbox).requested_points.push_back((sequence, changes));
+    }
+
+    pub(super) fn take_requested_point(&self, sequence: u64) -> Option<Vec<(String, WatchChange)>> {
+        lock(&self.inbox).requested_points.pop_front_if(|(next, _)| *next == sequence).map(|(_, changes)| changes)
+    }
+
+    pub(super) fn push_read_point(&self, point: ReadPoint) {
+        lock(&self.inbox).reached_points.push_back(point);
+    }
+
+    /// Takes the state before the session's oldest unanswered write, if it was requested.
+    pub(crate) fn take_read_point(&self, write_zxid: Zxid) -> Option<ReadPoint> {
+        lock(&self.inbox).reached_points.pop_front_if(|point| point.tree.zxid() < write_zxid)
     }
 
     /// Queues an event.

@@ -10,9 +10,11 @@
 //! Reads that set no watch take no lock.
 
 mod client;
+mod read_point;
 mod table;
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
@@ -21,18 +23,19 @@ use arc_swap::ArcSwap;
 use conclave_node::handle::zookeeper::Subscriber;
 use conclave_state::{
     memory::{Budget, Charge, Pool},
-    znode::{Attached, Changes, SessionChange, SessionId, Tree},
+    znode::{Attached, Changes, Event, Order, RecentVersions, SessionChange, SessionId, Tree},
 };
 
 use crate::{Close, lock, metrics::Traffic};
 use table::Table;
 
-pub(crate) use client::Client;
+pub(crate) use client::{AWAITS_LOGIN, Client};
+pub(crate) use read_point::{ReadPoint, WatchChange};
 pub(crate) use table::Modes;
 
 type ClientId = u64;
 
-/// One connection may use one part in so many of the memory for watches.
+/// One part in so many of the memory for watches is kept for connections that use less than that.
 const MEMORY_SHARES: usize = 4;
 /// A connection may hold this much even when the memory for watches is exhausted.
 const GUARANTEED_BYTES: usize = 16 << 10;
@@ -43,7 +46,7 @@ pub(crate) struct Registry {
     tree: ArcSwap<Tree>,
     state: Mutex<State>,
     max_client_watches: usize,
-    max_client_bytes: usize,
+    max_bytes: usize,
 }
 
 struct State {
@@ -52,6 +55,8 @@ struct State {
     clients: BTreeMap<ClientId, Arc<Client>>,
     /// The `clients` that still have to authenticate.
     unverified: BTreeSet<ClientId>,
+    /// The open sessions that this member has resumed since their last login here.
+    resumed_unverified: BTreeSet<SessionId>,
     last_id: ClientId,
     /// Each session's latest generation, and its connection if that is on this member.
     owners: BTreeMap<SessionId, (u64, Option<ClientId>)>,
@@ -71,12 +76,13 @@ impl Registry {
             memory: memory.empty(Pool::Watches),
             clients: BTreeMap::new(),
             unverified: BTreeSet::new(),
+            resumed_unverified: BTreeSet::new(),
             last_id: 0,
             owners: BTreeMap::new(),
             closed_traffic: Traffic::default(),
         };
-        let max_client_bytes = memory.largest(Pool::Watches) / MEMORY_SHARES;
-        Arc::new(Self { tree: ArcSwap::new(tree), state: Mutex::new(state), max_client_watches, max_client_bytes })
+        let max_bytes = memory.largest(Pool::Watches);
+        Arc::new(Self { tree: ArcSwap::new(tree), state: Mutex::new(state), max_client_watches, max_bytes })
     }
 
     /// Covers the changes between the registry's creation and its subscription.
@@ -94,13 +100,17 @@ impl Registry {
     /// Adds a connection, unless its session has already moved on or ended.
     pub(crate) fn register(self: &Arc<Self>, client: Client) -> Result<Registration, Close> {
         let state = &mut *lock(&self.state);
-        let (generation, owner) = state.owners.get_mut(&client.session.session).ok_or(Close::SessionEnded)?;
-        if *generation != client.session.generation {
-            return Err(Close::SessionMoved);
-        }
         state.last_id += 1;
-        let (id, client) = (state.last_id, Arc::new(client));
-        *owner = Some(id);
+        let id = state.last_id;
+        if !client.awaits_login() {
+            let (generation, owner) = state.owners.get_mut(&client.session.session).ok_or(Close::SessionEnded)?;
+            if *generation != client.session.generation {
+                return Err(Close::SessionMoved);
+            }
+            *owner = Some(id);
+        }
+
+        let client = Arc::new(client);
         state.clients.insert(id, Arc::clone(&client));
         Ok(Registration { registry: Arc::clone(self), id, client })
     }
@@ -110,6 +120,17 @@ impl Registry {
         let state = &mut *lock(&self.state);
         let id = state.unverified.pop_first()?;
         Some(state.clients[&id].session)
+    }
+
+    /// Returns whether the session may be resumed before its login, which it then may not again.
+    pub(crate) fn spend_unverified_resume(&self, session: SessionId, password: &[u8]) -> bool {
+        let mut state = lock(&self.state);
+        // Nothing would remove a session that has just ended. Resuming it fails.
+        !self.tree().has_session(session, password) || state.resumed_unverified.insert(session)
+    }
+
+    pub(crate) fn refund_unverified_resume(&self, session: SessionId) {
+        lock(&self.state).resumed_unverified.remove(&session);
     }
 
     pub(crate) fn close_all(&self, reason: Close) {
@@ -127,11 +148,37 @@ impl Registry {
 
     /// Returns the traffic of all connections so far, and the number of unanswered requests.
     pub(crate) fn traffic(&self) -> (Traffic, u64) {
-        let (state, mut total) = (lock(&self.state), Traffic::default());
-        state.clients.values().for_each(|client| total.add(lock(&client.activity).traffic));
-        let outstanding = total.outstanding();
-        total.add(state.closed_traffic);
+        let state = lock(&self.state);
+        let mut total = state.closed_traffic;
+        let mut outstanding = 0;
+        for client in state.clients.values() {
+            let statistics = lock(&client.statistics);
+            total.add(statistics.server);
+            outstanding += statistics.outstanding;
+        }
         (total, outstanding)
+    }
+
+    pub(crate) fn reset_traffic(&self) {
+        let mut state = lock(&self.state);
+        state.closed_traffic = Traffic::default();
+        state.clients.values().for_each(|client| lock(&client.statistics).server = Traffic::default());
+    }
+
+    /// Only other watches count against a new one, because a burst of requests or replies passes.
+    fn check_limits(&self, state: &mut State, client: ClientId) -> Result<(), Close> {
+        let (watches, bytes) = state.table.usage(client);
+        if watches > self.max_client_watches {
+            return Err(Close::Limit("--zookeeper-max-watches-per-connection"));
+        }
+
+        let share = self.max_bytes / MEMORY_SHARES;
+        let limit = if bytes > share { self.max_bytes - share } else { self.max_bytes };
+        if state.table.bytes > limit && bytes > GUARANTEED_BYTES {
+            return Err(Close::Limit("its share of --max-client-memory-bytes for watches"));
+        }
+        state.memory.set(state.table.bytes);
+        Ok(())
     }
 
     /// Lists every watch by its session and path.
@@ -144,6 +191,26 @@ impl Registry {
     }
 }
 
+impl State {
+    /// Returns the connection that sent a write, if it is on this member.
+    fn author(&self, order: Order) -> Option<(ClientId, Arc<Client>)> {
+        let id = self.owners.get(&order.session).filter(|(generation, _)| *generation == order.generation)?.1?;
+        Some((id, Arc::clone(self.clients.get(&id)?)))
+    }
+
+    /// Queues an event for its watchers, and adds them to `notified`.
+    fn fire(&mut self, event: Event, notified: &mut BTreeMap<ClientId, Arc<Client>>) {
+        let watchers = self.table.fire(event.kind, &event.path);
+        if watchers.is_empty() {
+            return;
+        }
+        let event = Arc::new(event);
+        for id in watchers {
+            notified.entry(id).or_insert_with(|| Arc::clone(&self.clients[&id])).push(&event);
+        }
+    }
+}
+
 impl Subscriber for Registry {
     fn applied(&self, tree: Arc<Tree>, changes: Changes) {
         let mut guard = lock(&self.state);
@@ -151,23 +218,38 @@ impl Subscriber for Registry {
         if changes.incomplete {
             state.clients.values().for_each(|client| client.close(Close::EventsLost));
             state.owners.clear();
+            state.resumed_unverified.clear();
         }
-        for event in changes.events {
-            let watchers = state.table.fire(event.kind, &event.path);
-            if watchers.is_empty() {
-                continue;
+
+        let recent = LazyCell::new(|| Arc::new(RecentVersions::new(changes.versions)));
+        let mut events = changes.events.into_iter().peekable();
+        for (order, zxid) in changes.writes {
+            let Some((id, client)) = state.author(order) else { continue };
+            let Some(watch_changes) = client.take_requested_point(order.sequence) else { continue };
+            while let Some(event) = events.next_if(|event| event.zxid < zxid) {
+                state.fire(event, &mut notified);
             }
-            let event = Arc::new(event);
-            for id in watchers {
-                notified.entry(id).or_insert_with(|| Arc::clone(&state.clients[&id])).push(&event);
+
+            let before = self.tree().advanced_to(zxid - 1, Arc::clone(&*recent));
+            let watches = state.table.watches;
+            client.push_read_point(ReadPoint::reach(before, &mut state.table, id, watch_changes));
+            if state.table.watches > watches
+                && let Err(reason) = self.check_limits(state, id)
+            {
+                client.close(reason);
             }
         }
+        events.for_each(|event| state.fire(event, &mut notified));
+
         for change in changes.sessions {
             let (previous, reason) = match change {
                 SessionChange::Attached(new) => {
                     (state.owners.insert(new.session, (new.generation, None)), Close::SessionMoved)
                 }
-                SessionChange::Ended { session, .. } => (state.owners.remove(&session), Close::SessionEnded),
+                SessionChange::Ended { session, .. } => {
+                    state.resumed_unverified.remove(&session);
+                    (state.owners.remove(&session), Close::SessionEnded)
+                }
             };
             if let Some(client) = previous.and_then(|(_, id)| state.clients.get(&id?)) {
                 client.close(reason);
@@ -198,6 +280,7 @@ impl Registration {
 
     pub(crate) fn mark_verified(&self) {
         lock(&self.registry.state).unverified.remove(&self.id);
+        self.registry.refund_unverified_resume(self.client.session.session);
     }
 
     /// Runs `read`, and sets the watches that it returns on `path` before the view changes. Returns the view and the result.
@@ -217,31 +300,14 @@ impl Registration {
         let (result, modes) = if Arc::ptr_eq(&tree, &first_tree) { first } else { read(&tree) };
         if modes != Modes::NONE {
             state.table.add(self.id, path, modes);
-            self.check_limits(state)?;
+            self.registry.check_limits(state, self.id)?;
         }
         Ok((tree, result))
     }
 
-    fn check_limits(&self, state: &mut State) -> Result<(), Close> {
-        let (watches, bytes) = state.table.usage(self.id);
-        if watches > self.registry.max_client_watches {
-            return Err(Close::Limit("--zookeeper-max-watches-per-connection"));
-        }
-        let fits = bytes <= self.registry.max_client_bytes && state.memory.grow_to(state.table.bytes).is_ok();
-        if fits || bytes <= GUARANTEED_BYTES {
-            return Ok(());
-        }
-        Err(Close::Limit("its share of --max-client-memory-bytes for watches"))
-    }
-
     /// Returns whether the connection has any of these watches, and removes them if `remove` is set.
     pub(crate) fn find(&self, path: &str, modes: Modes, remove: bool) -> bool {
-        let table = &mut lock(&self.registry.state).table;
-        let found = table.contains(self.id, path, modes);
-        if remove {
-            table.remove(self.id, path, modes);
-        }
-        found
+        lock(&self.registry.state).table.find(self.id, path, modes, remove)
     }
 }
 
@@ -254,7 +320,7 @@ impl Drop for Registration {
             if paths.len() < REMOVAL_BATCH {
                 state.clients.remove(&self.id);
                 state.unverified.remove(&self.id);
-                state.closed_traffic.add(lock(&self.client.activity).traffic);
+                state.closed_traffic.add(lock(&self.client.statistics).server);
                 state.memory.set(state.table.bytes);
                 return;
             }

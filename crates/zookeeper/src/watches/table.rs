@@ -73,8 +73,14 @@ impl Table {
         }
     }
 
-    pub(super) fn contains(&self, client: ClientId, path: &str, modes: Modes) -> bool {
-        self.by_path.get(path).and_then(|clients| clients.get(&client)).is_some_and(|set| set.intersects(modes))
+    /// Returns whether the connection has any of these watches, and removes them if `remove` is set.
+    pub(super) fn find(&mut self, client: ClientId, path: &str, modes: Modes, remove: bool) -> bool {
+        let set = self.by_path.get(path).and_then(|clients| clients.get(&client));
+        let found = set.is_some_and(|set| set.intersects(modes));
+        if remove {
+            self.remove(client, path, modes);
+        }
+        found
     }
 
     pub(super) fn remove(&mut self, client: ClientId, path: &str, modes: Modes) {

@@ -96,7 +96,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
             return Poll::Ready(Err(reason));
         }
         let is_unblocked = self.write(cx).map_err(|_| Close::Finished)?;
-        self.charge()?;
+        self.charge();
         let deadline_ms = self.connection.deadline_ms();
         if is_unblocked || (!is_drained && self.connection.wants_input()) || deadline_ms == Some(now_ms) {
             return Poll::Ready(Ok(()));
@@ -143,23 +143,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         Ok(is_unblocked)
     }
 
-    fn charge(&mut self) -> Result<(), Close> {
-        let unsent = self.connection.output().len();
-        let incomplete = if self.connection.wants_input() { self.connection.input_bytes() } else { 0 };
-        self.waiting_for_client.set(unsent + incomplete);
-        for (charge, bytes) in [(&mut self.requests, self.connection.request_bytes()), (&mut self.replies, unsent)] {
-            let bytes = bytes.saturating_sub(UNCHARGED_BYTES);
-            charge.grow_to(bytes).map_err(|_| OUT_OF_MEMORY)?;
-            charge.set(bytes);
-        }
-        Ok(())
+    /// These bytes are bounded and already exist. The connection reserves the memory for large requests and replies.
+    fn charge(&mut self) {
+        self.waiting_for_client.set(self.connection.backlog_bytes());
+        self.requests.set(self.connection.request_bytes().saturating_sub(UNCHARGED_BYTES));
+        self.replies.set(self.connection.reply_bytes().saturating_sub(UNCHARGED_BYTES));
     }
 
     /// Errors are ignored, because the client may already be gone.
     async fn close(mut self, reason: Close) {
-        if reason != OUT_OF_MEMORY && self.charge().is_ok() {
+        if reason != OUT_OF_MEMORY {
+            self.charge();
             let flush = async {
-                self.stream.write_all(self.connection.output()).await?;
+                while !self.connection.output().is_empty() {
+                    self.stream.write_all(self.connection.output()).await?;
+                    self.connection.consume_output(self.connection.output().len());
+                }
                 self.stream.shutdown().await
             };
             let _ = timeout(FLUSH_TIMEOUT, flush).await;

@@ -27,7 +27,9 @@ async fn invalid_flags_are_explained() {
         ("--zookeeper-max-request-bytes=9000000", "must not exceed --max-request-bytes"),
         ("--zookeeper-max-writes-per-connection=0", "at least 1"),
         ("--zookeeper-super-digest=super:password", "base64 SHA-1"),
-        ("--zookeeper-commands=ruok,kill", "\"kill\" is not one of"),
+        ("--zookeeper-require-auth=kerberos", "\"kerberos\" is not one of"),
+        ("--zookeeper-require-auth=sasl", "needs --zookeeper-sasl-users-file"),
+        ("--zookeeper-trusted-ca-file=ca.pem", "need both --zookeeper-cert-file"),
         ("--zookeeper-sasl-users-file=/dev/null", "/dev/null: the file lists no users"),
     ] {
         let error = format!("{:#}", start_member(&[flag]).await.expect_err(flag));

@@ -60,7 +60,7 @@ async fn cluster_authentication_excludes_unverified_clients() -> Result<()> {
     assert_eq!(session.call(&sasl("username=ann,cnonce=1,response=00")).await?.code, Code::AuthFailed as i32);
     session.expect_closed().await?;
     assert!(four_letter_word(address, "wchp")?.contains("authentication is on"));
-    assert!(!four_letter_word(address, "stat")?.contains("127.0.0.1"));
+    assert_eq!(four_letter_word(address, "stat")?.matches("127.0.0.1").count(), 1, "it lists only its own client");
 
     let mut verified = Session::open(address).await?;
     verified.succeed(&request::auth("digest", "ann:secret")).await?;

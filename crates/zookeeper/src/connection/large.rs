@@ -1,0 +1,125 @@
+//! Builds the replies that take much memory or time. They wait for the budget, and scans run on the pool of readers, so
+//! that the thread's other connections get their pings answered.
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, Mutex},
+    task::Poll,
+};
+
+use bytes::Bytes;
+use conclave_state::{
+    memory::{Pool, attach},
+    znode::{Node, SessionId, Tree},
+};
+
+use super::query::{ClientView, Query};
+use crate::{
+    Close, Frontend,
+    codec::{Projection, Writer},
+    lock,
+    memory::Body,
+};
+
+/// A smaller reply is encoded at once.
+pub(super) const LARGE_BYTES: usize = 32 << 10;
+/// A small `multiRead` can name one large node many times.
+const MAX_MULTI_READ_BYTES: usize = 64 << 20;
+/// A longer `multiRead` counts as a scan.
+const MAX_INLINE_READS: usize = 128;
+
+pub(super) async fn node(
+    frontend: Arc<Frontend>,
+    view: ClientView,
+    key: (Projection, String),
+    node: Node,
+) -> Result<Bytes, Close> {
+    let projection = key.0;
+    let bytes = Query::new(projection, &key.1).result_bytes(&node);
+    let body = match projection {
+        // The count can change while the Stat stays the same.
+        Projection::DescendantCount => Body::new(frontend.services.memory.empty(Pool::Replies)),
+        _ => frontend.bodies.get(&key, node.stat(), bytes).await,
+    };
+
+    let target = body.clone();
+    let encode = move || {
+        target.encode(|bytes| {
+            view.encode(&mut Writer(bytes), Query::new(projection, &key.1), &node);
+        });
+    };
+    if projection == Projection::Data {
+        encode();
+    } else if !body.is_encoded() {
+        scan(&frontend, encode).await;
+    }
+    Ok(Bytes::from_owner(body))
+}
+
+pub(super) async fn multi(
+    frontend: Arc<Frontend>,
+    view: ClientView,
+    reads: Vec<(Projection, String)>,
+) -> Result<Bytes, Close> {
+    let is_short = reads.len() <= MAX_INLINE_READS;
+    let encode = Arc::new(move |mut results: Vec<u8>, max_bytes| {
+        view.encode_multi(&mut Writer(&mut results), &reads, max_bytes).map(|bytes| (bytes, results))
+    });
+
+    let (bytes, results) = if is_short {
+        encode(Vec::new(), LARGE_BYTES)?
+    } else {
+        let encode = Arc::clone(&encode);
+        scan(&frontend, move || encode(Vec::new(), LARGE_BYTES)).await?
+    };
+    if bytes <= LARGE_BYTES {
+        return Ok(results.into());
+    }
+    drop(results);
+    if bytes > MAX_MULTI_READ_BYTES.min(frontend.services.memory.largest(Pool::Replies)) {
+        return Err(Close::Limit("the size limit of a multiRead reply"));
+    }
+
+    let charge = frontend.bodies.memory.reserve(bytes).await;
+    let (_, results) = scan(&frontend, move || encode(Vec::with_capacity(bytes), bytes)).await?;
+    Ok(attach(results.into(), charge))
+}
+
+pub(super) async fn ephemerals(
+    frontend: Arc<Frontend>,
+    tree: Arc<Tree>,
+    session: SessionId,
+    prefix: String,
+) -> Result<Bytes, Close> {
+    let encode = move || {
+        let mut paths = tree.ephemerals(session);
+        paths.retain(|path| matches!(prefix.trim(), "" | "/") || path.starts_with(&prefix));
+        let mut body = Vec::new();
+        Writer(&mut body).list(&paths, |out, path| out.string(path));
+        body
+    };
+    let body = scan(&frontend, encode).await;
+
+    // Only the scan reveals the size.
+    let charge = frontend.services.memory.force(Pool::Replies, body.len());
+    Ok(attach(body.into(), charge))
+}
+
+/// Runs `work` on the pool. If its queue is full, this tries again at the connection's next poll.
+async fn scan<T: Send + 'static>(frontend: &Frontend, work: impl Fn() -> T + Send + Sync + 'static) -> T {
+    let Some(readers) = &frontend.services.readers else { return work() };
+    let work = Arc::new(work);
+    let result = Arc::new(Mutex::new(None));
+    loop {
+        let work = Arc::clone(&work);
+        let slot = Arc::clone(&result);
+        readers(Box::new(move || *lock(&slot) = Some(work()))).await;
+        let finished = lock(&result).take();
+        if let Some(value) = finished {
+            return value;
+        }
+
+        let mut has_paused = false;
+        poll_fn(|_| if std::mem::replace(&mut has_paused, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
+}

@@ -1,0 +1,77 @@
+//! The order of a session's started requests.
+
+use std::collections::VecDeque;
+
+use super::responder::Call;
+use crate::codec::{Opcode, Request};
+
+const MAX_READS: usize = 1_000;
+const MAX_READ_BYTES: usize = 256 << 10;
+
+#[derive(Default)]
+pub(super) struct Queue {
+    /// A write has `None`, because the pipeline holds it.
+    requests: VecDeque<(Call, Option<Request>)>,
+    reads: usize,
+    read_bytes: usize,
+    pings: usize,
+}
+
+impl Queue {
+    pub(super) fn front(&self) -> Option<&(Call, Option<Request>)> {
+        self.requests.front()
+    }
+
+    pub(super) fn accepts_read(&self) -> bool {
+        self.reads < MAX_READS && self.read_bytes < MAX_READ_BYTES
+    }
+
+    pub(super) fn read_bytes(&self) -> usize {
+        self.read_bytes
+    }
+
+    pub(super) fn has_write(&self) -> bool {
+        self.requests.len() > self.reads
+    }
+
+    pub(super) fn has_ping(&self) -> bool {
+        self.pings > 0
+    }
+
+    /// Returns the reads after the last write, in order.
+    pub(super) fn last_reads(&self) -> impl Iterator<Item = &Request> {
+        let start = self.requests.iter().rposition(|(_, read)| read.is_none()).map_or(0, |write| write + 1);
+        self.requests.range(start..).filter_map(|(_, read)| read.as_ref())
+    }
+
+    pub(super) fn push_write(&mut self, call: Call) {
+        self.requests.push_back((call, None));
+    }
+
+    pub(super) fn push_read(&mut self, call: Call, read: Request) {
+        self.reads += 1;
+        self.read_bytes += call.bytes;
+        self.pings += usize::from(call.opcode == Opcode::Ping);
+        self.requests.push_back((call, Some(read)));
+    }
+
+    /// Removes the first request, and returns it if it is a read.
+    pub(super) fn pop(&mut self) -> Option<Request> {
+        self.remove(0)
+    }
+
+    /// Returns whether there was a ping.
+    pub(super) fn remove_ping(&mut self) -> bool {
+        let index = self.requests.iter().position(|(call, _)| call.opcode == Opcode::Ping);
+        index.and_then(|index| self.remove(index)).is_some()
+    }
+
+    fn remove(&mut self, index: usize) -> Option<Request> {
+        let (call, read) = self.requests.remove(index)?;
+        let read = read?;
+        self.reads -= 1;
+        self.read_bytes -= call.bytes;
+        self.pings -= usize::from(call.opcode == Opcode::Ping);
+        Some(read)
+    }
+}
