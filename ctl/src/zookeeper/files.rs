@@ -10,7 +10,7 @@ use conclave_state::znode::Zxid;
 use super::{FileError, SourceError, SourceTree, log, replay::Replay, snapshot};
 
 /// The subdirectory of `dataDir` and `dataLogDir` that holds the files.
-const VERSION_DIR: &str = "version-2";
+pub(crate) const VERSION_DIR: &str = "version-2";
 
 /// The first transaction of a standalone server, and that of an ensemble's first leader.
 const FIRST_ZXIDS: [Zxid; 2] = [1, (1 << 32) + 1];
@@ -25,15 +25,16 @@ pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree
     let mut replay = match read_snapshot(data_dir, &snapshots, log_dir.is_some(), &mut tree) {
         Ok(replay) => replay,
         // ZooKeeper 3.4 writes its first snapshot only after tens of thousands of transactions.
-        Err(error) => {
+        Err(error @ SourceError::NoSnapshot(_)) => {
             let logs = log_dir.map(|dir| list(dir, "log.")).transpose()?.unwrap_or_default();
             if !logs.first().is_some_and(|(start, _)| FIRST_ZXIDS.contains(start)) {
                 return Err(error);
             }
-            tree.warnings
-                .push("there is no usable snapshot; replaying the logs from their first transaction".to_owned());
+            tree.warnings.push("there is no snapshot; replaying the logs from their first transaction".to_owned());
             Replay::of_new_server()
         }
+        // A snapshot can hold changes that no log does, such as those that a follower received from its leader.
+        Err(error) => return Err(error),
     };
 
     if let Some(log_dir) = log_dir {
