@@ -27,6 +27,17 @@ pub(crate) enum Zookeeper {
     },
     /// Copy the tree of a ZooKeeper ensemble into the running cluster
     Import(ZookeeperImport),
+    /// Write the tree as a data directory from which ZooKeeper starts
+    Export {
+        /// The new dataDir
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+    /// Print the server flags that correspond to a zoo.cfg, and the settings that have none
+    Config {
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
 }
 
 #[derive(Clone, Debug, Args)]
@@ -46,6 +57,9 @@ pub(crate) struct ZookeeperImport {
     /// Replace the znodes that the cluster already has, once all new ones have arrived
     #[arg(long)]
     pub(crate) replace: bool,
+    /// Add the tree below this new znode, and keep the cluster's other znodes and sessions
+    #[arg(long, value_name = "PATH")]
+    pub(crate) chroot: Option<String>,
     /// Read and check the source without contacting the cluster
     #[arg(long)]
     pub(crate) dry_run: bool,

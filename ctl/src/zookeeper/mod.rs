@@ -1,12 +1,15 @@
 //! Reads the tree of a ZooKeeper ensemble, from its files (`files`) or over its client protocol (`live`).
 //!
 //! The whole tree is read and validated in memory, as ZooKeeper holds it, before any of it is imported.
+//! `snapshot` also writes a tree for the way back, and `settings` translates a server's configuration.
 
 pub(crate) mod files;
 pub(crate) mod live;
 mod log;
+pub(crate) mod properties;
 mod replay;
-mod snapshot;
+pub(crate) mod settings;
+pub(crate) mod snapshot;
 
 use std::{collections::BTreeMap, io, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! Reads a ZooKeeper snapshot: a header, the sessions, a table of ACLs, the znodes and a checksum.
+//! Reads and writes a ZooKeeper snapshot: a header, the sessions, a table of ACLs, the znodes and a checksum.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_state::znode::Record;
-use conclave_zookeeper::codec::{Malformed, Reader};
+use conclave_zookeeper::codec::{Malformed, Reader, Writer};
 
 use super::{FileError, after_header, checksum, replay::Replay};
 
@@ -83,4 +83,39 @@ fn read_stat(fields: &mut Reader<'_>) -> Result<(Record, Option<i64>), Malformed
         _ if owner & !TTL_MASK == TTL_OWNER => (Record { ttl_ms: owner & TTL_MASK, ..record }, None),
         session => (record, Some(session)),
     })
+}
+
+/// Returns a snapshot without sessions. Each record must follow its parent.
+pub(crate) fn encode(records: &[Record]) -> Vec<u8> {
+    let mut acl_ids = BTreeMap::<Vec<u8>, i64>::new();
+    let mut nodes = Vec::new();
+    for record in records {
+        let mut acl = Vec::new();
+        Writer(&mut acl).acls(&record.acl);
+        let next_id = acl_ids.len() as i64 + 1;
+        let acl_id = if record.acl.is_empty() { OPEN_ACL } else { *acl_ids.entry(acl).or_insert(next_id) };
+        write_node(&mut Writer(&mut nodes), record, acl_id);
+    }
+
+    let mut file = Vec::new();
+    let mut out = Writer(&mut file);
+    // The format version, the database ID and the number of sessions.
+    out.raw(b"ZKSN").i32(2).i64(-1).i32(0);
+    out.list(&Vec::from_iter(acl_ids), |out, (acl, id)| out.i64(*id).raw(acl));
+    out.raw(&nodes).string("/");
+
+    let sum = checksum(&file);
+    Writer(&mut file).i64(sum).string("/");
+    file
+}
+
+fn write_node(out: &mut Writer<'_>, record: &Record, acl_id: i64) {
+    let owner = match record.ttl_ms {
+        _ if record.container => CONTAINER_OWNER,
+        0 => 0,
+        ttl_ms => TTL_OWNER | ttl_ms,
+    };
+    out.string(record.path.trim_end_matches('/')).buffer(record.data.as_deref()).i64(acl_id);
+    out.i64(record.czxid).i64(record.mzxid).i64(record.ctime).i64(record.mtime);
+    out.i32(record.version).i32(record.children_created).i32(record.aversion).i64(owner).i64(record.pzxid);
 }

@@ -1,17 +1,18 @@
 //! `zookeeper import`: reads an ensemble's whole tree, then sends it to the cluster in batches.
 
-use std::{collections::BTreeSet, iter::Peekable, path::Path};
+use std::{collections::BTreeMap, iter::Peekable, path::Path};
 
 use conclave_state::{
     error::Error,
-    znode::{BUILT_IN, Record},
+    znode::{BUILT_IN, CONFIG, Record, is_valid_chroot, permits, perms},
 };
 use conclave_wire::{
     conclave::admin::v1::{
         ImportZnodesRequest, ImportZnodesResponse, ZnodeImportAbort, ZnodeImportBatch, ZnodeImportBegin,
-        ZnodeImportFinish, ZnodesRequest, admin_client::AdminClient, import_znodes_request::Step,
+        ZnodeImportBeginSubtree, ZnodeImportFinish, ZnodesRequest, admin_client::AdminClient,
+        import_znodes_request::Step,
     },
-    etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
+    etcdserverpb::{AuthStatusRequest, StatusRequest, auth_client::AuthClient, maintenance_client::MaintenanceClient},
 };
 use prost::Message as _;
 use serde_json::json;
@@ -32,29 +33,68 @@ const BATCH_BYTES: usize = 128 << 10;
 const NODE_OVERHEAD_BYTES: usize = 128;
 /// The last step gets one more command timeout for this many znodes, because it can build the whole tree.
 const ZNODES_PER_ATTEMPT: u64 = 20_000;
-const KNOWN_SCHEMES: [&str; 5] = ["world", "digest", "ip", "sasl", "x509"];
 
 pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
+    if args.chroot.is_some() && (args.replace || args.abort) {
+        return Err(Failure::bad_args("--chroot cannot be combined with --replace or --abort"));
+    }
+    if args.chroot.as_deref().is_some_and(|path| !is_valid_chroot(path)) {
+        return Err(Failure::bad_args(
+            "--chroot must be a path such as /kafka, without a trailing slash and outside /zookeeper",
+        ));
+    }
+
     let tree = match (&args.source, args.abort) {
         (Some(source), false) => read_source(source, args)?,
         (None, true) if !args.replace => SourceTree::default(),
         _ => return Err(Failure::bad_args("zookeeper import needs either a SOURCE, or --abort without --replace")),
     };
     tree.warnings.iter().for_each(warn);
-    let schemes: BTreeSet<_> = tree.nodes.values().flat_map(|node| &node.acl).map(|entry| &*entry.scheme).collect();
-    for scheme in schemes.iter().filter(|scheme| !KNOWN_SCHEMES.contains(scheme)) {
-        warn(format_args!("ACL entries of the scheme {scheme:?} are kept, but no client can match them"));
-    }
+    warn_about_acls(&tree);
     let report = report(&tree, args, session.printer.format);
     if !args.dry_run {
         let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
+        let is_protected = tree.nodes.values().any(is_protected);
         if args.abort {
             upload.abort().await?;
+        } else if let Some(chroot) = &args.chroot {
+            upload.import_below(tree, chroot).await?;
         } else {
             upload.import(tree, args.replace).await?;
         }
+        if is_protected && upload.is_auth_off().await {
+            warn("until authentication is enabled, any client of the etcd port can bypass the ACLs of these znodes");
+        }
     }
     emit(report.as_bytes())
+}
+
+fn is_protected(node: &Record) -> bool {
+    let is_open = [perms::READ, perms::WRITE].into_iter().all(|permission| permits(&node.acl, permission, &[]));
+    !is_open && !node.acl.is_empty() && node.path != CONFIG
+}
+
+/// Warns once about each kind of ACL entry that clients cannot match as they did in ZooKeeper.
+fn warn_about_acls(tree: &SourceTree) {
+    /// The length of a SHA-1 hash in base64.
+    const HASH_LENGTH: usize = 28;
+
+    let mut first_paths = BTreeMap::new();
+    for (node, entry) in tree.nodes.values().flat_map(|node| node.acl.iter().map(move |entry| (node, entry))) {
+        let problem = match entry.scheme.as_str() {
+            "sasl" if entry.id.contains(['@', '/']) => "name Kerberos principals, but Kerberos is not supported",
+            "sasl" => "match only users in --zookeeper-sasl-users-file, and none that log in with Kerberos",
+            "digest" if entry.id.rsplit(':').next().is_some_and(|hash| hash.len() != HASH_LENGTH) => {
+                "have a hash other than SHA-1, so no client can match them"
+            }
+            "world" | "digest" | "ip" | "x509" => continue,
+            _ => "are kept, but no client can match them",
+        };
+        first_paths.entry((&entry.scheme, problem)).or_insert(&node.path);
+    }
+    for ((scheme, problem), path) in first_paths {
+        warn(format_args!("ACL entries of the scheme {scheme:?} {problem}; the first is on {path:?}"));
+    }
 }
 
 fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Failure> {
@@ -142,23 +182,50 @@ impl Upload {
             );
         }
 
+        self.upload(batches, finish.total, is_staged).await?;
+        let finished = self.finish(Step::Finish(finish), (old_znodes + finish.total) / ZNODES_PER_ATTEMPT).await;
+        finished.map_err(|failure| failure.hint("The import may have finished. If not, run it again."))
+    }
+
+    async fn import_below(&mut self, tree: SourceTree, chroot: &str) -> Result<(), Failure> {
+        let finish = ZnodeImportFinish { total: tree.nodes.len() as u64, zxid: tree.zxid };
+        let batches = into_batches(tree.nodes.into_values());
+        let explain = |failure: Failure, hint: &str| {
+            if failure.text().contains(Error::ZnodesExist.text()) {
+                return Failure::new(code::ERROR, format!("{chroot} already exists, or is below an ephemeral znode"))
+                    .hint("Nothing was imported. Delete it, or choose another --chroot.");
+            }
+            failure.hint(hint)
+        };
+        self.check_fit(&batches, 2).await.map_err(explain_level)?;
+
+        let begun = self.send(Step::BeginSubtree(ZnodeImportBeginSubtree { chroot: chroot.to_owned() })).await;
+        begun.map_err(|failure| explain(failure, "Nothing was imported. --chroot needs a finalized cluster."))?;
+        self.upload(batches, finish.total, true).await?;
+        let finished = self.finish(Step::FinishSubtree(finish), finish.total / ZNODES_PER_ATTEMPT).await;
+        finished
+            .map_err(|failure| explain(failure, "If the chroot exists, the import has finished. If not, run it again."))
+    }
+
+    async fn is_auth_off(&mut self) -> bool {
+        rpc!(self.client, Repeat::Yes, AuthClient.auth_status, AuthStatusRequest {}).is_ok_and(|status| !status.enabled)
+    }
+
+    async fn upload(&mut self, batches: Vec<ZnodeImportBatch>, total: u64, is_staged: bool) -> Result<(), Failure> {
         let mut progress = Progress::new();
-        let sent = self.send_batches(batches, finish.total, &mut progress).await;
+        let sent = self.send_batches(batches, total, &mut progress).await;
         progress.end();
         sent.map_err(|failure| {
             let state = if is_staged { "The old tree is unchanged" } else { "ZooKeeper clients cannot connect" };
             failure.hint(format!(
                 "{state}. Run the import again, or discard it with `conclavectl zookeeper import --abort`."
             ))
-        })?;
-
-        let finished = self.finish(finish, (old_znodes + finish.total) / ZNODES_PER_ATTEMPT).await;
-        finished.map_err(|failure| failure.hint("The import may have finished. If not, run it again."))
+        })
     }
 
-    async fn finish(&mut self, finish: ZnodeImportFinish, mut retries: u64) -> Result<(), Failure> {
+    async fn finish(&mut self, step: Step, mut retries: u64) -> Result<(), Failure> {
         loop {
-            match self.send(Step::Finish(finish)).await {
+            match self.send(step.clone()).await {
                 Err(failure) if failure.is_retryable && retries > 0 => retries -= 1,
                 outcome => return outcome.map(drop),
             }

@@ -1,6 +1,8 @@
-//! `zookeeper`: browses and imports the ZooKeeper tree through the Admin API.
+//! `zookeeper`: browses, imports and exports the ZooKeeper tree through the Admin API.
 
 mod browse;
+mod config;
+mod export;
 mod import;
 
 use serde_json::Value;
@@ -22,6 +24,8 @@ pub(super) async fn run(globals: &Globals, command: Zookeeper) -> Result<(), Fai
         Zookeeper::Get { path } => browse::get(&session, &path).await,
         Zookeeper::Stat { path } => browse::stat(&session, &path).await,
         Zookeeper::Import(args) => import::run(&session, &args).await,
+        Zookeeper::Export { dir } => export::run(&session, &dir).await,
+        Zookeeper::Config { file } => config::run(&file, session.printer.format),
     }
 }
 

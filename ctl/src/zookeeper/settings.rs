@@ -1,0 +1,350 @@
+//! Translates a ZooKeeper server's settings into Conclave's flags. Every setting becomes a flag or gets a note.
+
+use std::{collections::BTreeMap, net::IpAddr, str::FromStr};
+
+use conclave_zookeeper::COMMANDS;
+
+const DEFAULT_TICK_MS: u32 = 3_000;
+/// The default of `--max-request-bytes`, and what a request needs beyond its data.
+const MAX_REQUEST_BYTES: u64 = 3 << 19;
+const REQUEST_OVERHEAD_BYTES: u64 = 128 << 10;
+
+const LOGS: &str = "not needed: Conclave manages its log and snapshots itself";
+const ELECTIONS: &str = "not needed: see --heartbeat-interval and --election-timeout";
+const MEMBERSHIP: &str = "not needed: members can always be added and removed";
+const USERS: &str = "list the users of the JAAS file in --zookeeper-sasl-users-file; Kerberos is not supported";
+
+/// Notes by the starts of keys. The first match counts.
+const NOTES: [(&[&str], &str); 14] = [
+    (&["dataDir"], "import this directory, and give Conclave a new --data-dir"),
+    (&["dataLogDir"], "pass this directory to the import with --log-dir"),
+    (&["autopurge.", "snap", "preAllocSize", "txnLogSizeLimitInKb", "commitLogCount"], LOGS),
+    (&["initLimit", "syncLimit", "cnxTimeout", "electionAlg", "electionPortBindRetry"], ELECTIONS),
+    (&["reconfigEnabled", "standaloneEnabled"], MEMBERSHIP),
+    (&["extendedTypesEnabled", "serverCnxnFactory"], "not needed: TTL nodes and TLS are always available"),
+    (&["quorumListenOnAllIPs"], "set --listen-peer-urls"),
+    (&["peerType"], "an observer corresponds to a read replica"),
+    (&["admin.", "metricsProvider."], "no equivalent: use /metrics, /health and the console on the etcd port"),
+    (&["sslQuorum", "ssl.quorum.", "quorum.auth."], "set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"),
+    (&["ssl.keyStore."], "convert the store to PEM, and set --zookeeper-cert-file and --zookeeper-key-file"),
+    (&["ssl.trustStore."], "convert the store to PEM, and set --zookeeper-trusted-ca-file"),
+    (&["kerberos.", "jaasLoginRenew"], "no equivalent: Kerberos is not supported"),
+    (&["DigestAuthenticationProvider.superDigest"], "put this secret in CONCLAVE_ZOOKEEPER_SUPER_DIGEST"),
+];
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettingError {
+    #[error("{key} is {value:?}, but must be {expected}")]
+    Invalid { key: String, value: String, expected: &'static str },
+    #[error("it sets no client port; expected the key clientPort or secureClientPort, in exactly that case")]
+    NoPort,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Translation {
+    pub(crate) flags: Vec<String>,
+    /// What the operator must know or do, by key. Notes never contain a secret.
+    pub(crate) notes: BTreeMap<String, String>,
+}
+
+struct Translator {
+    /// The settings that are not translated yet.
+    rest: BTreeMap<String, String>,
+    result: Translation,
+}
+
+/// `own_id` is the content of the server's `myid` file.
+pub(crate) fn translate(settings: BTreeMap<String, String>, own_id: Option<&str>) -> Result<Translation, SettingError> {
+    let mut translator = Translator { rest: settings, result: Translation::default() };
+    translator.remove_trailing_comments();
+    let server_address = translator.servers(own_id)?;
+    translator.listeners(server_address)?;
+    translator.limits()?;
+    translator.access()?;
+    translator.commands();
+
+    for (key, value) in std::mem::take(&mut translator.rest) {
+        let known = NOTES.iter().find(|(starts, _)| starts.iter().any(|start| key.starts_with(start)));
+        let note = match known {
+            Some((_, note)) => *note,
+            None if value.ends_with(".SASLAuthenticationProvider") => USERS,
+            None if value.ends_with(".X509AuthenticationProvider") => "not needed: the x509 scheme is built in",
+            None if key.starts_with("zookeeper.") => "ignored, as in ZooKeeper: in zoo.cfg, keys lack this prefix",
+            None => "no equivalent",
+        };
+        translator.note(&key, note);
+    }
+    Ok(translator.result)
+}
+
+fn parse<T: FromStr>(key: &str, value: &str, expected: &'static str) -> Result<T, SettingError> {
+    value.to_ascii_lowercase().parse().map_err(|_| invalid(key, value, expected))
+}
+
+fn invalid(key: &str, value: &str, expected: &'static str) -> SettingError {
+    SettingError::Invalid { key: key.to_owned(), value: value.to_owned(), expected }
+}
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+impl Translator {
+    fn flag(&mut self, name: &str, value: impl std::fmt::Display) {
+        self.result.flags.push(format!("--{name}={value}"));
+    }
+
+    fn note(&mut self, key: &str, note: &str) {
+        self.result.notes.insert(key.to_owned(), note.to_owned());
+    }
+
+    /// The format has no such comments, but people write them. No translated value can contain one.
+    fn remove_trailing_comments(&mut self) {
+        for (key, value) in self.rest.iter_mut().filter(|(key, _)| !key.contains("superUser")) {
+            if let Some(start) = [" #", "\t#"].iter().filter_map(|mark| value.find(mark)).min() {
+                *value = value[..start].trim_end().to_owned();
+                let note = "the comment after its value was ignored; ZooKeeper reads it as part of the value";
+                self.result.notes.insert(key.clone(), note.to_owned());
+            }
+        }
+    }
+
+    /// ZooKeeper uses -1 for a default.
+    fn number(&mut self, key: &str) -> Result<Option<u32>, SettingError> {
+        let value = self.rest.remove(key).filter(|value| value != "-1");
+        let read = |value: String| match value.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) {
+            Some(number) => Ok(number),
+            None => parse(key, &value, "a whole number"),
+        };
+        value.map(read).transpose()
+    }
+
+    fn port(&mut self, key: &str) -> Result<Option<u16>, SettingError> {
+        let port = self.rest.remove(key).map(|value| parse::<u16>(key, &value, "a port")).transpose()?;
+        Ok(port.filter(|port| *port != 0))
+    }
+
+    fn switch(&mut self, key: &str) -> Result<bool, SettingError> {
+        self.rest.remove(key).map_or(Ok(false), |value| parse(key, &value, "true or false"))
+    }
+
+    /// Returns the client address in this server's line. Without its ID, only the port of the first line counts.
+    fn servers(&mut self, own_id: Option<&str>) -> Result<Option<(Option<String>, u16)>, SettingError> {
+        let servers: Vec<_> = self.rest.extract_if(.., |key, _| key.starts_with("server.")).collect();
+        let mut voters = Vec::new();
+        let mut own_address = None;
+        for (key, value) in &servers {
+            let id = &key["server.".len()..];
+            let (quorum, client) = value.split_once(';').unwrap_or((value, ""));
+            let host_end = quorum.find(']').filter(|_| quorum.starts_with('[')).map(|at| at + 1).or(quorum.find(':'));
+            let host = &quorum[..host_end.ok_or_else(|| invalid(key, value, "HOST:PORT:PORT"))?];
+            if quorum.trim().to_ascii_lowercase().ends_with(":observer") {
+                self.note(key, "add this observer as a read replica once the cluster runs");
+            } else {
+                voters.push((id, host));
+            }
+            if matches!(host, "0.0.0.0" | "[::]") {
+                self.note(key, "in --initial-cluster, replace the wildcard with an address that the others can reach");
+            }
+
+            let is_own = own_id == Some(id);
+            if !client.is_empty() && (is_own || own_address.is_none()) {
+                let (host, port) = client.rsplit_once(':').map_or((None, client), |(host, port)| (Some(host), port));
+                let host = host.filter(|host| is_own || matches!(*host, "localhost" | "127.0.0.1" | "[::1]"));
+                own_address = Some((host.map(str::to_owned), parse(key, port.trim(), "a port")?));
+            }
+        }
+
+        if voters.len() > 1 {
+            // Servers that share a host need different ports.
+            let shares_host = |host: &str| voters.iter().filter(|(_, other)| *other == host).count() > 1;
+            let scheme = if self.rest.get("sslQuorum").is_some_and(|on| on == "true") { "https" } else { "http" };
+            let members = voters.iter().enumerate().map(|(index, (id, host))| {
+                format!("zk{id}={scheme}://{host}:{}", if shares_host(host) { 2380 + 10 * index } else { 2380 })
+            });
+            self.flag("initial-cluster", members.collect::<Vec<_>>().join(","));
+            let note = "give each member its --name, --listen-peer-urls and --initial-advertise-peer-urls";
+            self.note("server.N", note);
+        }
+        Ok(own_address)
+    }
+
+    fn listeners(&mut self, server_address: Option<(Option<String>, u16)>) -> Result<(), SettingError> {
+        let (server_host, server_port) = server_address.unzip();
+        let mut urls = Vec::new();
+        if let Some(port) = self.port("clientPort")?.or(server_port) {
+            let host = self.host("clientPortAddress", server_host.flatten());
+            urls.push(format!("zk://{host}:{port}"));
+            urls.extend(self.switch("client.portUnification")?.then(|| format!("zks://{host}:{port}")));
+        }
+        if let Some(port) = self.port("secureClientPort")? {
+            urls.push(format!("zks://{}:{port}", self.host("secureClientPortAddress", None)));
+        }
+        if urls.is_empty() {
+            return Err(SettingError::NoPort);
+        }
+        self.flag("listen-zookeeper-urls", urls.join(","));
+
+        if urls.iter().any(|url| url.starts_with("zks")) {
+            let client_auth = self.rest.remove("ssl.clientAuth").unwrap_or_default().to_ascii_lowercase();
+            if client_auth == "want" {
+                self.flag("zookeeper-client-cert-optional", true);
+            }
+            let verb = if client_auth == "none" { "but not" } else { "and" };
+            let note = format!("set --zookeeper-cert-file, --zookeeper-key-file {verb} --zookeeper-trusted-ca-file");
+            self.note("secureClientPort", &note);
+        }
+        Ok(())
+    }
+
+    fn host(&mut self, key: &str, otherwise: Option<String>) -> String {
+        let host = self.rest.remove(key).or(otherwise).unwrap_or_else(|| "0.0.0.0".to_owned());
+        match host.trim_matches(['[', ']']).parse() {
+            Ok(IpAddr::V6(address)) => format!("[{address}]"),
+            Err(_) if host != "localhost" => {
+                self.note(key, "in --listen-zookeeper-urls, replace the host name with its IP address");
+                host
+            }
+            _ => host,
+        }
+    }
+
+    fn limits(&mut self) -> Result<(), SettingError> {
+        let tick_ms = u64::from(self.number("tickTime")?.unwrap_or(DEFAULT_TICK_MS));
+        for (key, flag, ticks) in [
+            ("minSessionTimeout", "zookeeper-min-session-timeout", 2),
+            ("maxSessionTimeout", "zookeeper-max-session-timeout", 20),
+        ] {
+            let timeout_ms = self.number(key)?.map_or(ticks * tick_ms, u64::from);
+            self.flag(flag, format_args!("{timeout_ms}ms"));
+        }
+
+        if let Some(interval_ms) = self.number("znode.container.checkIntervalMs")? {
+            self.flag("zookeeper-reap-interval", format_args!("{interval_ms}ms"));
+        }
+        if let Some(bytes) = self.number("jute.maxbuffer")? {
+            self.flag("zookeeper-max-request-bytes", bytes);
+            let needed = u64::from(bytes) + REQUEST_OVERHEAD_BYTES;
+            if needed > MAX_REQUEST_BYTES {
+                self.flag("max-request-bytes", needed);
+            }
+        }
+        for (key, flag) in [
+            ("maxCnxns", "max-connections"),
+            ("maxClientCnxns", "max-connections-per-address"),
+            ("globalOutstandingLimit", "zookeeper-max-writes-per-connection"),
+        ] {
+            match self.number(key)? {
+                Some(0) => self.note(key, &format!("the default of --{flag} applies")),
+                Some(limit) => self.flag(flag, limit),
+                None => {}
+            }
+        }
+        if self.switch("enforceQuota")? {
+            self.flag("zookeeper-enforce-quotas", true);
+        }
+        Ok(())
+    }
+
+    fn access(&mut self) -> Result<(), SettingError> {
+        match self.rest.remove("skipACL").as_deref() {
+            Some("yes") => self.flag("zookeeper-skip-acl", true),
+            Some("no") | None => {}
+            Some(_) => self.note("skipACL", "ignored, as in ZooKeeper: only the value yes means --zookeeper-skip-acl"),
+        }
+        let super_users = self.rest.extract_if(.., |key, _| key == "superUser" || key.starts_with("superUser."));
+        let super_users: Vec<_> = super_users.map(|(_, user)| user).collect();
+        if !super_users.is_empty() {
+            self.flag("zookeeper-sasl-super-users", super_users.join(","));
+        }
+        if let Some(subject) = self.rest.remove("X509AuthenticationProvider.superUser") {
+            self.flag("zookeeper-x509-super-user", subject);
+        }
+
+        let listed = self.rest.remove("enforce.auth.schemes").unwrap_or_default();
+        let is_enforced = self.switch("enforce.auth.enabled")?;
+        if self.switch("sessionRequireClientSASLAuth")? {
+            self.flag("zookeeper-require-auth", "sasl");
+            self.note("sessionRequireClientSASLAuth", USERS);
+        } else if is_enforced {
+            let (schemes, others): (Vec<_>, Vec<_>) =
+                items(&listed).partition(|scheme| matches!(*scheme, "sasl" | "digest" | "x509"));
+            if schemes.is_empty() {
+                return Err(invalid("enforce.auth.schemes", &listed, "a list with sasl, digest or x509"));
+            }
+            self.flag("zookeeper-require-auth", schemes.join(","));
+            if schemes != ["x509"] {
+                self.note("enforce.auth.enabled", USERS);
+            }
+            if !others.is_empty() {
+                self.note("enforce.auth.schemes", &format!("no equivalent for {}", others.join(", ")));
+            }
+        }
+        if self.rest.remove("requireClientAuthScheme").is_some() {
+            self.note(
+                "requireClientAuthScheme",
+                "ignored, as in ZooKeeper: to require SASL, set --zookeeper-require-auth",
+            );
+        }
+        if self.switch("audit.enable")? {
+            self.flag("audit-log", "stderr");
+        }
+        Ok(())
+    }
+
+    fn commands(&mut self) {
+        const KEY: &str = "4lw.commands.whitelist";
+        let Some(list) = self.rest.remove(KEY) else { return };
+        if items(&list).any(|word| word == "*") {
+            return self.flag("zookeeper-commands", COMMANDS.join(","));
+        }
+
+        // ZooKeeper always enables `srvr`.
+        let enabled = COMMANDS.into_iter().filter(|word| *word == "srvr" || items(&list).any(|item| item == *word));
+        self.flag("zookeeper-commands", enabled.collect::<Vec<_>>().join(","));
+        let others: Vec<_> = items(&list).filter(|word| !COMMANDS.contains(word)).collect();
+        if !others.is_empty() {
+            self.note(KEY, &format!("no equivalent for {}", others.join(", ")));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::zookeeper::properties;
+
+    fn translated(text: &str) -> Result<Translation, SettingError> {
+        translate(properties::parse(text.as_bytes()).expect("the syntax is valid"), Some("2"))
+    }
+
+    #[test]
+    fn settings_become_flags_or_notes_without_secrets() {
+        let text = "tickTime=6000\nserver.1=a:2888:3888;2181\nserver.2=[::2]:2888:3888:participant;[::2]:2182\n\
+            server.3=c:2888:3888:observer\nskipACL=true\nssl.keyStore.password=secret\n4lw.commands.whitelist=ruok, gtmk\n\
+            enforce.auth.enabled=TRUE\nenforce.auth.schemes=sasl, ip\nreadonlymode.enabled=true";
+        let Translation { flags, notes } = translated(text).expect("the settings are valid");
+        let expected = "--initial-cluster=zk1=http://a:2380,zk2=http://[::2]:2380 --listen-zookeeper-urls=zk://[::2]:2182 \
+            --zookeeper-min-session-timeout=12000ms --zookeeper-max-session-timeout=120000ms \
+            --zookeeper-require-auth=sasl --zookeeper-commands=ruok,srvr";
+        assert_eq!(flags.join(" "), expected);
+
+        for key in ["server.3", "skipACL", "4lw.commands.whitelist", "enforce.auth.schemes", "readonlymode.enabled"] {
+            assert!(notes.contains_key(key), "{key}");
+        }
+        assert!(!notes["ssl.keyStore.password"].contains("secret"));
+    }
+
+    #[test]
+    fn an_invalid_setting_is_named() {
+        for (text, cause) in [
+            ("", "no client port"),
+            ("clientPort=70000", "clientPort is"),
+            ("clientPort=1\ntickTime=2s", "tickTime is"),
+            ("server.1=host", "server.1 is"),
+            ("clientPort=1\nenforce.auth.enabled=true", "enforce.auth.schemes is"),
+        ] {
+            assert!(translated(text).is_err_and(|error| error.to_string().contains(cause)), "{text}");
+        }
+    }
+}
