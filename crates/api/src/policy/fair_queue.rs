@@ -1,8 +1,10 @@
 //! Orders the jobs of several clients, so that each gets an equal share of a pool's time.
 //!
-//! A job's cost is known only after it has run, so each client is charged afterwards, and the one that has been charged
-//! least goes next. A clock advances by the share that a continuously busy client is due. A client that was idle starts
-//! from that clock, so it cannot save up time, and a stream of new clients cannot starve an old one.
+//! A job's cost is known only after it has run, so each client is charged afterwards. The client that would be charged
+//! least after another job like its last one goes next, so a light job need not wait for a round of heavy clients.
+//!
+//! A clock advances by the share that a continuously busy client is due. A client that was idle starts from that clock,
+//! so it cannot save up time, and a stream of new clients cannot starve an old one.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -24,9 +26,14 @@ struct Account<J> {
     jobs: VecDeque<(u64, J)>,
     running: usize,
     charged: Duration,
+    last_cost: Duration,
 }
 
 impl<J> Account<J> {
+    fn expected_charge(&self) -> Duration {
+        self.charged + self.last_cost
+    }
+
     fn is_busy(&self) -> bool {
         self.running > 0 || !self.jobs.is_empty()
     }
@@ -43,7 +50,7 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
 
     /// Adds a job. If the queue is full, removes and returns the newest job of the client that has the most.
     pub(super) fn push(&mut self, client: C, job: J) -> Option<J> {
-        let new_account = Account { jobs: VecDeque::new(), running: 0, charged: self.clock };
+        let new_account = Account { jobs: VecDeque::new(), running: 0, charged: self.clock, last_cost: Duration::ZERO };
         self.arrivals += 1;
         self.accounts.entry(client).or_insert(new_account).jobs.push_back((self.arrivals, job));
         if self.waiting < self.capacity {
@@ -65,7 +72,7 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
         // Running jobs are not charged yet, so their number comes first.
         let ready = self.accounts.iter_mut().filter(|(_, account)| !account.jobs.is_empty());
         let (client, account) =
-            ready.min_by_key(|(_, account)| (account.running, account.charged, account.jobs[0].0))?;
+            ready.min_by_key(|(_, account)| (account.running, account.expected_charge(), account.jobs[0].0))?;
         let (_, job) = account.jobs.pop_front()?;
         account.running += 1;
         self.waiting -= 1;
@@ -77,11 +84,12 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
         let Some(account) = self.accounts.get_mut(&client) else { return };
         account.running -= 1;
         account.charged += cost;
+        account.last_cost = cost;
         self.clock += cost / u32::try_from(busy_clients).unwrap_or(u32::MAX);
 
         // A client that sends one job at a time stays in debt between them, while others wait.
         let keeps_debts = self.waiting > 0 && self.accounts.len() <= 2 * self.capacity;
-        self.accounts.retain(|_, account| account.is_busy() || (keeps_debts && account.charged > self.clock));
+        self.accounts.retain(|_, account| account.is_busy() || (keeps_debts && account.expected_charge() > self.clock));
     }
 }
 
@@ -126,6 +134,29 @@ mod tests {
             queue.push(client, cost);
         }
         assert!(time.iter().all(|one| one.abs_diff(time[0]) < time[0] / 10), "{time:?}");
+    }
+
+    #[test]
+    fn a_light_job_does_not_wait_for_a_round_of_heavy_clients() {
+        let mut queue = Queue::new(100);
+        for client in 0..60 {
+            queue.push(client, 100);
+        }
+        let mut waited = None;
+        for turn in 0..600 {
+            if turn >= 60 && turn % 7 == 0 {
+                queue.push(LIGHT, 1);
+                waited = Some(0);
+            }
+            match run_next(&mut queue) {
+                (LIGHT, _) => waited = None,
+                (client, cost) => {
+                    queue.push(client, cost);
+                    waited = waited.map(|jobs| jobs + 1);
+                }
+            }
+            assert!(waited <= Some(2), "turn {turn}");
+        }
     }
 
     #[test]
