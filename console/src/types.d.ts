@@ -154,6 +154,10 @@ interface Load {
   writes?: Int64;
   watchers?: Int64;
   lagging_watchers?: Int64;
+  protocol?: string;
+  work_seconds?: number;
+  received_bytes?: Int64;
+  sent_bytes?: Int64;
 }
 
 interface Permission {

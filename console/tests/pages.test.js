@@ -277,7 +277,7 @@ test("load is attributed to prefixes and users", async () => {
   await until("the page shows the requests", async () => {
     await cluster.call("kv/range", { key: encode("inventory/busy/a/b") }, token);
     const rows = await tab.texts("td:first-child");
-    return rows.includes("inventory/busy/") && rows.some((row) => /^127\.[\d.]+ checkout$/.test(row));
+    return rows.includes("inventory/busy/") && rows.some((row) => /^127\.[\d.]+ json checkout$/.test(row));
   });
 });
 

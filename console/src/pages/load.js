@@ -1,17 +1,17 @@
-// One member's requests and watchers, by key prefix and by client.
+// One member's requests, their cost and its watchers, by key prefix and by client.
 
 import { badge, Card, emptyState, facts, meter, pageHeader, whenLoaded } from "../components/layout.js";
 import { table } from "../components/table.js";
 import { showBytes, showText } from "../components/text.js";
 import { fromBase64 } from "../lib/bytes.js";
 import { memberName, useCluster } from "../lib/cluster.js";
-import { count, decimal, duration } from "../lib/format.js";
+import { count, decimal, duration, size } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { useCall } from "../lib/query.js";
 import { link } from "../lib/router.js";
 
 /** @param {Load} load */
-const requests = (load) => Number(load.reads ?? 0) + Number(load.writes ?? 0);
+const traffic = (load) => Number(load.received_bytes ?? 0) + Number(load.sent_bytes ?? 0);
 
 /** @param {Load} load */
 function prefixName(load) {
@@ -20,8 +20,8 @@ function prefixName(load) {
 }
 
 /** @param {Load} load */
-const clientName = ({ address = "Unknown address", user }) =>
-  html`<span class="mono">${address}</span> ${user && badge("neutral", showText(user))}`;
+const clientName = ({ address = "Unknown address", user, protocol }) =>
+  html`<span class="mono">${address}</span> ${protocol} ${user && badge("neutral", showText(user))}`;
 
 export function LoadPage() {
   const { overview } = useCluster();
@@ -35,19 +35,20 @@ export function LoadPage() {
 /** @param {Responses["Activity"]} activity */
 function loadView({ seconds = 0, prefixes, clients, total }) {
   const rate = (/** @type {Int64 | undefined} */ amount) => decimal(Number(amount ?? 0) / Math.max(1, seconds));
-  const share = (/** @type {Load} */ load) => requests(load) / Math.max(1, requests(total));
+  const share = (/** @type {Load} */ load) => (load.work_seconds ?? 0) / (total.work_seconds || 1);
   /** @type {(rows: Load[] | undefined, title: string, name: (load: Load) => Content) => Content} */
   const loadTable = (rows, title, name) => {
     if (!rows) return emptyState("load", "No requests yet", "Reads, writes and watchers appear here within seconds.");
-    return table(rows, (load) => JSON.stringify([load.prefix, load.address, load.user]), [
+    return table(rows, (load) => JSON.stringify([load.prefix, load.address, load.user, load.protocol]), [
       { title, cell: name },
       {
-        title: "Share of requests",
+        title: "Share of work",
         kind: "wide",
         cell: (load) => html`${Math.round(share(load) * 100)}%${meter(["accent", share(load)])}`,
       },
       { title: "Reads/s", kind: "number", cell: (load) => rate(load.reads) },
       { title: "Writes/s", kind: "number", cell: (load) => rate(load.writes) },
+      { title: "Traffic/s", kind: "number", cell: (load) => size(traffic(load) / Math.max(1, seconds)) },
       {
         title: "Watchers",
         kind: "number",
@@ -57,7 +58,7 @@ function loadView({ seconds = 0, prefixes, clients, total }) {
     ]);
   };
   return html`
-    ${facts({ "Reads/s": rate(total.reads), "Writes/s": rate(total.writes), Watchers: count(total.watchers), "Lagging watchers": count(total.lagging_watchers), "Averaged over": duration(seconds * 1000) })}
+    ${facts({ "Work/s": `${decimal((1000 * (total.work_seconds ?? 0)) / Math.max(1, seconds))} ms`, "Reads/s": rate(total.reads), "Writes/s": rate(total.writes), Watchers: count(total.watchers), "Lagging watchers": count(total.lagging_watchers), "Averaged over": duration(seconds * 1000) })}
     <${Card} title="By prefix"><div class="even">${loadTable(prefixes, "Prefix", prefixName)}</div><//>
     <${Card} title="By client"><div class="even">${loadTable(clients, "Client", clientName)}</div><//>`;
 }

@@ -34,6 +34,7 @@ pub(crate) struct Doctor {
 Examples:
   conclavectl top
   conclavectl top --keys                       and which keys change most
+  conclavectl top --clients                    and which clients cost most
   conclavectl top --once                       one table, over the last second
   conclavectl top -w json | jq .changes        one object a line
 
@@ -49,6 +50,9 @@ pub(crate) struct Top {
     /// Show the prefixes that change most; this watches every key
     #[arg(long)]
     pub(crate) keys: bool,
+    /// Show the clients that cost most, over all protocols; needs the root role
+    #[arg(long)]
+    pub(crate) clients: bool,
     #[command(flatten)]
     pub(crate) metrics: Metrics,
 }

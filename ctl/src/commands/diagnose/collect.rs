@@ -84,11 +84,16 @@ impl ClusterPoller {
         })
     }
 
+    /// Returns the connection to a member of the last report.
+    pub(in crate::commands) fn client_of(&mut self, member: &pb::Member) -> Option<&mut Client> {
+        self.each.get_mut(&member.client_ur_ls)
+    }
+
     /// Returns the Conclave release of each member that reports one, by ID. A status has only the version of etcd's API.
     pub(in crate::commands) async fn releases(&mut self, report: &ClusterReport) -> BTreeMap<u64, String> {
         let mut releases = BTreeMap::new();
         for (member, _) in report.responding() {
-            let Some(client) = self.each.get_mut(&member.client_ur_ls) else { continue };
+            let Some(client) = self.client_of(member) else { continue };
             let info = rpc!(*client, Repeat::Yes, AdminClient.info, InfoRequest {});
             releases.extend(info.ok().map(|info| (member.id, info.version)));
         }

@@ -1,5 +1,6 @@
 //! `top`: shows live member activity. Rates are computed between consecutive samples.
 
+mod clients;
 mod terminal;
 mod view;
 
@@ -13,6 +14,7 @@ use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use self::{
+    clients::Clients,
     terminal::{Key, Terminal},
     view::{Sample, View},
 };
@@ -50,7 +52,13 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     config.command_timeout = config.command_timeout.min(TIMEOUT);
     let mut changes = Changes::new(&config, args.keys);
     let mut samples = spawn_poller(
-        Source { poller: ClusterPoller::new(config.clone()), config, metrics_endpoints: metrics_urls, pages: None },
+        Source {
+            poller: ClusterPoller::new(config.clone()),
+            config,
+            metrics_endpoints: metrics_urls,
+            pages: None,
+            with_clients: args.clients,
+        },
         args.every,
     );
     let first = next(&mut samples, &mut changes, &mut stop).await?;
@@ -121,6 +129,7 @@ struct Source {
     metrics_endpoints: Vec<Endpoint>,
     /// Metrics clients, and the member IDs they were created for.
     pages: Option<(Vec<u64>, Pages)>,
+    with_clients: bool,
 }
 
 /// Polls in the background, so that the UI stays responsive.
@@ -153,7 +162,8 @@ impl Source {
         attach_pages(&mut report, pages.visit().await);
         self.pages = Some((members, pages));
         let leases = rpc!(self.poller.client, Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {});
-        Ok(Sample { at, report, leases: leases.ok().map(|leases| leases.leases.len()), changes: None })
+        let clients = if self.with_clients { Some(Clients::collect(&mut self.poller, &report).await) } else { None };
+        Ok(Sample { at, report, clients, leases: leases.ok().map(|leases| leases.leases.len()), changes: None })
     }
 }
 

@@ -5,6 +5,7 @@ use conclave_wire::etcdserverpb as pb;
 use serde::Serialize;
 
 use super::super::diagnose::{ClusterReport, MemberReport, Page, Severity, Tally, findings, name};
+use super::clients::{self, ClientRow, Clients};
 use crate::print::{draw, escaped, humanize, quote};
 
 /// Number of most changed prefixes shown.
@@ -17,6 +18,7 @@ pub(super) struct Sample {
     pub(super) report: ClusterReport,
     pub(super) leases: Option<usize>,
     pub(super) changes: Option<Tally>,
+    pub(super) clients: Option<Clients>,
 }
 
 #[derive(Debug, Serialize)]
@@ -31,6 +33,8 @@ pub(super) struct View {
     members: Vec<Row>,
     #[serde(skip_serializing_if = "Option::is_none")]
     prefixes: Option<Vec<Prefix>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clients: Option<Vec<ClientRow>>,
     wrong: Vec<String>,
 }
 
@@ -185,6 +189,7 @@ impl View {
             prefixes.map(prefix).collect()
         });
         let wrong = findings(report).into_iter().filter(|finding| finding.weight != Severity::Note);
+        let unlisted = now.clients.iter().flat_map(|clients| clients.problems.clone());
         Self {
             cluster: format!("{:x}", report.cluster),
             leader: report.members.iter().find(|s| report.leader() == Some(s.member.id)).map(|s| name(&s.member)),
@@ -193,7 +198,8 @@ impl View {
             leases: now.leases,
             members: members.collect(),
             prefixes,
-            wrong: wrong.map(|finding| finding.what).collect(),
+            clients: now.clients.as_ref().map(|clients| clients.rows.clone()),
+            wrong: wrong.map(|finding| finding.what).chain(unlisted).collect(),
         }
     }
 
@@ -236,6 +242,9 @@ impl View {
         if let Some(prefixes) = &self.prefixes {
             let line = |one: &Prefix| vec![quote(one.prefix.as_bytes()), one.changes.to_string()];
             out += &draw(&["KEYS UNDER", "CHANGES/s"], &prefixes.iter().map(line).collect::<Vec<_>>());
+        }
+        if let Some(rows) = &self.clients {
+            out += &clients::table(rows);
         }
         self.wrong.iter().for_each(|wrong| out += &format!("! {}\n", escaped(wrong)));
         out
@@ -300,7 +309,7 @@ mod tests {
                 status.header = Some(pb::ResponseHeader { revision, ..Default::default() });
             }
         }
-        Sample { at, report, leases: Some(4), changes: None }
+        Sample { at, report, leases: Some(4), changes: None, clients: None }
     }
 
     fn json(view: &View) -> serde_json::Value {
