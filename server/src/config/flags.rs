@@ -341,7 +341,7 @@ flags! {
         "max-writes" Number, "5000", Works,
             "Maximum number of client writes in flight on this member. Further writes are rejected.";
         "max-requests-per-user" Number, "0", Works,
-            "Maximum requests per second for each authenticated user, excluding lease renewals. 0 means no limit.";
+            "Maximum requests per second for each authenticated user, excluding renewals and heartbeats. 0 means no limit.";
         "password-threads" Number, "0", Works,
             "Maximum number of concurrent password checks. Each occupies one core. 0 means half the cores, and at least 1.";
         "watch-outbox-bytes" Number, "1048576", Works,

@@ -63,3 +63,24 @@ impl http_body::Body for Sliced {
         unread.map_or_else(SizeHint::default, |bytes| SizeHint::with_exact(bytes + self.rest.len() as u64))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn each_slice_of_a_long_response_counts_as_progress() {
+        let backlog = Backlog::default();
+        let mut body = Body::full(vec![0; 2 * SLICE_BYTES + 1]).with_progress(backlog.clone());
+        assert_eq!(body.size_hint().exact(), Some(2 * SLICE_BYTES as u64 + 1));
+
+        for bytes in [SLICE_BYTES, SLICE_BYTES, 1] {
+            assert!(!body.is_end_stream());
+            assert!(Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())).is_ready());
+            assert_eq!(backlog.take_transferred(), bytes);
+        }
+        assert!(body.is_end_stream());
+    }
+}

@@ -316,8 +316,10 @@ async fn apply_costs(shrink: u32) -> Result<[Vec<f64>; 2]> {
                 if side == 1 {
                     return kv.put(put(key, value)).await.map(drop);
                 }
-                let exists = pb::Compare { key: key.clone(), result: CompareResult::Greater.into(), ..Default::default() };
-                let txn = pb::TxnRequest { compare: vec![exists], success: vec![put_op(key, value)], failure: Vec::new() };
+                let exists =
+                    pb::Compare { key: key.clone(), result: CompareResult::Greater.into(), ..Default::default() };
+                let txn =
+                    pb::TxnRequest { compare: vec![exists], success: vec![put_op(key, value)], failure: Vec::new() };
                 kv.txn(txn).await.map(drop)
             }
         });

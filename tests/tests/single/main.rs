@@ -1,5 +1,6 @@
 //! Request handling, limits, TLS and the client library, mostly against one member.
 
+mod admission;
 mod attacks;
 mod auth_matrix;
 mod bad_input;
