@@ -6,7 +6,7 @@
 #   scripts/console.sh screenshots DIR  save every page in both themes, at laptop and phone width
 #   scripts/console.sh scale [--keys N] measure the console's cost; `scripts/measure.sh console` uses a release build
 #
-# CONCLAVE_BIN selects the server, and CHROMIUM the browser.
+# CONCLAVE_BIN selects the server and the conclavectl beside it, and CHROMIUM the browser.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -14,7 +14,7 @@ prepare_browser() {
   scripts/setup.sh browser
   if [ -z "${CONCLAVE_BIN:-}" ]; then
     . scripts/env.sh
-    cargo build --locked --workspace --bin conclave
+    cargo build --locked --workspace --bin conclave --bin conclavectl
     CONCLAVE_BIN=$(realpath "${CARGO_TARGET_DIR:-target}/debug/conclave")
   fi
   export CONCLAVE_BIN

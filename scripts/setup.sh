@@ -9,7 +9,7 @@
 #   scripts/setup.sh mdbook   mdBook, for the manual
 #   scripts/setup.sh linters  ruff, mypy and shellcheck
 #   scripts/setup.sh node     Node.js 20 or newer with npm, to check the web console
-#   scripts/setup.sh browser  Chromium, for the tests of the web console
+#   scripts/setup.sh browser  Chromium and nginx, for the tests of the web console
 #   scripts/setup.sh fuzz     cargo-fuzz, and the nightly compiler that it needs
 #   scripts/setup.sh sanitize the source of Rust's standard library, which is built again with the sanitizers
 #   scripts/setup.sh chaos    ip, iptables, strace and libfaketime, for bad networks, disks and clocks (only root can use them)
@@ -173,6 +173,7 @@ setup_node() {
 
 setup_browser() {
   has "${CHROMIUM:-chromium}" || apt_install Chromium chromium fonts-dejavu-core
+  has nginx || has /usr/sbin/nginx || apt_install "the reverse proxy of the console's tests" nginx-light
 }
 
 setup_fuzz() {

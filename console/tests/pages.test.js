@@ -222,7 +222,14 @@ test("a new user gets the permissions of a new role", async () => {
   await submit("Add role", () => tab.fill(/^Name/, "job-reader"));
   await submit("Grant permission", () => tab.fill("Key or prefix", "jobs/"));
   await tab.visit("access");
-  await submit("Add user", () => tab.fill(/^Name/, "dana").then(() => tab.fill("New password", PASSWORD)));
+  await submit("Add user", async () => {
+    await tab.fill(/^Name/, "dana");
+    await tab.fill("New password", PASSWORD);
+    await tab.fill("Repeat the password", "mistyped");
+    await tab.submitDialog();
+    await tab.see("passwords differ");
+    await tab.fill("Repeat the password", PASSWORD);
+  });
   await submit("Grant role", () => tab.page.getByRole("combobox").selectOption("job-reader"));
   const token = await cluster.logIn("dana");
   assert.equal((await cluster.call("kv/range", directory("jobs/"), token)).count, "250");
@@ -269,6 +276,10 @@ test("markup, hidden characters and invalid UTF-8 are shown as text", async () =
   await tab.visit("keys?prefix=odd/");
   await tab.follow("\\u{202e}\\n\\xff");
   await tab.see("a\\x00b", "pre");
+  for (const name of ["host", "host ", " host"]) await cluster.ctl(["put", `spaces/${name}`, "v"]);
+  await tab.visit("keys?prefix=spaces/");
+  await tab.see("3 keys");
+  assert.deepEqual(await tab.texts(".entry"), ["\\x20host", "host", "host\\x20"]);
 });
 
 test("load is attributed to prefixes and users", async () => {

@@ -24,7 +24,7 @@ const call = (member, method, headers = OWN) =>
 const status = async (url, headers) => (await request(url, { headers })).status;
 
 test("the front page leads to the console, which has a strict policy", async () => {
-  for (const path of ["/", "/ui"]) assert.equal((await request(normal.url + path)).headers.location, "/ui/");
+  for (const path of ["/", "/ui"]) assert.equal((await request(normal.url + path)).headers.location, "ui/");
   const { headers } = await request(`${normal.url}/ui/`);
   assert.match(headers["content-security-policy"], /^default-src 'none'; script-src 'self';.*frame-ancestors 'none'/);
   assert.equal(headers["x-content-type-options"], "nosniff");
@@ -60,7 +60,7 @@ test("every method rejects other origins and host names", async () => {
 });
 
 test("read-only mode rejects every method that is not a read", async () => {
-  const reads = /^(Authenticate|Overview|Activity|Range|Watch|Znodes|List\w+|\w+List|\w+Get)$/;
+  const reads = /^(Authenticate|Overview|Activity|Range|Watch|Znodes|UserOptions|List\w+|\w+List|\w+Get)$/;
   for (const method of METHODS.filter((name) => !reads.test(name)))
     assert.match((await call(readOnly, method)).body, /read-only/, method);
   for (const method of ["Put", "kv/put", "MemberRemove", "txn"])

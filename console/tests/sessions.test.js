@@ -35,9 +35,16 @@ test("a user has only its own rights, keeps a draft when its token expires, and 
   await tab.visit("key?key=secret/key");
   await tab.see("Permission denied");
   await tab.visit("key?key=shared/key");
-  await tab.click("Edit");
-  await tab.click("Save");
-  await tab.see("Permission denied", "form");
+  await tab.see("stored", "pre");
+  assert.deepEqual(await tab.texts(".page-header button"), ["Refresh"]);
+  await assert.rejects(
+    cluster.callConsole(
+      "Txn",
+      { success: [{ request_delete_range: directory("shared/") }] },
+      await cluster.logIn("app"),
+    ),
+    /permission denied/,
+  );
 
   await tab.visit("key?key=app/key");
   await tab.click("Edit");
@@ -49,9 +56,17 @@ test("a user has only its own rights, keeps a draft when its token expires, and 
   await tab.click("Save");
   await tab.see("my draft", "pre");
 
+  await tab.click("Edit");
+  await tab.fill("Value", "left unattended");
   await tab.page.clock.fastForward("31:00");
   await tab.see("Log in to Conclave");
   assert.equal(await tab.page.evaluate(() => sessionStorage.length), 0);
+  await tab.logIn("root");
+  await tab.see("my draft", "pre");
+  assert.deepEqual(await tab.texts(".notice"), []);
+  await tab.click("Log out");
+  await tab.logIn("app", `new ${PASSWORD}`);
+  assert.equal(await tab.page.locator("textarea").inputValue(), "left unattended");
   await tab.close();
 });
 

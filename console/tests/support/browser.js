@@ -25,9 +25,9 @@ export function launch() {
 export class Tab {
   problems = [];
 
-  static async open(browser, cluster, options = {}) {
+  static async open(browser, cluster, { base = `${cluster.member.url}/ui/`, ...options } = {}) {
     const tab = new Tab();
-    tab.base = `${cluster.member.url}/ui/`;
+    tab.base = base;
     tab.page = await browser.newPage({ viewport: LAPTOP, ignoreHTTPSErrors: true, ...options });
     const { page, problems } = tab;
     page.setDefaultTimeout(TIMEOUT_MS);

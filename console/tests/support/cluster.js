@@ -1,20 +1,22 @@
 // Runs real members, and calls their JSON gateway.
 
-import { spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import http from "node:http";
 import https from "node:https";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { text } from "node:stream/consumers";
 import { setTimeout } from "node:timers/promises";
+import { promisify } from "node:util";
 
 export const TIMEOUT_MS = 180_000;
 export const PASSWORD = "correct horse";
 /** A loopback address of this process alone, so that other tests cannot take its ports. */
 const HOST = `127.${1 + (process.pid >> 16)}.${(process.pid >> 8) & 255}.${process.pid & 255}`;
+export const PROGRAMS = dirname(process.env.CONCLAVE_BIN);
 const usedPorts = new Set();
 
 export const encode = (data) => Buffer.from(data).toString("base64");
@@ -43,7 +45,7 @@ export async function request(url, { body, ...options } = {}) {
   return { status: response.statusCode, headers: response.headers, body: await text(response) };
 }
 
-async function freeAddress() {
+export async function freeAddress() {
   const server = createServer().listen(0, HOST);
   await once(server, "listening");
   const { port } = server.address();
@@ -57,6 +59,7 @@ async function freeAddress() {
 export class Cluster {
   dir = mkdtempSync(join(tmpdir(), "conclave-console-"));
   members = [];
+  clients = [];
   member;
   token;
 
@@ -115,8 +118,27 @@ export class Cluster {
   }
 
   async stop() {
+    for (const client of this.clients) client.kill("SIGKILL");
     await Promise.all(this.members.map((member) => this.kill(member)));
     rmSync(this.dir, { recursive: true });
+  }
+
+  /** Runs conclavectl as root, and returns its output. `stop` ends a command that is still running. */
+  async ctl(args, input = "") {
+    const flags = [`--endpoints=${this.member.url}`, "--command-timeout=60s", "--dial-timeout=60s"];
+    if (this.member.url.startsWith("https")) flags.push("--insecure-skip-tls-verify");
+    if (this.token) flags.push(`--user=root:${PASSWORD}`);
+    const running = promisify(execFile)(join(PROGRAMS, "conclavectl"), [...flags, ...args]);
+    this.clients.push(running.child);
+    running.child.stdin.end(input || undefined);
+    return (await running).stdout;
+  }
+
+  /** Starts a conclavectl command that holds a key under `prefix`, and waits for that key. */
+  async hold(prefix, args) {
+    const count = async () => Number((await this.call("kv/range", directory(prefix))).count ?? 0);
+    const before = await count();
+    await Promise.race([this.ctl(args), until(`${args} has its key`, async () => (await count()) > before)]);
   }
 
   async post(path, message = {}, token = this.token) {

@@ -2,7 +2,7 @@
 
 import { directory, encode, request, until } from "./cluster.js";
 import { lockAs } from "./lock-session.js";
-import { createZnodes } from "./zookeeper.js";
+import { createZnodes, digestOf } from "./zookeeper.js";
 
 export const MARKUP = `<img src=x onerror=alert(1)><script>alert("&amp;")`;
 const SETTINGS = "config/checkout/settings";
@@ -44,10 +44,16 @@ export async function populate(cluster) {
     "/kafka/controller_epoch": "12",
     [`/${MARKUP}`]: MARKUP,
   });
+  await createZnodes(cluster.member, { "/kafka/config": "retention.ms=86400000\r\ncleanup.policy=delete\r\n" }, [
+    "digest",
+    digestOf("kafka", "secret"),
+  ]);
+  await cluster.ctl(["put", "config/checkout/legacy-tax", '{"rate":0.19}']);
+  await cluster.ctl(["del", "config/checkout/legacy-tax"]);
   await cluster.putMany(250, (index) => `jobs/queued/${1000 + index}`);
   await cluster.putMany(24, (index) => `config/checkout/${index % 3 ? "regions" : "experiments"}/${index}`);
   for (const value of [settings(2000, "card"), settings(2000, "card", "invoice"), settings(1500, "card", "invoice")])
-    await cluster.put(SETTINGS, value);
+    await cluster.ctl(["put", SETTINGS, value]);
   await cluster.put("config/checkout/database-url", "postgres://checkout@db.example:5432/orders?sslmode=verify-full");
   await cluster.put("config/checkout/banner", "Free shipping until Sunday", await cluster.grant(86_400));
   await cluster.put(
@@ -59,7 +65,6 @@ export async function populate(cluster) {
     const member = cluster.members[index % cluster.members.length];
     await lockAs(member, "elections/scheduler", process, `scheduler-${index}.example:7000`);
   }
-  await lockAs(cluster.member, "locks/schema-migration", { host: "ci-7.example", pid: 977, program: "conclavectl" });
   await enqueue(cluster, "locks/nightly-report", "");
   await lockAs(cluster.member, "locks/nightly-report", { host: MARKUP, pid: 1, program: MARKUP });
   const services = {
@@ -78,6 +83,7 @@ export async function populate(cluster) {
     { key: encode("jobs/queued/1000") },
   );
   await cluster.enableAuth();
+  await cluster.hold("locks/schema-migration/", ["lock", "--ttl=600", "locks/schema-migration"]);
 }
 
 const page = (route, text) => async (tab) => {
@@ -95,6 +101,12 @@ export const TOUR = {
   search: page("keys?search=nothing", "No matching keys"),
   hex: page("key?key=config/checkout/routing.bin", "000010"),
   history: page(`key?key=${SETTINGS}&view=history`, "was created at"),
+  revert: async (tab) => {
+    await tab.click("Revert to this version");
+    await tab.see("This overwrites");
+  },
+  deleted: page("keys?prefix=config/&view=deleted", "legacy-tax"),
+  "deleted-key": page("key?key=config/checkout/legacy-tax", "was deleted at"),
   key: page(`key?key=${SETTINGS}`, "currency"),
   conflict: async (tab, cluster) => {
     await tab.click("Edit");
@@ -104,7 +116,14 @@ export const TOUR = {
     await tab.see("Not saved");
   },
   "new-key": page("new-key?prefix=config/", "Draft"),
+  discard: async (tab) => {
+    await tab.follow("Continue editing");
+    await tab.see(SETTINGS, "h1");
+    await tab.click("Cancel");
+    await tab.see("Discard your changes?");
+  },
   tail: async (tab, cluster) => {
+    await tab.click("Discard");
     await tab.visit("keys?prefix=deploys/&view=tail");
     await tab.see("Live", ".badge");
     for (const state of ["pending", "running"]) await cluster.put("deploys/checkout", JSON.stringify({ state }));
@@ -113,7 +132,7 @@ export const TOUR = {
   },
   services: page("services", "inventory"),
   service: page("service?name=checkout", "checkout-3"),
-  locks: page("locks", /schema-migration.*conclavectl on ci-7.example.*Process 977/),
+  locks: page("locks", /schema-migration.*conclavectl on .*Process \d+, user root/),
   lock: page("lock?name=elections/scheduler", /Waiting.*scheduler on node-2.example.*scheduler-2/),
   leases: page("leases", "banner"),
   lease: async (tab) => {
@@ -121,6 +140,13 @@ export const TOUR = {
     await tab.see("Time to live");
   },
   znodes: page("znodes?path=/kafka", "controller_epoch"),
+  "znode-editor": async (tab) => {
+    await tab.follow("config");
+    await tab.see("retention.ms");
+    await tab.click("Edit");
+    await tab.see("ZooKeeper password");
+  },
+  "new-znode": page("new-znode?path=/kafka", "Draft"),
   load: page("load", "By client"),
   access: page("access", /checkout.*checkout/),
   user: page("user?name=checkout", "Revoke"),

@@ -1,11 +1,15 @@
 // Creates znodes over ZooKeeper's wire protocol.
 
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { connect } from "node:net";
 import { TIMEOUT_MS } from "./cluster.js";
 
 const CREATE = 1;
 const ALL_PERMISSIONS = 31;
+
+export const digestOf = (user, password) =>
+  `${user}:${createHash("sha1").update(`${user}:${password}`).digest("base64")}`;
 
 /** Encodes a number as 32 bits, and a string or a list of fields with its length first. */
 function encode(field) {
@@ -14,7 +18,8 @@ function encode(field) {
   return Buffer.concat([encode(bytes.length), bytes]);
 }
 
-export async function createZnodes(member, dataByPath) {
+/** Each znode gives all permissions to `owner`, a scheme and an ID. */
+export async function createZnodes(member, dataByPath, owner = ["world", "anyone"]) {
   const { hostname, port } = new URL(member.zookeeperUrl);
   const socket = connect({ host: hostname, port, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const chunks = socket[Symbol.asyncIterator]();
@@ -32,7 +37,7 @@ export async function createZnodes(member, dataByPath) {
     // Protocol version, last zxid, timeout, session ID and password.
     await exchange(0, 0, 0, 40_000, 0, 0, "\0".repeat(16));
     for (const [xid, [path, data]] of Object.entries(dataByPath).entries()) {
-      const reply = await exchange(xid + 1, CREATE, path, data, 1, ALL_PERMISSIONS, "world", "anyone", 0);
+      const reply = await exchange(xid + 1, CREATE, path, data, 1, ALL_PERMISSIONS, ...owner, 0);
       assert.equal(reply.readInt32BE(16), 0, `error code of creating ${path}`);
     }
   } finally {

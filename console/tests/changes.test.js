@@ -1,0 +1,221 @@
+// Changes keys, services and users that conclavectl created, over TLS.
+
+import assert from "node:assert/strict";
+import { buffer } from "node:stream/consumers";
+import { after, afterEach, before, test } from "node:test";
+import { launch, Tab } from "./support/browser.js";
+import { Cluster, decode, directory, encode, PASSWORD } from "./support/cluster.js";
+import { register } from "./support/example.js";
+
+let browser, cluster, tab;
+
+before(async () => {
+  browser = await launch();
+  cluster = await Cluster.start({ size: 1, tls: true });
+  await cluster.enableAuth();
+  tab = await Tab.open(browser, cluster, { permissions: ["clipboard-read", "clipboard-write"] });
+  await tab.visit("keys");
+  await tab.logIn("root");
+  await tab.see("No keys here");
+});
+afterEach(() => tab.assertNoProblems());
+after(() => Promise.all([browser?.close(), cluster?.stop()]));
+
+const ctl = (line) => cluster.ctl(line.split(" "));
+const stored = async (key) => decode((await cluster.get(key)).value);
+const draft = () => tab.page.locator("textarea").inputValue();
+
+async function edit(key, value, ...flags) {
+  await cluster.ctl(["put", key, ...flags], value);
+  await tab.visit(`key?key=${key}`);
+  await tab.click("Edit");
+}
+
+async function save() {
+  await tab.click("Save");
+  await tab.see("Modified at revision");
+}
+
+test("text in any language keeps its line ends and byte order mark", async () => {
+  const values = ["\ufeff[db]\r\nport=5432\r\n", "a\rport=5432\r\n\u0645\u06cc\u200c\u0631\u0648\u062f\n👩\u200d💻"];
+  for (const [index, value] of values.entries()) {
+    await edit(`text/${index}`, value);
+    await tab.fill("Value", (await draft()).replace("5432", "6432"));
+    await save();
+    assert.equal(await stored(`text/${index}`), value.replace("5432", "6432"));
+  }
+  await tab.click("Edit");
+  await tab.page.getByLabel("Line ends").selectOption("LF");
+  await save();
+  assert.match(await stored("text/1"), /^a\nport=6432\n/);
+});
+
+test("JSON is formatted without loss, and broken JSON needs a confirmation", async () => {
+  await edit("json", '{"id":9007199254740993}\r\n');
+  await tab.click("Format JSON");
+  await save();
+  assert.equal(await stored("json"), '{\r\n  "id": 9007199254740993\r\n}\r\n');
+  await tab.click("Edit");
+  await tab.fill("Value", '"id": 1}');
+  await tab.click("Save");
+  await tab.page.getByLabel("although it is not JSON").check();
+  assert.equal((await cluster.get("json")).version, "2");
+  await save();
+  await tab.click("Copy");
+  await tab.see("Copied");
+  assert.equal(await tab.page.evaluate(() => navigator.clipboard.readText()), '"id": 1}');
+});
+
+test("a file is uploaded with a time to live, and downloaded unchanged", async () => {
+  const bytes = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
+  await tab.visit("new-key?prefix=files/");
+  await tab.fill("Name", "table.bin");
+  await tab.fill("Time to live", "900");
+  await tab.fill("Value", "typed");
+  await tab.page.locator("[type=file]").setInputFiles({ name: "any", mimeType: "text/plain", buffer: bytes });
+  await tab.click("Discard");
+  await save();
+  const { value, lease } = await cluster.get("files/table.bin");
+  assert.equal(value, encode(bytes));
+  assert.equal((await cluster.call("lease/timetolive", { ID: lease })).grantedTTL, "900");
+  const [download] = await Promise.all([tab.page.waitForEvent("download"), tab.click("Download")]);
+  assert.equal(download.suggestedFilename(), "table.bin");
+  assert.deepEqual(await buffer(await download.createReadStream()), bytes);
+});
+
+test("a draft survives navigation, and only a confirmation discards it", async () => {
+  const declineReload = () =>
+    Promise.all([
+      tab.page.waitForEvent("dialog").then((dialog) => dialog.dismiss()),
+      tab.page.evaluate(() => location.reload()),
+    ]);
+  await edit("draft", "stored");
+  await tab.fill("Value", "unsaved");
+  await declineReload();
+  await tab.follow("Leases");
+  await tab.see("Your draft of draft is not saved");
+  await declineReload();
+  await ctl("put draft meanwhile");
+  await tab.page.goBack();
+  await tab.click("Save");
+  await tab.see("another client changed");
+  await tab.click("Cancel");
+  await tab.click("Keep editing");
+  assert.equal(await draft(), "unsaved");
+  await tab.click("Cancel");
+  await tab.click("Discard");
+  await tab.see("meanwhile", "pre");
+  assert.deepEqual(await tab.texts(".notice"), []);
+});
+
+test("a lease that ends during an edit is dropped only with consent", async () => {
+  const [, lease] = (await ctl("lease grant 900")).split(" ");
+  await edit("leased", "value", `--lease=${lease}`);
+  await ctl(`lease revoke ${lease}`);
+  await tab.click("Save");
+  await tab.see("lease ended");
+  await tab.page.getByLabel("without a lease").check();
+  await save();
+  assert.equal((await cluster.get("leased")).lease, undefined);
+});
+
+test("a deleted key is restored, and reverted to a version before its deletion", async () => {
+  for (const line of ["put old/key first", "put old/key second", "del old/key"]) await ctl(line);
+  await tab.visit("keys?prefix=old/&view=deleted");
+  await tab.follow("key");
+  await tab.click("Restore key");
+  await tab.submitDialog();
+  await tab.dialogClosed();
+  assert.equal(await stored("old/key"), "second");
+
+  await tab.follow("History");
+  await tab.see("was created at");
+  assert.deepEqual(await tab.texts("ins"), ["second", "second", "first"]);
+  await tab.page.getByRole("button", { name: "Revert" }).last().click();
+  await tab.see("second", "dialog del");
+  await ctl("put old/key unseen");
+  await tab.submitDialog();
+  await tab.see("unseen", "dialog del");
+  await tab.submitDialog();
+  await tab.see("first", "pre");
+});
+
+test("deletions are listed in pages, within the user's rights, until they are compacted", async () => {
+  const list = (request, token) => cluster.callConsole("ListDeletions", request, token);
+  const keys = async (request, token) => ((await list(request, token)).deletions ?? []).map(({ key }) => decode(key));
+  const prefix = encode("gone/");
+  await cluster.putMany(103, (index) => `gone/${100 + index}`);
+  const { revision } = (await cluster.call("kv/deleterange", directory("gone/"))).header;
+  for (let version = 0; version < 9; version++) await cluster.put("gone/201");
+  assert.deepEqual(await keys({ prefix, from: (await list({ prefix })).next }), ["gone/200", "gone/202"]);
+  assert.equal((await list({ key: encode("gone/201") })).deletions[0].revision, revision);
+  assert.deepEqual(await keys({ key: encode("gone/2011") }), []);
+
+  await cluster.addUser("narrow", { key: encode("gone/150") });
+  const token = await cluster.logIn("narrow");
+  assert.deepEqual(await keys({}, token), ["gone/150"]);
+  assert.deepEqual(await keys({ key: encode("gone/151") }, token), []);
+
+  await ctl(`compaction ${revision}`);
+  for (const request of [{ prefix }, { key: encode("gone/150") }]) assert.deepEqual(await keys(request), []);
+});
+
+test("services are searched, filtered and deregistered, and a dialog keeps its action", async () => {
+  await Promise.all(Array.from({ length: 260 }, (_, index) => register(cluster, `batch${index}`, 0, "PASSING")));
+  await ctl("service register web 192.0.2.1:80 --detach --tag=canary");
+  await ctl("service register web 192.0.2.2:80 --detach");
+  await tab.visit("services");
+  await tab.fill("Search service names", "WE");
+  await tab.click("Search");
+  await tab.follow("web");
+  await tab.click("Start maintenance");
+  await ctl("service maintenance web 192.0.2.1:80");
+  await tab.see("End maintenance", "button");
+  await tab.submitDialog();
+  await tab.dialogClosed();
+
+  await tab.visit("services");
+  await tab.page.getByLabel("Health").selectOption("maintenance");
+  await tab.see("1 maintenance");
+  assert.deepEqual(await tab.texts(".entry"), ["web"]);
+  await tab.visit("service?name=web&search=canary");
+  await tab.click("Deregister");
+  await tab.submitDialog();
+  await tab.see("No match");
+  assert.deepEqual([...new Set((await ctl("service health web")).match(/192\.0\.2\.\d/g))], ["192.0.2.2"]);
+});
+
+test("a user is offered only the actions that its roles allow", async () => {
+  const lease = await cluster.grant();
+  for (const value of ["one", "two"]) await cluster.put("api/note", value, lease);
+  await ctl("service register api 192.0.2.1:80 --detach");
+  await cluster.addUser("app", { permType: "READWRITE", ...directory("app/") });
+  await ctl("user add machine --no-password");
+  await assert.rejects(cluster.ctl(["user", "passwd", "machine", "--interactive=false"], PASSWORD), /--no-password/);
+  await tab.visit("user?name=machine");
+  await tab.see("Certificate only");
+  await tab.click("Log out");
+  await tab.logIn("machine");
+  await tab.see("has only a certificate");
+  await tab.logIn("app");
+  await tab.follow("Services");
+  await tab.see("No services that you may read");
+
+  await ctl("role grant-permission app --prefix read api/");
+  const views = [
+    ["keys?prefix=app/", "No keys here", ["Delete prefix", "New key"]],
+    ["keys?prefix=api/", "note", []],
+    ["key?key=api/note&view=history", "was created", ["Show value"]],
+    [`lease?id=${BigInt(lease).toString(16)}`, "api/note", []],
+    ["service?name=api", "192.0.2.1", []],
+  ];
+  for (const [route, text, actions] of views) {
+    await tab.visit(route);
+    await tab.see(text, "main");
+    assert.deepEqual(await tab.texts("main .actions > *"), actions, route);
+  }
+  await ctl("role grant-permission app --prefix readwrite */");
+  await tab.click("Deregister");
+  await tab.submitDialog();
+  await tab.see("No instances");
+});
