@@ -157,6 +157,7 @@ fn api_limits(config: &Config) -> Limits {
         znodes: ZnodeRules {
             max_request_bytes: config.zookeeper.options.max_request_bytes,
             enforce_quotas: config.zookeeper.options.enforce_quotas,
+            skip_acl: config.zookeeper.options.skip_acl,
             super_digest: config.zookeeper.options.super_digest.clone(),
         },
     }

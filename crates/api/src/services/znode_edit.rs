@@ -26,6 +26,7 @@ const NO_PARENT: Status = Status::new(Code::NotFound, "conclave: the parent znod
 pub struct ZnodeRules {
     pub max_request_bytes: usize,
     pub enforce_quotas: bool,
+    pub skip_acl: bool,
     pub super_digest: Option<String>,
 }
 
@@ -89,14 +90,11 @@ fn operation(tree: &Tree, action: Action, request: &EditZnodeRequest) -> Result<
 }
 
 fn identities(request: &EditZnodeRequest, rules: &ZnodeRules) -> Vec<Identity> {
-    if request.digest_user.is_empty() {
-        return Vec::new();
-    }
     let digest = znode::digest_identity(format!("{}:{}", request.digest_user, request.digest_password).as_bytes());
-    if rules.super_digest.as_ref() == Some(&digest.id) {
+    if rules.skip_acl || rules.super_digest.as_ref() == Some(&digest.id) {
         return vec![Identity { scheme: "super".to_owned(), id: String::new() }];
     }
-    vec![digest]
+    if request.digest_user.is_empty() { Vec::new() } else { vec![digest] }
 }
 
 fn rejection(action: Action, code: znode::Code) -> Status {
@@ -109,6 +107,7 @@ fn rejection(action: Action, code: znode::Code) -> Status {
         znode::Code::NoAuth => {
             (Code::PermissionDenied, "the parent's ACL does not permit this change; give credentials that it names")
         }
+        znode::Code::SystemError => return Error::NoSpace.into(),
         znode::Code::NodeExists => (Code::AlreadyExists, "this znode already exists"),
         znode::Code::NotEmpty => (Code::FailedPrecondition, "the znode has children; delete them first"),
         znode::Code::NoChildrenForEphemerals => (Code::FailedPrecondition, "an ephemeral znode cannot have children"),
