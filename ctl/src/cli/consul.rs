@@ -94,6 +94,9 @@ pub(crate) struct ConsulImport {
     /// Copy only the keys with this prefix, and no nodes or services
     #[arg(long, value_name = "PREFIX")]
     pub(crate) key_prefix: Option<String>,
+    /// Copy only nodes and services
+    #[arg(long)]
+    pub(crate) catalog_only: bool,
     /// Replace keys, nodes and instances that differ in the cluster
     #[arg(long)]
     pub(crate) overwrite: bool,

@@ -108,6 +108,8 @@ fn import_and_repeat(source: Ports) -> Result<Value> {
         assert_eq!(columns(&report["failed"], &["name"]), [json!(["app/1"])], "{report}");
         assert_eq!(cluster.get("health/service/web?passing")?[0]["Service"]["Port"], passing_port, "{change}");
     }
+    import(source, cluster, "--key-prefix=app/1 --prune")?;
+    assert_eq!(import(source, cluster, "--catalog-only --prune")?["instances"]["deleted"], 1);
     assert_eq!(keys(cluster)?.len(), 74);
 
     // Programs that have moved keep their instances and locks.

@@ -28,9 +28,9 @@ const MIN_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lists that are not copied: a route, its entries' kind, the field that names one, and the reason.
 const NOT_COPIED: [(&str, &str, &str, &str); 5] = [
-    ("acl/tokens", "token", "AccessorID", "Conclave has users and roles"),
-    ("acl/policies", "policy", "Name", "Conclave has users and roles"),
-    ("acl/roles", "role", "Name", "Conclave has users and roles"),
+    ("acl/tokens", "token", "AccessorID", "a token is imported separately, for a user"),
+    ("acl/policies", "policy", "Name", "its rules are imported with each token"),
+    ("acl/roles", "role", "Name", "its rules are imported with each token"),
     ("query", "prepared query", "Name", "not supported"),
     ("connect/intentions", "intention for", "DestinationName", NO_MESH),
 ];
@@ -46,6 +46,9 @@ struct Import<'a> {
 }
 
 pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Failure> {
+    if args.catalog_only && args.key_prefix.is_some() {
+        return Err(Failure::bad_args("--catalog-only and --key-prefix exclude each other"));
+    }
     let import = Import {
         args,
         source: Api::consul(&args.source, session.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
@@ -69,6 +72,9 @@ pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Fa
 
 impl Import<'_> {
     async fn copy(&self) -> Result<(), Failure> {
+        if self.args.catalog_only {
+            return self.copy_catalog().await;
+        }
         self.copy_keys().await?;
         if self.args.key_prefix.is_none() {
             self.copy_catalog().await?;
