@@ -94,6 +94,11 @@ impl History {
             && (is_unknown || self.shares_lineage(backup) || mutants::is(Mutant::ClusterIdIsHistory))
     }
 
+    /// The time of the first backup, in Unix seconds.
+    fn started(&self) -> i64 {
+        self.bases.iter().map(|base| base.backup.created.timestamp()).min().expect("a history is never empty")
+    }
+
     /// Whether `backup` lacks writes that were stored before it was taken, although it should contain them.
     fn is_rolled_back_in(&self, backup: &Manifest, chains: &Chains) -> bool {
         let (newest, is_related) = (self.newest(), self.shares_lineage(backup));
@@ -155,16 +160,20 @@ impl Inventory {
 
         // Manifests record whole seconds, so finer times of increments cannot be compared with them.
         let last_written = |history: &History| history.bases.iter().map(|base| base.end().time.timestamp()).max();
-        histories.sort_by_cached_key(|history| (last_written(history), history.position));
+        histories.sort_by_cached_key(|history| (last_written(history), history.started(), history.position));
         Self { catalog, chains, histories }
     }
 
     /// The history that began after all others had ended, as after a restore. `None` if clusters write here side by side.
     pub(super) fn current(&self) -> Option<&History> {
         let (latest, others) = self.histories.split_last()?;
-        let started = latest.bases.iter().map(|base| base.backup.created.timestamp()).min()?;
-        let mut other_bases = others.iter().flat_map(|history| &history.bases);
-        other_bases.all(|base| base.end().time.timestamp() <= started).then_some(latest)
+        let started = latest.started();
+        let ended_before = |other: &History| {
+            // Within a second, only indexes give an order, and a second bootstrap of a cluster repeats them.
+            let is_unordered = other.started() == started && other.newest().cluster == latest.newest().cluster;
+            !is_unordered && other.bases.iter().all(|base| base.end().time.timestamp() <= started)
+        };
+        others.iter().all(ended_before).then_some(latest)
     }
 
     /// All usable backups, history by history.

@@ -112,6 +112,17 @@ fn a_new_bootstrap_displaces_nothing() {
 }
 
 #[test]
+fn a_bootstrap_within_a_second_of_the_last_backup_displaces_nothing() {
+    for first_backup_s in [0, 1] {
+        let mut location = Location::default();
+        location.backup("a", 10, None).created = at(first_backup_s);
+        location.backup("a", 20, None).created = at(1);
+        location.backup("b", 1, None).created = at(1);
+        assert_eq!(location.prune(1, Scope::Current), [10, 20, 1]);
+    }
+}
+
+#[test]
 fn an_empty_cluster_does_not_displace_one_that_held_only_znodes() {
     let mut location = Location::default();
     location.backup("a", 1, None).counts = Some(Counts { znodes: 10_000, ..Counts::default() });
