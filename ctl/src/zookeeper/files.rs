@@ -39,9 +39,13 @@ pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree
 
     if let Some(log_dir) = log_dir {
         let needed = replay.last_zxid().max(snapshots.last().map_or(1, |(zxid, _)| *zxid));
-        replay_logs(log_dir, &mut replay, &mut tree)?;
+        let mut unreadable: Listing = snapshots.iter().filter(|(zxid, _)| *zxid > tree.zxid).cloned().collect();
+        replay_logs(log_dir, &mut replay, &mut tree, &mut unreadable)?;
         if tree.zxid < needed {
             return Err(SourceError::Gap(tree.zxid));
+        }
+        if let Some((_, path)) = unreadable.pop() {
+            return Err(SourceError::SnapshotNotInLogs(path));
         }
     }
     replay.finish(tree)
@@ -65,8 +69,13 @@ fn read_snapshot(
     Ok(replay)
 }
 
-/// Applies the transactions after `tree.zxid`, and advances it.
-fn replay_logs(dir: &Path, replay: &mut Replay, tree: &mut SourceTree) -> Result<(), SourceError> {
+/// Applies the transactions after `tree.zxid`, and advances it. Removes the `snapshots` whose last transaction it finds.
+fn replay_logs(
+    dir: &Path,
+    replay: &mut Replay,
+    tree: &mut SourceTree,
+    snapshots: &mut Listing,
+) -> Result<(), SourceError> {
     let logs = list(dir, "log.")?;
     if logs.is_empty() {
         return Err(SourceError::NoLog(dir.to_owned()));
@@ -85,6 +94,7 @@ fn replay_logs(dir: &Path, replay: &mut Replay, tree: &mut SourceTree) -> Result
             }
             in_file(path, replay.apply(transaction))?;
             tree.zxid = transaction.zxid;
+            snapshots.retain(|(zxid, _)| *zxid != transaction.zxid);
         }
         if log.is_torn {
             tree.warnings.push(format!("ignoring an incomplete transaction at the end of {}", path.display()));
@@ -111,4 +121,38 @@ fn list(dir: &Path, prefix: &str) -> Result<Listing, SourceError> {
 
 fn in_file<T>(path: &Path, result: Result<T, impl Into<FileError>>) -> Result<T, SourceError> {
     result.map_err(|reason| SourceError::File { path: path.to_owned(), reason: reason.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_state::znode::Record;
+    use conclave_zookeeper::codec::{Opcode, Writer};
+
+    use super::*;
+
+    #[test]
+    fn logs_replace_a_corrupt_snapshot_only_if_they_reach_it() -> std::io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let file = |name: &str| dir.path().join(name);
+        let import = || read(dir.path(), Some(dir.path()));
+        let mut log = Vec::new();
+        Writer(&mut log).raw(b"ZKLG").i32(2).i64(0);
+        for zxid in [0x1_0000_0001, 0x2_0000_0001] {
+            let mut transaction = Vec::new();
+            Writer(&mut transaction).i64(1).i32(0).i64(zxid).i64(0).i32(Opcode::CreateSession.number());
+            Writer(&mut log).i64(crate::zookeeper::checksum(&transaction)).buffer(Some(&transaction)).raw(b"B");
+        }
+        fs::write(file("log.100000001"), log)?;
+        assert!(import().is_ok());
+
+        // The server was down for the rest of the first epoch, and then received this from the leader.
+        fs::write(file("snapshot.100000050"), "corrupt")?;
+        assert!(matches!(import(), Err(SourceError::File { .. })));
+        fs::write(file("snapshot.0"), snapshot::encode(&[Record { path: "/".into(), ..Record::default() }]))?;
+        assert!(matches!(import(), Err(SourceError::SnapshotNotInLogs(_))));
+
+        fs::rename(file("snapshot.100000050"), file("snapshot.100000001"))?;
+        assert!(import().is_ok());
+        Ok(())
+    }
 }

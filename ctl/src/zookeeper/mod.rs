@@ -65,6 +65,8 @@ pub(crate) enum SourceError {
     NoLog(PathBuf),
     #[error("the transaction logs lack the changes after zxid {0:#x}; copy all files of one stopped server")]
     Gap(Zxid),
+    #[error("{0} is corrupt, and may hold changes that are in no log; use the files of another server")]
+    SnapshotNotInLogs(PathBuf),
     #[error("the znode {0:?} has an invalid path or no parent")]
     Detached(String),
     #[error("the snapshot lacks the ACL of {0:?}; use the files of another server")]
