@@ -55,12 +55,21 @@ impl Ensemble {
             fs::create_dir(&dir)?;
             fs::write(dir.join("myid"), (n + 1).to_string())?;
             fs::write(dir.join("zoo.cfg"), format!("{settings}dataDir={}\nclientPort={port}\n", dir.display()))?;
-            ensemble.spawn(n)?;
         }
-        for n in 0..size {
-            ensemble.wait_until_ready(n).await?;
-        }
+        ensemble.start_all().await?;
         Ok(ensemble)
+    }
+
+    /// Starts all servers, none of which may be running, with their data.
+    ///
+    /// # Errors
+    /// Fails if one does not start.
+    pub async fn start_all(&mut self) -> Result<()> {
+        (0..self.servers.len()).try_for_each(|n| self.spawn(n))?;
+        for n in 0..self.servers.len() {
+            self.wait_until_ready(n).await?;
+        }
+        Ok(())
     }
 
     /// The directory that contains a server's `version-2`.

@@ -1,4 +1,4 @@
-"""Authenticates with SASL and with a certificate. Arguments: address, TLS address, CA, certificate and key."""
+"""Authenticates with SASL and with a certificate. Arguments: address, TLS address, CA, certificate, key and role."""
 
 import sys
 from unittest import TestCase
@@ -15,7 +15,7 @@ def with_password(address: str, password: str) -> KazooClient:
     return client
 
 
-def main(address: str, tls_address: str, ca: str, certificate: str, key: str) -> None:
+def main(address: str, tls_address: str, ca: str, certificate: str, key: str, role: str = "user") -> None:
     ann = with_password(address, "secret")
     bob = KazooClient(tls_address, timeout=40, use_ssl=True, ca=ca, certfile=certificate, keyfile=key)
     bob.start(timeout=60)
@@ -24,7 +24,10 @@ def main(address: str, tls_address: str, ca: str, certificate: str, key: str) ->
         path = owner.create("/private-", data, acl=CREATOR_ALL_ACL, sequence=True)
         assert owner.get(path)[0] == data
         assert [entry.id for entry in owner.get_acls(path)[0]] == [identity]
-        TestCase().assertRaises(NoAuthError, other.get, path)
+        if role == "super":
+            assert other.get(path)[0] == data
+        else:
+            TestCase().assertRaises(NoAuthError, other.get, path)
     print("passed", flush=True)
 
 

@@ -3,6 +3,8 @@
 mod bad_input;
 mod clients;
 mod kafka;
+mod load;
+mod operations;
 mod security;
 mod sessions;
 

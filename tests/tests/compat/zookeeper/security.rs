@@ -17,7 +17,7 @@ use conclave_tests::{
     },
 };
 use conclave_wire::etcdserverpb as pb;
-use conclave_zookeeper::codec::Opcode;
+use conclave_zookeeper::codec::{Opcode, Reader};
 use tempfile::NamedTempFile;
 
 use super::foreign;
@@ -121,5 +121,68 @@ async fn kazoo_authenticates_with_sasl_and_with_a_certificate() -> Result<()> {
     let bob = certificates.of_user("bob")?;
     python.arg(foreign("kazoo/security.py")).args([plain.to_string(), tls.to_string()]);
     python.args([&certificates.ca.file, &bob.certificate, &bob.key]);
+    Started::new(python)?.until("passed").map(drop)
+}
+
+#[tokio::test]
+async fn a_client_that_cannot_log_in_loses_its_ephemerals_although_it_reconnects() -> Result<()> {
+    let (_file, users) = users_file()?;
+    let (_server, address) = start_member(&[&users, "--zookeeper-require-auth=digest"]).await?;
+    let log_in = request::auth("digest", "ann:secret");
+    let mut revoked = Session::connect(address, (0, &[0; 16]), 4_000, 0).await?;
+    revoked.succeed(&log_in).await?;
+    revoked.succeed(&request::create("/lock", b"", EPHEMERAL)).await?;
+    eventually("expiry", async || {
+        let mut resumed = revoked.resume(address).await?;
+        ensure!(resumed.id == 0, "{:?}", resumed.call(&request::auth("digest", "ann:old")).await);
+        Ok(())
+    })
+    .await?;
+
+    // A client whose logins were only interrupted still gets its session back.
+    let mut interrupted = Session::open(address).await?.resume(address).await?;
+    let mut resumed = interrupted.resume(address).await?;
+    resumed.send(&[log_in, request::create("/lock", b"", EPHEMERAL)]).await?;
+    for _ in 0..2 {
+        assert_eq!(resumed.receive().await?.map(|reply| reply.code), Some(0));
+    }
+    interrupted.expect_closed().await
+}
+
+#[tokio::test]
+async fn skipped_acls_are_stored_but_not_checked() -> Result<()> {
+    let (_server, address) = start_member(&["--zookeeper-skip-acl"]).await?;
+    let mut session = Session::open(address).await?;
+    let private = [request::acl(1, "sasl", "ann")];
+    session.succeed(&Request::new(Opcode::SetAcl, |out| out.string("/").acls(&private).i32(-1))).await?;
+
+    session.succeed(&request::create("/a", b"", PERSISTENT)).await?;
+    let acl = session.succeed(&Request::new(Opcode::GetAcl, |out| out.string("/"))).await?;
+    assert_eq!(Reader::new(&acl).acls()?, private);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_port_has_its_own_certificates_required_schemes_and_super_users() -> Result<()> {
+    let certificates = TestCerts::new()?;
+    let (_file, users) = users_file()?;
+    let (plain, tls) = free_ports()?;
+    let mut flags = certificates.flags("zookeeper-", &certificates.good, false);
+    flags.extend([users, format!("--listen-zookeeper-urls=zk://{plain},zks://{tls}")]);
+    flags.push(format!("--zookeeper-trusted-ca-file={}", certificates.ca.file.display()));
+    flags.extend(
+        ["require-auth=sasl,x509", "sasl-super-users=ann", "x509-super-user=CN=bob"]
+            .map(|flag| format!("--zookeeper-{flag}")),
+    );
+    let _member = start_member(&Vec::from_iter(flags.iter().map(String::as_str))).await?;
+
+    let mut other_scheme = Session::open(plain).await?;
+    other_scheme.succeed(&request::auth("digest", "ann:secret")).await?;
+    assert_eq!(other_scheme.call(&request::read(Opcode::Exists, "/", false)).await?.code, Code::AuthRequired as i32);
+
+    let bob = certificates.of_user("bob")?;
+    let mut python = program("kazoo")?;
+    python.arg(foreign("kazoo/security.py")).args([plain.to_string(), tls.to_string()]);
+    python.args([&certificates.ca.file, &bob.certificate, &bob.key]).arg("super");
     Started::new(python)?.until("passed").map(drop)
 }

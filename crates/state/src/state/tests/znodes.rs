@@ -1,5 +1,6 @@
 //! The storage, sessions and imports of the ZooKeeper tree. The differential test compares its operations with ZooKeeper.
 
+mod numbers;
 mod staging;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,4 +1,4 @@
-//! Imports the tree of a real ZooKeeper.
+//! Imports and exports the tree of a real ZooKeeper.
 
 use std::{
     fs,
@@ -6,13 +6,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use conclave_state::znode::CONFIG;
 use conclave_tests::zookeeper::{
     Ensemble, LIGHT_JVM, Session,
-    request::{self, PERSISTENT},
+    request::{self, PERSISTENT, Request},
     start_member,
 };
+use conclave_zookeeper::codec::{EVENT_XID, Opcode};
 
-use super::{CREDENTIALS, SEQUENTIAL, assert_copy, dump, hold_ephemeral, populate};
+use super::{CREDENTIALS, SEQUENTIAL, assert_copy, dump, hold_ephemeral, log_in, populate};
 use crate::data::{assert_rejected, done, typed};
 
 const DRY_RUN: &str = "conclavectl zookeeper import --dry-run .";
@@ -129,4 +131,58 @@ async fn a_tree_that_does_not_fit_replaces_nothing() -> Result<()> {
         session.succeed(&request::set_data("/old", b"longer", 0)).await?;
     }
     Ok(())
+}
+
+/// Moves a tree from ZooKeeper through Conclave to an ensemble of this size, and then below a chroot.
+async fn round_trip(size: usize) -> Result<()> {
+    let (server, address) = start_member(&[]).await?;
+    let sasl = "-Dzookeeper.authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider";
+    let mut ensemble = Ensemble::start(size, &[LIGHT_JVM, &[sasl, "-Dzookeeper.preAllocSize=512"]].concat()).await?;
+    let real = ensemble.addresses[0];
+    let dir = &ensemble.data_dir(0);
+    let ctl = |line: &str| format!("conclavectl --endpoints={} --command-timeout=30s zookeeper {line}", server.url());
+    populate(real, "/one").await?;
+    let mut holder = hold_ephemeral(real).await?;
+    let kerberos = [request::acl(1, "world", "anyone"), request::acl(31, "sasl", "kafka/host@REALM")];
+    holder.succeed(&Request::new(Opcode::SetAcl, |out| out.string("/one").acls(&kerberos).i32(-1))).await?;
+    let mut expected = dump(real).await?;
+    (0..size).for_each(|n| ensemble.kill(n));
+
+    let warnings = typed(dir, &ctl("import ."))?.stderr;
+    ensure!(warnings.contains("Kerberos principals") && warnings.contains("can bypass the ACLs"), "{warnings}");
+    assert_rejected(dir, &ctl("export ."), "is not empty")?;
+    for dir in (0..size).map(|n| ensemble.data_dir(n)) {
+        fs::remove_dir_all(dir.join("version-2"))?;
+        ensure!(done(&dir, &ctl("export ."))?.starts_with("Exported 12 znodes"));
+    }
+    ensemble.start_all().await?;
+    // An ensemble rewrites this znode when it starts.
+    expected.extend(dump(real).await?.remove_entry(CONFIG).filter(|_| size > 1));
+    assert_copy(real, &expected, &holder).await?;
+    (0..size).for_each(|n| ensemble.kill(n));
+
+    let mut watcher = log_in(address).await?;
+    watcher.call(&request::read(Opcode::Exists, "/apps/b/one", true)).await?;
+    assert_rejected(dir, &ctl("import . --chroot=/one"), "/one already exists")?;
+    done(dir, &ctl("import . --chroot=/apps/b"))?;
+    assert_eq!(watcher.receive().await?.map(|event| event.xid), Some(EVENT_XID));
+    let merged = dump(address).await?;
+    for path in ["/one", "/one/private", "/one/ttl", "/one/large é"] {
+        ensure!(merged[path] == expected[path] && merged[&format!("/apps/b{path}")] == expected[path], "{path}");
+    }
+    ensure!(watcher.succeed(&request::create("/apps/b/one/queue/n", b"", SEQUENTIAL)).await?.ends_with(b"n0000000004"));
+    ensure!(done(dir, &ctl("stat /apps/b/one/queue"))?.contains("kind = container\n"));
+    ensure!(done(dir, &ctl("stat /apps/b/one/ttl"))?.contains("ttl = 86400000ms\n"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_tree_returns_to_zookeeper_and_is_merged_below_a_chroot() -> Result<()> {
+    round_trip(1).await
+}
+
+#[tokio::test]
+#[ignore = "long: starts three JVMs twice"]
+async fn a_tree_returns_to_an_ensemble_of_three() -> Result<()> {
+    round_trip(3).await
 }

@@ -1,6 +1,6 @@
-//! Imports that replace a tree.
+//! Imports that replace or extend a tree.
 
-use conclave_wire::conclave::admin::v1::ZnodeImportAbort;
+use conclave_wire::conclave::admin::v1::{ZnodeImportAbort, ZnodeImportBeginSubtree};
 
 use super::*;
 
@@ -91,4 +91,55 @@ fn a_crash_within_a_step_does_not_change_the_result() {
     for (action, min_crashes) in [(staged(1, finish(4)), 4), (staged(2, BEGIN), 1), (staged(2, ABORT), 1)] {
         assert!(crash_at_each_write(|| after_steps(3, staged), &action) >= min_crashes, "{action:?}");
     }
+}
+
+const FINISH_SUBTREE: Step = Step::FinishSubtree(ZnodeImportFinish { total: 8, zxid: 7 << 32 });
+
+fn begin_subtree(chroot: &str) -> Step {
+    Step::BeginSubtree(ZnodeImportBeginSubtree { chroot: chroot.into() })
+}
+
+/// Returns a tree to which an import with a quota is about to be added.
+fn with_staged_subtree() -> Fixture {
+    let mut fixture = after_steps(0, staged);
+    for step in [
+        begin_subtree("/old/apps/new"),
+        batch(0, &["/", "/a", "/zookeeper", "/zookeeper/quota"]),
+        batch(4, &["/a/b", "/zookeeper/quota/a"]),
+        batch(6, &["/zookeeper/quota/a/zookeeper_limits", "/zookeeper/quota/a/zookeeper_stats"]),
+    ] {
+        fixture.apply(staged(1, step)).unwrap();
+    }
+    fixture
+}
+
+#[test]
+fn a_subtree_is_added_once_with_its_quotas_and_keeps_all_sessions() {
+    let mut fixture = with_staged_subtree();
+    assert_eq!(fixture.apply(staged(1, finish(8))), Err(Error::ZnodeImportInvalid));
+    assert!(!fixture.has("/old/apps"));
+    for _ in 0..2 {
+        fixture.apply(staged(1, FINISH_SUBTREE)).unwrap();
+    }
+
+    fixture.write([set("/lock", "held"), set("/old/apps/new/a/b", "x")]).unwrap();
+    fixture.check_consistency();
+    let tree = fixture.tree();
+    let stats = "/zookeeper/quota/old/apps/new/a/zookeeper_stats";
+    assert_eq!(tree.data(stats, &tree.node(stats).unwrap()).unwrap(), "count=2,bytes=601");
+    assert!(tree.zxid() > 8 << 32 && !tree.has_staged_import() && !fixture.has("/old/apps/new/zookeeper"));
+    assert!(crash_at_each_write(with_staged_subtree, &staged(1, FINISH_SUBTREE)) >= 4);
+}
+
+#[test]
+fn a_subtree_overwrites_nothing() {
+    let mut fixture = with_staged_subtree();
+    for chroot in ["/", "a", "/a/", "/zookeeper", "/zookeeper/a"] {
+        assert_eq!(fixture.apply(staged(2, begin_subtree(chroot))), Err(Error::ZnodePathInvalid));
+    }
+    for chroot in ["/old", "/lock/a/b"] {
+        assert_eq!(fixture.apply(staged(2, begin_subtree(chroot))), Err(Error::ZnodesExist));
+    }
+    fixture.write([create("/old/apps", "", 0), create("/old/apps/new", "", 0)]).unwrap();
+    assert_eq!(fixture.apply(staged(1, FINISH_SUBTREE)), Err(Error::ZnodesExist));
 }
