@@ -3,10 +3,11 @@
 use std::{net::SocketAddr, process::Command, time::Instant};
 
 use anyhow::{Context, Result, ensure};
+use conclave_zookeeper::codec::Opcode;
 use tokio::runtime::Runtime;
 
 use super::{
-    LARGE_QUOTA, Plan,
+    LARGE_QUOTA, Plan, cpu,
     page::{
         Goal::{self, CpuAtMost, RateAtLeast},
         Page, interleaved,
@@ -17,7 +18,7 @@ use crate::{
     cluster::{Cluster, eventually},
     drop_in::Started,
     process::{Server, peak_memory_mb},
-    zookeeper::{Ensemble, Session, connect_string, four_letter_word, program, start_cluster},
+    zookeeper::{Ensemble, Session, connect_string, four_letter_word, program, request, start_cluster},
 };
 
 /// A name, the generator's flags, and goals.
@@ -45,6 +46,9 @@ const ONE_MEMBER_ROWS: &[Row] = &[
     ("getChildren of 10,000", "-workload=children -sessions=8 -workers=8 -nodes=10000", LIST),
     ("getChildren of 10 after 1M deletes", "-workload=churned -sessions=64 -workers=64 -nodes=10", LIST),
 ];
+const MIXED: &str = "mixed: setData and getData in turn, 1 session";
+/// The pairs of a write and a read that the mixed load sends at a time.
+const MIXED_PAIRS: usize = 200;
 const IDLE: &str = "10,000 idle sessions: CPU, ms/s";
 const MILLION: &str = "1M znodes";
 const FAILOVER: &str = "leader killed: longest write gap of 8 sessions, ms";
@@ -138,7 +142,66 @@ impl<'a> Servers<'a> {
                 page.row(&name, goals, interleaved(plan.rounds, |side| self.sample(side, flags, plan.seconds))?)?;
             }
         }
+
+        let name = format!("{size}: {MIXED}");
+        if plan.has(&name) {
+            self.runtime.block_on(self.mixed(1, warm_up))?;
+            let sides = interleaved(plan.rounds, |side| self.runtime.block_on(self.mixed(side, plan.seconds)))?;
+            let [ours, theirs]: [(Vec<_>, Vec<_>); 2] = sides.map(|side| side.into_iter().unzip());
+            page.row(&name, &[RateAtLeast(1.0), CpuAtMost(0.7)], [ours.0, theirs.0])?;
+            page.measurement_with_goal(&format!("{name}: log syncs per 1,000 writes"), Some(1.0), [ours.1, theirs.1]);
+        }
         Ok(())
+    }
+
+    /// Returns the CPU seconds and the log syncs of all servers of one side.
+    fn totals(&self, side: usize) -> Result<(f64, f64)> {
+        let mut syncs = 0.0;
+        for address in self.addresses(side) {
+            let fields = four_letter_word(*address, "mntr")?;
+            let count = fields.lines().find_map(|line| line.strip_prefix("zk_cnt_fsynctime\t"));
+            syncs += count.context("mntr reports no syncs")?.parse::<f64>()?;
+        }
+        Ok((self.pids(side).into_iter().map(cpu::seconds_of).sum::<Result<f64>>()?, syncs))
+    }
+
+    /// Uses the raw client, because the generator cannot fix the order on the connection. Also returns the syncs.
+    async fn mixed(&self, side: usize, seconds: u32) -> Result<(Sample, f64)> {
+        let follows = |address: &&SocketAddr| {
+            four_letter_word(**address, "srvr").is_ok_and(|text| !text.contains("Mode: leader"))
+        };
+        let mut session = Session::open(*self.addresses(side).iter().find(follows).context("no follower")?).await?;
+        let mut requests = Vec::new();
+        for path in (0..MIXED_PAIRS).map(|number| format!("/mixed{number}")) {
+            // It exists after the first run.
+            session.call(&request::create(&path, b"", request::PERSISTENT)).await?;
+            requests.push(request::set_data(&path, &rand::random::<[u8; 256]>(), -1));
+            requests.push(request::read(Opcode::GetData, &path, false));
+        }
+
+        let (cpu_before, syncs_before) = self.totals(side)?;
+        let own_cpu_before = cpu::seconds_of(std::process::id())?;
+        let started = Instant::now();
+        let mut latencies_ms = Vec::new();
+        while started.elapsed().as_secs() < u64::from(seconds) {
+            let sent = Instant::now();
+            session.send(&requests).await?;
+            for request in &requests {
+                ensure!(session.receive().await?.is_some_and(|reply| reply.code == 0), "{request:?} failed");
+                latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
+            }
+        }
+
+        let count = latencies_ms.len() as f64;
+        let ops_per_s = count / started.elapsed().as_secs_f64();
+        let client_cpu_us = (cpu::seconds_of(std::process::id())? - own_cpu_before) * 1e6 / count;
+        let (cpu_after, syncs_after) = self.totals(side)?;
+        let server_cpu_us = (cpu_after - cpu_before) * 1e6 / count;
+        latencies_ms.sort_by(f64::total_cmp);
+        let [p50_ms, p99_ms, max_ms] =
+            [50, 99, 100].map(|percent| latencies_ms[(latencies_ms.len() - 1) * percent / 100]);
+        let sample = Sample { ops_per_s, server_cpu_us, client_cpu_us, p50_ms, p99_ms, max_ms, ..Sample::default() };
+        Ok((sample, (syncs_after - syncs_before) * 1e3 / (count / 2.0)))
     }
 
     fn million_nodes(&mut self, page: &mut Page) -> Result<()> {
