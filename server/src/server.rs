@@ -386,7 +386,7 @@ impl Server {
             drop(self.probes);
             corruption::start(&handle, &dialer, config);
             if let Some(counts) = services.checked() {
-                health_checks::start(&handle, &config.health_checks, &counts);
+                health_checks::start(&handle, services.registry(), &counts);
             }
             staleness::enforce(&handle, config.read_replica_max_staleness);
             tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));

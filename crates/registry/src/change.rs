@@ -36,6 +36,8 @@ pub enum Change {
     Expire {
         check: Box<str>,
     },
+    /// Updates the endpoint record after a change to the health of the instance's node.
+    FollowNode,
     /// Removes the instance if the check is still in the same critical period.
     Reap {
         check: Box<str>,
@@ -62,6 +64,7 @@ impl Change {
                 }
             }
             Self::Deregister => return Ok(None),
+            Self::FollowNode => {}
             Self::Maintenance(reason) => next.maintenance.clone_from(reason),
             Self::AddCheck(check) => match find(&mut next, &check.id) {
                 Ok(former) => *former = with_status_of(check, former),
@@ -74,7 +77,7 @@ impl Change {
             Self::Heartbeat { check, status, output } => find_ttl(&mut next, check)?.set_status(*status, output),
             Self::Probed { check, probe, status, output } => {
                 let check = find(&mut next, check)?;
-                if check.probe() == Some(probe) {
+                if check.target() == Some(probe) {
                     check.set_status(*status, output);
                 }
             }
@@ -86,7 +89,7 @@ impl Change {
             }
             Self::Reap { check, transitions } => {
                 let check = find(&mut next, check)?;
-                if check.status == Health::Critical && check.transitions == *transitions && next.maintenance.is_none() {
+                if check.status == Health::Critical && check.transitions == *transitions && next.may_be_reaped() {
                     return Ok(None);
                 }
             }
@@ -98,6 +101,11 @@ impl Change {
             return Err(invalid(format!("the tags, metadata and checks of an instance exceed {MAX_TEXT_BYTES} bytes")));
         }
         Ok(Some(next))
+    }
+
+    /// Whether the change is the result of a check.
+    pub(crate) fn is_result(&self) -> bool {
+        matches!(self, Self::Heartbeat { .. } | Self::Probed { .. } | Self::Expire { .. })
     }
 
     /// The checks that the request defines.
@@ -118,19 +126,36 @@ impl Change {
     }
 }
 
+impl Instance {
+    /// Whether a check that stays critical may remove the instance.
+    pub(crate) fn may_be_reaped(&self) -> bool {
+        self.health() != Health::Maintenance && !self.is_node() && !self.withdrawn
+    }
+}
+
 /// Carries state over to a new registration, so that registering again does not interrupt traffic.
 fn inherit(next: &mut Instance, current: &Instance, keep_other_checks: bool) {
     let named = next.checks.iter().map(|check| with_status_of(check, current.check(&check.id).unwrap_or(check)));
     let others = current.checks.iter().filter(|check| keep_other_checks && next.check(&check.id).is_none());
+    // An imported instance has copies of its checks, which nothing updates. The real ones replace them.
+    let has_own_checks = !next.is_node() && next.checks.iter().any(|check| !is_reported(check));
+    let others = others.filter(|check| !has_own_checks || !is_reported(check));
     next.checks = named.chain(others.cloned()).collect();
-    next.maintenance.clone_from(&current.maintenance);
+    next.maintenance = next.maintenance.take().or_else(|| current.maintenance.clone());
+}
+
+fn is_reported(check: &Check) -> bool {
+    matches!(check.kind, CheckKind::Reported { .. })
 }
 
 /// A check keeps its status while its target is unchanged. A restarted instance that registers its TTL check as
 /// healthy is believed, as its heartbeat would be.
 fn with_status_of(check: &Check, former: &Check) -> Check {
+    if is_reported(check) {
+        return check.clone();
+    }
     let is_report = check.running_ttl_ms().is_some() && check.status != former.status;
-    if check.probe() != former.probe() || is_report {
+    if (check.target() != former.target() && !is_reported(former)) || is_report {
         return Check { transitions: former.transitions.wrapping_add(1), ..check.clone() };
     }
     Check { status: former.status, output: former.output.clone(), transitions: former.transitions, ..check.clone() }
@@ -145,7 +170,9 @@ fn find<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, Regis
 fn find_ttl<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
     let is_ttl = |check: &&mut Check| matches!(check.kind, CheckKind::Ttl { .. });
     if !id.is_empty() {
-        return Some(find(instance, id)?).filter(is_ttl).ok_or_else(|| invalid(format!("check {id:?} has no TTL")));
+        return Some(find(instance, id)?)
+            .filter(|check| is_ttl(check) || is_reported(check))
+            .ok_or_else(|| invalid(format!("check {id:?} has no TTL")));
     }
     let mut checks = instance.checks.iter_mut().filter(is_ttl);
     match (checks.next(), checks.next()) {

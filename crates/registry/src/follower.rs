@@ -12,10 +12,11 @@ use std::{
 use conclave_node::handle::Handle;
 use conclave_state::mvcc::{self, ReadView};
 use conclave_storage::types::Revision;
+use percent_encoding::percent_decode_str;
 use tokio::{task::yield_now, time::timeout};
 
 use crate::{
-    Instance, InstanceKey, Registry,
+    Catalog, Instance, InstanceKey, Registry,
     catalog::{Totals, Updates},
     keys::EXPOSED,
     store::{self, Sources},
@@ -33,7 +34,6 @@ const LOG_CHUNK_BYTES: usize = 256 << 10;
 const MAX_REVISION_BYTES: usize = 16 << 20;
 
 pub(crate) async fn run(registry: &Registry, handle: &Handle) {
-    handle.readiness().wait_for(|readiness| readiness.obstacle().is_none()).await;
     loop {
         wait_until_needed(registry, handle).await;
         follow(registry, handle).await;
@@ -90,9 +90,16 @@ fn has_space_for_ignored(registry: &Registry) -> bool {
 async fn load(registry: &Registry, view: &ReadView) -> Sources {
     let (sources, revision) = (Sources::read(view), view.position.revision.0);
     registry.counters.incomplete.store(false, Relaxed);
-    let mut batch = Batch { registry, view, sources: &sources, totals: Totals::default(), updates: Updates::default() };
+    let mut batch = Batch {
+        registry,
+        view,
+        sources: &sources,
+        totals: Totals::default(),
+        updates: Updates::default(),
+        nodes: BTreeMap::new(),
+    };
     // Known instances come first, so that they keep their place in a full catalog.
-    for service in registry.catalog.services() {
+    for service in registry.catalog.services().into_iter().chain(registry.catalog.node_records()) {
         for instances in service.instances().chunks(SCAN_CHUNK_KEYS) {
             instances.iter().for_each(|instance| batch.read(instance.key(), revision, Some(instance.as_ref())));
             yield_now().await;
@@ -116,12 +123,20 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
 async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Option<()> {
     let (view, catalog) = (handle.read_view(), &registry.catalog);
     let first = Revision(catalog.revision()).next();
-    let changed = changed_instances(&view, sources, first, registry.options.max_instances).await?;
+    let mut changed = changed_instances(&view, sources, first, registry.options.max_instances).await?;
+    add_instances_of_nodes(catalog, &mut changed);
     // A compaction drops history even under an open view, including the previous values of its own revision.
     if handle.read_view().position.compacted >= first {
         return None;
     }
-    let mut batch = Batch { registry, view: &view, sources, totals: catalog.totals(), updates: Updates::default() };
+    let mut batch = Batch {
+        registry,
+        view: &view,
+        sources,
+        totals: catalog.totals(),
+        updates: Updates::default(),
+        nodes: BTreeMap::new(),
+    };
     for (count, (key, revision)) in (1..).zip(changed) {
         let known = catalog.instance(&key).inspect(|known| batch.totals.remove(known));
         batch.read(key, revision, known.as_deref());
@@ -131,6 +146,18 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
     }
     catalog.apply(view.position.revision.0, batch.updates);
     Some(())
+}
+
+/// A change to a node changes its instances too.
+fn add_instances_of_nodes(catalog: &Catalog, changed: &mut BTreeMap<InstanceKey, i64>) {
+    let nodes = changed.iter().filter(|(key, _)| key.is_node());
+    let nodes: Vec<_> = nodes.map(|(key, revision)| (key.suffix.clone(), *revision)).collect();
+    for (suffix, revision) in nodes {
+        for instance in catalog.on_node(&percent_decode_str(&suffix).decode_utf8_lossy()) {
+            let last = changed.entry(instance.key()).or_default();
+            *last = revision.max(*last);
+        }
+    }
 }
 
 /// Returns the instances that may have changed from revision `next` on, each with the revision of its last change.
@@ -172,6 +199,8 @@ struct Batch<'a> {
     sources: &'a Sources,
     totals: Totals,
     updates: Updates,
+    /// The records of nodes by suffix, so that the instances of a node share one.
+    nodes: BTreeMap<Box<str>, Arc<Instance>>,
 }
 
 impl Batch<'_> {
@@ -191,7 +220,15 @@ impl Batch<'_> {
         {
             tracing::warn!(instance = %key, "service catalog is full; ignoring records above --registry-max-instances");
         }
-        if let Some(instance) = &instance {
+        if let Some(instance) = &mut instance {
+            if let Some(node) = &mut instance.node_record {
+                let known = || self.registry.catalog.instance(&node.key()).filter(|known| known == &*node);
+                let shared = self
+                    .nodes
+                    .entry(node.suffix.clone())
+                    .or_insert_with(|| known().unwrap_or_else(|| Arc::clone(node)));
+                *node = Arc::clone(shared);
+            }
             self.totals.add(instance);
         }
         if known.is_some() || instance.is_some() {

@@ -12,7 +12,7 @@ pub fn registry(input: &[u8]) {
         assert_eq!(pb::ServiceInstance::from(&instance).checks.len(), instance.checks.len());
     }
     if let Some(key) = InstanceKey::from_internal(input) {
-        assert_eq!(InstanceKey::from_endpoint(&key.endpoint()), Some(key));
+        assert_eq!(InstanceKey::from_internal(&key.registration()), Some(key));
     }
     if let Ok(request) = pb::RegisterRequest::decode(input)
         && let Ok(Write { key, change }) = Write::try_from(request)

@@ -16,7 +16,8 @@ pub enum Host {
 }
 
 impl Host {
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         if let Some(bracketed) = text.strip_prefix('[') {
             return Some(Self::Ip(bracketed.strip_suffix(']')?.parse::<Ipv6Addr>().ok()?.to_canonical()));
         }

@@ -4,12 +4,13 @@
 //! |---|---|
 //! | `SERVICE/SUFFIX` | The endpoint record, written by the registry or by any client |
 //! | `conclave/registry/SERVICE/SUFFIX` | The registration of a managed instance |
+//! | `conclave/registry/_nodes/NAME` | The record of a node, under its name in lower case |
 //! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |
 //! | `conclave/services/SERVICE` | A further prefix that holds endpoint records of the service |
 //! | `conclave/checks/SERVICE/SUFFIX` | A check that a client defined directly |
 
 use bytes::Bytes;
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use crate::record;
 
@@ -18,6 +19,9 @@ const HEARTBEATS: &[u8] = b"conclave/heartbeats/";
 pub(crate) const EXPOSED: &[u8] = b"conclave/services/";
 /// Each key under this prefix defines a health check. The rest of the key is the key of its record.
 pub const CHECKS_PREFIX: &[u8] = b"conclave/checks/";
+
+/// The hidden service whose instances are the records of nodes. Permissions on it govern all nodes.
+pub const NODES: &str = "_nodes";
 
 pub(crate) const MAX_SERVICE_BYTES: usize = 128;
 /// Fits an ID and a node in which every byte is escaped.
@@ -38,13 +42,19 @@ pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
         return str::from_utf8(name).ok().filter(|name| is_service_name(name)).map(Box::from);
     }
     if let Some(instance) = InstanceKey::from_internal(key) {
-        return Some(instance.service);
+        return Some(instance.service).filter(|service| **service != *NODES);
     }
 
     let instance = record::is_candidate(value).then(|| InstanceKey::from_endpoint(key))??;
     record::decode(&instance, value).map(|_| instance.service)
 }
 
+/// Whether a managed instance can have this service name. Consul allows more than [`is_service_name`].
+pub(crate) fn is_managed_name(name: &str) -> bool {
+    name.len() <= MAX_SERVICE_BYTES && name.starts_with(char::is_alphanumeric) && !name.contains(char::is_control)
+}
+
+/// Whether plain records can have this service name. Such a name needs no escaping.
 pub(crate) fn is_service_name(name: &str) -> bool {
     name.len() <= MAX_SERVICE_BYTES
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -54,7 +64,7 @@ pub(crate) fn is_service_name(name: &str) -> bool {
 /// The prefix of a service's endpoint records. Permissions on it govern the service.
 #[must_use]
 pub fn service_prefix(service: &str) -> Bytes {
-    [service.as_bytes(), b"/"].concat().into()
+    format!("{}/", utf8_percent_encode(service, ESCAPED)).into()
 }
 
 /// Identifies an instance.
@@ -71,6 +81,14 @@ impl InstanceKey {
         Self { service: service.into(), suffix: suffix.into() }
     }
 
+    pub(crate) fn of_node(name: &str) -> Self {
+        Self::new(NODES, &name.to_ascii_lowercase(), "")
+    }
+
+    pub(crate) fn is_node(&self) -> bool {
+        *self.service == *NODES
+    }
+
     pub(crate) fn from_parts(service: &str, suffix: &[u8]) -> Option<Self> {
         let suffix = str::from_utf8(suffix).ok().filter(|suffix| (1..=MAX_SUFFIX_BYTES).contains(&suffix.len()))?;
         is_service_name(service).then(|| Self { service: service.into(), suffix: suffix.into() })
@@ -84,14 +102,23 @@ impl InstanceKey {
 
     /// Parses the key of a registration, a heartbeat or a check definition.
     pub(crate) fn from_internal(key: &[u8]) -> Option<Self> {
-        if let Some(rest) = key.strip_prefix(HEARTBEATS) {
-            return Self::from_endpoint(&rest[..rest.iter().rposition(|byte| *byte == b'/')?]);
+        if let Some(rest) = key.strip_prefix(CHECKS_PREFIX) {
+            return Self::from_endpoint(rest);
         }
-        Self::from_endpoint(key.strip_prefix(REGISTRATIONS).or_else(|| key.strip_prefix(CHECKS_PREFIX))?)
+        let rest = match key.strip_prefix(HEARTBEATS) {
+            Some(rest) => &rest[..rest.iter().rposition(|byte| *byte == b'/')?],
+            None => key.strip_prefix(REGISTRATIONS)?,
+        };
+
+        let (service, suffix) = str::from_utf8(rest).ok()?.split_once('/')?;
+        let service = percent_decode_str(service).decode_utf8().ok()?;
+        let is_valid =
+            (is_managed_name(&service) || service == NODES) && (1..=MAX_SUFFIX_BYTES).contains(&suffix.len());
+        is_valid.then(|| Self { service: service.into(), suffix: suffix.into() })
     }
 
     pub(crate) fn under(&self, prefix: &[u8]) -> Bytes {
-        [prefix, self.service.as_bytes(), b"/", self.suffix.as_bytes()].concat().into()
+        [prefix, &service_prefix(&self.service), self.suffix.as_bytes()].concat().into()
     }
 
     pub(crate) fn endpoint(&self) -> Bytes {

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - A managed instance has an endpoint record exactly while it is healthy. Both change in one transaction, so etcd
-//!   clients follow health without knowing about the registry.
+//!   clients follow health without knowing about the registry. After a change to a node, the leader updates the records of
+//!   its instances.
 //! - A catalog is served only when it is complete. It stays readable without a leader.
 //! - Time without a leader never counts against an instance.
 //! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.
@@ -18,27 +19,32 @@ pub mod consul_records;
 mod error;
 mod essential;
 mod follower;
+mod freshness;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod heartbeat;
 mod host;
 mod keys;
+mod members;
 mod metrics;
 mod model;
 mod monitor;
+mod notes;
 pub mod probe;
 mod record;
+mod second_opinion;
 mod store;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
+mod transaction;
 mod wire;
 mod writer;
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -51,13 +57,16 @@ pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;
 pub use essential::propose_essential;
+pub use freshness::{CUT_OFF_AFTER, STALENESS_RESOLUTION};
 pub use heartbeat::HEARTBEAT_VIEW_TIMEOUT;
 pub use host::Host;
-pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_of, service_prefix};
-pub use model::{Check, CheckKind, Health, Instance, ProbeSpec};
+pub use keys::{CHECKS_PREFIX, InstanceKey, NODES, is_reserved, service_of, service_prefix};
+pub use members::{MEMBERS_INTERVAL, MEMBERS_SERVICE, Voter};
+pub use model::{Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, TaggedAddress};
 pub use record::checked_record;
-pub use wire::{Write, check_service_name};
-pub use writer::system_caller;
+pub use second_opinion::{Opinion, PeerClient, Question};
+pub use wire::{Write, check_service_name, truncated};
+pub use writer::{NODES_LEVEL, system_caller};
 
 /// How long a request waits for the catalog to load or to catch up.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
@@ -65,7 +74,7 @@ const CATALOG_WAIT: Duration = Duration::from_secs(10);
 const AVERAGE_INSTANCE_BYTES: usize = 2 << 10;
 
 /// A member's registry settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Options {
     /// Load the catalog at start and keep it, because a front end is enabled.
     pub preload: bool,
@@ -78,6 +87,10 @@ pub struct Options {
     pub max_leases: u64,
     /// The addresses that probes may connect to.
     pub targets: Vec<probe::Targets>,
+    /// The HTTP methods that probes may use besides GET and HEAD, in upper case.
+    pub methods: Vec<String>,
+    /// The CAs that probes trust instead of the system's.
+    pub trust: Option<rustls::ClientConfig>,
     /// The ports on which this member listens.
     pub own_ports: Vec<u16>,
 }
@@ -98,14 +111,29 @@ pub struct Registry {
     demand: Notify,
     watchers: Arc<Semaphore>,
     counters: metrics::Counters,
+    notes: notes::Notes,
+    freshness: freshness::Freshness,
+    opinions: second_opinion::Opinions,
+    /// The bytes that this member has written since it last wrote without an alarm.
+    written_during_alarm: AtomicUsize,
 }
 
 impl Registry {
     #[must_use]
     pub fn new(options: Options) -> Self {
         let watchers = Arc::new(Semaphore::new(options.max_watchers.min(Semaphore::MAX_PERMITS)));
-        let (catalog, used, demand, counters) = Default::default();
-        Self { options, catalog, used, demand, watchers, counters }
+        Self {
+            options,
+            watchers,
+            catalog: Catalog::default(),
+            used: AtomicBool::new(false),
+            demand: Notify::new(),
+            counters: metrics::Counters::default(),
+            notes: notes::Notes::default(),
+            freshness: freshness::Freshness::default(),
+            opinions: second_opinion::Opinions::default(),
+            written_during_alarm: AtomicUsize::new(0),
+        }
     }
 
     #[must_use]
@@ -115,7 +143,13 @@ impl Registry {
 
     /// Maintains the catalog and, while this member leads, runs the checks. Needs a `LocalSet`, and never completes.
     pub async fn run(self: Arc<Self>, handle: Handle, probes: Arc<CheckCounters>) {
-        tokio::join!(follower::run(&self, &handle), monitor::run(&self, &handle, &probes));
+        self.freshness.wait_until_readable(&handle).await;
+        let for_front_ends = async {
+            if self.options.preload {
+                tokio::join!(members::follow(&self.catalog, &handle), self.freshness.measure(&handle));
+            }
+        };
+        tokio::join!(for_front_ends, follower::run(&self, &handle), monitor::run(&self, &handle, &probes));
     }
 
     /// Returns the catalog, which may be stale.

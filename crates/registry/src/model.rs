@@ -1,8 +1,13 @@
 //! Instances and their checks. The JSON form of these types is the stored registration.
 
+use std::{borrow::Cow, sync::Arc};
+
 use serde::{Deserialize, Serialize};
 
-use crate::{Host, InstanceKey, probe::Probe};
+use crate::{
+    Host, InstanceKey, NODES, keys,
+    probe::{Probe, ProbeOptions},
+};
 
 /// Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -38,7 +43,39 @@ impl Health {
 /// Names and values, sorted by name.
 pub(crate) type Pairs = Box<[(Box<str>, Box<str>)]>;
 
-/// One instance of a service.
+/// A further address of an instance or a node. It is stored and returned, and need not be a host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaggedAddress {
+    pub tag: Box<str>,
+    pub address: Box<str>,
+    pub port: u16,
+}
+
+/// The fields of a registration that only the Consul API returns.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsulFields {
+    /// The address as it was registered, if that is not a host. It may be a URL.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub address: Box<str>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tagged_addresses: Box<[TaggedAddress]>,
+    /// The instance's own address is also listed under the tags that a Consul agent adds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tags_own_address: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tag_override: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub node_id: Box<str>,
+}
+
+impl ConsulFields {
+    fn text_bytes(&self) -> usize {
+        let tagged = self.tagged_addresses.iter().map(|one| size_of_val(one) + one.tag.len() + one.address.len());
+        self.address.len() + self.node_id.len() + tagged.sum::<usize>()
+    }
+}
+
+/// One instance of a service, or the record of a node, which is an instance of [`NODES`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
     #[serde(skip)]
@@ -65,6 +102,17 @@ pub struct Instance {
     /// The reason, if the instance is in maintenance.
     #[serde(default, skip_serializing_if = "is_default")]
     pub maintenance: Option<Box<str>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub consul: Option<Box<ConsulFields>>,
+    /// The record of the instance's node, whose checks and maintenance apply to the instance too.
+    #[serde(skip)]
+    pub node_record: Option<Arc<Instance>>,
+    /// The [`Instance::node_health`] that the endpoint record reflects.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) published_node_health: Option<Health>,
+    /// A check failed when the store had no space to record which, so only the endpoint record was deleted.
+    #[serde(skip)]
+    pub(crate) withdrawn: bool,
     /// False for a plain endpoint record, which its client maintains.
     #[serde(skip)]
     pub managed: bool,
@@ -80,7 +128,54 @@ impl Instance {
         if self.maintenance.is_some() {
             return Health::Maintenance;
         }
-        self.checks.iter().map(|check| check.status).max().unwrap_or(Health::Passing)
+        self.checks.iter().map(|check| check.status).chain(self.node_health()).max().unwrap_or(Health::Passing)
+    }
+
+    /// The health of the instance's node, unless it is passing.
+    pub(crate) fn node_health(&self) -> Option<Health> {
+        Some(self.node_record.as_ref()?.health()).filter(|health| *health != Health::Passing)
+    }
+
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        *self.service == *NODES
+    }
+
+    /// An instance that was registered without a node is on the node named after its host.
+    #[must_use]
+    pub fn node_name(&self) -> Cow<'_, str> {
+        if self.node.is_empty() { self.host.to_string().into() } else { Cow::Borrowed(&self.node) }
+    }
+
+    /// The record of the node that this is, or is on.
+    #[must_use]
+    pub fn described_node(&self) -> Option<&Self> {
+        if self.is_node() { Some(self) } else { self.node_record.as_deref() }
+    }
+
+    /// The address of the instance's node. Without a record, it is the node's name or else the instance's host.
+    #[must_use]
+    pub fn node_host(&self) -> Host {
+        match self.described_node() {
+            Some(node) => node.host.clone(),
+            None => self.node.parse().map_or_else(|_| self.host.clone(), Host::Ip),
+        }
+    }
+
+    /// Whether two states of an instance differ in nothing but health.
+    pub(crate) fn is_registered_like(&self, other: &Self) -> bool {
+        (&self.host, self.port, &self.zone, self.weight) == (&other.host, other.port, &other.zone, other.weight)
+            && (&self.tags, &self.meta, &self.consul) == (&other.tags, &other.meta, &other.consul)
+    }
+
+    /// Whether a member at feature level 3 would skip or misread the registration.
+    pub(crate) fn needs_level_4(&self) -> bool {
+        !keys::is_service_name(&self.service)
+            || self.checks.iter().any(|check| match &check.kind {
+                CheckKind::Reported { .. } => true,
+                CheckKind::Probe(spec) => spec.options.need_level_4(),
+                CheckKind::Ttl { .. } | CheckKind::Record => false,
+            })
     }
 
     /// The instance's share of traffic in its current state.
@@ -105,7 +200,8 @@ impl Instance {
         self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }
 
-    pub(crate) fn key(&self) -> InstanceKey {
+    #[must_use]
+    pub fn key(&self) -> InstanceKey {
         InstanceKey { service: self.service.clone(), suffix: self.suffix.clone() }
     }
 
@@ -122,8 +218,9 @@ impl Instance {
         let meta = self.meta.iter().flat_map(|(name, value)| [name, value]);
         let checks = self.checks.iter().flat_map(|check| [&check.id, &check.name, &check.notes]);
         let texts = [&self.id, &self.node, &self.zone].into_iter().chain(&self.tags).chain(meta).chain(checks);
-        let probes = self.checks.iter().filter_map(Check::probe).map(Probe::text_bytes);
-        texts.map(|text| size_of::<Box<str>>() + text.len()).chain(probes).sum()
+        let definitions = self.checks.iter().map(|check| check.kind.text_bytes());
+        let consul = self.consul.as_deref().map(ConsulFields::text_bytes);
+        texts.map(|text| size_of::<Box<str>>() + text.len()).chain(definitions).chain(consul).sum()
     }
 }
 
@@ -158,11 +255,15 @@ impl Check {
         Self { id, name, notes, kind, deregister_after_ms: 0, status, output, transitions: 0, overdue: false }
     }
 
-    pub(crate) fn probe(&self) -> Option<&Probe> {
+    pub(crate) fn probe(&self) -> Option<&ProbeSpec> {
         match &self.kind {
-            CheckKind::Probe(spec) => Some(&spec.probe),
-            CheckKind::Ttl { .. } | CheckKind::Record => None,
+            CheckKind::Probe(spec) => Some(spec),
+            CheckKind::Ttl { .. } | CheckKind::Record | CheckKind::Reported { .. } => None,
         }
+    }
+
+    pub(crate) fn target(&self) -> Option<&Probe> {
+        self.probe().map(|spec| &spec.probe)
     }
 
     /// The TTL, if this is a TTL check that needs heartbeats to keep its status.
@@ -188,6 +289,8 @@ pub enum CheckKind {
     Probe(Box<ProbeSpec>),
     /// Explains why a plain endpoint record is unhealthy.
     Record,
+    /// Another program sets the status, which does not expire. `definition` is JSON for that program, or empty.
+    Reported { definition: Box<str> },
 }
 
 impl CheckKind {
@@ -197,6 +300,15 @@ impl CheckKind {
             Self::Ttl { .. } => "ttl",
             Self::Probe(spec) => spec.probe.protocol(),
             Self::Record => "record",
+            Self::Reported { .. } => "",
+        }
+    }
+
+    fn text_bytes(&self) -> usize {
+        match self {
+            Self::Probe(spec) => spec.probe.text_bytes() + spec.options.text_bytes(),
+            Self::Reported { definition } => definition.len(),
+            Self::Ttl { .. } | Self::Record => 0,
         }
     }
 }
@@ -210,8 +322,10 @@ pub struct ProbeSpec {
     pub success_before_passing: u32,
     pub failures_before_warning: u32,
     pub failures_before_critical: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: ProbeOptions,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

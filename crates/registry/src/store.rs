@@ -1,5 +1,7 @@
 //! Reads instances from a view of the store.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use conclave_state::{
     mvcc::{self, KeyRange, Query, ReadView, VersionRef},
@@ -9,7 +11,7 @@ use conclave_wire::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Instance, InstanceKey,
+    Health, Instance, InstanceKey,
     keys::{self, CHECKS_PREFIX, EXPOSED, REGISTRATIONS},
     record,
 };
@@ -46,7 +48,28 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
     for check in instance.checks.iter_mut().filter(|check| check.running_ttl_ms().is_some()) {
         check.overdue = mvcc::get(&view.view, &key.heartbeat(&check.id)).is_none();
     }
+
+    let was_published = keys::is_service_name(&key.service)
+        && instance.health().is_healthy()
+        && instance.published_node_health.is_none_or(Health::is_healthy);
+    if was_published && !instance.checks.is_empty() && mvcc::get(&view.view, &key.endpoint()).is_none() {
+        instance.withdrawn = true;
+        for check in &mut instance.checks {
+            check.set_status(Health::Critical, "the endpoint record was withdrawn");
+            check.overdue = false;
+        }
+    }
+
+    instance.node_record = node_of(view, &instance);
     Some(with_revisions(instance, &kv))
+}
+
+/// Reads the record of the node that an instance is on.
+pub(crate) fn node_of(view: &ReadView, instance: &Instance) -> Option<Arc<Instance>> {
+    if instance.is_node() {
+        return None;
+    }
+    registration(view, &InstanceKey::of_node(&instance.node_name())).map(Arc::new)
 }
 
 pub(crate) fn has_registrations(view: &ReadView) -> bool {
@@ -145,6 +168,9 @@ impl Sources {
             let instance = with_revisions(record::decode(key, &record::checked_record(&kv.value)?)?, &kv);
             Some(Instance { checks: record::failing("the health check is not passing"), ..instance })
         };
+        if !keys::is_service_name(&key.service) {
+            return registration(view, key);
+        }
         registration(view, key).or_else(|| record_at(&key.endpoint())).or_else(exposed).or_else(withdrawn)
     }
 }

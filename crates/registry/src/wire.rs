@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 use conclave_wire::conclave::v1 as pb;
 
 use crate::{
-    Change, Check, CheckKind, Health, Host, Instance, InstanceKey, ProbeSpec, RegistryError,
+    Change, Check, CheckKind, Health, Host, Instance, InstanceKey, NODES, ProbeSpec, RegistryError,
     change::MAX_CHECKS,
     error::invalid,
     keys::{self, MAX_SERVICE_BYTES},
     model::Pairs,
-    probe::{Probe, Tls},
+    probe::{Probe, ProbeOptions, Tls},
 };
 
 const MAX_NAME_BYTES: usize = 320;
@@ -36,7 +36,14 @@ impl TryFrom<pb::RegisterRequest> for Write {
     type Error = RegistryError;
 
     fn try_from(request: pb::RegisterRequest) -> Result<Self> {
-        let instance = Box::new(Instance::try_from(request.instance.ok_or_else(|| invalid("instance is required"))?)?);
+        let given = request.instance.ok_or_else(|| invalid("instance is required"))?;
+        // The client libraries watch the key prefix `SERVICE/`, so their names must need no escaping.
+        if !keys::is_service_name(&given.service) {
+            return Err(invalid(format!(
+                "a service name must be 1 to {MAX_SERVICE_BYTES} letters, digits, '-', '_' or '.', and start with a letter or digit"
+            )));
+        }
+        let instance = Box::new(Instance::try_from(given)?);
         let keep_other_checks = request.keep_other_checks;
         Ok(Self { key: instance.key(), change: Change::Register { instance, keep_other_checks } })
     }
@@ -76,7 +83,7 @@ impl TryFrom<pb::AddCheckRequest> for Write {
     type Error = RegistryError;
 
     fn try_from(request: pb::AddCheckRequest) -> Result<Self> {
-        let change = Change::AddCheck(check(&request.check.ok_or_else(|| invalid("check is required"))?)?);
+        let change = Change::AddCheck(Check::try_from(&request.check.ok_or_else(|| invalid("check is required"))?)?);
         Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
     }
 }
@@ -116,6 +123,10 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             warning_weight: given.warning_weight.unwrap_or(weight),
             checks: checks(&given.checks)?,
             maintenance: None,
+            consul: None,
+            node_record: None,
+            published_node_health: None,
+            withdrawn: false,
             managed: true,
             create_revision: 0,
             mod_revision: 0,
@@ -126,15 +137,18 @@ impl TryFrom<pb::ServiceInstance> for Instance {
 /// # Errors
 /// Fails if no service can have this name.
 pub fn check_service_name(service: &str) -> Result<()> {
-    if !keys::is_service_name(service) {
+    if !keys::is_managed_name(service) {
         return Err(invalid(format!(
-            "a service name must be 1 to {MAX_SERVICE_BYTES} letters, digits, '-', '_' or '.', and start with a letter or digit"
+            "a service name must start with a letter or digit, and have at most {MAX_SERVICE_BYTES} bytes and no control character"
         )));
     }
     Ok(())
 }
 
 fn key(service: &str, id: &str, node: &str) -> Result<InstanceKey> {
+    if service == NODES && !id.is_empty() {
+        return Ok(InstanceKey::of_node(&text("the node", id, MAX_NAME_BYTES)?));
+    }
     check_service_name(service)?;
     if id.is_empty() {
         return Err(invalid("the instance ID is required"));
@@ -156,7 +170,9 @@ fn text(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
     Ok(value.into())
 }
 
-fn truncated(text: &str) -> Box<str> {
+/// Shortens the output of a check, or the reason for maintenance, to the length that is stored.
+#[must_use]
+pub fn truncated(text: &str) -> Box<str> {
     text[..text.floor_char_boundary(MAX_OUTPUT_BYTES)].into()
 }
 
@@ -189,7 +205,7 @@ fn checks(given: &[pb::InstanceCheck]) -> Result<Box<[Check]>> {
     }
     let mut checks: Vec<Check> = Vec::new();
     for given in given {
-        let check = check(given)?;
+        let check = Check::try_from(given)?;
         if checks.iter().any(|other| other.id == check.id) {
             return Err(invalid(format!("two checks have the ID {:?}; give each its own", check.id)));
         }
@@ -198,26 +214,44 @@ fn checks(given: &[pb::InstanceCheck]) -> Result<Box<[Check]>> {
     Ok(checks.into())
 }
 
-fn check(given: &pb::InstanceCheck) -> Result<Check> {
+impl TryFrom<&pb::InstanceCheck> for Check {
+    type Error = RegistryError;
+
+    fn try_from(given: &pb::InstanceCheck) -> Result<Self> {
+        check(given, check_kind(given)?)
+    }
+}
+
+impl Check {
+    /// Builds a check whose status another program sets.
+    ///
+    /// # Errors
+    /// Fails if a field is invalid.
+    pub fn reported(given: &pb::InstanceCheck, definition: &str) -> Result<Self> {
+        let check = check(given, CheckKind::Reported { definition: definition.into() })?;
+        Ok(Self { output: truncated(&given.output), deregister_after_ms: 0, ..check })
+    }
+}
+
+fn check_kind(given: &pb::InstanceCheck) -> Result<CheckKind> {
     let tls = if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify };
     let target = |target| text("the check's target", target, MAX_VALUE_BYTES);
-    let kind = match (given.ttl_ms, given.http.as_str(), given.tcp.as_str(), given.grpc.as_str()) {
+    Ok(match (given.ttl_ms, given.http.as_str(), given.tcp.as_str(), given.grpc.as_str()) {
         (0, "", "", "") => return Err(invalid("a check needs a TTL, or an HTTP, TCP or gRPC target")),
         (ms, "", "", "") => CheckKind::Ttl { ms: time_ms("TTL", ms, &TTL_MS)? },
         (0, url, "", "") => {
-            let head = match given.method.to_ascii_uppercase().as_str() {
-                "" | "GET" => false,
-                "HEAD" => true,
-                _ => return Err(invalid("an HTTP check's method must be GET or HEAD")),
-            };
-            probed(given, Probe::Http { url: target(url)?, head, headers: pairs("header", &given.headers)?, tls })?
+            let head = given.method.eq_ignore_ascii_case("HEAD");
+            probed(given, Probe::http(&target(url)?, head, pairs("header", &given.headers)?, tls))?
         }
         (0, "", address, "") => probed(given, Probe::Tcp { address: target(address)? })?,
         (0, "", "", address) => {
             probed(given, Probe::Grpc { target: target(address)?, tls: given.grpc_tls.then_some(tls) })?
         }
         _ => return Err(invalid("a check must have only one of a TTL and an HTTP, TCP or gRPC target")),
-    };
+    })
+}
+
+fn check(given: &pb::InstanceCheck, kind: CheckKind) -> Result<Check> {
     Ok(Check {
         id: text("the check ID", if given.id.is_empty() { kind.as_str() } else { &given.id }, 2 * MAX_NAME_BYTES)?,
         name: text("the check's name", &given.name, MAX_NAME_BYTES)?,
@@ -230,6 +264,11 @@ fn check(given: &pb::InstanceCheck) -> Result<Check> {
 
 fn probed(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
     probe.validate().map_err(invalid)?;
+    let method = match given.method.to_ascii_uppercase().as_str() {
+        "" | "GET" | "HEAD" => Box::default(),
+        _ if given.http.is_empty() => Box::default(),
+        other => text("the check's method", other, MAX_NAME_BYTES)?,
+    };
     let time = |field, ms, default| if ms == 0 { Ok(default) } else { time_ms(field, ms, &PROBE_TIMES_MS) };
     let failures_before_critical = given.failures_before_critical.max(1);
     let failures_before_warning = match given.failures_before_warning {
@@ -244,6 +283,7 @@ fn probed(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
         success_before_passing: given.success_before_passing.max(1),
         failures_before_warning,
         failures_before_critical,
+        options: ProbeOptions { method, ..ProbeOptions::default() },
     })))
 }
 
@@ -267,6 +307,8 @@ impl From<Health> for pb::Health {
 
 impl From<&Instance> for pb::ServiceInstance {
     fn from(instance: &Instance) -> Self {
+        let maintenance =
+            instance.maintenance.as_deref().or_else(|| instance.node_record.as_ref()?.maintenance.as_deref());
         Self {
             service: instance.service.to_string(),
             id: instance.id.to_string(),
@@ -280,7 +322,7 @@ impl From<&Instance> for pb::ServiceInstance {
             warning_weight: Some(instance.warning_weight),
             checks: instance.checks.iter().map(Into::into).collect(),
             health: pb::Health::from(instance.health()).into(),
-            maintenance_reason: instance.maintenance.as_deref().unwrap_or_default().to_owned(),
+            maintenance_reason: maintenance.unwrap_or_default().to_owned(),
             managed: instance.managed,
             mod_revision: instance.mod_revision,
         }
@@ -300,7 +342,7 @@ impl From<&Check> for pb::InstanceCheck {
             ..Self::default()
         };
         let spec = match &check.kind {
-            CheckKind::Record => return common,
+            CheckKind::Record | CheckKind::Reported { .. } => return common,
             CheckKind::Ttl { ms } => return Self { ttl_ms: *ms, ..common },
             CheckKind::Probe(spec) => spec,
         };
@@ -315,7 +357,7 @@ impl From<&Check> for pb::InstanceCheck {
         match &spec.probe {
             Probe::Tcp { address } => Self { tcp: address.to_string(), ..scheduled },
             Probe::Http { url, head, tls, .. } => {
-                let method = if *head { "HEAD" } else { "GET" }.to_owned();
+                let method = spec.options.method(*head).to_owned();
                 Self { http: url.to_string(), method, tls_skip_verify: *tls == Tls::SkipVerify, ..scheduled }
             }
             Probe::Grpc { target, tls } => {

@@ -411,10 +411,16 @@ flags! {
             "File that receives the reason for a fatal exit, if it exists.";
         "health-checks-targets" Text, "", Works,
             "Networks in which the leader may probe service instances, as ADDRESS/BITS or ADDRESS/BITS:PORT. None by default.";
+        "health-checks-methods" Text, "", Works, "HTTP methods that health checks may use besides GET and HEAD, such as POST,OPTIONS.";
+        "health-checks-ca-file" Text, "", Works, "CA certificates (PEM) that health checks trust instead of the system's.";
         "listen-dns" Text, "", Works, "Addresses that serve the service registry over DNS (UDP and TCP), as HOST:PORT,HOST:PORT.";
         "dns-domain" Text, "conclave", Works, "DNS zone of the service registry, as in web.service.conclave.";
         "dns-ttl" Duration, "1s", Works, "How long resolvers may cache positive and negative DNS answers, in whole seconds.";
-        "dns-max-answers" Number, "8", Works, "Maximum number of A or AAAA records in a DNS answer. 0 means no limit.";
+        "dns-max-answers" Number, "0", Works, "Maximum number of A or AAAA records in a DNS answer. 0 means no limit.";
+        "dns-max-udp-bytes" Number, "65000", Works,
+            "Largest DNS response over UDP, for clients that accept it. 1232 avoids IP fragments.";
+        "dns-resolve-hosts" Bool, "false", Works,
+            "Add the addresses of an instance's host name to DNS answers, from this machine's resolver.";
         "dns-allow" Text,
             "127.0.0.0/8,10.0.0.0/8,100.64.0.0/10,169.254.0.0/16,172.16.0.0/12,192.168.0.0/16,::1/128,fc00::/7,fe80::/10", Works,
             "Networks that may send DNS queries, as ADDRESS/BITS,ADDRESS/BITS.";

@@ -53,7 +53,11 @@ fn dns(values: &Values<'_>, datacenter: String) -> Result<conclave_dns::Options,
     if allowed.is_empty() {
         return Err("--dns-allow must list at least one network; 0.0.0.0/0,::/0 allows all".to_owned());
     }
+    let max_udp_bytes =
+        u16::try_from(values.size("dns-max-udp-bytes")?).ok().filter(|bytes| (512..=65_000).contains(bytes));
     Ok(conclave_dns::Options {
+        max_udp_bytes: max_udp_bytes.ok_or("--dns-max-udp-bytes must be from 512 to 65000")?,
+        resolves_hosts: values.boolean("dns-resolve-hosts"),
         domain: values.text("dns-domain").parse().map_err(|reason| format!("--dns-domain: {reason}"))?,
         datacenter,
         ttl_seconds: ttl_seconds.ok_or("--dns-ttl must be a whole number of seconds from 0s to 24h")?,

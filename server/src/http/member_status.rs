@@ -20,7 +20,7 @@ pub(super) const PATH: &str = "/members/status";
 pub(super) const LOCK_CLIENTS_PATH: &str = "/members/lockclients";
 
 /// Like the peer handshake, a request must name the cluster and the member.
-fn query_for(cluster: ClusterId, member: MemberId) -> String {
+pub(super) fn query_for(cluster: ClusterId, member: MemberId) -> String {
     format!("cluster={:x}&member={:x}", cluster.0, member.0)
 }
 

@@ -22,6 +22,7 @@ mod metrics;
 mod pages;
 mod pool_metrics;
 mod profile;
+mod second_opinion;
 mod starting;
 mod variables;
 
@@ -47,7 +48,10 @@ use conclave_storage::types::Revision;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
 pub(crate) use self::access::{authority, without_port};
-pub use self::{access::Access, call_metrics::MethodLabels, member_status::StatusProbe, starting::Starting};
+pub use self::{
+    access::Access, call_metrics::MethodLabels, member_status::StatusProbe, second_opinion::PeerProber,
+    starting::Starting,
+};
 use crate::peer::announcement::Announcement;
 
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
@@ -169,6 +173,9 @@ impl Http {
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
             pages::Kind::LockClients => member_status::serve_lock_clients(&self.handle, &self.shared, query),
+            pages::Kind::SecondOpinion => {
+                Box::pin(second_opinion::serve(&self.handle, &self.shared.registry, query)).await
+            }
             pages::Kind::Conversion => self.conversion(),
             pages::Kind::Profile => profile::profile(path, query).await,
             pages::Kind::Targets => match &self.http_sd {

@@ -27,6 +27,7 @@ pub(super) enum Kind {
     Targets,
     MemberStatus,
     LockClients,
+    SecondOpinion,
     Conversion,
     Profile,
 }
@@ -42,7 +43,7 @@ pub(super) struct Page {
 
 const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 12] = [
+pub(super) const PAGES: [Page; 13] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENTS),
     page(Kind::Probe, "/livez", CLIENTS),
@@ -53,6 +54,7 @@ pub(super) const PAGES: [Page; 12] = [
     page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
     page(Kind::MemberStatus, member_status::PATH, &[EndpointSet::Peer]),
     page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH, &[EndpointSet::Peer]),
+    page(Kind::SecondOpinion, super::second_opinion::PATH, &[EndpointSet::Peer]),
     page(Kind::Conversion, crate::peer::announcement::PATH, &[EndpointSet::Peer]),
     Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];

@@ -57,9 +57,14 @@ pub(super) fn metrics(Config { front_ends, .. }: &Config) -> FrontEndMetrics {
     }
 }
 
-pub(super) fn registry_options(config: &Config) -> Options {
+pub(super) fn registry_options(config: &Config) -> Result<Options, String> {
+    let ca_file =
+        config.registry.probe_ca_file.clone().map(|path| tls::File { flag: "health-checks-ca-file".to_owned(), path });
+    let trust = ca_file.map(|file| tls::client_config(&tls::TlsFlags::default(), &tls::TrustPolicy::File(file), None));
     let own = [&config.listen_client, &config.listen_client_http, &config.listen_peer, &config.listen_metrics];
-    Options {
+    Ok(Options {
+        methods: config.registry.probe_methods.clone(),
+        trust: trust.transpose()?,
         preload: any_enabled(config),
         anonymous_user: config.registry.anonymous_user.clone(),
         max_instances: config.registry.max_instances,
@@ -75,7 +80,7 @@ pub(super) fn registry_options(config: &Config) -> Options {
             .chain(&config.front_ends.listen_dns)
             .map(|url| url.port)
             .collect(),
-    }
+    })
 }
 
 /// The bound sockets of the front ends.

@@ -6,25 +6,22 @@
 //! *Bounds.* [`MAX_CHECKS`]; a probe connects only to an address that was checked against `--health-checks-targets`,
 //! follows no redirects, and ends at the check's timeout.
 
-mod definition;
 mod publish;
 
 use std::{
     collections::BTreeMap,
-    rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use conclave_node::{handle::Handle, metrics::CheckCounters};
-use conclave_registry::{CHECKS_PREFIX, probe::Targets};
+use conclave_registry::{CHECKS_PREFIX, Opinion, Question, Registry, probe::Definition};
 use conclave_state::state;
 use conclave_storage::types::{LeaseId, Revision};
 use conclave_wire::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use tokio::task::AbortHandle;
 
-use definition::Definition;
 use publish::Publication;
 
 /// Maximum number of checks. Beyond it, only the first in key order run.
@@ -46,8 +43,9 @@ impl Drop for Running {
 }
 
 /// Starts the health checks. Must be called within a `LocalSet`.
-pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<CheckCounters>) {
-    let (handle, allowed, counts) = (handle.clone(), Rc::from(allowed), Arc::clone(counts));
+pub(super) fn start(handle: &Handle, registry: Arc<Registry>, counts: &Arc<CheckCounters>) {
+    let handle = handle.clone();
+    let counts = Arc::clone(counts);
     tokio::task::spawn_local(async move {
         let (mut running, mut seen) = (BTreeMap::new(), Revision(0));
         loop {
@@ -63,7 +61,7 @@ pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<CheckCoun
                 for (key, kv) in request {
                     let revision = kv.mod_revision;
                     running.entry(key).or_insert_with(|| {
-                        let check = keep(handle.clone(), Rc::clone(&allowed), kv, Arc::clone(&counts));
+                        let check = keep(handle.clone(), Arc::clone(&registry), kv, Arc::clone(&counts));
                         Running { revision, task: tokio::task::spawn_local(check).abort_handle() }
                     });
                 }
@@ -90,8 +88,21 @@ fn check_definitions(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
     found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect()
 }
 
+/// Probes once. If the target does not answer, it is enough that it passes for another voter.
+async fn check(handle: &Handle, registry: &Registry, kv: &KeyValue, probe: &Definition) -> Result<(), String> {
+    let outcome = probe.check(registry.options()).await;
+    if outcome.may_be_local() {
+        let key = String::from_utf8_lossy(&kv.key).into_owned();
+        let question = Question { key, check: String::new(), revision: kv.mod_revision };
+        if Box::pin(registry.ask_others(handle, &question, probe.time_limit())).await == Opinion::Passed {
+            return Ok(());
+        }
+    }
+    outcome.reason().map_or(Ok(()), |reason| Err(reason.to_owned()))
+}
+
 /// Probes repeatedly until the check's key is removed.
-async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<CheckCounters>) {
+async fn keep(handle: Handle, registry: Arc<Registry>, kv: KeyValue, counts: Arc<CheckCounters>) {
     let key = kv.key.escape_ascii().to_string();
     let (probe, publication) =
         match Definition::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {
@@ -104,7 +115,7 @@ async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<
     let _counted = counts.begin();
     let (mut previous, mut last_error, mut failing_for, mut probed) = (None, None, Duration::ZERO, Instant::now());
     loop {
-        let outcome = probe.check(&allowed).await;
+        let outcome = check(&handle, &registry, &kv, &probe).await;
         if previous != Some(outcome.is_ok()) {
             match &outcome {
                 Ok(()) => tracing::info!(key, "health check passed"),

@@ -24,6 +24,7 @@ pub mod encode;
 pub mod leases;
 pub mod mailbox;
 pub(crate) mod timeout_error;
+mod unconfirmed;
 pub mod zookeeper;
 
 use std::{

@@ -36,6 +36,12 @@ impl Readiness {
         self.integrity == Integrity::Diverged || (self.is_stale && self.replay == Replay::Done)
     }
 
+    /// Whether contact with a leader is all that the member lacks.
+    #[must_use]
+    pub fn waits_only_for_leader(self) -> bool {
+        self == Self { replay: Replay::NeedsLeader, integrity: Integrity::Trusted, is_stale: false }
+    }
+
     /// Why clients are not served, or `None` if they are.
     #[must_use]
     pub fn obstacle(self) -> Option<&'static str> {

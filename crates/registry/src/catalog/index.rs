@@ -1,4 +1,4 @@
-//! Finds managed instances without their service name, as Consul's agent routes must.
+//! Finds instances and nodes without a service name, as Consul's agent and node routes must.
 
 use std::{
     collections::BTreeMap,
@@ -6,9 +6,18 @@ use std::{
     sync::Arc,
 };
 
-use crate::Instance;
+use crate::{Host, Instance};
 
-/// Indexes each instance by its node with its ID, and by its node with each check ID.
+#[derive(Hash)]
+pub(super) enum Term<'a> {
+    /// The ID of a managed instance, or of one of its checks.
+    Id { node: &'a str, id: &'a str },
+    /// The name of a node, in lower case.
+    Node(String),
+    /// The address in the record of a node.
+    NodeAddress(&'a Host),
+}
+
 #[derive(Default)]
 pub(super) struct NodeIndex {
     hasher: RandomState,
@@ -19,11 +28,11 @@ pub(super) struct NodeIndex {
 impl NodeIndex {
     fn keys(&self, instance: &Arc<Instance>) -> Vec<(u64, usize)> {
         let ids = instance.checks.iter().map(|check| &check.id).chain([&instance.id]).filter(|_| instance.managed);
-        ids.map(|id| (self.hash(&instance.node, id), Arc::as_ptr(instance).addr())).collect()
-    }
-
-    fn hash(&self, node: &str, id: &str) -> u64 {
-        self.hasher.hash_one((node, id))
+        let terms = ids
+            .map(|id| Term::Id { node: &instance.node, id })
+            .chain([Term::Node(instance.node_name().to_ascii_lowercase())])
+            .chain(instance.is_node().then_some(Term::NodeAddress(&instance.host)));
+        terms.map(|term| (self.hasher.hash_one(term), Arc::as_ptr(instance).addr())).collect()
     }
 
     pub(super) fn add(&mut self, instance: &Arc<Instance>) {
@@ -38,12 +47,16 @@ impl NodeIndex {
         }
     }
 
-    /// Returns the instances on `node` that are indexed under `id` and satisfy `matches`, in catalog order.
-    pub(super) fn find(&self, node: &str, id: &str, matches: impl Fn(&Instance) -> bool) -> Vec<Arc<Instance>> {
-        let hash = self.hash(node, id);
-        let candidates = self.entries.range((hash, 0)..=(hash, usize::MAX)).map(|(_, instance)| instance);
-        let mut found: Vec<_> = candidates.filter(|one| *one.node == *node && matches(one)).cloned().collect();
-        found.sort_by_cached_key(|instance| instance.key());
+    /// The instances with this term, and any whose term has the same hash.
+    pub(super) fn candidates(&self, term: &Term<'_>) -> impl Iterator<Item = &Arc<Instance>> + use<'_> {
+        let hash = self.hasher.hash_one(term);
+        self.entries.range((hash, 0)..=(hash, usize::MAX)).map(|(_, instance)| instance)
+    }
+
+    /// Returns the candidates that satisfy `matches`, in catalog order.
+    pub(super) fn find(&self, term: &Term<'_>, matches: impl Fn(&Instance) -> bool) -> Vec<Arc<Instance>> {
+        let mut found: Vec<_> = self.candidates(term).filter(|one| matches(one)).cloned().collect();
+        found.sort_unstable_by(|a, b| (&a.service, &a.suffix).cmp(&(&b.service, &b.suffix)));
         found
     }
 }

@@ -3,19 +3,21 @@
 //! # Invariants
 //!
 //! - An update is atomic, and an index changes only if an instance does.
+//! - An index is a revision at which the store had exactly that state, so equal indexes mean equal contents on all members.
 //! - The index of a name never decreases, even if the service is removed and created again.
 
 mod index;
+mod nodes;
 mod service;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
 
 use tokio::sync::{Notify, watch};
 
-use crate::{Instance, InstanceKey};
+use crate::{Instance, InstanceKey, MEMBERS_SERVICE, NODES};
 use index::NodeIndex;
 
 pub use service::Service;
@@ -24,6 +26,7 @@ pub use service::Service;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) instances: usize,
+    pub(crate) nodes: usize,
     pub(crate) managed: usize,
     pub(crate) probes: usize,
     pub(crate) text_bytes: usize,
@@ -31,14 +34,16 @@ pub(crate) struct Totals {
 
 impl Totals {
     pub(crate) fn add(&mut self, instance: &Instance) {
-        self.instances += 1;
+        self.instances += usize::from(!instance.is_node());
+        self.nodes += usize::from(instance.is_node());
         self.managed += usize::from(instance.managed);
         self.probes += instance.probe_count();
         self.text_bytes += instance.text_bytes();
     }
 
     pub(crate) fn remove(&mut self, instance: &Instance) {
-        self.instances -= 1;
+        self.instances -= usize::from(!instance.is_node());
+        self.nodes -= usize::from(instance.is_node());
         self.managed -= usize::from(instance.managed);
         self.probes -= instance.probe_count();
         self.text_bytes -= instance.text_bytes();
@@ -68,14 +73,23 @@ impl Updates {
     }
 }
 
+/// The services whose names differ only in case.
+struct Spellings {
+    /// Sorted by name.
+    each: Vec<Arc<Service>>,
+    merged: Arc<Service>,
+}
+
 #[derive(Default)]
 struct Contents {
     services: BTreeMap<Box<str>, Arc<Service>>,
-    /// The lower-case and the real form of each name that has capital letters.
-    capitalized: BTreeSet<(String, Box<str>)>,
+    /// By name in lower case.
+    folded: BTreeMap<String, Spellings>,
+    members: Option<Arc<Service>>,
     by_node: NodeIndex,
     totals: Totals,
     index: i64,
+    registration_index: i64,
     /// The index of every unknown service.
     removal_index: i64,
 }
@@ -106,46 +120,49 @@ impl Catalog {
         self.contents.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The service with exactly this name.
     #[must_use]
     pub fn service(&self, name: &str) -> Option<Arc<Service>> {
-        self.lookup(name).1
+        self.read().services.get(name).filter(|_| name != NODES).cloned()
     }
 
-    /// Of several services that differ only in case, prefers the one in lower case.
+    /// Returns the index of a name, and the instances of all its spellings that the caller may read. An unknown name
+    /// has the index of the last removal of any service.
     #[must_use]
-    pub fn service_ignoring_case(&self, name: &str) -> Option<Arc<Service>> {
-        let (contents, name) = (self.read(), name.to_ascii_lowercase());
-        let capitalized = || {
-            let (lower, real) = contents.capitalized.range((name.clone(), Box::default())..).next()?;
-            contents.services.get(real).filter(|_| *lower == name)
-        };
-        contents.services.get(name.as_str()).or_else(capitalized).cloned()
-    }
-
-    /// Returns a service's index and snapshot. An unknown service has the index of the last removal of any service.
-    #[must_use]
-    pub fn lookup(&self, name: &str) -> (i64, Option<Arc<Service>>) {
+    pub fn lookup(&self, name: &str, may_read: &dyn Fn(&str) -> bool) -> (i64, Option<Arc<Service>>) {
         let contents = self.read();
-        let service = contents.services.get(name);
-        (service.map_or(contents.removal_index, |service| service.index()), service.cloned())
+        let Some(Spellings { each, merged }) = contents.folded.get(&name.to_ascii_lowercase()) else {
+            return (contents.removal_index, None);
+        };
+        if each.iter().all(|service| may_read(service.name())) {
+            return (merged.index(), Some(Arc::clone(merged)));
+        }
+
+        let readable: Vec<_> = each.iter().filter(|service| may_read(service.name())).cloned().collect();
+        (merged.index(), Service::merged(merged.index(), &readable))
     }
 
     /// All services, sorted by name.
     #[must_use]
     pub fn services(&self) -> Vec<Arc<Service>> {
-        self.read().services.values().cloned().collect()
+        self.read().services.values().filter(|service| service.name() != NODES).cloned().collect()
     }
 
-    /// The managed instances with this ID on `node`, in any service.
+    /// The cluster's voters as [`MEMBERS_SERVICE`], unless a registered service has that name. Its index is a checksum.
     #[must_use]
-    pub fn find_instances(&self, node: &str, id: &str) -> Vec<Arc<Instance>> {
-        self.read().by_node.find(node, id, |instance| *instance.id == *id)
+    pub fn members(&self) -> Option<Arc<Service>> {
+        let contents = self.read();
+        contents.members.clone().filter(|_| !contents.folded.contains_key(MEMBERS_SERVICE))
     }
 
-    /// The managed instances on `node` that have this check.
+    pub(crate) fn set_members(&self, members: Service) {
+        self.contents.write().unwrap_or_else(PoisonError::into_inner).members = Some(Arc::new(members));
+    }
+
+    /// The revision of the last change other than one of health.
     #[must_use]
-    pub fn find_by_check(&self, node: &str, check_id: &str) -> Vec<Arc<Instance>> {
-        self.read().by_node.find(node, check_id, |instance| instance.check(check_id).is_some())
+    pub fn registration_index(&self) -> i64 {
+        self.read().registration_index
     }
 
     /// The revision of the last change to any service.
@@ -160,11 +177,11 @@ impl Catalog {
         *self.revision.borrow()
     }
 
-    /// Completes when [`Catalog::index`] exceeds `after`.
-    pub async fn changed(&self, after: i64) {
+    /// Completes when `index`, which is [`Catalog::index`] or [`Catalog::registration_index`], exceeds `after`.
+    pub async fn changed(&self, index: fn(&Self) -> i64, after: i64) {
         loop {
             let notified = self.changed.notified();
-            if self.index() > after {
+            if index(self) > after {
                 return;
             }
             notified.await;
@@ -174,13 +191,13 @@ impl Catalog {
     /// Completes when the index that [`Catalog::lookup`] gives for `name` exceeds `after`.
     pub async fn service_changed(&self, name: &str, after: i64) {
         loop {
-            let (index, service) = self.lookup(name);
+            let (index, service) = self.lookup(name, &|_| true);
             if index > after {
                 return;
             }
             let notified = service.as_ref().map_or(&self.names_changed, |service| &service.replaced).notified();
             // A change before `notified` was created would not complete it.
-            if self.lookup(name).0 == index {
+            if self.lookup(name, &|_| true).0 == index {
                 notified.await;
             }
         }
@@ -200,7 +217,7 @@ impl Catalog {
     }
 
     pub(crate) fn instance(&self, key: &InstanceKey) -> Option<Arc<Instance>> {
-        let service = self.service(&key.service)?;
+        let service = self.read().services.get(&key.service).cloned()?;
         let at = service.instances().binary_search_by(|instance| instance.suffix.cmp(&key.suffix)).ok()?;
         Some(Arc::clone(&service.instances()[at]))
     }
@@ -215,7 +232,9 @@ impl Catalog {
         let mut contents = self.contents.write().unwrap_or_else(PoisonError::into_inner);
         let former_index = contents.index;
         if former_index == 0 {
-            (contents.index, contents.removal_index) = (revision, revision);
+            contents.index = revision;
+            contents.registration_index = revision;
+            contents.removal_index = revision;
         }
         let (mut replaced, mut names_changed) = (Vec::new(), false);
         for (name, update) in updates.0 {
@@ -223,8 +242,7 @@ impl Catalog {
             let current = former.as_ref().map_or(&[][..], |service| service.instances());
             if let Some(instances) = contents.merge(current, update) {
                 names_changed |= former.is_none() || instances.is_empty();
-                contents.replace(name, index, instances);
-                replaced.extend(former);
+                replaced.extend(contents.replace(name, index, instances));
             }
         }
         let changed = contents.index != former_index;
@@ -254,6 +272,9 @@ impl Contents {
                 continue;
             }
             changed = true;
+            if !old.zip(new.as_ref()).is_some_and(|(old, new)| old.is_registered_like(new)) {
+                self.registration_index = self.registration_index.max(update.revision);
+            }
             if let Some(old) = old {
                 self.totals.remove(old);
                 self.by_node.remove(old);
@@ -268,18 +289,31 @@ impl Contents {
         changed.then_some(merged)
     }
 
-    fn replace(&mut self, name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) {
+    /// Sets the instances of a service, and returns the snapshot that its watchers wait on.
+    fn replace(&mut self, name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Option<Arc<Service>> {
         self.index = self.index.max(index);
+        let service = (!instances.is_empty()).then(|| Arc::new(Service::new(name.clone(), index, instances)));
+        match &service {
+            Some(service) => self.services.insert(name.clone(), Arc::clone(service)),
+            None => self.services.remove(&name),
+        };
+        if *name == *NODES {
+            return None;
+        }
+
         let lower = name.to_ascii_lowercase();
-        if instances.is_empty() {
+        let (mut each, former) =
+            self.folded.remove(&lower).map_or((Vec::new(), None), |former| (former.each, Some(former.merged)));
+        each.retain(|spelling| *spelling.name() != *name);
+        each.extend(service);
+        each.sort_unstable_by(|a, b| a.name().cmp(b.name()));
+
+        let index = index.max(former.as_ref().map_or(self.removal_index, |former| former.index()));
+        if let Some(merged) = Service::merged(index, &each) {
+            self.folded.insert(lower, Spellings { each, merged });
+        } else {
             self.removal_index = self.removal_index.max(index);
-            self.services.remove(&name);
-            self.capitalized.remove(&(lower, name));
-            return;
         }
-        if *lower != *name {
-            self.capitalized.insert((lower, name.clone()));
-        }
-        self.services.insert(name.clone(), Arc::new(Service::new(name, index, instances)));
+        former
     }
 }

@@ -32,9 +32,21 @@ pub struct Service {
 }
 
 impl Service {
-    pub(super) fn new(name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Self {
+    pub(crate) fn new(name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Self {
         let (tags, counts, cache, replaced) = Default::default();
         Self { name, index, instances: instances.into(), tags, counts, cache, replaced }
+    }
+
+    /// Joins the spellings of one name.
+    pub(super) fn merged(index: i64, spellings: &[Arc<Self>]) -> Option<Arc<Self>> {
+        match spellings {
+            [] => None,
+            [only] if only.index == index => Some(Arc::clone(only)),
+            [first, ..] => {
+                let instances = spellings.iter().flat_map(|service| service.instances()).cloned().collect();
+                Some(Arc::new(Self::new(first.name.clone(), index, instances)))
+            }
+        }
     }
 
     #[must_use]
@@ -48,7 +60,7 @@ impl Service {
         self.index
     }
 
-    /// The instances in any state, sorted by [`Instance::suffix`].
+    /// The instances in any state, sorted by the spelling of the service and by [`Instance::suffix`].
     #[must_use]
     pub fn instances(&self) -> &[Arc<Instance>] {
         &self.instances

@@ -7,9 +7,9 @@ use std::{
 
 use tokio::time::sleep;
 
-use super::{Leadership, slots::Slots, thresholds::Streak};
+use super::{Leadership, confirmation::Confirmation, slots::Slots, thresholds::Streak};
 use crate::{
-    Change, Check, CheckKind, Health, Instance, InstanceKey, ProbeSpec, Write,
+    Change, Check, CheckKind, Health, Instance, InstanceKey, Opinion, ProbeSpec, Question, Write,
     probe::{Guard, Outcome},
 };
 
@@ -31,6 +31,7 @@ enum Work {
     Probe(Box<ProbeSpec>),
     Expire { ttl_ms: u64 },
     Reap { after_ms: u64, transitions: u32 },
+    FollowNode(Option<Health>),
 }
 
 impl Job {
@@ -39,14 +40,23 @@ impl Job {
         let watch = match &check.kind {
             CheckKind::Probe(spec) => Some(Work::Probe(spec.clone())),
             CheckKind::Ttl { ms } => check.overdue.then_some(Work::Expire { ttl_ms: *ms }),
-            CheckKind::Record => None,
+            CheckKind::Record | CheckKind::Reported { .. } => None,
         };
-        let reap =
-            (check.status == Health::Critical && check.deregister_after_ms > 0 && instance.maintenance.is_none())
-                .then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
+        let reap = (check.status == Health::Critical && check.deregister_after_ms > 0 && instance.may_be_reaped())
+            .then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
         let create_revision = instance.create_revision;
         let job = move |work| Self { key: instance.key(), create_revision, check: check.id.clone(), work };
         watch.into_iter().chain(reap).map(job)
+    }
+
+    /// The job of an instance whose endpoint record does not reflect the health of its node.
+    pub(super) fn follow_node(instance: &Instance) -> Option<Self> {
+        (instance.published_node_health != instance.node_health()).then(|| Self {
+            key: instance.key(),
+            create_revision: instance.create_revision,
+            check: Box::default(),
+            work: Work::FollowNode(instance.node_health()),
+        })
     }
 
     pub(super) async fn run(self, leader: Rc<Leadership>, slots: Rc<Slots>) {
@@ -55,6 +65,7 @@ impl Job {
         let (delay, change) = match self.work {
             // Boxed, because most jobs only sleep.
             Work::Probe(ref spec) => return Box::pin(self.probe(&leader, &slots, spec, inherited)).await,
+            Work::FollowNode(_) => (Duration::ZERO, Change::FollowNode),
             Work::Expire { ttl_ms } => {
                 let protected = Duration::from_millis(ttl_ms) + grace;
                 (protected.saturating_sub(leader.started.elapsed()), Change::Expire { check })
@@ -65,12 +76,32 @@ impl Job {
             }
         };
         sleep(delay).await;
-        let write = Write { key: self.key, change };
+        let write = Write { key: self.key.clone(), change };
         // Once the change has taken effect, the catalog no longer yields this job.
         loop {
-            leader.write(write.clone()).await;
+            if !matches!(self.work, Work::Reap { .. }) || Box::pin(self.is_removal_confirmed(&leader)).await {
+                leader.write(write.clone()).await;
+            }
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Most programs register only once, so a removal needs more than the stored status, which may be outdated.
+    async fn is_removal_confirmed(&self, leader: &Leadership) -> bool {
+        // During an alarm, an instance's recovery may have found no space.
+        leader.handle.alarms().is_empty()
+            && matches!(self.ask_others(leader).await, Opinion::Failed | Opinion::Abstained)
+    }
+
+    async fn ask_others(&self, leader: &Leadership) -> Opinion {
+        let Some(instance) = leader.registry.catalog.instance(&self.key) else { return Opinion::Unknown };
+        let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return Opinion::Abstained };
+        let question = Question {
+            key: String::from_utf8_lossy(&self.key.registration()).into_owned(),
+            check: self.check.to_string(),
+            revision: instance.mod_revision,
+        };
+        leader.registry.ask_others(&leader.handle, &question, Duration::from_millis(spec.timeout_ms)).await
     }
 
     fn is_healthy(&self, leader: &Leadership) -> bool {
@@ -81,7 +112,7 @@ impl Job {
     async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // Another member accepted the check. This member's settings say nothing about the instance's health.
-        if let Err(reason) = guard().admit(&spec.probe) {
+        if let Err(reason) = guard().admit(&spec.probe, &spec.options) {
             return tracing::warn!(key = %self.key, reason, "cannot run health check");
         }
         let (_counted, interval) = (leader.probe_counters.begin(), Duration::from_millis(spec.interval_ms));
@@ -90,16 +121,26 @@ impl Job {
             sleep(interval.mul_f64(rand::random())).await;
         }
         let (time_limit, mut is_slow) = (Duration::from_millis(spec.timeout_ms), false);
+        let mut confirmation = Confirmation::default();
         loop {
             reachability.begin(self.is_healthy(leader));
             let probe = || {
                 let guard = guard();
-                async move { spec.probe.run(&guard, time_limit).await }
+                async move { spec.probe.run(&spec.options, &guard, time_limit).await }
             };
             let outcome = slots.run(&mut is_slow, probe).await;
             leader.probe_counters.ended(outcome == Outcome::Passed);
+            let outcome = if confirmation.is_needed(&outcome, self.is_healthy(leader), Instant::now()) {
+                let others = Box::pin(self.ask_others(leader)).await;
+                confirmation.decide(outcome, others, Instant::now())
+            } else {
+                Some(outcome)
+            };
+
             let instance = leader.registry.catalog.instance(&self.key);
-            if let Some(check) = instance.as_ref().and_then(|instance| instance.check(&self.check)) {
+            if let Some(outcome) = outcome
+                && let Some(check) = instance.as_ref().and_then(|instance| instance.check(&self.check))
+            {
                 let status = streak.record(spec, check.status, &outcome);
                 let reached = !matches!(outcome, Outcome::Unreachable(_));
                 let held = reachability.holds(reached, check.status.is_healthy(), Instant::now());

@@ -6,6 +6,7 @@
 //!   and keeps the stored statuses.
 //! - Only a change of status is written.
 
+pub(crate) mod confirmation;
 pub(crate) mod isolation;
 mod job;
 pub(crate) mod slots;
@@ -24,7 +25,7 @@ use conclave_state::error::Error;
 use conclave_storage::types::Term;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
-use crate::{Change, Registry, RegistryError, Service, Write};
+use crate::{Change, NODES, Registry, RegistryError, Service, Write};
 use isolation::Isolation;
 use job::Job;
 use slots::{Pools, Slots};
@@ -77,6 +78,7 @@ impl Leadership {
                 tracing::info!(%key, check, status = status.as_str(), reason = output, "health check changed status");
             }
             (Ok(_), Change::Expire { check }) => tracing::info!(%key, check, "TTL check missed its heartbeat"),
+            (Ok(_), Change::FollowNode) => {}
             (Ok(_), _) => tracing::info!(%key, "instance reached its time limit in the critical state"),
             (Err(RegistryError::NotFound(_) | RegistryError::Store(Error::NotLeader)), _) => {}
             (Err(error), _) => tracing::warn!(%key, %error, "cannot apply the result of a health check"),
@@ -111,7 +113,9 @@ impl ServiceJobs {
         }
         let mut former = std::mem::take(&mut self.running);
         for instance in service.instances() {
-            for job in instance.checks.iter().flat_map(|check| Job::of(instance, check)) {
+            for job in
+                instance.checks.iter().flat_map(|check| Job::of(instance, check)).chain(Job::follow_node(instance))
+            {
                 let start = || {
                     let work = job.clone().run(Rc::clone(leader), Rc::clone(&self.slots));
                     Running(tokio::task::spawn_local(work).abort_handle())
@@ -153,8 +157,10 @@ async fn lead(leader: &Rc<Leadership>) {
     while leader.is_current() {
         if catalog.index() != index {
             index = catalog.index();
-            jobs.retain(|name, _| catalog.service(name).is_some());
-            for service in catalog.services() {
+            jobs.retain(|name, _| {
+                catalog.service(name).is_some() || (**name == *NODES && catalog.node_records().is_some())
+            });
+            for service in catalog.services().into_iter().chain(catalog.node_records()) {
                 jobs.entry(service.name().into())
                     .or_insert_with(|| ServiceJobs::new(&leader.probe_pools))
                     .reconcile(leader, &service);

@@ -15,7 +15,7 @@ impl Streak {
         let reported = match outcome {
             Outcome::Passed => Health::Passing,
             Outcome::Warned(_) => Health::Warning,
-            Outcome::Failed(_) | Outcome::Unreachable(_) => Health::Critical,
+            Outcome::Failed(_) | Outcome::Unanswered(_) | Outcome::Unreachable(_) => Health::Critical,
         };
         if reported.is_healthy() {
             *self = Self { successes: self.successes.saturating_add(1), failures: 0 };

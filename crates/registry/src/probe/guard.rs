@@ -9,7 +9,7 @@ use conclave_net::{network::Network, url::Url};
 use conclave_state::{members, mvcc::ReadView};
 use tokio::net::lookup_host;
 
-use super::Probe;
+use super::{Probe, ProbeOptions};
 use crate::{Host, Options};
 
 /// An entry of `--health-checks-targets`: a network, optionally restricted to one port.
@@ -42,7 +42,7 @@ impl Targets {
 
 /// The rules for the destination of a probe.
 pub struct Guard<'a> {
-    targets: &'a [Targets],
+    pub(super) options: &'a Options,
     /// Whether loopback and link-local addresses need an entry of their own.
     strict: bool,
     cluster_hosts: Vec<Host>,
@@ -52,8 +52,8 @@ pub struct Guard<'a> {
 impl<'a> Guard<'a> {
     /// Allows exactly the listed targets. Checks under `conclave/checks/` were released with this rule.
     #[must_use]
-    pub fn listed(targets: &'a [Targets]) -> Self {
-        Self { targets, strict: false, cluster_hosts: Vec::new(), cluster_ports: Vec::new() }
+    pub(crate) fn listed(options: &'a Options) -> Self {
+        Self { options, strict: false, cluster_hosts: Vec::new(), cluster_ports: Vec::new() }
     }
 
     /// Also protects the member's machine and the cluster's own ports.
@@ -63,8 +63,7 @@ impl<'a> Guard<'a> {
     }
 
     pub(crate) fn for_cluster(options: &'a Options, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        let mut guard =
-            Self { strict: true, cluster_ports: options.own_ports.clone(), ..Self::listed(&options.targets) };
+        let mut guard = Self { strict: true, cluster_ports: options.own_ports.clone(), ..Self::listed(options) };
         for url in urls.into_iter().filter_map(|url| Url::parse(url.as_ref()).ok()) {
             guard.cluster_hosts.extend(Host::parse(&url.host));
             guard.cluster_ports.push(url.port);
@@ -73,11 +72,16 @@ impl<'a> Guard<'a> {
     }
 
     /// Rejects a probe that can be seen to be forbidden without resolving a name.
-    pub(crate) fn admit(&self, probe: &Probe) -> Result<(), String> {
-        if self.targets.is_empty() {
+    pub(crate) fn admit(&self, probe: &Probe, ProbeOptions { method, .. }: &ProbeOptions) -> Result<(), String> {
+        if self.options.targets.is_empty() {
             return Err(
                 "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check".to_owned()
             );
+        }
+        if !method.is_empty() && !self.options.methods.iter().any(|allowed| **allowed == **method) {
+            return Err(format!(
+                "an HTTP check's method must be GET or HEAD, unless --health-checks-methods lists {method}"
+            ));
         }
         match Host::parse_with_port(&probe.address()?) {
             Some((Host::Ip(ip), port)) => self.check(SocketAddr::new(ip, port)),
@@ -88,7 +92,7 @@ impl<'a> Guard<'a> {
     fn check(&self, address: SocketAddr) -> Result<(), String> {
         let ip = address.ip().to_canonical();
         let narrowest =
-            self.targets.iter().filter(|entry| entry.allow(address)).map(|entry| entry.network.bits()).max();
+            self.options.targets.iter().filter(|entry| entry.allow(address)).map(|entry| entry.network.bits()).max();
         let Some(bits) = narrowest else { return Err(format!("{address} is not among --health-checks-targets")) };
         if self.strict && (ip.is_unspecified() || ip.is_multicast()) {
             return Err(format!("{address} is not the address of one host"));

@@ -1,71 +1,200 @@
-//! The request and response of an HTTP probe. Only the status code is read, so a probe cannot relay a response.
+//! The requests of an HTTP probe. Only the status code is reported, so a probe cannot relay a response.
 
-use http::{HeaderName, HeaderValue, Uri, header};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::future::pending;
 
-use super::{Connection, Outcome};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri, header, response};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
+use tokio::time::timeout_at;
+use url::{Position, Url};
+
+use super::{Attempt, Connection, Outcome, Probe, Tls};
 use crate::model::Pairs;
 
-/// A parsed URL.
-pub(super) struct Target {
-    /// `HOST:PORT`.
-    pub(super) address: String,
-    pub(super) is_https: bool,
-    uri: Uri,
+const MAX_REDIRECTS: usize = 10;
+const MAX_HEAD_BYTES: usize = 64 << 10;
+/// The body is read and discarded, so that the application sees no reset.
+const MAX_BODY_BYTES: usize = 4 << 20;
+
+pub(super) fn parse_url(text: &str) -> Result<Url, String> {
+    // `Url` alone would drop line breaks, and guess at a missing host.
+    let is_strict = text.replace(' ', "%20").parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some());
+    let url = Url::parse(text).ok().filter(|url| is_strict && is_http(url));
+    url.ok_or_else(|| format!("{text}: not a URL of the form http://host:port/path"))
 }
 
-impl Target {
-    pub(super) fn parse(url: &str) -> Result<Self, String> {
-        let parse = || {
-            let uri: Uri = url.parse().ok()?;
-            let (is_https, default_port) = match uri.scheme_str()? {
-                "http" => (false, 80),
-                "https" => (true, 443),
-                _ => return None,
-            };
-            let (host, authority) = (uri.host()?, uri.authority()?.as_str());
-            let port = if authority.ends_with(host) { default_port } else { uri.port_u16()? };
-            Some(Self { address: format!("{host}:{}", uri.port_u16().unwrap_or(port)), is_https, uri })
+fn is_http(url: &Url) -> bool {
+    matches!(url.scheme(), "http" | "https")
+}
+
+/// Returns `HOST:PORT`.
+pub(super) fn address(url: &Url) -> String {
+    format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default())
+}
+
+pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, String> {
+    let framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::UPGRADE];
+    let mut map = HeaderMap::new();
+    for (name, value) in headers {
+        let allowed = name.parse::<HeaderName>().ok().filter(|name| !framing.contains(name));
+        let added =
+            allowed.zip(HeaderValue::from_str(value).ok()).and_then(|(name, value)| map.try_append(name, value).ok());
+        added.ok_or_else(|| format!("the header {name:?} is invalid or not allowed in a check"))?;
+    }
+    Ok(map)
+}
+
+impl Probe {
+    /// Builds an HTTP probe. Credentials in the URL become a header, because headers are never shown to readers.
+    pub(crate) fn http(url: &str, head: bool, headers: Pairs, tls: Tls) -> Self {
+        let Some(parsed) = parse_url(url).ok().filter(|url| !url.username().is_empty() || url.password().is_some())
+        else {
+            return Self::Http { url: url.into(), head, headers, tls };
         };
-        parse().ok_or_else(|| format!("{url}: not a URL of the form http://host:port/path"))
-    }
 
-    pub(super) fn has_credentials(&self) -> bool {
-        self.uri.authority().is_some_and(|authority| authority.as_str().contains('@'))
-    }
-
-    pub(super) fn request(&self, head: bool, headers: &Pairs) -> Result<String, String> {
-        let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let mut request = format!("{} {}{query} HTTP/1.1\r\n", if head { "HEAD" } else { "GET" }, self.uri.path());
-        for (name, value) in [("host", self.address.as_str()), ("user-agent", "conclave")] {
-            if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
-                request.extend([name, ": ", value, "\r\n"]);
-            }
+        let mut headers = headers.into_vec();
+        if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization")) {
+            let credentials = format!("{}:{}", parsed.username(), parsed.password().unwrap_or_default());
+            let encoded = BASE64_STANDARD.encode(percent_decode_str(&credentials).collect::<Vec<u8>>());
+            headers.push(("Authorization".into(), format!("Basic {encoded}").into()));
+            headers.sort();
         }
-        let framing = [header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::UPGRADE];
-        for (name, value) in headers {
-            let is_allowed = name.parse::<HeaderName>().is_ok_and(|name| !framing.contains(&name));
-            if !is_allowed || HeaderValue::from_str(value).is_err() {
-                return Err(format!("the header {name:?} is invalid or not allowed in a check"));
-            }
-            request.extend([&**name, ": ", &**value, "\r\n"]);
-        }
-        Ok(request + "connection: close\r\n\r\n")
+        let url = format!("{}://{}", parsed.scheme(), &parsed[Position::BeforeHost..]);
+        Self::Http { url: url.into(), head, headers: headers.into(), tls }
     }
 }
 
-pub(super) async fn exchange(mut stream: Box<dyn Connection>, request: &str) -> Result<Outcome, String> {
-    let mut start = [0; "HTTP/1.1 200".len()];
-    let exchanged = async {
-        stream.write_all(request.as_bytes()).await?;
-        stream.flush().await?;
-        stream.read_exact(&mut start).await
+/// One request in a chain of redirects.
+struct Hop<'a> {
+    url: Url,
+    method: &'a str,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+impl Hop<'_> {
+    fn request(&self) -> http::Result<Request<Full<Bytes>>> {
+        let mut request = Request::builder()
+            .method(self.method)
+            .uri(&self.url[Position::BeforePath..Position::AfterQuery])
+            .header(header::HOST, &self.url[Position::BeforeHost..Position::AfterPort])
+            .header(header::USER_AGENT, "conclave")
+            .header(header::ACCEPT, "text/plain, text/*, */*")
+            .body(Full::new(self.body.clone()))?;
+
+        let headers = request.headers_mut();
+        headers.extend(self.headers.clone());
+        headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        if matches!(self.method, "POST" | "PUT" | "PATCH") {
+            headers.insert(header::CONTENT_LENGTH, self.body.len().into());
+        }
+        Ok(request)
+    }
+
+    /// Becomes the next request, or returns `None` if the response is not a redirect that can be followed.
+    fn follow(&mut self, response: &response::Parts) -> Option<()> {
+        let location = String::from_utf8_lossy(response.headers.get(header::LOCATION)?.as_bytes());
+        let next = self.url.join(&location).ok().filter(is_http)?;
+        match response.status.as_u16() {
+            301..=303 if self.method != "HEAD" => {
+                self.method = "GET";
+                self.body.clear();
+            }
+            301..=303 | 307 | 308 => {}
+            _ => return None,
+        }
+
+        // The check's headers may hold credentials.
+        if next.host() != self.url.host() || (self.url.scheme(), next.scheme()) == ("https", "http") {
+            self.headers.clear();
+        }
+        self.url = next;
+        Some(())
+    }
+}
+
+pub(super) async fn probe(
+    attempt: &Attempt<'_>,
+    url: &str,
+    head: bool,
+    headers: &Pairs,
+    tls: Tls,
+) -> Result<(), Outcome> {
+    let options = attempt.options;
+    let machine = parse_url(url).map_err(Outcome::Failed)?;
+    let mut named = machine.clone();
+    if !options.local_name.is_empty() {
+        named.set_host(Some(&options.local_name)).map_err(|error| Outcome::Failed(error.to_string()))?;
+    }
+    let mut hop = Hop {
+        url: named.clone(),
+        method: options.method(head),
+        headers: header_map(headers).map_err(Outcome::Failed)?,
+        body: Bytes::copy_from_slice(options.body.as_bytes()),
     };
-    exchanged.await.map_err(|error| format!("invalid HTTP response: {}", error.kind()))?;
-    let status = start.strip_prefix(b"HTTP/1.").and_then(|rest| http::StatusCode::from_bytes(&rest[2..]).ok());
-    match status.ok_or("invalid HTTP response")?.as_u16() {
-        200..=299 => Ok(Outcome::Passed),
-        429 => Ok(Outcome::Warned("HTTP status 429".to_owned())),
-        status => Err(format!("HTTP status {status}")),
+
+    for _ in 0..=MAX_REDIRECTS {
+        let host = hop.url.host_str().unwrap_or_default();
+        let is_instance = hop.url.host() == named.host();
+        let dialled = if is_instance { machine.host_str().unwrap_or_default() } else { host };
+        let address = format!("{dialled}:{}", hop.url.port_or_known_default().unwrap_or_default());
+        let request = hop.request().map_err(|error| Outcome::Failed(error.to_string()))?;
+        let opened = attempt.open(&address, host, (hop.url.scheme() == "https").then_some(tls), Some("http/1.1")).await;
+        // The reason would quote the host that the target sent.
+        let elsewhere = || {
+            Outcome::Unanswered(
+                "the target of a redirect is unreachable, or not among --health-checks-targets".to_owned(),
+            )
+        };
+        let stream = opened.map_err(|outcome| if is_instance { outcome } else { elsewhere() })?;
+
+        let response = exchange(attempt, stream, request).await?;
+        match response.status {
+            status if status.is_success() => return Ok(()),
+            StatusCode::TOO_MANY_REQUESTS => return Err(Outcome::throttled()),
+            _ if !options.disable_redirects && hop.follow(&response).is_some() => {}
+            status => return Err(Outcome::Failed(format!("HTTP status {}", status.as_u16()))),
+        }
+    }
+    Err(Outcome::Failed(format!("more than {MAX_REDIRECTS} redirects")))
+}
+
+async fn exchange(
+    attempt: &Attempt<'_>,
+    stream: Box<dyn Connection>,
+    request: Request<Full<Bytes>>,
+) -> Result<response::Parts, Outcome> {
+    let invalid = |error: hyper::Error| format!("invalid HTTP response: {error}");
+    let handshake = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_buf_size(MAX_HEAD_BYTES)
+        .handshake(TokioIo::new(stream))
+        .await;
+    let (mut sender, connection) = handshake.map_err(invalid).map_err(Outcome::Unanswered)?;
+
+    let respond = async {
+        let response = attempt.in_time(async { sender.send_request(request).await.map_err(invalid) }).await?;
+        let (head, body) = response.into_parts();
+        let mut body = Limited::new(body, MAX_BODY_BYTES);
+        // The status counts even if the body is endless or breaks off.
+        while let Ok(Some(Ok(_))) = timeout_at(attempt.deadline, body.frame()).await {}
+        Ok(head)
+    };
+    let drive = async {
+        // A failure reaches the request or the body too.
+        let _ = connection.await;
+        pending().await
+    };
+    tokio::select! {
+        biased;
+        outcome = respond => outcome,
+        outcome = drive => outcome,
     }
 }

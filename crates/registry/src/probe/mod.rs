@@ -2,9 +2,11 @@
 //!
 //! # Invariants
 //!
-//! - A probe resolves its target once, and connects only to an address that the [`Guard`] permitted.
-//! - It follows no redirects, ends at its timeout, and reports no text that the target sent.
+//! - A probe resolves its target once, and connects only to an address that the [`Guard`] permitted. The same holds for
+//!   each redirect.
+//! - It ends at its timeout, and reports no text that the target sent.
 
+mod definition;
 mod guard;
 mod http;
 
@@ -24,12 +26,16 @@ use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, lookup_host},
-    time::{Instant, timeout},
+    time::{Instant, timeout_at},
 };
 use tokio_rustls::TlsConnector;
 
-use crate::{Host, model::Pairs};
+use crate::{
+    Host,
+    model::{Pairs, is_default},
+};
 
+pub use definition::Definition;
 pub use guard::{Guard, Targets};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -46,9 +52,49 @@ pub enum Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tls {
-    /// Require a certificate from a CA that the system trusts.
+    /// Require a certificate from a CA that the member trusts.
     Verify,
     SkipVerify,
+}
+
+/// The less common settings of a probe. Changing them keeps the check's status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProbeOptions {
+    /// An HTTP method other than GET and HEAD, or empty.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub method: Box<str>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub body: Box<str>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disable_redirects: bool,
+    /// The host that the check named before it was pointed at the instance's machine, such as `localhost`, or empty.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local_name: Box<str>,
+    /// The name that the target's certificate must have, if not its host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub server_name: Box<str>,
+    /// Makes a TCP probe complete a TLS handshake.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tcp_tls: Option<Tls>,
+}
+
+impl ProbeOptions {
+    pub(crate) fn method(&self, head: bool) -> &str {
+        match &*self.method {
+            "" if head => "HEAD",
+            "" => "GET",
+            other => other,
+        }
+    }
+
+    /// Whether an older leader, which ignores all options, would run a check that it would have rejected.
+    pub(crate) fn need_level_4(&self) -> bool {
+        !self.method.is_empty() || !self.body.is_empty() || !self.server_name.is_empty() || self.tcp_tls.is_some()
+    }
+
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.method.len() + self.body.len() + self.local_name.len() + self.server_name.len()
+    }
 }
 
 /// The result of a probe, with the reason unless it passed.
@@ -57,16 +103,30 @@ pub enum Outcome {
     Passed,
     Warned(String),
     Failed(String),
+    /// The connection was refused, broke or stayed silent. A firewall or this member's settings can cause that too.
+    Unanswered(String),
     /// The target's machine did not respond at all, so the fault may be this member's.
     Unreachable(String),
 }
 
 impl Outcome {
+    pub(crate) fn throttled() -> Self {
+        Self::Warned("HTTP status 429".to_owned())
+    }
+
+    /// Whether another member could get a better result.
+    #[must_use]
+    pub fn may_be_local(&self) -> bool {
+        matches!(self, Self::Unanswered(_) | Self::Unreachable(_))
+    }
+
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Passed => None,
-            Self::Warned(reason) | Self::Failed(reason) | Self::Unreachable(reason) => Some(reason),
+            Self::Warned(reason) | Self::Failed(reason) | Self::Unanswered(reason) | Self::Unreachable(reason) => {
+                Some(reason)
+            }
         }
     }
 }
@@ -100,19 +160,15 @@ impl Probe {
     /// Fails if the URL is invalid.
     pub fn address(&self) -> Result<String, String> {
         match self {
-            Self::Http { url, .. } => Ok(http::Target::parse(url)?.address),
+            Self::Http { url, .. } => Ok(http::address(&http::parse_url(url)?)),
             Self::Tcp { address } => Ok(address.to_string()),
             Self::Grpc { target, .. } => Ok(split_grpc_target(target).0.to_owned()),
         }
     }
 
     pub(crate) fn validate(&self) -> Result<(), String> {
-        if let Self::Http { url, head, headers, .. } = self {
-            let target = http::Target::parse(url)?;
-            if target.has_credentials() {
-                return Err("a check's URL must not contain credentials; use an Authorization header".to_owned());
-            }
-            target.request(*head, headers)?;
+        if let Self::Http { headers, .. } = self {
+            http::header_map(headers)?;
         }
         let address = self.address()?;
         match Host::parse_with_port(&address) {
@@ -121,35 +177,65 @@ impl Probe {
         }
     }
 
-    pub async fn run(&self, guard: &Guard<'_>, time_limit: Duration) -> Outcome {
-        let started = Instant::now();
-        let timed_out = || format!("no response within {} ms", time_limit.as_millis());
-        let address = match self.address() {
-            Ok(address) => address,
-            Err(reason) => return Outcome::Failed(reason),
-        };
-        let stream = match timeout(time_limit, connect(&address, guard)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(outcome)) => return outcome,
-            Err(_) => return Outcome::Unreachable(timed_out()),
-        };
-        let exchanged = timeout(time_limit.saturating_sub(started.elapsed()), self.exchange(&address, stream)).await;
-        exchanged.unwrap_or_else(|_| Err(timed_out())).unwrap_or_else(Outcome::Failed)
+    pub(crate) async fn run(&self, options: &ProbeOptions, guard: &Guard<'_>, time_limit: Duration) -> Outcome {
+        let attempt = Attempt { options, guard, time_limit, deadline: Instant::now() + time_limit };
+        self.exchange(&attempt).await.err().unwrap_or(Outcome::Passed)
     }
 
-    async fn exchange(&self, address: &str, stream: TcpStream) -> Result<Outcome, String> {
+    async fn exchange(&self, attempt: &Attempt<'_>) -> Result<(), Outcome> {
+        let local_name = &attempt.options.local_name;
         match self {
-            Self::Tcp { .. } => Ok(Outcome::Passed),
-            Self::Http { url, head, headers, tls } => {
-                let target = http::Target::parse(url)?;
-                let stream = secure(stream, address, target.is_https.then_some(*tls), b"http/1.1").await?;
-                http::exchange(stream, &target.request(*head, headers)?).await
-            }
+            Self::Tcp { address } => attempt.open(address, local_name, attempt.options.tcp_tls, None).await.map(drop),
+            Self::Http { url, head, headers, tls } => http::probe(attempt, url, *head, headers, *tls).await,
             Self::Grpc { target, tls } => {
+                let (address, service) = split_grpc_target(target);
                 let server = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
-                grpc(secure(stream, address, *tls, b"h2").await?, &server, split_grpc_target(target).1).await
+                let stream = attempt.open(address, local_name, *tls, Some("h2")).await?;
+                match attempt.in_time(grpc(stream, &server, service)).await? {
+                    ServingStatus::Serving => Ok(()),
+                    other => Err(Outcome::Failed(format!("gRPC health status {}", other.as_str_name()))),
+                }
             }
         }
+    }
+}
+
+/// One run of a probe.
+struct Attempt<'a> {
+    options: &'a ProbeOptions,
+    guard: &'a Guard<'a>,
+    time_limit: Duration,
+    deadline: Instant,
+}
+
+impl Attempt<'_> {
+    fn timed_out(&self) -> String {
+        format!("no response within {} ms", self.time_limit.as_millis())
+    }
+
+    async fn in_time<T>(&self, step: impl Future<Output = Result<T, String>>) -> Result<T, Outcome> {
+        timeout_at(self.deadline, step).await.unwrap_or_else(|_| Err(self.timed_out())).map_err(Outcome::Unanswered)
+    }
+
+    /// Connects to `address`, and starts TLS if `tls` is set. `host` is the target's name, if not that in the address.
+    async fn open(
+        &self,
+        address: &str,
+        host: &str,
+        tls: Option<Tls>,
+        alpn: Option<&str>,
+    ) -> Result<Box<dyn Connection>, Outcome> {
+        let connected = timeout_at(self.deadline, connect(address, self.guard)).await;
+        let stream = connected.map_err(|_| Outcome::Unreachable(self.timed_out()))??;
+        let Some(tls) = tls else { return Ok(Box::new(stream)) };
+
+        let name = match (&*self.options.server_name, host) {
+            ("", "") => address.rsplit_once(':').map_or(address, |(host, _)| host),
+            ("", name) | (name, _) => name,
+        };
+        let mut config = tls_config(tls, self.guard.options.trust.as_ref()).map_err(Outcome::Unanswered)?;
+        config.alpn_protocols = alpn.into_iter().map(Vec::from).collect();
+        self.in_time(secure(stream, name, config)).await
     }
 }
 
@@ -162,13 +248,13 @@ async fn connect(address: &str, guard: &Guard<'_>) -> Result<TcpStream, Outcome>
     let mut failure = None;
     for address in found {
         if let Err(reason) = guard.permit(address).await {
-            failure.get_or_insert(Outcome::Failed(reason));
+            failure.get_or_insert(Outcome::Unanswered(reason));
             continue;
         }
         failure = Some(match TcpStream::connect(address).await {
             Ok(stream) => return Ok(stream),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                Outcome::Failed(format!("{address}: {error}"))
+                Outcome::Unanswered(format!("{address}: {error}"))
             }
             Err(error) => Outcome::Unreachable(format!("{address}: {error}")),
         });
@@ -176,23 +262,19 @@ async fn connect(address: &str, guard: &Guard<'_>) -> Result<TcpStream, Outcome>
     Err(failure.unwrap_or_else(|| Outcome::Failed(format!("{address} has no IP address"))))
 }
 
-/// Starts TLS if `tls` is set. A probe never presents the member's certificate.
-async fn secure(
-    stream: TcpStream,
-    address: &str,
-    tls: Option<Tls>,
-    alpn: &[u8],
-) -> Result<Box<dyn Connection>, String> {
+/// A probe never presents the member's certificate.
+fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfig, String> {
     static VERIFYING: OnceLock<Result<ClientConfig, String>> = OnceLock::new();
     let build = |trust| tls::client_config(&TlsFlags::default(), &trust, None);
-    let mut config = match tls {
-        None => return Ok(Box::new(stream)),
-        Some(Tls::Verify) => VERIFYING.get_or_init(|| build(TrustPolicy::System)).clone()?,
-        Some(Tls::SkipVerify) => build(TrustPolicy::Any)?,
-    };
-    config.alpn_protocols = vec![alpn.to_vec()];
-    let name = Host::parse_with_port(address).and_then(|(host, _)| ServerName::try_from(host.to_string()).ok());
-    let name = name.ok_or_else(|| format!("{address} is not a valid TLS server name"))?;
+    match (tls, configured) {
+        (Tls::Verify, Some(config)) => Ok(config.clone()),
+        (Tls::Verify, None) => VERIFYING.get_or_init(|| build(TrustPolicy::System)).clone(),
+        (Tls::SkipVerify, _) => build(TrustPolicy::Any),
+    }
+}
+
+async fn secure(stream: TcpStream, name: &str, config: ClientConfig) -> Result<Box<dyn Connection>, String> {
+    let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned()).map_err(|_| "invalid TLS server name")?;
     match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(error) => Err(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -204,14 +286,11 @@ async fn secure(
     }
 }
 
-async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Result<Outcome, String> {
+async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Result<ServingStatus, String> {
     let (request, path) = (HealthCheckRequest { service: service.to_owned() }, "/grpc.health.v1.Health/Check");
     let response = unary::call(async { Ok(stream) }, Duration::MAX, server, "", path, &request).await;
     // The target's own message follows the colon.
     let response: HealthCheckResponse =
         response.map_err(|error| format!("gRPC call failed: {}", error.split(':').next().unwrap_or_default()))?;
-    match response.status() {
-        ServingStatus::Serving => Ok(Outcome::Passed),
-        other => Err(format!("gRPC health status {}", other.as_str_name())),
-    }
+    Ok(response.status())
 }

@@ -23,7 +23,7 @@ fn the_catalog_matches_a_model_and_wakes_only_for_changes() {
     };
     let mut cx = Context::from_waker(Waker::noop());
     for revision in 2..2_000 {
-        let (before, index, mut updates) = (of_web(&model), catalog.lookup("Web").0, Updates::default());
+        let (before, index, mut updates) = (of_web(&model), catalog.lookup("Web", &|_| true).0, Updates::default());
         let mut waiter = pin!(catalog.service_changed("Web", index));
         assert!(waiter.as_mut().poll(&mut cx).is_pending());
         for _ in 0..3 {
@@ -41,9 +41,9 @@ fn the_catalog_matches_a_model_and_wakes_only_for_changes() {
         catalog.apply(revision, updates);
 
         let (after, mut totals) = (of_web(&model), Totals::default());
-        let service = catalog.service_ignoring_case("wEB");
+        let service = catalog.lookup("wEB", &|_| true).1;
         assert_eq!(service.map(|service| service.instances().to_vec()), (!after.is_empty()).then(|| after.clone()));
-        assert!(catalog.lookup("Web").0 >= index);
+        assert!(catalog.lookup("Web", &|_| true).0 >= index);
         if !before.is_empty() || !after.is_empty() {
             assert_eq!(waiter.poll(&mut cx).is_ready(), before != after);
         }

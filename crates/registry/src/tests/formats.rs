@@ -57,7 +57,7 @@ fn invalid_registrations_name_the_cause() {
         with(pb::InstanceCheck { headers: [(name.into(), value.into())].into(), ..http("http://a") })
     };
     for (given, reason) in [
-        (request("a/b", "a", []), "service name"),
+        (request("/a", "a", []), "service name"),
         (request("web", "a\n", []), "control character"),
         (request("web", "a", [ttl(), ttl()]), "two checks"),
         (at("a:80", 80), "without a port"),
@@ -68,11 +68,9 @@ fn invalid_registrations_name_the_cause() {
         (with(pb::InstanceCheck { ttl_ms: 1_000, ..tcp("a:1") }), "only one"),
         (with(pb::InstanceCheck { ttl_ms: u64::MAX, ..ttl() }), "TTL must be"),
         (with(pb::InstanceCheck { interval_ms: 1, ..tcp("a:1") }), "interval must be"),
-        (with(pb::InstanceCheck { method: "POST".into(), ..http("http://a") }), "GET or HEAD"),
         (with(tcp("a")), "HOST:PORT"),
         (with(http("ftp://a")), "not a URL"),
         (with(http("http://a:99999")), "not a URL"),
-        (with(http("http://user:password@a")), "credentials"),
         (header("x", "a\r\nb: c"), "header"),
         (header("Content-Length", "5"), "header"),
     ] {

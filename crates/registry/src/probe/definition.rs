@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use conclave_registry::probe::{Guard, Probe, Targets, Tls};
 use serde::Deserialize;
+
+use super::{Guard, Outcome, Probe, ProbeOptions, Tls};
+use crate::Options;
 
 /// A probe definition, stored as JSON in the check's key.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct Definition {
+pub struct Definition {
     #[serde(flatten)]
     way: ProbeKind,
     #[serde(default = "second")]
@@ -34,7 +36,9 @@ fn second() -> u64 {
 const TIMES_MS: std::ops::RangeInclusive<u64> = 100..=3_600_000;
 
 impl Definition {
-    pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
+    /// # Errors
+    /// Fails if the definition is invalid.
+    pub fn parse(json: &[u8]) -> Result<Self, String> {
         let probe: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         if !TIMES_MS.contains(&probe.every_ms) || !TIMES_MS.contains(&probe.timeout_ms) {
             return Err("every_ms and timeout_ms must be from 100 to 3600000".to_owned());
@@ -43,20 +47,23 @@ impl Definition {
         Ok(probe)
     }
 
-    /// The longest time from one result to the next, unless this process is paused.
-    pub(super) fn max_round_time(&self) -> Duration {
-        Duration::from_millis(self.every_ms + self.timeout_ms)
+    /// The longest time from one result to the next, unless this process is paused. The other voters may repeat the probe.
+    pub fn max_round_time(&self) -> Duration {
+        Duration::from_millis(self.every_ms + 2 * self.timeout_ms)
     }
 
-    pub(super) fn interval(&self) -> Duration {
+    pub fn interval(&self) -> Duration {
         Duration::from_millis(self.every_ms)
     }
 
-    /// # Errors
-    /// Returns a human-readable reason if the instance is unhealthy.
-    pub(super) async fn check(&self, allowed: &[Targets]) -> Result<(), String> {
-        let outcome = self.probe().run(&Guard::listed(allowed), Duration::from_millis(self.timeout_ms)).await;
-        outcome.reason().map_or(Ok(()), |reason| Err(reason.to_owned()))
+    pub fn time_limit(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms)
+    }
+
+    pub async fn check(&self, options: &Options) -> Outcome {
+        // This guard does not protect the member's own machine, so the target must not choose the next address.
+        let probe_options = ProbeOptions { disable_redirects: true, ..ProbeOptions::default() };
+        self.probe().run(&probe_options, &Guard::listed(options), self.time_limit()).await
     }
 
     fn probe(&self) -> Probe {

@@ -1,0 +1,51 @@
+//! Lookups by node. A node exists if it has a record or an instance. The case of its name does not matter.
+
+use std::sync::Arc;
+
+use super::{Catalog, index::Term};
+use crate::{Host, Instance, InstanceKey, NODES, Service};
+
+impl Catalog {
+    /// The managed instances with this ID on `node`, in any service.
+    #[must_use]
+    pub fn find_instances(&self, node: &str, id: &str) -> Vec<Arc<Instance>> {
+        self.read().by_node.find(&Term::Id { node, id }, |one| *one.node == *node && *one.id == *id && !one.is_node())
+    }
+
+    /// The managed instances on `node` that have this check, and the node's record if that has it.
+    #[must_use]
+    pub fn find_by_check(&self, node: &str, id: &str) -> Vec<Arc<Instance>> {
+        self.read().by_node.find(&Term::Id { node, id }, |one| *one.node == *node && one.check(id).is_some())
+    }
+
+    /// The records of all nodes.
+    #[must_use]
+    pub fn node_records(&self) -> Option<Arc<Service>> {
+        self.read().services.get(NODES).cloned()
+    }
+
+    #[must_use]
+    pub fn node_record(&self, name: &str) -> Option<Arc<Instance>> {
+        self.instance(&InstanceKey::of_node(name))
+    }
+
+    /// The records of the nodes that have this address.
+    #[must_use]
+    pub fn nodes_at(&self, address: &Host) -> Vec<Arc<Instance>> {
+        self.read().by_node.find(&Term::NodeAddress(address), |one| one.is_node() && one.host == *address)
+    }
+
+    /// A node's instances and its record.
+    #[must_use]
+    pub fn on_node(&self, name: &str) -> Vec<Arc<Instance>> {
+        self.read()
+            .by_node
+            .find(&Term::Node(name.to_ascii_lowercase()), |one| one.node_name().eq_ignore_ascii_case(name))
+    }
+
+    /// Whether anything was registered under exactly this node name.
+    #[must_use]
+    pub fn has_node(&self, name: &str) -> bool {
+        self.read().by_node.candidates(&Term::Node(name.to_ascii_lowercase())).any(|one| *one.node == *name)
+    }
+}

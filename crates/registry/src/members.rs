@@ -1,0 +1,104 @@
+//! Presents the cluster's voters as a service, as Consul presents its servers. Nothing is stored for it.
+
+use std::{
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+    time::Duration,
+};
+
+use conclave_net::url::Url;
+use conclave_node::handle::Handle;
+use conclave_state::members;
+use conclave_wire::conclave::v1 as pb;
+
+use crate::{Catalog, Check, Instance, NODES, Service};
+
+pub const MEMBERS_SERVICE: &str = "consul";
+/// How often [`Catalog::members`] is brought up to date.
+pub const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A voter as this member sees it.
+#[derive(Hash)]
+pub struct Voter {
+    pub name: String,
+    /// The host and port of its first peer URL.
+    pub host: String,
+    pub port: u16,
+    pub is_connected: bool,
+}
+
+impl Voter {
+    /// The voters that have started and have a network address, sorted by name.
+    #[must_use]
+    pub fn all(handle: &Handle) -> Vec<Self> {
+        let started = members::all(&handle.read_view().view);
+        let started = started.iter().filter(|member| !member.learner && !member.name.is_empty());
+        let voters = started.filter_map(|member| {
+            let url = member.peer_urls.iter().find_map(|url| Url::parse(url).ok())?;
+            let is_local = ["localhost", "0.0.0.0"].contains(&url.host.as_str());
+            Some(Self {
+                name: member.name.clone(),
+                host: if is_local { "127.0.0.1".to_owned() } else { url.host },
+                port: url.port,
+                is_connected: member.id == handle.status().member || handle.connected_for(member.id).is_some(),
+            })
+        });
+        let mut voters: Vec<_> = voters.collect();
+        voters.sort_by(|a, b| a.name.cmp(&b.name));
+        voters
+    }
+
+    /// The node is named after the host, like that of the programs on the same machine, unless voters share the host.
+    fn instance(&self, all: &[Self]) -> Option<Arc<Instance>> {
+        let shares_host = all.iter().filter(|voter| voter.host == self.host).count() > 1;
+        let node = if shares_host { &self.name } else { &self.host };
+        let on_node = |service: &str, id: &str| {
+            let given = pb::ServiceInstance {
+                service: service.to_owned(),
+                id: id.to_owned(),
+                node: node.clone(),
+                host: self.host.clone(),
+                port: self.port.into(),
+                ..Default::default()
+            };
+            Some(Instance { create_revision: 1, mod_revision: 1, ..given.try_into().ok()? })
+        };
+
+        let (status, output) = if self.is_connected {
+            (pb::Health::Passing, "Agent alive and reachable")
+        } else {
+            (pb::Health::Critical, "Agent not live or unreachable")
+        };
+        let liveness = pb::InstanceCheck {
+            id: "serfHealth".to_owned(),
+            name: "Serf Health Status".to_owned(),
+            status: status.into(),
+            output: output.to_owned(),
+            ..Default::default()
+        };
+        let record = Instance { checks: [Check::reported(&liveness, "").ok()?].into(), ..on_node(NODES, node)? };
+        Some(Arc::new(Instance {
+            node_record: Some(Arc::new(record)),
+            meta: [("member".into(), self.name.as_str().into())].into(),
+            ..on_node(MEMBERS_SERVICE, MEMBERS_SERVICE)?
+        }))
+    }
+}
+
+pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
+    /// A new member has no name until its first entries are applied.
+    const STARTING_INTERVAL: Duration = Duration::from_millis(20);
+
+    let mut published = 0;
+    loop {
+        let voters = Voter::all(handle);
+        let checksum = (BuildHasherDefault::<DefaultHasher>::default().hash_one(&voters) >> 34).cast_signed() + 1;
+        if std::mem::replace(&mut published, checksum) != checksum {
+            let instances = voters.iter().filter_map(|voter| voter.instance(&voters)).collect();
+            catalog.set_members(Service::new(MEMBERS_SERVICE.into(), checksum, instances));
+        }
+        let is_starting =
+            members::get(&handle.read_view().view, handle.status().member).is_none_or(|own| own.name.is_empty());
+        tokio::time::sleep(if is_starting { STARTING_INTERVAL } else { MEMBERS_INTERVAL }).await;
+    }
+}

@@ -1,0 +1,127 @@
+//! Lets the other voters repeat a probe that got no answer, because the fault may be the leader's own.
+//!
+//! A question names a stored check, so it cannot make a member connect anywhere else.
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use conclave_node::handle::Handle;
+use conclave_state::{
+    members::{self, Member},
+    mvcc,
+};
+use conclave_storage::types::ClusterId;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
+
+use crate::{
+    CHECKS_PREFIX, InstanceKey, Registry,
+    probe::{Definition, Guard, Outcome},
+    store,
+};
+
+/// Each open question is a connection to every voter's peer port, which accepts only a few from one address.
+const MAX_QUESTIONS: usize = 16;
+/// The time that a question may wait for its turn, and again for the network.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug)]
+pub struct Question {
+    /// The key of a registration, or of a check under [`CHECKS_PREFIX`].
+    pub key: String,
+    /// The ID of the check in a registration.
+    pub check: String,
+    /// A revision that includes the check. A member that lags further could probe a former target.
+    pub revision: i64,
+}
+
+/// Ordered so that the least of several opinions decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Opinion {
+    Passed,
+    Warned,
+    Failed,
+    /// No member answered in time. Asking again may help.
+    Unknown,
+    /// No other member can run the check.
+    Abstained,
+}
+
+/// Carries questions to other members.
+pub trait PeerClient: Send + Sync {
+    fn ask(&self, cluster: ClusterId, member: Member, question: Question) -> Pin<Box<dyn Future<Output = Opinion>>>;
+}
+
+pub(crate) struct Opinions {
+    peers: Option<Arc<dyn PeerClient>>,
+    asking: Semaphore,
+    answering: Semaphore,
+}
+
+impl Default for Opinions {
+    fn default() -> Self {
+        Self { peers: None, asking: Semaphore::new(MAX_QUESTIONS), answering: Semaphore::new(4 * MAX_QUESTIONS) }
+    }
+}
+
+impl Registry {
+    #[must_use]
+    pub fn with_peers(mut self, peers: Arc<dyn PeerClient>) -> Self {
+        self.opinions.peers = Some(peers);
+        self
+    }
+
+    /// Returns the best result that another voter gets for a probe with this time limit. Needs a `LocalSet`.
+    pub async fn ask_others(&self, handle: &Handle, question: &Question, time_limit: Duration) -> Opinion {
+        let status = handle.status();
+        let members = members::all(&handle.read_view().view);
+        let others: Vec<_> = members.iter().filter(|member| !member.learner && member.id != status.member).collect();
+        let Some(peers) = self.opinions.peers.as_ref().filter(|_| !others.is_empty()) else {
+            return Opinion::Abstained;
+        };
+        let Ok(_turn) = timeout(PATIENCE, self.opinions.asking.acquire()).await else { return Opinion::Unknown };
+
+        let mut asked = JoinSet::new();
+        for member in others.into_iter().filter(|member| handle.connected_for(member.id).is_some()) {
+            asked.spawn_local(timeout(
+                time_limit + PATIENCE,
+                peers.ask(status.cluster, member.clone(), question.clone()),
+            ));
+        }
+        let mut best = if asked.is_empty() { Opinion::Unknown } else { Opinion::Abstained };
+        while best > Opinion::Warned
+            && let Some(answer) = asked.join_next().await
+        {
+            best = best.min(answer.ok().and_then(Result::ok).unwrap_or(Opinion::Unknown));
+        }
+        best
+    }
+
+    /// Runs a stored check once, under this member's own rules for targets.
+    pub async fn answer(&self, handle: &Handle, question: &Question) -> Opinion {
+        let Ok(_slot) = self.opinions.answering.try_acquire() else { return Opinion::Unknown };
+        if handle.read_view().position.revision.0 < question.revision {
+            return Opinion::Unknown;
+        }
+        match self.repeat_probe(handle, question).await {
+            Some(Outcome::Passed) => Opinion::Passed,
+            Some(Outcome::Warned(_)) => Opinion::Warned,
+            Some(_) => Opinion::Failed,
+            None => Opinion::Abstained,
+        }
+    }
+
+    async fn repeat_probe(&self, handle: &Handle, question: &Question) -> Option<Outcome> {
+        let key = question.key.as_bytes();
+        if key.starts_with(CHECKS_PREFIX) {
+            let definition = Definition::parse(&mvcc::get(&handle.read_view().view, key)?.value).ok()?;
+            return Some(definition.check(&self.options).await);
+        }
+
+        let instance = store::registration(&handle.read_view(), &InstanceKey::from_internal(key)?)?;
+        let spec = instance.check(&question.check)?.probe()?;
+        let guard = Guard::strict(&self.options, &handle.read_view());
+        guard.admit(&spec.probe, &spec.options).ok()?;
+        Some(spec.probe.run(&spec.options, &guard, Duration::from_millis(spec.timeout_ms)).await)
+    }
+}

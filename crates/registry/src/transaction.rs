@@ -1,0 +1,205 @@
+//! Turns an instance's next state into one transaction, which compares every key that the state was computed from.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use conclave_node::{ProposalResult, handle::Handle};
+use conclave_state::{
+    error::Error,
+    lease,
+    mvcc::{self, ReadView},
+    session::requests::{is, ops},
+    state::Reply,
+};
+use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::{
+    conclave::raft::v1::{LeaseGrant, LeaseRevoke, command::Kind},
+    etcdserverpb::{
+        self as pb,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::KeyValue,
+};
+
+use crate::{Change, Instance, InstanceKey, RegistryError, heartbeat, propose_essential, record, store, system_caller};
+
+/// Apply raises a shorter TTL to this, and a renewal reports the raised value.
+const MIN_LEASE_TTL_MS: i64 = 1_000;
+
+pub(crate) struct Transaction<'a> {
+    handle: &'a Handle,
+    view: &'a ReadView,
+    key: &'a InstanceKey,
+    max_leases: u64,
+    request: pb::TxnRequest,
+    is_essential: bool,
+    /// Leases that gain their key if the transaction commits.
+    granted: Vec<LeaseId>,
+    /// Leases that lose their key if it commits.
+    freed: Vec<LeaseId>,
+}
+
+impl<'a> Transaction<'a> {
+    /// An essential transaction commits even in a full store.
+    pub(crate) fn new(
+        handle: &'a Handle,
+        view: &'a ReadView,
+        key: &'a InstanceKey,
+        max_leases: u64,
+        is_essential: bool,
+    ) -> Self {
+        let request = pb::TxnRequest::default();
+        Self { handle, view, key, max_leases, request, is_essential, granted: Vec::new(), freed: Vec::new() }
+    }
+
+    /// Replaces `current` with `next`.
+    pub(crate) async fn store(
+        mut self,
+        change: &Change,
+        current: Option<&Instance>,
+        next: Option<&Instance>,
+    ) -> Result<Revision, RegistryError> {
+        self.set_instance(change, next)?;
+        if let Err(error) = self.set_heartbeats(change, current, next).await {
+            self.revoke_unused(&self.granted).await;
+            return Err(error.into());
+        }
+        self.commit().await
+    }
+
+    /// Takes an instance out of service with deletes alone, which need no space.
+    pub(crate) async fn withdraw(mut self, current: Option<&Instance>) -> Result<Revision, RegistryError> {
+        self.read(&self.key.registration());
+        self.set_endpoint(None);
+        self.set_heartbeats(&Change::Deregister, current, None).await?;
+        self.commit().await
+    }
+
+    /// Reads a key and requires that it is unchanged at commit.
+    fn read(&mut self, key: &Bytes) -> Option<KeyValue> {
+        let stored = mvcc::get(&self.view.view, key);
+        let revision = stored.as_ref().map_or(0, |kv| kv.mod_revision);
+        self.request.compare.push(is(key, CompareTarget::Mod, TargetUnion::ModRevision(revision)));
+        stored
+    }
+
+    /// Puts or deletes a key, unless it already has this value and lease.
+    fn set(&mut self, key: Bytes, stored: Option<KeyValue>, value: Option<Bytes>, lease: i64) {
+        let operation = match (stored, value) {
+            (None, None) => return,
+            (Some(stored), Some(value)) if stored.value == value && stored.lease == lease => return,
+            (_, Some(value)) => Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() }),
+            (Some(_), None) => Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
+        };
+        self.request.success.extend(ops([operation]));
+    }
+
+    fn set_instance(&mut self, change: &Change, next: Option<&Instance>) -> Result<(), RegistryError> {
+        let key = self.key;
+        let stored = self.read(&key.registration());
+        self.set(key.registration(), stored, next.map(store::encode), 0);
+        if !key.is_node() && !self.set_endpoint(next) && matches!(change, Change::Register { .. }) {
+            let reason = format!("the key {key} holds other data; choose another service name or instance ID");
+            return Err(RegistryError::Rejected(reason));
+        }
+        Ok(())
+    }
+
+    /// Returns false, and changes nothing, if the key holds something other than an endpoint record.
+    fn set_endpoint(&mut self, next: Option<&Instance>) -> bool {
+        let endpoint = self.key.endpoint();
+        let stored = self.read(&endpoint);
+        let is_ours = stored.as_ref().is_none_or(|kv| record::decode(self.key, &kv.value).is_some());
+        if is_ours {
+            self.set(endpoint, stored, next.filter(|next| next.health().is_healthy()).map(record::encode), 0);
+        }
+        is_ours
+    }
+
+    /// Gives each running TTL check a key on a lease, and deletes the keys of the others.
+    async fn set_heartbeats(
+        &mut self,
+        change: &Change,
+        current: Option<&Instance>,
+        next: Option<&Instance>,
+    ) -> Result<(), Error> {
+        for (id, _) in running_ttls(current).filter(|(id, _)| running_ttls(next).all(|(kept, _)| kept != *id)) {
+            let key = self.key.heartbeat(id);
+            let stored = self.read(&key);
+            self.freed.extend(stored.as_ref().map(|kv| LeaseId(kv.lease)));
+            self.set(key, stored, None, 0);
+        }
+        for (id, ttl_ms) in running_ttls(next).filter(|(id, _)| change.renews(id)) {
+            let key = self.key.heartbeat(id);
+            let stored = self.read(&key);
+            let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
+            let status = |instance: Option<&Instance>| Some(instance?.check(id)?.status);
+            let changes_status = status(current) != status(next);
+            if let Some(former) = former {
+                if self.handle.lease_renew(former).await? == Some(ttl_ms.max(MIN_LEASE_TTL_MS)) && !changes_status {
+                    continue;
+                }
+                self.freed.push(former);
+            } else if self.handle.stats().leases.load(Relaxed) >= self.max_leases {
+                return Err(Error::TooManyLeases);
+            }
+
+            let paired = former.filter(|_| changes_status).map(heartbeat::paired_lease);
+            let lease = match self.grant(paired, ttl_ms).await {
+                Err(Error::LeaseExist) => self.grant(None, ttl_ms).await?,
+                outcome => outcome?,
+            };
+            self.set(key, stored, Some(Bytes::new()), lease.0);
+        }
+        Ok(())
+    }
+
+    async fn grant(&mut self, wanted: Option<LeaseId>, ttl_ms: i64) -> Result<LeaseId, Error> {
+        let id = wanted.unwrap_or_else(|| LeaseId(rand::random_range(2..=i64::MAX)));
+        self.propose(Kind::LeaseGrant(LeaseGrant { id: id.0, ttl_ms })).await?;
+        self.granted.push(id);
+        Ok(id)
+    }
+
+    async fn propose(&self, command: Kind) -> Result<ProposalResult, Error> {
+        if self.is_essential {
+            return propose_essential(self.handle, self.view, command).await;
+        }
+        self.handle.propose_for(system_caller(self.view), command, Bytes::new()).await
+    }
+
+    async fn commit(mut self) -> Result<Revision, RegistryError> {
+        if self.request.success.is_empty() {
+            return Ok(self.view.position.revision);
+        }
+
+        let txn = Kind::Txn(std::mem::take(&mut self.request));
+        let outcome = match self.propose(txn).await {
+            Ok(result) if matches!(&result.reply, Reply::Txn(response) if response.succeeded) => Ok(result.revision),
+            Ok(_) => Err(RegistryError::Conflict),
+            // The transaction may still commit, and then needs its leases.
+            Err(error) if error.code() == Error::Timeout.code() => return Err(error.into()),
+            Err(error) => Err(error.into()),
+        };
+        self.revoke_unused(if outcome.is_ok() { &self.freed } else { &self.granted }).await;
+        outcome
+    }
+
+    async fn revoke_unused(&self, leases: &[LeaseId]) {
+        for &id in leases {
+            let view = self.handle.read_view();
+            if lease::held(&view.view, &[id], &[], 1).is_empty() {
+                let revoke = Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
+                // If this fails, the lease expires by itself.
+                let _ = self.handle.propose_for(system_caller(&view), revoke, Bytes::new()).await;
+            }
+        }
+    }
+}
+
+/// The ID and TTL of each check that needs heartbeats.
+pub(crate) fn running_ttls(instance: Option<&Instance>) -> impl Iterator<Item = (&str, i64)> {
+    let checks = instance.into_iter().flat_map(|instance| &instance.checks);
+    checks.filter_map(|check| Some((&*check.id, i64::try_from(check.running_ttl_ms()?).ok()?)))
+}
