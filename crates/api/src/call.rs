@@ -96,6 +96,10 @@ impl Call {
         Ok(call)
     }
 
+    pub(crate) fn set_registry_write(&mut self, write: conclave_registry::Write) {
+        self.metadata.registry_write = Some(Box::new(write));
+    }
+
     #[inline]
     fn open(
         api: Rc<Api>,

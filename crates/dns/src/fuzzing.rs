@@ -2,15 +2,16 @@
 
 use std::{net::Ipv4Addr, sync::LazyLock};
 
-use conclave_registry::{Catalog, Instance};
+use conclave_registry::{Catalog, Instance, NODES};
 use conclave_wire::conclave::v1 as pb;
 use hickory_proto::op::{Message, ResponseCode};
 
 use crate::{
-    Options, Transport,
-    message::{self, MAX_UDP_BYTES},
+    Options, Transport, message,
     zone::{View, Zone},
 };
+
+const MAX_UDP_BYTES: u16 = 8_192;
 
 static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
     let at = |service: &str, host: &str| pb::ServiceInstance {
@@ -34,6 +35,15 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         pb::ServiceInstance { checks: critical, ..at("down", "192.0.2.4") },
         at("Api.v1", "192.0.2.5"),
         at("named", "db.example"),
+        at("alias", "db.rack.node.conclave"),
+        at("loop", "loop.service.conclave"),
+        pb::ServiceInstance {
+            id: "DB.rack".into(),
+            node: "DB.rack".into(),
+            meta: [("os".into(), "linux".into())].into(),
+            ..at(NODES, "api.v1.service.conclave")
+        },
+        pb::ServiceInstance { weight: Some(0), ..at("api.v1", "192.0.2.7") },
         at("secret.v2", "192.0.2.6"),
     ];
     for (service, count) in [("ten", 10), ("huge", 3000)] {
@@ -45,10 +55,25 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
 /// Responds from the example zone, in which the service `secret.v2` is not readable.
 pub(crate) fn respond(request: &[u8], transport: Transport) -> Option<Vec<u8>> {
     let domain = "conclave".parse().expect("a valid domain");
-    let zone =
-        Zone::new(Options { domain, datacenter: "dc1".into(), ttl_seconds: 5, max_addresses: 8, allowed: vec![] });
-    let view = View { catalog: &CATALOG, may_read: &|name| name != "secret.v2", server: Ipv4Addr::LOCALHOST.into() };
-    Some(message::respond(request, transport, |query, capacity| zone.answer(&view, query, capacity))?.bytes)
+    let zone = Zone::new(Options {
+        domain,
+        datacenter: "dc1".into(),
+        ttl_seconds: 5,
+        max_addresses: 8,
+        max_udp_bytes: MAX_UDP_BYTES,
+        resolves_hosts: false,
+        allowed: vec![],
+    });
+    let view = View {
+        catalog: &CATALOG,
+        external: &|_| Vec::new(),
+        may_read: &|name| name != "secret.v2",
+        server: Ipv4Addr::LOCALHOST.into(),
+    };
+    Some(
+        message::respond(request, transport, MAX_UDP_BYTES, |query, capacity| zone.answer(&view, query, capacity))?
+            .bytes,
+    )
 }
 
 /// Every response is valid, fits a datagram, matches its request, and would not be answered in turn.

@@ -10,6 +10,7 @@
 //! - A service that the anonymous user may not read is indistinguishable from an unknown one.
 //! - Queries are never forwarded, and responses are never answered.
 
+mod external;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod message;
@@ -22,6 +23,7 @@ mod tests;
 mod zone;
 
 use std::{
+    cell::Cell,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -32,11 +34,16 @@ use conclave_state::{
     error::Code,
     memory::{Charge, Pool, UNCHARGED_BYTES},
 };
-use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::{
+    op::{Query, ResponseCode},
+    rr::Name,
+};
 
+use external::ExternalHosts;
 use message::Answer;
 use zone::{View, Zone};
 
+pub use external::Lookup;
 pub use message::Transport;
 pub use metrics::Metrics;
 pub use name::{Domain, is_label};
@@ -50,6 +57,10 @@ pub struct Options {
     pub ttl_seconds: u32,
     /// The most A or AAAA records in an answer.
     pub max_addresses: usize,
+    /// The largest response over UDP, if the client accepts it. At least 512.
+    pub max_udp_bytes: u16,
+    /// Whether answers include the addresses of host names outside the zone.
+    pub resolves_hosts: bool,
     /// The networks from which queries are accepted.
     pub allowed: Vec<Network>,
 }
@@ -67,13 +78,25 @@ pub struct Responder {
     gate: Gate,
     allowed: Vec<Network>,
     zone: Zone,
+    max_udp_bytes: u16,
+    external: Option<ExternalHosts>,
+    /// The lookup that the current query lacks.
+    missing: Cell<Option<Lookup>>,
     metrics: Arc<Metrics>,
 }
 
 impl Responder {
     #[must_use]
     pub fn new(gate: Gate, options: Options, metrics: Arc<Metrics>) -> Self {
-        Self { gate, allowed: options.allowed.clone(), zone: Zone::new(options), metrics }
+        Self {
+            gate,
+            allowed: options.allowed.clone(),
+            max_udp_bytes: options.max_udp_bytes,
+            external: options.resolves_hosts.then(ExternalHosts::new),
+            missing: Cell::new(None),
+            zone: Zone::new(options),
+            metrics,
+        }
     }
 
     /// Returns whether `source` may send queries.
@@ -83,10 +106,34 @@ impl Responder {
     }
 
     /// Returns the response to a message, or `None` if the message is not a request.
-    #[must_use]
-    pub fn respond(&self, request: &[u8], arrival: Arrival) -> Option<Vec<u8>> {
+    ///
+    /// # Errors
+    /// Returns a lookup that the response needs first. Pass it to [`Self::respond_after`].
+    pub fn respond(&self, request: &[u8], arrival: Arrival) -> Result<Option<Vec<u8>>, Lookup> {
+        let response = self.build(request, arrival);
+        match self.missing.take() {
+            Some(lookup) => Err(lookup),
+            None => Ok(self.count(response, arrival)),
+        }
+    }
+
+    pub async fn respond_after(&self, mut lookup: Lookup, request: &[u8], arrival: Arrival) -> Option<Vec<u8>> {
+        /// Each attempt may draw an instance with another host name.
+        const MAX_LOOKUPS: usize = 16;
+
+        let mut response = None;
+        for _ in 0..MAX_LOOKUPS {
+            lookup.finish().await;
+            response = self.build(request, arrival);
+            let Some(next) = self.missing.take() else { break };
+            lookup = next;
+        }
+        self.count(response, arrival)
+    }
+
+    fn build(&self, request: &[u8], arrival: Arrival) -> Option<message::Response> {
         let mut admitted = None;
-        let response = message::respond(request, arrival.transport, |query, capacity| {
+        let response = message::respond(request, arrival.transport, self.max_udp_bytes, |query, capacity| {
             if !self.allows(arrival.source.ip()) {
                 return Answer::error(ResponseCode::Refused);
             }
@@ -100,6 +147,10 @@ impl Responder {
             access.received(request.len());
             access.sent(response.as_ref().map_or(0, |response| response.bytes.len()));
         }
+        response
+    }
+
+    fn count(&self, response: Option<message::Response>, arrival: Arrival) -> Option<Vec<u8>> {
         self.metrics.count(arrival.transport, response.as_ref());
         response.map(|response| response.bytes)
     }
@@ -119,7 +170,11 @@ impl Responder {
     fn answer(&self, access: &Admitted, query: &Query, capacity: usize, arrival: Arrival) -> Result<Answer, Status> {
         let catalog = access.catalog().inspect_err(|status| access.end(status.code))?;
         let may_read = &|service: &str| access.principal().may_read(service);
-        let view = View { catalog, may_read, server: arrival.destination.to_canonical() };
+        let external = &|name: &Name| {
+            let known = self.external.as_ref().map_or(Ok(Vec::new()), |hosts| hosts.get(name));
+            known.map_err(|lookup| self.missing.set(Some(lookup))).unwrap_or_default()
+        };
+        let view = View { catalog, may_read, external, server: arrival.destination.to_canonical() };
 
         let answer = access.measure(|| self.zone.answer(&view, query, capacity));
         access.end(if answer.code == ResponseCode::NoError { Code::Ok } else { Code::NotFound });

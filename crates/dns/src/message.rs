@@ -10,8 +10,8 @@ use hickory_proto::{
 /// The size limit over UDP without EDNS.
 const PLAIN_UDP_BYTES: u16 = 512;
 
-/// The largest datagram that fits IPv6's minimum MTU, and so is never fragmented.
-pub(crate) const MAX_UDP_BYTES: u16 = 1232;
+/// The largest datagram that fits IPv6's minimum MTU, and so is never fragmented. Responses offer it for queries.
+const UNFRAGMENTED_BYTES: u16 = 1232;
 
 /// The size of an A record with a compressed name, which is the smallest that the zone has.
 const MIN_RECORD_BYTES: u16 = 16;
@@ -46,6 +46,7 @@ pub(crate) struct Response {
 pub(crate) fn respond(
     request: &[u8],
     transport: Transport,
+    max_udp_bytes: u16,
     answer: impl FnOnce(&Query, usize) -> Answer,
 ) -> Option<Response> {
     let Header { metadata, counts } = Header::from_bytes(request).ok()?;
@@ -57,7 +58,7 @@ pub(crate) fn respond(
         matches!(counts, HeaderCounts { queries: 0..=1, answers: 0, authorities: 0..=1, additionals: 0..=2 });
     let message = plausible.then(|| Message::from_vec(request).ok()).flatten();
     let (query, edns) = message.map_or((None, None), |mut message| (message.queries.pop(), message.edns));
-    let request = Request { metadata, query, edns, transport };
+    let request = Request { metadata, query, edns, transport, max_udp_bytes };
     let answer = match &request.query {
         _ if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) => Answer::error(ResponseCode::BADVERS),
         _ if metadata.op_code != OpCode::Query => Answer::error(ResponseCode::NotImp),
@@ -72,13 +73,16 @@ struct Request {
     query: Option<Query>,
     edns: Option<Edns>,
     transport: Transport,
+    max_udp_bytes: u16,
 }
 
 impl Request {
     fn max_bytes(&self) -> u16 {
         match self.transport {
             Transport::Tcp => u16::MAX,
-            Transport::Udp => self.edns.as_ref().map_or(0, Edns::max_payload).clamp(PLAIN_UDP_BYTES, MAX_UDP_BYTES),
+            Transport::Udp => {
+                self.edns.as_ref().map_or(0, Edns::max_payload).clamp(PLAIN_UDP_BYTES, self.max_udp_bytes)
+            }
         }
     }
 
@@ -88,7 +92,7 @@ impl Request {
         metadata.authoritative = matches!(answer.code, ResponseCode::NoError | ResponseCode::NXDomain);
         let edns = self.edns.as_ref().map(|requested| {
             let mut edns = Edns::new();
-            edns.set_max_payload(MAX_UDP_BYTES).set_dnssec_ok(requested.flags().dnssec_ok);
+            edns.set_max_payload(UNFRAGMENTED_BYTES).set_dnssec_ok(requested.flags().dnssec_ok);
             edns
         });
         let mut bytes = Vec::new();

@@ -45,6 +45,8 @@ pub(crate) enum Subject {
     Address(IpAddr),
     /// The `[TAG.]NAME` of `[TAG.]NAME.service`. Both parts may contain dots, so only the catalog can separate them.
     Service(String),
+    /// `NAME.node`.
+    Node(String),
     /// `_NAME._TAG.service` (RFC 2782).
     Underscored {
         service: String,
@@ -90,8 +92,9 @@ impl Domain {
 
 fn in_datacenter(labels: &[&str]) -> Subject {
     match labels {
-        [] | ["service" | "addr"] => Subject::Intermediate,
+        [] | ["service" | "addr" | "node"] => Subject::Intermediate,
         [hex, "addr"] => decode_address(hex).map_or(Subject::Unknown, Subject::Address),
+        [name @ .., "node"] => Subject::Node(name.join(".")),
         // As in Consul, `service` is optional in the underscored form.
         [name @ .., tag, "service"] | [name @ .., tag] if tag.starts_with('_') => {
             match name.join(".").strip_prefix('_') {

@@ -57,6 +57,9 @@ fn every_form_of_name_resolves() {
         ("huge.service.", ANY, "RFC8482 "),
         ("", NS, "ns.conclave."),
         ("ns.", A, "127.0.0.1"),
+        ("db.rack.node.dc1.", TXT, "os=linux"),
+        ("192.0.2.4.node.", A, "192.0.2.4"),
+        ("loop.service.", A, "loop.service.conclave."),
     ] {
         let response = resolve(name, kind);
         assert_eq!(data(&response.answers), [expected], "{name} {kind}");
@@ -74,8 +77,29 @@ fn srv_lists_each_healthy_endpoint_and_each_address_once() {
 
 #[test]
 fn nxdomain_is_only_for_names_with_nothing_below_them() {
-    let empty = ["", "service.", "dc1.", "addr.", "_tcp.service.", "v1.service.", "down.service.", "red.web.service."];
-    let missing = ["x.", "x.service.", "web.service.dc2.", "0.addr.", "_x._tcp.", "secret.v2.service.", "v2.service."];
+    let empty = [
+        "",
+        "rack.node.",
+        "service.",
+        "dc1.",
+        "addr.",
+        "_tcp.service.",
+        "v1.service.",
+        "down.service.",
+        "red.web.service.",
+    ];
+    let missing = [
+        "x.",
+        "192.0.2.6.node.",
+        "6.node.",
+        "__nodes._tcp.",
+        "x.service.",
+        "web.service.dc2.",
+        "0.addr.",
+        "_x._tcp.",
+        "secret.v2.service.",
+        "v2.service.",
+    ];
     let cases = (empty.map(|name| (name, A, ResponseCode::NoError)).into_iter())
         .chain([AAAA, TXT, SOA].map(|kind| ("ten.service.", kind, ResponseCode::NoError)))
         .chain(missing.map(|name| (name, A, ResponseCode::NXDomain)));
@@ -94,9 +118,13 @@ fn only_missing_answers_over_udp_set_the_truncation_bit() {
     assert!(sampled.answers.len() == 8 && !sampled.metadata.truncation, "{sampled}");
     let plain = request("huge.service.conclave.", SRV);
     let sized = |size| with_edns(plain.clone(), size, 0);
-    for (request, transport, limit) in
-        [(plain.clone(), Udp, 512), (sized(900), Udp, 900), (sized(4096), Udp, 1232), (sized(512), Tcp, 65_535)]
-    {
+    for (request, transport, limit) in [
+        (plain.clone(), Udp, 512),
+        (sized(900), Udp, 900),
+        (sized(4096), Udp, 4096),
+        (sized(65_535), Udp, 8192),
+        (sized(512), Tcp, 65_535),
+    ] {
         let (response, size) = exchange(&request, transport);
         assert!((limit - 100..=limit).contains(&size), "{size} of {limit}");
         assert_eq!(response.metadata.truncation, transport == Udp);
@@ -152,4 +180,10 @@ fn invalid_domains_are_rejected() {
     for domain in ["", ".", "a..b", "a b", "*.a", &"a".repeat(64), &"a.".repeat(100)] {
         assert!(domain.parse::<Domain>().is_err(), "{domain}");
     }
+}
+
+#[test]
+fn aliases_are_followed_within_the_zone() {
+    let chain: Vec<_> = resolve("alias.service.", A).answers.iter().map(|record| record.data.to_string()).collect();
+    assert_eq!(chain, ["db.rack.node.conclave.", "api.v1.service.conclave.", "192.0.2.5"]);
 }

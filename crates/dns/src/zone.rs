@@ -4,23 +4,27 @@ use std::{
     cell::RefCell,
     collections::{BTreeSet, HashMap},
     net::IpAddr,
+    sync::Arc,
 };
 
-use conclave_registry::Catalog;
+use conclave_registry::{Catalog, Host, Instance, MEMBERS_SERVICE, NODES, Service};
 use hickory_proto::{
     op::{Query, ResponseCode},
     rr::{
         DNSClass, Name, RData, Record, RecordType,
-        rdata::{CNAME, HINFO, NS, SOA, SRV},
+        rdata::{CNAME, HINFO, NS, SOA, SRV, TXT},
     },
 };
 
 use crate::{
     Options,
     message::Answer,
-    name::Subject,
+    name::{Subject, absolute},
     targets::{Selection, Target},
 };
+
+/// Ends a loop of instances whose addresses name each other.
+const MAX_ALIASES: usize = 8;
 
 /// The data that one query may see.
 pub(crate) struct View<'a> {
@@ -28,12 +32,29 @@ pub(crate) struct View<'a> {
     pub(crate) may_read: &'a dyn Fn(&str) -> bool,
     /// The address that received the query.
     pub(crate) server: IpAddr,
+    /// Returns the known addresses of a host outside the zone.
+    pub(crate) external: &'a dyn Fn(&Name) -> Vec<IpAddr>,
 }
 
 impl View<'_> {
     fn select<'t>(&self, service: &str, tag: Option<&'t str>) -> Option<Selection<'t>> {
-        let service = self.catalog.service_ignoring_case(service).filter(|service| (self.may_read)(service.name()))?;
-        Some(Selection { service, tag })
+        let members = || (service == MEMBERS_SERVICE).then(|| self.members())?;
+        Some(Selection { service: self.catalog.lookup(service, self.may_read).1.or_else(members)?, tag })
+    }
+
+    fn members(&self) -> Option<Arc<Service>> {
+        self.catalog.members().filter(|_| (self.may_read)(MEMBERS_SERVICE))
+    }
+
+    /// Returns the record of a node, or an instance on it. A member also has the node name of its `--name`.
+    fn node(&self, name: &str) -> Option<Arc<Instance>> {
+        let is_named = |member: &&Arc<Instance>| {
+            member.meta.iter().map(|(_, member)| member).chain([&member.node]).any(|own| own.eq_ignore_ascii_case(name))
+        };
+        let record = self.catalog.node_record(name).filter(|_| (self.may_read)(NODES));
+        record
+            .or_else(|| self.catalog.on_node(name).into_iter().find(|instance| (self.may_read)(&instance.service)))
+            .or_else(|| self.members()?.instances().iter().find(is_named).cloned())
     }
 
     /// Splits `[TAG.]NAME` so that the service name is as long as possible.
@@ -47,25 +68,51 @@ fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
     name.match_indices('.').map(|(dot, _)| (&name[..dot], &name[dot + 1..]))
 }
 
-/// The names that exist only because a service name contains dots, such as `v1` for the service `api.v1`.
-#[derive(Default)]
-struct Suffixes {
-    catalog_index: i64,
-    services: HashMap<String, Vec<String>>,
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Parent {
+    Service,
+    Node,
 }
 
-impl Suffixes {
-    fn contains(&mut self, view: &View<'_>, name: &str) -> bool {
-        let catalog_index = view.catalog.index();
-        if self.catalog_index != catalog_index {
-            *self = Self { catalog_index, ..Self::default() };
-            for service in view.catalog.services() {
-                for (_, suffix) in splits(service.name()) {
-                    self.services.entry(suffix.to_ascii_lowercase()).or_default().push(service.name().to_owned());
+/// The names that exist only because a service or node name contains dots, such as `v1` for the service `api.v1`.
+#[derive(Default)]
+struct Suffixes(HashMap<Parent, SuffixTable>);
+
+#[derive(Default)]
+struct SuffixTable {
+    registration_index: i64,
+    /// For each suffix, the services whose readers may know of it.
+    services: HashMap<String, BTreeSet<String>>,
+}
+
+impl SuffixTable {
+    fn build(catalog: &Catalog, parent: Parent) -> Self {
+        let mut table = Self { registration_index: catalog.registration_index(), ..Self::default() };
+        for service in catalog.services().into_iter().chain(catalog.node_records()) {
+            match parent {
+                Parent::Service => table.add(service.name(), &service),
+                Parent::Node => {
+                    service.instances().iter().for_each(|instance| table.add(&instance.node_name(), &service))
                 }
             }
         }
-        self.services.get(name).is_some_and(|services| services.iter().any(|service| (view.may_read)(service)))
+        table
+    }
+
+    fn add(&mut self, name: &str, service: &Service) {
+        for (_, suffix) in splits(name) {
+            self.services.entry(suffix.to_ascii_lowercase()).or_default().insert(service.name().to_owned());
+        }
+    }
+}
+
+impl Suffixes {
+    fn contains(&mut self, view: &View<'_>, parent: Parent, name: &str) -> bool {
+        let table = self.0.entry(parent).or_default();
+        if table.registration_index != view.catalog.registration_index() {
+            *table = SuffixTable::build(view.catalog, parent);
+        }
+        table.services.get(name).is_some_and(|services| services.iter().any(|service| (view.may_read)(service)))
     }
 }
 
@@ -87,11 +134,37 @@ impl Zone {
         let Some(subject) = subject.filter(|_| supported) else { return Answer::error(ResponseCode::Refused) };
         let mut answer =
             self.find(view, &subject, query, capacity).unwrap_or_else(|| Answer::error(ResponseCode::NXDomain));
+        if matches!(query.query_type, RecordType::A | RecordType::AAAA) {
+            self.follow_aliases(view, query.query_type, capacity, &mut answer.records);
+        }
         if answer.records.is_empty() {
             // Resolvers cache a negative answer for the TTL of this record (RFC 2308).
             answer.authority = Some(self.record(self.options.domain.child(&[]), self.soa(view)));
         }
         answer
+    }
+
+    /// Adds what a final CNAME record leads to, because stub resolvers do not look it up (RFC 1034, section 4.3.2).
+    fn follow_aliases(&self, view: &View<'_>, kind: RecordType, capacity: usize, records: &mut Vec<Record>) {
+        for _ in 0..MAX_ALIASES {
+            let Some(RData::CNAME(CNAME(target))) = records.last().map(|record| &record.data) else { return };
+            if records.iter().any(|record| record.name == *target) {
+                return;
+            }
+
+            let query = Query::query(target.clone(), kind);
+            let found = match self.options.domain.subject(target, &self.options.datacenter) {
+                Some(subject) => self.find(view, &subject, &query, capacity).unwrap_or_default(),
+                None => {
+                    let addresses = (view.external)(target).into_iter().map(RData::from);
+                    self.records(&query, addresses.filter(|data| data.record_type() == kind))
+                }
+            };
+            if found.records.is_empty() {
+                return;
+            }
+            records.extend(found.records);
+        }
     }
 
     /// Returns `None` if the name does not exist.
@@ -105,7 +178,11 @@ impl Zone {
             }
             Subject::Service(name) => match view.select_dotted(name) {
                 Some(selection) => self.service(&selection, query, capacity),
-                None => self.suffixes.borrow_mut().contains(view, name).then(Answer::default)?,
+                None => self.suffixes.borrow_mut().contains(view, Parent::Service, name).then(Answer::default)?,
+            },
+            Subject::Node(name) => match view.node(name) {
+                Some(on_node) => self.node(&on_node, query),
+                None => self.suffixes.borrow_mut().contains(view, Parent::Node, name).then(Answer::default)?,
             },
             Subject::Intermediate => Answer::default(),
             Subject::Unknown => return None,
@@ -116,6 +193,30 @@ impl Zone {
     fn fixed(&self, query: &Query, data: impl IntoIterator<Item = RData>) -> Answer {
         let wanted = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
         self.records(query, data.into_iter().find(wanted))
+    }
+
+    /// As in Consul, a node resolves whatever its health.
+    fn node(&self, on_node: &Instance, query: &Query) -> Answer {
+        const MAX_STRING_BYTES: usize = 255;
+
+        if query.query_type == RecordType::TXT {
+            let meta = on_node.described_node().into_iter().flat_map(|node| &node.meta);
+            let texts =
+                meta.map(
+                    |(name, value)| {
+                        if name.starts_with("rfc1035-") { value.to_string() } else { format!("{name}={value}") }
+                    },
+                );
+            let texts = texts.filter(|text| !text.is_empty());
+            return self.records(
+                query,
+                texts.map(|text| RData::TXT(TXT::from_bytes(text.as_bytes().chunks(MAX_STRING_BYTES).collect()))),
+            );
+        }
+        match on_node.node_host() {
+            Host::Ip(address) => self.fixed(query, [address.into()]),
+            Host::Name(name) => self.records(query, absolute(&name).map(|name| RData::CNAME(CNAME(name)))),
+        }
     }
 
     fn service(&self, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {

@@ -59,6 +59,9 @@ pub struct ConsulFields {
     pub address: Box<str>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub tagged_addresses: Box<[TaggedAddress]>,
+    /// No address was registered, so the instance moves with its node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uses_node_address: bool,
     /// The instance's own address is also listed under the tags that a Consul agent adds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tags_own_address: bool,

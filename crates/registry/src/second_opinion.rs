@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Each open question is a connection to every voter's peer port, which accepts only a few from one address.
-const MAX_QUESTIONS: usize = 16;
+const MAX_QUESTIONS: usize = 32;
 /// The time that a question may wait for its turn, and again for the network.
 const PATIENCE: Duration = Duration::from_secs(2);
 

@@ -53,7 +53,7 @@ impl TryFrom<pb::DeregisterRequest> for Write {
     type Error = RegistryError;
 
     fn try_from(request: pb::DeregisterRequest) -> Result<Self> {
-        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change: Change::Deregister })
+        Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change: Change::Deregister })
     }
 }
 
@@ -66,7 +66,7 @@ impl TryFrom<pb::SetCheckRequest> for Write {
             status: check_status(request.status, Health::Passing)?,
             output: truncated(&request.output),
         };
-        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+        Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change })
     }
 }
 
@@ -75,7 +75,7 @@ impl TryFrom<pb::SetMaintenanceRequest> for Write {
 
     fn try_from(request: pb::SetMaintenanceRequest) -> Result<Self> {
         let change = Change::Maintenance(request.enable.then(|| truncated(&request.reason)));
-        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+        Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change })
     }
 }
 
@@ -84,7 +84,7 @@ impl TryFrom<pb::AddCheckRequest> for Write {
 
     fn try_from(request: pb::AddCheckRequest) -> Result<Self> {
         let change = Change::AddCheck(Check::try_from(&request.check.ok_or_else(|| invalid("check is required"))?)?);
-        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+        Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change })
     }
 }
 
@@ -93,7 +93,7 @@ impl TryFrom<pb::RemoveCheckRequest> for Write {
 
     fn try_from(request: pb::RemoveCheckRequest) -> Result<Self> {
         let change = Change::RemoveCheck(text("the check ID", &request.check_id, MAX_VALUE_BYTES)?);
-        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+        Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change })
     }
 }
 
@@ -107,7 +107,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
         }
         let port = u16::try_from(given.port).map_err(|_| invalid("the port must be at most 65535"))?;
         let id = if given.id.is_empty() { host.with_port(port) } else { given.id };
-        let InstanceKey { service, suffix } = key(&given.service, &id, &given.node)?;
+        let InstanceKey { service, suffix } = InstanceKey::parse(&given.service, &id, &given.node)?;
         let weight = given.weight.unwrap_or(1);
         Ok(Self {
             service,
@@ -145,19 +145,19 @@ pub fn check_service_name(service: &str) -> Result<()> {
     Ok(())
 }
 
-fn key(service: &str, id: &str, node: &str) -> Result<InstanceKey> {
-    if service == NODES && !id.is_empty() {
-        return Ok(InstanceKey::of_node(&text("the node", id, MAX_NAME_BYTES)?));
+impl InstanceKey {
+    /// # Errors
+    /// Fails if no instance can have these names.
+    pub fn parse(service: &str, id: &str, node: &str) -> Result<Self> {
+        if service == NODES && !id.is_empty() {
+            return Ok(Self::of_node(&text("the node", id, MAX_NAME_BYTES)?));
+        }
+        check_service_name(service)?;
+        if id.is_empty() {
+            return Err(invalid("the instance ID is required"));
+        }
+        Ok(Self::new(service, &text("the instance ID", id, MAX_NAME_BYTES)?, &text("the node", node, MAX_NAME_BYTES)?))
     }
-    check_service_name(service)?;
-    if id.is_empty() {
-        return Err(invalid("the instance ID is required"));
-    }
-    Ok(InstanceKey::new(
-        service,
-        &text("the instance ID", id, MAX_NAME_BYTES)?,
-        &text("the node", node, MAX_NAME_BYTES)?,
-    ))
 }
 
 fn text(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {

@@ -185,6 +185,8 @@ pub(crate) struct Locality {
 pub(crate) struct LbEndpoint {
     #[prost(message, optional, tag = "1")]
     pub(crate) endpoint: Option<Endpoint>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) load_balancing_weight: Option<u32>,
 }
 
 /// `envoy.config.endpoint.v3.Endpoint`

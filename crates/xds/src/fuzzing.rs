@@ -14,9 +14,7 @@ pub fn requests(input: &[u8]) {
             return;
         }
         if let Some(chunks) = subscriptions.next_response(&catalog, &|_| true) {
-            assert!(
-                DiscoveryResponse::decode(&chunks.concat()[..]).is_ok_and(|response| !response.resources.is_empty())
-            );
+            assert!(DiscoveryResponse::decode(&chunks.concat()[..]).is_ok());
         }
         assert_eq!(subscriptions.handle(request), Ok(()));
         assert_eq!(subscriptions.next_response(&catalog, &|_| true), None);

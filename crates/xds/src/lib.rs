@@ -1,4 +1,4 @@
-//! Serves the service registry to proxyless gRPC clients, over the state-of-the-world variant of ADS v3.
+//! Serves the service registry to proxyless gRPC clients and Envoy, over the state-of-the-world variant of ADS v3.
 //!
 //! For `xds:///web`, a client requests the listener, the cluster and the endpoints named `web`. The first two depend
 //! only on the name, and the endpoints follow the catalog. gRPC framing and sockets are in the server.
@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! - A member without a complete catalog ends the stream and sends nothing, so clients keep their last endpoints.
+//! - A member without a leader sends what it knows, and later ends the stream, so that the client can move.
 //! - A stream has no queue. A slow client skips states, and encoded endpoints are shared between streams.
 //!
 //! References: Envoy's "xDS REST and gRPC protocol"; gRFC A27.
@@ -19,10 +20,11 @@ mod subscriptions;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conclave_api::{Admitted, Credentials, Gate, Operation, OperationKind, Principal, Protocol, Status};
+use conclave_registry::CUT_OFF_AFTER;
 use conclave_state::{
     error::{Code, Error},
     memory::{Backlog, Pool, UNCHARGED_BYTES, attach},
@@ -32,13 +34,34 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use subscriptions::Subscriptions;
 
-/// The path of the only method.
-pub const PATH: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
 /// The largest request that the transport should read.
 pub const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-/// How often an idle stream looks for new permissions. They are also checked before each response.
+/// How often an idle stream looks for new permissions and a lost leader. Permissions are also checked before each response.
 const PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+const CUT_OFF: Status = Status::new(Code::Unavailable, "conclave: this member has lost its leader; try another member");
+
+/// The gRPC methods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rpc {
+    Aggregated,
+    /// Plain EDS, whose requests need no type.
+    Endpoints,
+}
+
+impl Rpc {
+    #[must_use]
+    pub fn from_path(path: &str) -> Option<Self> {
+        match path {
+            "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources" => {
+                Some(Self::Aggregated)
+            }
+            "/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints" => Some(Self::Endpoints),
+            _ => None,
+        }
+    }
+}
 
 /// One client's stream. `R` yields its encoded requests.
 pub struct AdsStream<R> {
@@ -46,6 +69,7 @@ pub struct AdsStream<R> {
     backlog: Backlog,
     principal: Principal,
     requests: R,
+    opened: Instant,
     subscriptions: Subscriptions,
     _permit: OwnedSemaphorePermit,
 }
@@ -53,13 +77,30 @@ pub struct AdsStream<R> {
 impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
     /// # Errors
     /// Fails if the caller is not authenticated, or if the member has too many streams.
-    pub async fn open(gate: &Gate, credentials: &Credentials, backlog: Backlog, requests: R) -> Result<Self, Status> {
-        let name = "StreamAggregatedResources";
+    pub async fn open(
+        gate: &Gate,
+        rpc: Rpc,
+        credentials: &Credentials,
+        backlog: Backlog,
+        requests: R,
+    ) -> Result<Self, Status> {
+        let (name, default_type) = match rpc {
+            Rpc::Aggregated => ("StreamAggregatedResources", ""),
+            Rpc::Endpoints => ("StreamEndpoints", resources::ENDPOINTS),
+        };
         let operation = Operation { protocol: Protocol::Xds, name, kind: OperationKind::Stream, key: &"" };
         let access = gate.admit(credentials, operation).await?;
         let permit = access.watch_permit().inspect_err(|status| access.end(status.code))?;
         let principal = access.principal().clone();
-        Ok(Self { access, backlog, principal, requests, subscriptions: Subscriptions::default(), _permit: permit })
+        Ok(Self {
+            access,
+            backlog,
+            principal,
+            requests,
+            opened: Instant::now(),
+            subscriptions: Subscriptions::with_default_type(default_type),
+            _permit: permit,
+        })
     }
 
     /// Waits for the next response, and returns the chunks of its encoding. Returns `None` when the client is done.
@@ -94,6 +135,9 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             let next = || self.subscriptions.next_response(catalog, &|name| self.principal.may_read(name));
             if let Some(response) = self.access.measure(next) {
                 return Ok(Some(response));
+            }
+            if self.opened.elapsed().min(self.access.registry().staleness()) > CUT_OFF_AFTER {
+                return Err(CUT_OFF);
             }
             tokio::select! {
                 request = self.requests.next() => match request.transpose()? {

@@ -34,7 +34,11 @@ fn resource(type_url: &str, message: &impl Message) -> Bytes {
 /// A listener that routes every call to the cluster of the same name. Its routes are inline, so RDS is not needed.
 pub(crate) fn listener(name: &str) -> Bytes {
     // Instances have their own ports, so the one in `xds:///web:80` means nothing.
-    let cluster = name.split_once(':').map_or(name, |(service, _)| service).to_owned();
+    let cluster = name
+        .rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map_or(name, |(service, _)| service)
+        .to_owned();
     let route = envoy::Route {
         r#match: Some(envoy::RouteMatch { prefix: "/".to_owned() }),
         route: Some(envoy::RouteAction { cluster }),
@@ -63,7 +67,7 @@ pub(crate) fn endpoints(name: &str, service: Option<&Service>) -> Bytes {
         resource(ENDPOINTS, &assignment)
     };
     match service {
-        Some(service) => Bytes::clone(&service.cached(ENDPOINTS.as_bytes(), |service| encode(service.instances()))),
+        Some(service) => Bytes::clone(&service.cached(name.as_bytes(), |service| encode(service.instances()))),
         None => encode(&[]),
     }
 }
@@ -78,21 +82,25 @@ fn socket_address(instance: &Instance) -> Option<SocketAddr> {
 }
 
 /// gRPC's round robin uses the weights of localities and ignores those of endpoints, so each weight gets a locality.
+/// By default, Envoy does the opposite.
 fn localities(instances: &[Arc<Instance>]) -> Vec<envoy::LocalityLbEndpoints> {
     // Clients also reject an address that occurs twice.
     let serving = instances.iter().filter(|instance| instance.effective_weight() > 0);
     let by_address: BTreeMap<_, _> =
         serving.filter_map(|instance| Some((socket_address(instance)?, instance))).collect();
-    let (mut groups, mut total) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    let total: u64 = by_address.values().map(|instance| u64::from(instance.effective_weight())).sum();
+    let divisor = total.div_ceil(MAX_TOTAL_WEIGHT);
+
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (address, instance) in by_address {
         let socket_address =
             Some(envoy::SocketAddress { address: address.ip().to_string(), port_value: address.port().into() });
         let endpoint = Some(envoy::Endpoint { address: Some(envoy::Address { socket_address }) });
         let weight = u64::from(instance.effective_weight());
-        groups.entry((&instance.zone, weight)).or_default().push(envoy::LbEndpoint { endpoint });
-        total += weight;
+        let load_balancing_weight = u32::try_from(weight.div_ceil(divisor)).ok();
+        groups.entry((&instance.zone, weight)).or_default().push(envoy::LbEndpoint { endpoint, load_balancing_weight });
     }
-    let divisor = total.div_ceil(MAX_TOTAL_WEIGHT);
+
     let localities = groups.into_iter().map(|((zone, weight), lb_endpoints)| envoy::LocalityLbEndpoints {
         locality: Some(envoy::Locality { zone: zone.to_string(), sub_zone: format!("weight-{weight}") }),
         load_balancing_weight: u32::try_from((weight * lb_endpoints.len() as u64).div_ceil(divisor)).ok(),

@@ -20,7 +20,7 @@ use crate::{
     resources::{self, CLUSTER, ENDPOINTS, LISTENER},
 };
 
-const MAX_NAMES: usize = 512;
+const MAX_NAMES: usize = 2_048;
 const MAX_LOGGED_BYTES: usize = 512;
 /// Further endpoints go into the next response, because clients limit a message to 4 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
@@ -48,7 +48,8 @@ impl Fixed {
 #[derive(Default)]
 struct Sent {
     index: i64,
-    readable: bool,
+    /// The number of instances that the client may read.
+    readable: usize,
     resource: Bytes,
 }
 
@@ -56,6 +57,12 @@ struct Sent {
 pub(crate) struct Subscriptions {
     listeners: Fixed,
     clusters: Fixed,
+    /// The clusters that the client has named, once it has named any. `*` stands for all services.
+    named_clusters: Option<BTreeSet<String>>,
+    wants_all_clusters: bool,
+    /// The registration index from which the clusters of all services were listed.
+    listed_at: i64,
+    default_type: &'static str,
     endpoints: BTreeMap<String, Sent>,
     nonce: u64,
     /// Only a stream's first rejection is logged.
@@ -63,6 +70,10 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
+    pub(crate) fn with_default_type(default_type: &'static str) -> Self {
+        Self { default_type, ..Self::default() }
+    }
+
     pub(crate) fn handle(&mut self, request: Bytes) -> Result<(), Status> {
         let invalid = |reason| Status::with(Code::InvalidArgument, format!("conclave: invalid xDS request: {reason}"));
         let request = DiscoveryRequest::decode(request).map_err(|error| invalid(error.to_string()))?;
@@ -76,9 +87,9 @@ impl Subscriptions {
             tracing::warn!(reason, "xDS client rejected an update");
         }
         let names: BTreeSet<String> = request.resource_names.into_iter().collect();
-        match request.type_url.as_str() {
+        match if request.type_url.is_empty() { self.default_type } else { &request.type_url } {
             LISTENER => self.listeners.request(names),
-            CLUSTER => self.clusters.request(names),
+            CLUSTER => self.request_clusters(names),
             ENDPOINTS => {
                 self.endpoints.retain(|name, _| names.contains(name));
                 for name in names {
@@ -92,8 +103,33 @@ impl Subscriptions {
         Ok(())
     }
 
+    /// No names mean all clusters, until the client has named one.
+    fn request_clusters(&mut self, mut names: BTreeSet<String>) {
+        let is_unnamed = names.is_empty() && self.named_clusters.is_none();
+        let wants_all = is_unnamed || names.remove("*");
+        // Envoy waits for the first response, even if there are no services.
+        self.clusters.is_due |= wants_all && !self.wants_all_clusters;
+        self.wants_all_clusters = wants_all;
+        self.named_clusters = (!is_unnamed).then(|| names.clone());
+        if !wants_all {
+            self.clusters.request(names);
+        }
+    }
+
+    fn list_all_clusters(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) {
+        self.listed_at = catalog.registration_index();
+        let mut names = self.named_clusters.clone().unwrap_or_default();
+        let services = catalog.services();
+        names.extend(services.iter().map(|service| service.name()).filter(|name| may_read(name)).map(str::to_owned));
+        self.clusters.is_due |= names != self.clusters.names;
+        self.clusters.names = names;
+    }
+
     /// Returns the chunks of a response, if one is due. A service that the client may not read looks unknown.
     pub(crate) fn next_response(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
+        if self.wants_all_clusters {
+            self.list_all_clusters(catalog, may_read);
+        }
         let (type_url, mut chunks) = if let Some(listeners) = self.listeners.take_due(resources::listener) {
             (LISTENER, listeners)
         } else if let Some(clusters) = self.clusters.take_due(resources::cluster) {
@@ -111,11 +147,12 @@ impl Subscriptions {
     fn take_changed_endpoints(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
         let (mut changed, mut bytes) = (Vec::new(), 0);
         for (name, sent) in &mut self.endpoints {
-            let ((index, service), readable) = (catalog.lookup(name), may_read(name));
+            let (index, service) = catalog.lookup(name, may_read);
+            let readable = service.as_ref().map_or(0, |service| service.instances().len());
             if (index, readable) == (sent.index, sent.readable) || bytes >= RESPONSE_BYTES {
                 continue;
             }
-            let resource = resources::endpoints(name, service.as_deref().filter(|_| readable));
+            let resource = resources::endpoints(name, service.as_deref());
             if resource != sent.resource {
                 bytes += resource.len();
                 changed.push(resource.clone());
@@ -129,9 +166,12 @@ impl Subscriptions {
     pub(crate) async fn changed(&self, catalog: &Catalog) {
         let waits = self.endpoints.iter().map(|(name, sent)| Box::pin(catalog.service_changed(name, sent.index)));
         let mut waits: Vec<_> = waits.collect();
-        poll_fn(|cx| {
+        let endpoints = poll_fn(|cx| {
             if waits.iter_mut().any(|wait| wait.as_mut().poll(cx).is_ready()) { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+        });
+        tokio::select! {
+            () = endpoints => {}
+            () = catalog.changed(Catalog::registration_index, self.listed_at), if self.wants_all_clusters => {}
+        }
     }
 }

@@ -19,6 +19,10 @@ fn localities(instances: &[(&str, u32)]) -> Vec<(u32, usize)> {
     let service = Catalog::from_instances(1, instances).service("web");
     let response = DiscoveryResponse::decode(resources::endpoints("web", service.as_deref())).unwrap();
     let assignment = ClusterLoadAssignment::decode(&response.resources[0].value[..]).unwrap();
+    for group in &assignment.endpoints {
+        let sum: u32 = group.lb_endpoints.iter().filter_map(|endpoint| endpoint.load_balancing_weight).sum();
+        assert_eq!(group.load_balancing_weight, Some(sum), "Envoy and gRPC get the same weights");
+    }
     assignment.endpoints.iter().map(|group| (group.load_balancing_weight.unwrap(), group.lb_endpoints.len())).collect()
 }
 
@@ -45,5 +49,24 @@ fn only_new_names_cause_a_response() {
         let requests: [&[&str]; 5] = [&["a"], &["a"], &["a", "b"], &[], &["a"]];
         assert_eq!(requests.map(|names| exchange(type_url, names).unwrap()), expected, "{type_url}");
     }
-    assert_eq!([exchange("other", &["a"]), exchange("", &[]), exchange(CLUSTER, &["a"; 513])], [Some(0), None, None]);
+    assert_eq!([exchange("other", &["a"]), exchange("", &[]), exchange(CLUSTER, &["a"; 2_049])], [Some(0), None, None]);
+}
+
+#[test]
+fn a_request_without_names_follows_all_readable_clusters() {
+    let mut subscriptions = Subscriptions::default();
+    let request = DiscoveryRequest { type_url: CLUSTER.into(), ..Default::default() };
+    let states: [&[&str]; 4] = [&[], &["a", "b"], &["a", "b", "secret"], &["b"]];
+    let sent = states.map(|names| {
+        let instances = names.iter().map(|name| ServiceInstance {
+            service: name.to_string(),
+            host: "::1".into(),
+            ..Default::default()
+        });
+        let catalog = Catalog::from_instances(1, instances.map(|instance| instance.try_into().unwrap()));
+        subscriptions.handle(request.encode_to_vec().into()).unwrap();
+        let chunks = subscriptions.next_response(&catalog, &|name| name != "secret")?;
+        Some(DiscoveryResponse::decode(&chunks.concat()[..]).unwrap().resources.len())
+    });
+    assert_eq!(sent, [Some(0), Some(2), None, Some(1)]);
 }

@@ -10,7 +10,9 @@ use std::{
 
 use conclave_dns::{Arrival, Responder, Transport};
 use conclave_net::{connection_limits::ConnectionLimits, url::Url};
+use nix::sys::socket::{setsockopt, sockopt::Ipv6DontFrag};
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
+use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use socket2::{Domain, Socket, Type};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, Interest},
@@ -58,7 +60,9 @@ impl DnsSockets {
             udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
             udp.bind(&address.into())?;
             tracing::info!(%address, "listening for DNS queries");
-            Ok(Self { tcp, udp_state: UdpSocketState::new((&udp).into())?, udp: udp.into() })
+            let udp_state = UdpSocketState::new((&udp).into())?;
+            allow_fragments(&udp, address.is_ipv6())?;
+            Ok(Self { tcp, udp_state, udp: udp.into() })
         };
         with_udp().map_err(|error| format!("cannot listen on UDP port {} (--listen-dns): {error}", url.port))
     }
@@ -71,11 +75,30 @@ impl DnsSockets {
     }
 }
 
+/// `UdpSocketState` forbids fragments, so a response above the link's MTU could not be sent.
+fn allow_fragments(socket: &Socket, is_ipv6: bool) -> io::Result<()> {
+    sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT)?;
+    if is_ipv6 {
+        sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::WANT)?;
+        setsockopt(socket, Ipv6DontFrag, &false)?;
+    }
+    Ok(())
+}
+
+fn send((socket, state): &(UdpSocket, UdpSocketState), query: &RecvMeta, response: Option<&[u8]>) {
+    let Some(contents) = response else { return };
+    let response = Transmit { destination: query.addr, src_ip: query.dst_ip, contents, ecn: None, segment_size: None };
+    // The client retries if its response is lost.
+    let _ = state.try_send(socket.into(), &response);
+}
+
 async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Responder>) {
+    let udp = Rc::new((socket, state));
+    let (socket, state) = &*udp;
     let (mut storage, mut received) = (vec![0; BATCH * MAX_REQUEST_BYTES], [RecvMeta::default(); BATCH]);
     let mut buffers: Vec<_> = storage.chunks_mut(MAX_REQUEST_BYTES).map(IoSliceMut::new).collect();
     loop {
-        let read = || state.recv((&socket).into(), &mut buffers, &mut received);
+        let read = || state.recv(socket.into(), &mut buffers, &mut received);
         let count = match socket.async_io(Interest::READABLE, read).await {
             Ok(count) => count,
             Err(error) => {
@@ -89,11 +112,18 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
             let arrival = Arrival { transport: Transport::Udp, source: meta.addr, destination };
             // The kernel may join datagrams of equal size from one sender.
             for request in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                let Some(contents) = &responder.respond(request, arrival) else { continue };
-                let response =
-                    Transmit { destination: meta.addr, src_ip: meta.dst_ip, contents, ecn: None, segment_size: None };
-                // The client retries if its response is lost.
-                let _ = state.try_send((&socket).into(), &response);
+                match responder.respond(request, arrival) {
+                    Ok(response) => send(&udp, meta, response.as_deref()),
+                    Err(lookup) => {
+                        let udp = Rc::clone(&udp);
+                        let responder = Rc::clone(&responder);
+                        let request = request.to_vec();
+                        let meta = *meta;
+                        spawn_local(async move {
+                            send(&udp, &meta, responder.respond_after(lookup, &request, arrival).await.as_deref());
+                        });
+                    }
+                }
             }
         }
     }
@@ -130,7 +160,11 @@ async fn exchange(stream: &mut TcpStream, responder: &Responder, arrival: Arriva
     if length > request.len() {
         tokio::io::copy(&mut stream.take((length - request.len()) as u64), &mut tokio::io::sink()).await?;
     }
-    let mut response = responder.respond(&request, arrival).ok_or(io::ErrorKind::InvalidData)?;
+    let response = match responder.respond(&request, arrival) {
+        Ok(response) => response,
+        Err(lookup) => responder.respond_after(lookup, &request, arrival).await,
+    };
+    let mut response = response.ok_or(io::ErrorKind::InvalidData)?;
     let length = u16::try_from(response.len()).map_err(io::Error::other)?;
     response.splice(..0, length.to_be_bytes());
     let _charge = responder.charge(&response);

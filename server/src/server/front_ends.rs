@@ -58,8 +58,11 @@ pub(super) fn metrics(Config { front_ends, .. }: &Config) -> FrontEndMetrics {
 }
 
 pub(super) fn registry_options(config: &Config) -> Result<Options, String> {
-    let ca_file =
-        config.registry.probe_ca_file.clone().map(|path| tls::File { flag: "health-checks-ca-file".to_owned(), path });
+    let ca_file = config
+        .registry
+        .probe_ca_file
+        .clone()
+        .map(|path| tls::File { flag: "--health-checks-ca-file".to_owned(), path });
     let trust = ca_file.map(|file| tls::client_config(&tls::TlsFlags::default(), &tls::TrustPolicy::File(file), None));
     let own = [&config.listen_client, &config.listen_client_http, &config.listen_peer, &config.listen_metrics];
     Ok(Options {

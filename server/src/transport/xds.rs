@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use conclave_api::{Credentials, Gate, Status, is_grpc, ok_trailers};
 use conclave_state::error::Code;
-use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, PATH};
+use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, Rpc};
 use futures::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
@@ -15,7 +15,7 @@ use super::{Body, Incoming, Messages, codec::with_prefix, encoding, reject, reje
 
 const UNKNOWN_METHOD: Status = Status::new(
     Code::Unimplemented,
-    "conclave: this port serves only the gRPC method StreamAggregatedResources of xDS v3",
+    "conclave: this port serves only the gRPC methods StreamAggregatedResources and StreamEndpoints of xDS v3",
 );
 
 /// Handles a request to an xDS listener.
@@ -24,12 +24,10 @@ pub(crate) async fn serve(gate: Gate, request: Request<Incoming>) -> Response<Bo
     if !is_grpc(&parts.headers) {
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, &UNKNOWN_METHOD);
     }
-    if parts.uri.path() != PATH {
-        return rejection(&UNKNOWN_METHOD);
-    }
+    let Some(rpc) = Rpc::from_path(parts.uri.path()) else { return rejection(&UNKNOWN_METHOD) };
     let requests = Messages::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), true);
     let backlog = parts.extensions.get().cloned().unwrap_or_default();
-    match AdsStream::open(&gate, &Credentials::from_request(&parts), backlog, requests).await {
+    match AdsStream::open(&gate, rpc, &Credentials::from_request(&parts), backlog, requests).await {
         Ok(ads) => {
             let frames =
                 stream::unfold(Some(ads), |ads| async { Some(next_frames(ads?).await) }).flat_map(stream::iter);

@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use conclave_node::handle::Handle;
-use conclave_registry::{Catalog, Registry};
+use conclave_registry::{Catalog, Change, Instance, Registry, Write};
 use conclave_state::{
     error::{Code, Error},
     memory::{Budget, Exhausted, Pool},
 };
+use conclave_wire::conclave::v1 as pb;
 use futures::StreamExt;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
@@ -100,7 +101,7 @@ impl Admitted {
         method: Method,
         request: &impl Message,
     ) -> Result<R, Status> {
-        let mut parts = self.start_call(who, method, request).await?;
+        let mut parts = self.start_call(who, method, codec::encode(request), None).await?;
         let mut message = BytesMut::new();
         let mut charge = self.memory().empty(Pool::Replies);
         while let Some(part) = parts.next().await {
@@ -119,21 +120,47 @@ impl Admitted {
         codec::decode(message.freeze())
     }
 
-    /// Calls a method that makes the request's change. That call stands for the request in the audit log.
+    /// Changes an instance through the Registry service. That call stands for the request in the audit log.
     ///
     /// # Errors
     /// Returns the status of the call.
-    pub async fn write(&self, who: &Principal, method: Method, request: &impl Message) -> Result<(), Status> {
-        let result = self.start_call(who, method, request).await.map(drop);
+    pub async fn write(&self, who: &Principal, instance: &Instance, change: Change) -> Result<(), Status> {
+        let method = match change {
+            Change::Register { .. } => Method::RegistryRegister,
+            Change::Deregister => Method::RegistryDeregister,
+            Change::Maintenance(_) => Method::RegistrySetMaintenance,
+            Change::AddCheck(_) => Method::RegistryAddCheck,
+            Change::RemoveCheck(_) => Method::RegistryRemoveCheck,
+            _ => Method::RegistrySetCheck,
+        };
+        let [service, id, node] = [&instance.service, &instance.id, &instance.node].map(|text| text.to_string());
+        let names = if method == Method::RegistryRegister {
+            let instance =
+                pb::ServiceInstance { service, id, node, host: instance.host.to_string(), ..Default::default() };
+            codec::encode(&pb::RegisterRequest { instance: Some(instance), ..Default::default() })
+        } else {
+            codec::encode(&pb::DeregisterRequest { service, id, node })
+        };
+
+        let result = self.start_call(who, method, names, Some(Write { key: instance.key(), change })).await.map(drop);
         self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
         result
     }
 
-    async fn start_call(&self, who: &Principal, method: Method, request: &impl Message) -> Result<Responses, Status> {
+    async fn start_call(
+        &self,
+        who: &Principal,
+        method: Method,
+        message: Bytes,
+        write: Option<Write>,
+    ) -> Result<Responses, Status> {
         let is_sign_of_life = self.kind == OperationKind::SignOfLife;
         let mut call =
             Call::nested(Rc::clone(&self.api), method, &self.ticket, who.caller().cloned(), is_sign_of_life)?;
-        match call.unary(codec::encode(request)).await {
+        if let Some(write) = write {
+            call.set_registry_write(write);
+        }
+        match call.unary(message).await {
             // etcd's code for this error is `Unknown`.
             Err(status) if status == Error::RequestTooManyRequests.into() => {
                 Err(Status::new(Code::ResourceExhausted, Error::RequestTooManyRequests.text()))

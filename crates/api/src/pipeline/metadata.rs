@@ -47,6 +47,8 @@ pub(crate) struct Metadata {
     pub(crate) is_nested: bool,
     /// No rate and no share of the writes limits the call.
     pub(crate) is_sign_of_life: bool,
+    /// The change that another front end has validated. The call's message then only names the instance.
+    pub(crate) registry_write: Option<Box<conclave_registry::Write>>,
     /// The call concerns services, so the permission on all services applies.
     pub(crate) is_for_services: bool,
     /// For a Watch call, the connection's watcher count.

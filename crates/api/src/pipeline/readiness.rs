@@ -31,7 +31,11 @@ impl Api {
     /// Fails at once if the member must not answer from its state.
     pub(crate) fn check_ready(&self) -> Result<(), Status> {
         let gate = self.handle.readiness();
-        let obstacle = if gate.is_open() { None } else { gate.get().obstacle() };
+        let obstacle = if gate.is_open() || self.registry.serves_without_leader(&self.handle) {
+            None
+        } else {
+            gate.get().obstacle()
+        };
         obstacle.map_or(Ok(()), |reason| Err(unavailable(reason)))
     }
 

@@ -1,7 +1,7 @@
 //! `conclave.v1.Registry`: authorizes calls and passes them to `conclave-registry`.
 
 use bytes::Bytes;
-use conclave_registry::{Health, RegistryError, Write, check_service_name, service_prefix};
+use conclave_registry::{Health, Instance, InstanceKey, RegistryError, Write, check_service_name, service_prefix};
 use conclave_state::{
     error::Code,
     mvcc::ReadView,
@@ -38,8 +38,18 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
     codec::decode(message)
 }
 
+/// The instance that a request changes. All requests but a registration start with the same three fields.
+pub(crate) fn instance_of(method: Method, message: Bytes) -> Result<InstanceKey, Status> {
+    if method == Method::RegistryRegister {
+        let instance = decode::<pb::RegisterRequest>(message)?.instance.unwrap_or_default();
+        return Ok(Instance::try_from(instance)?.key());
+    }
+    let named: pb::DeregisterRequest = decode(message)?;
+    Ok(InstanceKey::parse(&named.service, &named.id, &named.node)?)
+}
+
 /// Decodes and validates the request of a method that changes an instance.
-pub(crate) fn parse_write(method: Method, message: Bytes) -> Result<Write, Status> {
+fn parse_write(method: Method, message: Bytes) -> Result<Write, Status> {
     let write = match method {
         Method::RegistryRegister => Write::try_from(decode::<pb::RegisterRequest>(message)?),
         Method::RegistryDeregister => Write::try_from(decode::<pb::DeregisterRequest>(message)?),
@@ -60,9 +70,12 @@ pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Me
     }
 }
 
-async fn write(api: &Api, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata) -> Result<Bytes, Status> {
     let _portion = metadata.portion(api, message.len())?;
-    let write = parse_write(method, message)?;
+    let write = match metadata.registry_write.take() {
+        Some(write) => *write,
+        None => parse_write(method, message)?,
+    };
     let endpoints = PutRequest { key: service_prefix(&write.key.service), ..Default::default() };
     let needed = Request::PutBelow(&endpoints);
     let metadata = api.begin(metadata, &needed).await?;
@@ -124,7 +137,7 @@ async fn list_instances(
             response.next_page_token = instance.suffix.to_string();
             break;
         }
-        let instance = pb::ServiceInstance::from(&**instance);
+        let instance = pb::ServiceInstance::from(&*api.registry.with_latest_notes(instance));
         bytes += instance.encoded_len();
         response.instances.push(instance);
     }

@@ -184,7 +184,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::RegistryListInstances => {
             vec![("service", Value::Text(registry::decode::<ListInstancesRequest>(m)?.service))]
         }
-        _ if method.is_registry() => vec![("instance", Value::Text(registry::parse_write(method, m)?.key.to_string()))],
+        _ if method.is_registry() => vec![("instance", Value::Text(registry::instance_of(method, m)?.to_string()))],
         // The remaining methods apply to the whole member or cluster.
         _ => Vec::new(),
     })
