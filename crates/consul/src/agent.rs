@@ -4,19 +4,18 @@ use std::sync::Arc;
 
 use conclave_api::Principal;
 use conclave_registry::{Catalog, Health, Instance};
-use http::StatusCode;
-use serde_json::{Value, json};
+use http::{HeaderValue, StatusCode};
+use serde_json::json;
 
 use crate::{
     Consul,
     caller::Caller,
-    json::{AgentHealth, Array, Check, Object, Service, node_id},
+    catalog::Query,
+    json::{AgentHealth, Array, Check, Object, Service},
     params::Params,
     reply::{self, Reply},
+    sieve::Sieve,
 };
-
-/// The release whose replies the tests compare with ours. Some clients choose features by this version.
-const CONSUL_VERSION: &str = "1.7.3";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgentRoute {
@@ -28,14 +27,23 @@ pub(crate) enum AgentRoute {
 }
 
 impl AgentRoute {
-    fn select(self, catalog: &Catalog, node: &str, argument: &str) -> Vec<Arc<Instance>> {
-        let services = match self {
-            Self::Service | Self::HealthById => return catalog.find_instances(node, argument),
-            Self::HealthByName => catalog.service_ignoring_case(argument).into_iter().collect(),
-            Self::Services | Self::Checks => catalog.services(),
+    fn select(self, catalog: &Catalog, caller: &Caller, argument: &str, principal: &Principal) -> Vec<Arc<Instance>> {
+        let node = caller.node();
+        let mut found = match self {
+            Self::Service | Self::HealthById => catalog.find_instances(node, argument),
+            _ if node.is_empty() => {
+                catalog.services().iter().flat_map(|service| service.instances()).cloned().collect()
+            }
+            _ => catalog.on_node(node),
         };
-        let instances = services.iter().flat_map(|service| service.instances());
-        instances.filter(|instance| instance.managed && *instance.node == *node).cloned().collect()
+        found.retain(|instance| instance.managed && !instance.is_node() && *instance.node == *node);
+        match self {
+            Self::HealthByName => found.retain(|instance| instance.service.eq_ignore_ascii_case(argument)),
+            Self::Checks => found.extend(catalog.node_record(&caller.host)),
+            Self::Services | Self::Service | Self::HealthById => {}
+        }
+        found.retain(|instance| principal.may_read(&instance.service));
+        found
     }
 }
 
@@ -45,33 +53,82 @@ impl Consul {
         route: AgentRoute,
         argument: &str,
         params: &Params,
-        caller: &Caller,
-        principal: &Principal,
+        caller: Caller,
+        principal: Principal,
     ) -> Reply {
-        let catalog = if params.stale { self.access.catalog()? } else { self.access.linearizable().await? };
-        let (index, mut found) = (catalog.index(), route.select(catalog, caller.node(), argument));
-        found.retain(|instance| principal.may_read(&instance.service));
-        if found.is_empty() && matches!(route, AgentRoute::Service | AgentRoute::HealthById) {
-            return Err(caller.unknown("service", argument));
+        let query = self.start_catalog_query(params).await?;
+        let caller = caller.identify(Some(query.catalog));
+        if route == AgentRoute::Service {
+            return self.agent_service(&query, argument, &params.hash, &caller, principal).await;
         }
-        let worst = found.iter().map(|instance| instance.health()).max();
-        let body = self.access.json_reply(move |out| {
-            let mut found = found.iter().map(Arc::as_ref);
-            match route {
-                AgentRoute::Services => {
-                    out.encode(&Object(found.map(|instance| (&instance.id, Service::of(instance)))))
-                }
-                AgentRoute::Service => out.encode(&found.next().map(Service::of)),
-                AgentRoute::Checks => {
-                    out.encode(&Object(found.flat_map(Check::all).map(|check| (check.id.clone(), check))))
-                }
-                AgentRoute::HealthById => out.encode(&found.next().map(AgentHealth::of)),
-                AgentRoute::HealthByName => out.encode(&Array(found.map(AgentHealth::of))),
+
+        let index = query.catalog.index();
+        let found = route.select(query.catalog, &caller, argument, &principal);
+        let found: Vec<_> = found.iter().map(|instance| self.access.registry().with_latest_notes(instance)).collect();
+        if matches!(route, AgentRoute::HealthById | AgentRoute::HealthByName) {
+            return self.agent_health(route, found, params).await;
+        }
+
+        let body = self.sieved(Sieve::parse(&params.expression)?, move |out, sieve| {
+            let found = found.iter().map(Arc::as_ref);
+            if route == AgentRoute::Services {
+                let services = found.map(Service::of).filter(|service| sieve.keeps(service));
+                out.encode(&Object(services.map(|service| (service.id, service))));
+            } else {
+                let checks = found.flat_map(Check::all).filter(|check| sieve.keeps(check));
+                out.encode(&Object(checks.map(|check| (check.id.clone(), check))));
             }
         });
-        if !matches!(route, AgentRoute::HealthById | AgentRoute::HealthByName) {
-            return Ok(self.indexed(body.await?, index));
+        Ok(self.indexed(body.await?, index))
+    }
+
+    /// Blocks while the instance has the hash `seen`.
+    async fn agent_service(
+        &self,
+        query: &Query<'_>,
+        id: &str,
+        seen: &str,
+        caller: &Caller,
+        mut principal: Principal,
+    ) -> Reply {
+        let catalog = query.catalog;
+        let find =
+            |principal: &Principal| AgentRoute::Service.select(catalog, caller, id, principal).into_iter().next();
+        let unchanged = || {
+            let index = catalog.index();
+            let instance = find(&principal)?;
+            (Service::hashed(&instance).content_hash? == seen).then_some((instance, index))
+        };
+        if unchanged().is_some() {
+            let changed = async {
+                while let Some((instance, index)) = unchanged() {
+                    catalog.service_changed(&instance.service, index).await;
+                }
+            };
+            let refreshed = query.block(changed, &principal).await?;
+            principal = refreshed;
         }
+
+        let instance = find(&principal).ok_or_else(|| caller.unknown("service", id))?;
+        let hash = Service::hashed(&instance).content_hash.and_then(|hash| HeaderValue::try_from(hash).ok());
+        let body = self.access.json_reply(move |out| out.encode(&Service::hashed(&instance))).await?;
+        let mut response = self.indexed(body, catalog.index());
+        if let Some(hash) = hash {
+            response.headers_mut().insert("x-consul-contenthash", hash);
+        }
+        Ok(response)
+    }
+
+    async fn agent_health(&self, route: AgentRoute, found: Vec<Arc<Instance>>, params: &Params) -> Reply {
+        let worst = found.iter().map(|instance| instance.health()).max();
+        let body = self.access.json_reply(move |out| match (route, found.first()) {
+            (AgentRoute::HealthById, Some(instance)) => out.encode(&AgentHealth::of(instance)),
+            (AgentRoute::HealthById, None) => {
+                out.encode(&json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null }))
+            }
+            _ => out.encode(&Array(found.iter().map(|instance| AgentHealth::of(instance)))),
+        });
+
         let mut response = if params.as_text {
             reply::text(worst.unwrap_or(Health::Critical).as_str())
         } else {
@@ -84,25 +141,5 @@ impl Consul {
             Some(Health::Critical | Health::Maintenance) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Ok(response)
-    }
-
-    /// The reply of `agent/self`. The Go client requires every top-level value to be an object.
-    pub(crate) fn identity(&self, Caller { host, .. }: &Caller) -> Value {
-        const ALIVE: u8 = 1;
-        let datacenter = &self.options.datacenter;
-        json!({
-            "Config": {
-                "Datacenter": datacenter,
-                "PrimaryDatacenter": datacenter,
-                "NodeName": host,
-                "NodeID": node_id(host),
-                "Server": false,
-                "Version": CONSUL_VERSION,
-            },
-            "DebugConfig": {},
-            "Member": { "Name": host, "Addr": host, "Port": 0, "Tags": { "dc": datacenter }, "Status": ALIVE },
-            "Meta": { "conclave-version": env!("CARGO_PKG_VERSION") },
-            "Stats": {},
-        })
     }
 }

@@ -6,12 +6,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::{JsonReply, Status};
+use conclave_api::JsonReply;
 use conclave_registry::Service;
-use conclave_state::memory::{Budget, Charge, Pool, attach};
+use conclave_state::memory::{Budget, Charge, Exhausted, Pool, attach};
 use quick_cache::{Weighter, unsync::Cache};
 
-use crate::listing::{Filter, ServiceView};
+use crate::{
+    listing::{Filter, ServiceView},
+    sieve::Sieve,
+};
 
 const CAPACITY_BYTES: u64 = 16 << 20;
 const EXPECTED_ENTRIES: usize = 1024;
@@ -39,7 +42,8 @@ struct BySize;
 
 impl Weighter<Key, Entry> for BySize {
     fn weight(&self, key: &Key, entry: &Entry) -> u64 {
-        let tags: usize = key.filter.tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
+        let tags: usize =
+            key.filter.tags.iter().chain(&key.filter.node_meta).map(|tag| size_of::<String>() + tag.len()).sum();
         (OVERHEAD_BYTES + tags + entry.body.len()) as u64
     }
 }
@@ -61,7 +65,7 @@ impl ReplyCache {
         view: ServiceView,
         filter: &Filter,
         datacenter: &str,
-    ) -> Result<Bytes, Status> {
+    ) -> Result<Bytes, Exhausted> {
         let key = Key { service: service.name().to_owned(), view, filter: filter.clone() };
         let (mut entries, snapshot) = (self.entries.borrow_mut(), Arc::downgrade(service));
         if let Some(entry) = entries.get(&key).filter(|entry| entry.snapshot.ptr_eq(&snapshot)) {
@@ -71,7 +75,8 @@ impl ReplyCache {
             entry.charge.replace(Arc::downgrade(&charge));
             return Ok(attach(entry.body.clone(), charge));
         }
-        let (body, charge) = JsonReply::build(&self.memory, |out| view.write(out, service, filter, datacenter))?;
+        let (body, charge) =
+            JsonReply::build(&self.memory, |out| view.write(out, service, filter, &Sieve::default(), datacenter))?;
         let charge = Arc::new(charge);
         entries.insert(key, Entry { snapshot, body: body.clone(), charge: Arc::downgrade(&charge).into() });
         Ok(attach(body, charge))

@@ -1,27 +1,26 @@
 //! Catalog and health queries: consistency, blocking and permissions.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_api::Principal;
-use conclave_registry::{Catalog, Service};
-use http::{HeaderValue, Response, StatusCode};
-use tokio::time::{Instant, timeout};
+use conclave_registry::{Catalog, MEMBERS_INTERVAL, MEMBERS_SERVICE, Service, service_prefix};
+use http::StatusCode;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     Consul,
-    listing::{List, ServiceView},
+    listing::{List, Listing, ServiceView},
     params::Params,
-    reply::{self, Error, Reply},
+    reply::{Error, Reply},
+    sieve::Sieve,
 };
 
-/// How often a query for an unknown service looks for one whose name differs only in case.
-const OTHER_CASE_INTERVAL: Duration = Duration::from_secs(1);
-
 /// A query that has started. It may block before it reads the catalog.
-struct Query<'a> {
+pub(crate) struct Query<'a> {
     consul: &'a Consul,
-    catalog: &'a Catalog,
+    params: &'a Params,
+    pub(crate) catalog: &'a Catalog,
     /// The index that the client has seen, or 0.
     seen: i64,
     deadline: Instant,
@@ -35,18 +34,31 @@ impl Consul {
         params: &Params,
         mut principal: Principal,
     ) -> Reply {
-        let query = self.start(params).await?;
+        let sieve = Sieve::parse(&params.expression)?;
+        let query = self.start_catalog_query(params).await?;
         let (index, _) = readable(query.catalog, name, &principal)?;
-        if index <= query.seen {
-            principal = query.block(service_changed(query.catalog, name, query.seen), &principal).await?;
+        if members(query.catalog, name).is_some() {
+            if index == params.index {
+                principal = Box::pin(query.block(members_changed(query.catalog, index), &principal)).await?;
+            }
+        } else if index <= query.seen {
+            principal = query.block(query.catalog.service_changed(name, query.seen), &principal).await?;
         }
-        let floor = query.index_floor();
+
         let (index, service) = readable(query.catalog, name, &principal)?;
-        let body = match service.filter(|_| !params.node_meta) {
-            Some(service) => self.cache.get(&service, view, &params.filter, &self.options.datacenter)?,
+        let datacenter = &self.options.datacenter;
+        let body = match service {
             None => Bytes::from_static(b"[]"),
+            Some(service) if sieve.keeps_all() => {
+                self.access.retry_for_memory(|| self.cache.get(&service, view, &params.filter, datacenter)).await?
+            }
+            Some(service) => {
+                let filter = params.filter.clone();
+                let datacenter = datacenter.clone();
+                self.sieved(sieve, move |out, sieve| view.write(out, &service, &filter, sieve, &datacenter)).await?
+            }
         };
-        Ok(self.indexed(body, index.max(floor)))
+        Ok(self.indexed(body, index))
     }
 
     pub(crate) async fn query_list(
@@ -56,99 +68,94 @@ impl Consul {
         params: &Params,
         mut principal: Principal,
     ) -> Reply {
-        if list == List::ChecksInState && !["any", "passing", "warning", "critical", "unknown"].contains(&&*argument) {
-            return Err(Error::invalid(format!(
-                "invalid state {argument:?}: expected any, passing, warning or critical"
-            )));
+        let sieve = Sieve::parse(&params.expression)?;
+        let query = self.start_catalog_query(params).await?;
+        let index_of: fn(&Catalog) -> i64 =
+            if list == List::Services { Catalog::registration_index } else { Catalog::index };
+        if index_of(query.catalog) <= query.seen {
+            principal = query.block(query.catalog.changed(index_of, query.seen), &principal).await?;
         }
-        let query = self.start(params).await?;
-        if query.catalog.index() <= query.seen {
-            principal = query.block(query.catalog.changed(query.seen), &principal).await?;
-        }
+
         // An index that is read before the data can repeat a change, but cannot hide one.
-        let index = query.index_floor().max(query.catalog.index());
+        let index = index_of(query.catalog);
         let mut services = query.catalog.services();
-        services.retain(|service| !params.node_meta && principal.may_read(service.name()));
-        let datacenter = self.options.datacenter.clone();
-        let body = self.access.json_reply(move |out| list.write(out, &services, &argument, &datacenter)).await?;
+        services.extend(query.catalog.members());
+        services.extend(query.catalog.node_records().filter(|_| list != List::Services));
+        services.retain(|service| principal.may_read(service.name()));
+        services.sort_by(|a, b| a.name().cmp(b.name()));
+
+        let listing =
+            Listing { services, argument, filter: params.filter.clone(), datacenter: self.options.datacenter.clone() };
+        let body = self.sieved(sieve, move |out, sieve| listing.write(list, out, sieve)).await?;
         Ok(self.indexed(body, index))
     }
 
-    async fn start(&self, params: &Params) -> Result<Query<'_>, Error> {
+    pub(crate) async fn start_catalog_query<'a>(&'a self, params: &'a Params) -> Result<Query<'a>, Error> {
         // The jitter spreads out the next requests of clients that woke up together.
         let deadline = Instant::now() + params.wait + (params.wait / 16).mul_f64(rand::random());
-        let catalog = if params.stale { self.access.catalog()? } else { self.access.linearizable().await? };
+        let catalog =
+            if self.may_be_stale(params) { self.access.catalog()? } else { self.access.linearizable().await? };
         // An index from the future means either that this member lags, or that the client got it from Consul or from before
         // a restore. Only the leader can tell. In the second case the client needs a new index at once.
         let is_ahead = || params.index > catalog.revision().max(catalog.index());
         let is_foreign = is_ahead() && self.has_leader() && self.access.linearizable().await.is_ok() && is_ahead();
-        Ok(Query { consul: self, catalog, seen: if is_foreign { 0 } else { params.index }, deadline })
-    }
-
-    fn has_leader(&self) -> bool {
-        self.access.handle().status().leader.is_some()
-    }
-
-    /// Builds a response with the headers that clients require of a query.
-    pub(crate) fn indexed(&self, body: Bytes, index: i64) -> Response<Bytes> {
-        let mut response = reply::json(body);
-        let headers = response.headers_mut();
-        headers.insert("x-consul-index", index.max(1).into());
-        headers
-            .insert("x-consul-knownleader", HeaderValue::from_static(if self.has_leader() { "true" } else { "false" }));
-        headers.insert("x-consul-lastcontact", HeaderValue::from_static("0"));
-        response
+        Ok(Query { consul: self, params, catalog, seen: if is_foreign { 0 } else { params.index }, deadline })
     }
 }
 
 impl Query<'_> {
     /// Waits for a change, the deadline or shutdown, and returns the caller's permissions at that time.
-    async fn block(&self, changed: impl Future<Output = ()>, principal: &Principal) -> Result<Principal, Error> {
+    pub(crate) async fn block(
+        &self,
+        changed: impl Future<Output = ()>,
+        principal: &Principal,
+    ) -> Result<Principal, Error> {
         let Consul { access, metrics, .. } = self.consul;
         let _held = (access.watch_permit()?, metrics.blocked());
-        tokio::select! {
-            biased;
-            () = changed => {}
-            () = tokio::time::sleep_until(self.deadline) => {}
-            () = access.stopping() => {}
+        let wait = async {
+            tokio::select! {
+                biased;
+                () = changed => Ok(false),
+                () = sleep_until(self.deadline) => Ok(true),
+                () = access.stopping() => Ok(false),
+                error = self.consul.leader_lost(self.params) => Err(error),
+            }
+        };
+        let is_unchanged = access.waiting(std::pin::pin!(wait)).await?;
+
+        // A member that has just been cut off sees no change either.
+        if is_unchanged && !self.consul.may_be_stale(self.params) {
+            Box::pin(access.linearizable()).await?;
         }
         Ok(access.refresh(principal)?)
     }
+}
 
-    /// The lowest index to report. Members number the same state differently, and a client's index should not go back when it
-    /// changes members. A lagging member must not claim a revision that it has not reached, though.
-    fn index_floor(&self) -> i64 {
-        self.seen.min(self.catalog.revision())
+fn members(catalog: &Catalog, name: &str) -> Option<Arc<Service>> {
+    name.eq_ignore_ascii_case(MEMBERS_SERVICE).then(|| catalog.members())?
+}
+
+async fn members_changed(catalog: &Catalog, seen: i64) {
+    while catalog.members().is_some_and(|members| members.index() == seen) {
+        sleep(MEMBERS_INTERVAL).await;
     }
 }
 
 /// Looks a service up. As in Consul, case does not matter.
-fn lookup(catalog: &Catalog, name: &str) -> (i64, Option<Arc<Service>>) {
-    match catalog.lookup(name) {
-        (index, None) => {
-            catalog.service_ignoring_case(name).map_or((index, None), |found| (found.index(), Some(found)))
-        }
-        found => found,
-    }
-}
-
 fn readable(catalog: &Catalog, name: &str, principal: &Principal) -> Result<(i64, Option<Arc<Service>>), Error> {
-    let (index, service) = lookup(catalog, name);
-    if principal.may_read(service.as_deref().map_or(name, Service::name)) {
-        return Ok((index, service));
+    if let Some(members) = members(catalog, name).filter(|members| principal.may_read(members.name())) {
+        return Ok((members.index(), Some(members)));
     }
-    let text = format!("Permission denied: reading this service needs read permission on the key prefix \"{name}/\"");
-    Err(Error::new(StatusCode::FORBIDDEN, text))
+    let (index, service) = catalog.lookup(name, &|spelling| principal.may_read(spelling));
+    if service.is_some() || principal.may_read(name) { Ok((index, service)) } else { Err(denied("read", name)) }
 }
 
-async fn service_changed(catalog: &Catalog, name: &str, seen: i64) {
-    loop {
-        let registered = lookup(catalog, name).1.map(|service| service.name().to_owned());
-        if let Some(registered) = registered {
-            return catalog.service_changed(&registered, seen).await;
-        }
-        if timeout(OTHER_CASE_INTERVAL, catalog.service_changed(name, seen)).await.is_ok() {
-            return;
-        }
-    }
+/// `access` is `read` or `write`.
+pub(crate) fn denied(access: &str, service: &str) -> Error {
+    let prefix = service_prefix(service);
+    let text = format!(
+        "Permission denied: this needs {access} permission on the key prefix \"{}\" or \"*/\"",
+        prefix.escape_ascii()
+    );
+    Error::new(StatusCode::FORBIDDEN, text)
 }

@@ -14,7 +14,8 @@ pub(crate) struct Fields(Map<String, Value>);
 impl Fields {
     pub(crate) fn parse(body: &[u8]) -> Result<Self, Error> {
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-        serde_json::from_slice(body).map_err(|error| Error::invalid(format!("the body is not a JSON object: {error}")))
+        serde_json::from_slice(body)
+            .map_err(|error| Error::invalid(format!("Request decode failed: the body is not a JSON object: {error}")))
     }
 
     /// Removes and converts a field. An absent field has its type's default value.
@@ -23,16 +24,14 @@ impl Fields {
         let mut values = keys.iter().filter_map(|key| self.0.remove(key)).filter(|value| !value.is_null());
         match (values.next(), values.next()) {
             (None, _) => Ok(T::default()),
-            (Some(value), None) => {
-                serde_json::from_value(value).map_err(|error| Error::invalid(format!("invalid {name}: {error}")))
-            }
+            (Some(value), None) => serde_json::from_value(value)
+                .map_err(|error| Error::invalid(format!("Request decode failed: invalid {name}: {error}"))),
             (Some(_), Some(_)) => Err(Error::invalid(format!("{name} is given more than once"))),
         }
     }
 
-    pub(crate) fn required(&mut self, name: &str) -> Result<String, Error> {
-        let text: String = self.take(name)?;
-        if text.is_empty() { Err(Error::invalid(format!("{name} is required"))) } else { Ok(text) }
+    pub(crate) fn required(&mut self, name: &str, missing: Error) -> Result<String, Error> {
+        Some(self.take::<String>(name)?).filter(|text| !text.is_empty()).ok_or(missing)
     }
 
     pub(crate) fn text_or(&mut self, name: &str, default: &str) -> Result<String, Error> {
@@ -48,7 +47,9 @@ impl Fields {
             Value::String(text) => value::duration(text).and_then(|duration| duration.as_nanos().try_into().ok()),
             given => given.as_u64(),
         };
-        let invalid = || Error::invalid(format!("invalid {name}: {given} is not a duration such as \"10s\""));
+        let invalid = || {
+            Error::invalid(format!("Request decode failed: invalid {name}: {given} is not a duration such as \"10s\""))
+        };
         Ok(nanoseconds.ok_or_else(invalid)?.div_ceil(1_000_000))
     }
 
@@ -72,7 +73,9 @@ impl Fields {
             value == "default" && ["Namespace", "Partition"].iter().any(|tenant| tenant.eq_ignore_ascii_case(name))
         };
         match self.0.iter().find(|(name, value)| !is_blank(value) && !is_default_tenant(name, value)) {
-            Some((name, _)) => Err(Error::invalid(format!("Conclave does not support the field {name:?} in {object}"))),
+            Some((name, _)) => Err(Error::invalid(format!(
+                "Request decode failed: json: unknown field {name:?}: Conclave does not support it in {object}"
+            ))),
             None => Ok(()),
         }
     }
@@ -82,7 +85,7 @@ fn normalized(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
 
-fn is_blank(value: &Value) -> bool {
+pub(crate) fn is_blank(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(set) => !set,

@@ -1,10 +1,16 @@
-//! Consul's JSON objects, as views of the registry's instances. Lists and maps are never null.
+//! Consul's JSON objects, as views of the registry's instances. Every field that Consul always sends is present, because some
+//! clients reject a reply without it.
 
-use std::{borrow::Cow, net::IpAddr};
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
-use conclave_registry::{Health, Instance};
+use conclave_registry::{CheckKind, Health, Instance, MEMBERS_SERVICE};
 use serde::{Serialize, Serializer};
+use serde_json::{Map, Value};
 use twox_hash::XxHash3_128;
+
+/// The ID of the check that stands for maintenance. That of a service is followed by the instance's ID.
+pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
+pub(crate) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
 /// Serializes an iterator as an array, without collecting it.
 pub(crate) struct Array<I>(pub(crate) I);
@@ -33,9 +39,19 @@ impl Serialize for Labels<'_> {
     }
 }
 
-/// An instance that was registered without a node is on the node named after its host.
-pub(crate) fn node_name(instance: &Instance) -> Cow<'_, str> {
-    if instance.node.is_empty() { instance.host.to_string().into() } else { Cow::Borrowed(&instance.node) }
+/// The tags under which a Consul agent lists an IP address.
+fn address_tags(ip: Option<IpAddr>) -> &'static [&'static str] {
+    match ip {
+        Some(IpAddr::V4(_)) => &["lan_ipv4", "wan_ipv4"],
+        Some(IpAddr::V6(_)) => &["lan_ipv6", "wan_ipv6"],
+        None => &[],
+    }
+}
+
+/// The address as it was registered.
+fn address(instance: &Instance) -> String {
+    let registered = instance.consul.as_ref().map(|fields| &fields.address).filter(|address| !address.is_empty());
+    registered.map_or_else(|| instance.host.to_string(), ToString::to_string)
 }
 
 /// Derives a UUID from a node's name. Traefik tells instances apart by node ID and service ID.
@@ -64,9 +80,10 @@ struct Location<'a> {
     #[serde(rename = "ID")]
     id: String,
     node: Cow<'a, str>,
-    address: Cow<'a, str>,
+    address: String,
     datacenter: &'a str,
-    tagged_addresses: Labels<'a>,
+    /// Null if there are none. A Java client requires `wan` in an object.
+    tagged_addresses: Option<BTreeMap<&'a str, String>>,
     #[serde(flatten)]
     indexes: Indexes,
 }
@@ -81,17 +98,59 @@ pub(crate) struct Node<'a> {
 
 impl<'a> Node<'a> {
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
-        let node = node_name(instance);
+        let record = instance.described_node();
+        let described = record.unwrap_or(instance);
+        let fields = record.and_then(|record| record.consul.as_deref());
+        let host = instance.node_host();
+        let tagged: BTreeMap<_, _> = match fields {
+            Some(fields) => fields.tagged_addresses.iter().map(|one| (&*one.tag, one.address.to_string())).collect(),
+            None => ["lan", "wan"].iter().chain(address_tags(host.ip())).map(|tag| (*tag, host.to_string())).collect(),
+        };
+
+        let node = described.node_name();
         let location = Location {
-            id: node_id(&node),
-            address: if node.parse::<IpAddr>().is_ok() { node.clone() } else { instance.host.to_string().into() },
+            id: fields
+                .filter(|fields| !fields.node_id.is_empty())
+                .map_or_else(|| node_id(&node), |fields| fields.node_id.to_string()),
+            address: record.map_or_else(|| host.to_string(), address),
             node,
             datacenter,
-            tagged_addresses: Labels::default(),
-            indexes: Indexes::of(instance),
+            tagged_addresses: Some(tagged).filter(|tagged| !tagged.is_empty()),
+            indexes: Indexes::of(described),
         };
-        Self { location, meta: Labels::default() }
+        Self { location, meta: record.map(|record| Labels(&record.meta)).unwrap_or_default() }
     }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Endpoint {
+    address: String,
+    port: u16,
+}
+
+fn tagged_endpoints(instance: &Instance) -> BTreeMap<&str, Endpoint> {
+    let Some(fields) = &instance.consul else { return BTreeMap::new() };
+    let own = address_tags(instance.host.ip().filter(|_| fields.tags_own_address)).iter();
+    let own = own.map(|tag| (*tag, Endpoint { address: address(instance), port: instance.port }));
+    let given = fields.tagged_addresses.iter();
+    own.chain(given.map(|one| (&*one.tag, Endpoint { address: one.address.to_string(), port: one.port }))).collect()
+}
+
+/// The settings of a service that is not a proxy of the mesh.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct NoProxy {
+    mesh_gateway: Labels<'static>,
+    expose: Labels<'static>,
+}
+
+/// The fields of a service that the agent routes omit.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct NoMesh {
+    proxy: NoProxy,
+    connect: Labels<'static>,
 }
 
 #[derive(Serialize)]
@@ -111,7 +170,7 @@ struct Locality<'a> {
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Service<'a> {
     #[serde(rename = "ID")]
-    id: &'a str,
+    pub(crate) id: &'a str,
     #[serde(rename = "Service")]
     name: &'a str,
     tags: &'a [Box<str>],
@@ -122,21 +181,41 @@ pub(crate) struct Service<'a> {
     enable_tag_override: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     locality: Option<Locality<'a>>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tagged_addresses: BTreeMap<&'a str, Endpoint>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) content_hash: Option<String>,
+    #[serde(flatten)]
+    mesh: Option<NoMesh>,
     #[serde(flatten)]
     indexes: Indexes,
 }
 
 impl<'a> Service<'a> {
+    pub(crate) fn in_catalog(instance: &'a Instance) -> Self {
+        Self { mesh: Some(NoMesh::default()), ..Self::of(instance) }
+    }
+
+    /// Adds a hash that changes with the registration, but not with health.
+    pub(crate) fn hashed(instance: &'a Instance) -> Self {
+        let content = Self { indexes: Indexes { create_index: 0, modify_index: 0 }, ..Self::of(instance) };
+        let hash = XxHash3_128::oneshot(serde_json::json!(content).to_string().as_bytes());
+        Self { content_hash: Some(format!("{:016x}", hash >> 64)), ..Self::of(instance) }
+    }
+
     pub(crate) fn of(instance: &'a Instance) -> Self {
         Self {
             id: &instance.id,
             name: &instance.service,
             tags: &instance.tags,
-            address: instance.host.to_string(),
+            address: address(instance),
+            tagged_addresses: tagged_endpoints(instance),
+            content_hash: None,
+            mesh: None,
             meta: Labels(&instance.meta),
             port: instance.port,
             weights: Weights { passing: instance.weight, warning: instance.warning_weight },
-            enable_tag_override: false,
+            enable_tag_override: instance.consul.as_ref().is_some_and(|fields| fields.tag_override),
             locality: (!instance.zone.is_empty()).then_some(Locality { zone: &instance.zone }),
             indexes: Indexes::of(instance),
         }
@@ -159,7 +238,7 @@ pub(crate) struct Check<'a> {
     service_tags: &'a [Box<str>],
     #[serde(rename = "Type")]
     kind: &'static str,
-    definition: Labels<'a>,
+    definition: Map<String, Value>,
     #[serde(flatten)]
     indexes: Indexes,
 }
@@ -167,43 +246,52 @@ pub(crate) struct Check<'a> {
 impl<'a> Check<'a> {
     fn new(instance: &'a Instance, id: Cow<'a, str>, name: &'a str, status: Health) -> Self {
         Self {
-            node: node_name(instance),
+            node: instance.described_node().unwrap_or(instance).node_name(),
             id,
             name,
             status: status.as_str(),
             notes: "",
             output: "",
-            service_id: &instance.id,
-            service_name: &instance.service,
+            service_id: if instance.is_node() { "" } else { &instance.id },
+            service_name: if instance.is_node() { "" } else { &instance.service },
             service_tags: &instance.tags,
             kind: "",
-            definition: Labels::default(),
+            definition: Map::new(),
             indexes: Indexes::of(instance),
         }
     }
 
-    /// Returns an instance's checks. Clients recognize maintenance by the ID or name of an extra check.
+    /// Returns the own checks of an instance or a node. Clients recognize maintenance by the ID or name of an extra check.
     pub(crate) fn all(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
         let maintenance = instance.maintenance.iter().map(|reason| {
-            let id = format!("_service_maintenance:{}", instance.id).into();
-            Self {
-                notes: reason,
-                kind: "maintenance",
-                ..Self::new(instance, id, "Service Maintenance Mode", Health::Critical)
-            }
+            let (id, name) = if instance.is_node() {
+                (NODE_MAINTENANCE.into(), "Node Maintenance Mode")
+            } else {
+                (format!("{SERVICE_MAINTENANCE}{}", instance.id).into(), "Service Maintenance Mode")
+            };
+            Self { notes: reason, kind: "maintenance", ..Self::new(instance, id, name, Health::Critical) }
         });
         maintenance.chain(instance.checks.iter().map(|check| Self {
             notes: &check.notes,
             output: &check.output,
             kind: check.kind.as_str(),
+            definition: match &check.kind {
+                CheckKind::Reported { definition } => serde_json::from_str(definition).unwrap_or_default(),
+                _ => Map::new(),
+            },
             ..Self::new(instance, Cow::Borrowed(&check.id), &check.name, check.status)
         }))
+    }
+
+    fn with_node(instance: &'a Instance) -> Vec<Self> {
+        instance.node_record.as_deref().into_iter().chain([instance]).flat_map(Self::all).collect()
     }
 
     /// Like [`Self::all`], with a passing check for an instance that has none. Traefik's watch mode reloads only when the list
     /// of all checks differs, and would miss such instances.
     pub(crate) fn at_least_one(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
-        let unchecked = instance.checks.is_empty().then_some(instance).into_iter();
+        let unchecked =
+            (instance.checks.is_empty() && *instance.service != *MEMBERS_SERVICE).then_some(instance).into_iter();
         Self::all(instance).chain(unchecked.map(|instance| {
             Self::new(
                 instance,
@@ -228,8 +316,8 @@ impl<'a> HealthEntry<'a> {
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
         Self {
             node: Node::of(instance, datacenter),
-            service: Service::of(instance),
-            checks: Check::all(instance).collect(),
+            service: Service::in_catalog(instance),
+            checks: Check::with_node(instance),
         }
     }
 }
@@ -245,7 +333,7 @@ pub(crate) struct AgentHealth<'a> {
 
 impl<'a> AgentHealth<'a> {
     pub(crate) fn of(instance: &'a Instance) -> Self {
-        let checks = Check::all(instance).collect();
+        let checks = Check::with_node(instance);
         Self { aggregated_status: instance.health().as_str(), service: Service::of(instance), checks }
     }
 }
@@ -267,13 +355,17 @@ pub(crate) struct CatalogEntry<'a> {
     service_meta: Labels<'a>,
     service_port: u16,
     service_enable_tag_override: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    service_tagged_addresses: BTreeMap<&'a str, Endpoint>,
+    service_proxy: NoProxy,
+    service_connect: Labels<'a>,
 }
 
 impl<'a> CatalogEntry<'a> {
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
         let (node, service) = (Node::of(instance, datacenter), Service::of(instance));
         Self {
-            location: node.location,
+            location: Location { indexes: service.indexes, ..node.location },
             node_meta: node.meta,
             service_kind: "",
             service_id: service.id,
@@ -284,6 +376,9 @@ impl<'a> CatalogEntry<'a> {
             service_meta: service.meta,
             service_port: service.port,
             service_enable_tag_override: service.enable_tag_override,
+            service_tagged_addresses: service.tagged_addresses,
+            service_proxy: NoProxy::default(),
+            service_connect: Labels::default(),
         }
     }
 }

@@ -13,16 +13,22 @@ mod agent;
 mod cache;
 mod caller;
 mod catalog;
+mod catalog_entry;
+mod catalog_write;
 mod fields;
+mod filter;
+mod freshness;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod json;
 mod listing;
+mod members;
 mod metrics;
 mod params;
 mod registration;
 mod reply;
 mod route;
+mod sieve;
 mod status;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -134,13 +140,16 @@ impl Consul {
         body: impl Future<Output = Result<(Vec<u8>, Charge), Error>>,
     ) -> Reply {
         let principal = self.access.principal().clone();
-        let caller = || Caller::new(credentials.origin.map(|origin| origin.ip()), &self.options);
+        let caller = || {
+            Caller::new(credentials.origin.map(|origin| origin.ip()), &self.options)
+                .identify(self.access.catalog().ok())
+        };
         match route {
             Route::Status(route) => Ok(self.status(route)),
             Route::Service(view) => self.query_service(view, &argument, params, principal).await,
             Route::List(list) => self.query_list(list, argument, params, principal).await,
-            Route::Identity => Ok(reply::json(self.identity(&caller()).to_string())),
-            Route::Agent(route) => self.agent(route, &argument, params, &caller(), &principal).await,
+            Route::Members(route) => self.members(route, &caller(), &principal),
+            Route::Agent(route) => Box::pin(self.agent(route, &argument, params, caller(), principal)).await,
             Route::Write(route) => {
                 let (body, _charge) = body.await?;
                 let writer = write::Writer { consul: self, principal, caller: caller() };

@@ -1,21 +1,33 @@
 //! Selects and encodes the results of catalog and health queries.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use conclave_api::JsonReply;
 use conclave_registry::{Health, Instance, Service};
 
-use crate::json::{self, Array, CatalogEntry, Check, HealthEntry, Node, NodeServices, Object, node_name};
-
-pub(crate) fn instances(services: &[Arc<Service>]) -> impl Iterator<Item = &Instance> + Clone {
-    services.iter().flat_map(|service| service.instances()).map(Arc::as_ref)
-}
+use crate::{
+    json::{self, Array, CatalogEntry, Check, HealthEntry, Node, NodeServices, Object},
+    sieve::Sieve,
+};
 
 /// Selects instances of a service.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Filter {
     pub(crate) tags: Vec<String>,
     pub(crate) passing: bool,
+    /// `NAME:VALUE` pairs that the instance's node must have.
+    pub(crate) node_meta: Vec<String>,
+}
+
+impl Filter {
+    fn selects_node(&self, instance: &Instance) -> bool {
+        let meta = instance.described_node().map_or(&[][..], |node| &node.meta);
+        let mut wanted = self.node_meta.iter().map(|pair| pair.split_once(':').unwrap_or((pair, "")));
+        wanted.all(|wanted| meta.iter().any(|(name, value)| (&**name, &**value) == wanted))
+    }
 }
 
 /// A query about one service.
@@ -27,16 +39,27 @@ pub(crate) enum ServiceView {
 }
 
 impl ServiceView {
-    pub(crate) fn write(self, out: &mut JsonReply, service: &Service, filter: &Filter, datacenter: &str) {
-        let all = service.instances().iter().map(Arc::as_ref);
+    pub(crate) fn write(
+        self,
+        out: &mut JsonReply,
+        service: &Service,
+        filter: &Filter,
+        sieve: &Sieve,
+        datacenter: &str,
+    ) {
+        let all = service.instances().iter().map(Arc::as_ref).filter(|instance| filter.selects_node(instance));
         let tagged = all.clone().filter(|instance| filter.tags.iter().all(|tag| instance.has_tag(tag)));
         match self {
             Self::Health => {
                 let selected = tagged.filter(|instance| !filter.passing || instance.health() == Health::Passing);
-                out.encode(&Array(selected.map(|instance| HealthEntry::of(instance, datacenter))));
+                out.encode(&Array(
+                    selected.map(|instance| HealthEntry::of(instance, datacenter)).filter(|entry| sieve.keeps(entry)),
+                ));
             }
-            Self::Catalog => out.encode(&Array(tagged.map(|instance| CatalogEntry::of(instance, datacenter)))),
-            Self::Checks => out.encode(&Array(all.flat_map(Check::all))),
+            Self::Catalog => out.encode(&Array(
+                tagged.map(|instance| CatalogEntry::of(instance, datacenter)).filter(|entry| sieve.keeps(entry)),
+            )),
+            Self::Checks => out.encode(&Array(all.flat_map(Check::all).filter(|check| sieve.keeps(check)))),
         }
     }
 }
@@ -52,32 +75,83 @@ pub(crate) enum List {
     ChecksInState,
 }
 
-impl List {
-    /// `argument` is the node or the state, if the query has one.
-    pub(crate) fn write(self, out: &mut JsonReply, services: &[Arc<Service>], argument: &str, datacenter: &str) {
-        let on_node = instances(services).filter(|instance| node_name(instance).eq_ignore_ascii_case(argument));
-        let node = || on_node.clone().next().map(|instance| Node::of(instance, datacenter));
-        match self {
-            Self::Services => out.encode(&Object(services.iter().map(|service| (service.name(), service.tags())))),
-            Self::Nodes => {
-                let mut nodes = BTreeMap::new();
-                for instance in instances(services) {
-                    nodes.entry(node_name(instance)).or_insert(instance);
-                }
-                out.encode(&Array(nodes.values().map(|instance| Node::of(instance, datacenter))));
+/// The input of a [`List`].
+pub(crate) struct Listing {
+    /// The services that the caller may read. The records of nodes are one of them.
+    pub(crate) services: Vec<Arc<Service>>,
+    /// The node or the state, if the query has one.
+    pub(crate) argument: String,
+    pub(crate) filter: Filter,
+    pub(crate) datacenter: String,
+}
+
+impl Listing {
+    pub(crate) fn write(&self, list: List, out: &mut JsonReply, sieve: &Sieve) {
+        let Self { services, argument, filter, datacenter } = self;
+        let all = services.iter().flat_map(|service| service.instances()).map(Arc::as_ref);
+        let selected = all.clone().filter(|instance| filter.selects_node(instance));
+        let on_node = all.filter(|instance| instance.node_name().eq_ignore_ascii_case(argument));
+        let node = || nodes(on_node.clone()).first().map(|instance| Node::of(instance, datacenter));
+        let node_services = on_node
+            .clone()
+            .filter(|instance| !instance.is_node())
+            .map(json::Service::in_catalog)
+            .filter(|service| sieve.keeps(service));
+
+        match list {
+            List::Services if sieve.keeps_all() && filter.node_meta.is_empty() => {
+                out.encode(&Object(services.iter().map(|service| (service.name(), service.tags()))));
             }
-            Self::NodeServiceMap => {
-                let services = Object(on_node.clone().map(|instance| (&instance.id, json::Service::of(instance))));
+            List::Services => {
+                let mut tags = BTreeMap::<&str, BTreeSet<&str>>::new();
+                for instance in selected.filter(|instance| sieve.keeps(&CatalogEntry::of(instance, datacenter))) {
+                    tags.entry(&instance.service).or_default().extend(instance.tags.iter().map(|tag| &**tag));
+                }
+                out.encode(&tags);
+            }
+            List::Nodes => {
+                out.encode(&Array(
+                    nodes(selected)
+                        .iter()
+                        .map(|instance| Node::of(instance, datacenter))
+                        .filter(|node| sieve.keeps(node)),
+                ));
+            }
+            List::NodeServiceMap => {
+                let services = Object(node_services.map(|service| (service.id, service)));
                 out.encode(&node().map(|node| NodeServices { node: Some(node), services }));
             }
-            Self::NodeServiceArray => {
-                out.encode(&NodeServices { node: node(), services: Array(on_node.map(json::Service::of)) })
+            List::NodeServiceArray => out.encode(&NodeServices { node: node(), services: Array(node_services) }),
+            List::NodeChecks => {
+                let own = on_node.clone().filter(|instance| !instance.is_node()).flat_map(Check::all);
+                out.encode(&Array(node_checks(on_node.clone()).chain(own).filter(|check| sieve.keeps(check))));
             }
-            Self::NodeChecks => out.encode(&Array(on_node.flat_map(Check::all))),
-            Self::ChecksInState => {
-                let checks = instances(services).flat_map(Check::at_least_one);
-                out.encode(&Array(checks.filter(|check| argument == "any" || check.status == argument)));
+            List::ChecksInState => {
+                let own = selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::at_least_one);
+                let checks =
+                    node_checks(selected).chain(own).filter(|check| argument == "any" || check.status == argument);
+                out.encode(&Array(checks.filter(|check| sieve.keeps(check))));
             }
         }
     }
+}
+
+/// Returns the best description of each node, sorted by name. A stored record has a higher revision than a member's.
+fn nodes<'a>(instances: impl Iterator<Item = &'a Instance>) -> Vec<&'a Instance> {
+    let rank = |instance: &Instance| instance.described_node().map(|node| node.mod_revision);
+    let mut nodes = BTreeMap::new();
+    for instance in instances {
+        let best = nodes.entry(instance.node_name().to_ascii_lowercase()).or_insert(instance);
+        if rank(instance) > rank(best) {
+            *best = instance;
+        }
+    }
+    nodes.into_values().collect()
+}
+
+/// The checks of the instances' nodes, each once. A member's node can have a stored record besides its own.
+fn node_checks<'a>(instances: impl Iterator<Item = &'a Instance>) -> impl Iterator<Item = Check<'a>> + Clone {
+    let records = instances.filter_map(Instance::described_node);
+    let distinct: BTreeMap<_, _> = records.map(|node| ((&node.suffix, node.create_revision), node)).collect();
+    Vec::from_iter(distinct.into_values()).into_iter().flat_map(Check::all)
 }

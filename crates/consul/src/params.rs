@@ -19,8 +19,12 @@ pub(crate) struct Params {
     pub(crate) wait: Duration,
     pub(crate) stale: bool,
     pub(crate) filter: Filter,
-    /// The request selects nodes by metadata. Nodes have none, so nothing matches.
-    pub(crate) node_meta: bool,
+    /// The oldest data that a stale read accepts.
+    pub(crate) max_stale: Option<Duration>,
+    /// `?filter`. It is parsed only for a caller that was admitted.
+    pub(crate) expression: String,
+    /// Block while the result has this hash.
+    pub(crate) hash: String,
     pub(crate) enable: Option<bool>,
     /// The output of a check, or the reason for maintenance.
     pub(crate) note: String,
@@ -30,41 +34,58 @@ pub(crate) struct Params {
 
 impl Params {
     pub(crate) fn parse(query: &str, datacenter: &str) -> Result<Self, Error> {
-        let (mut params, mut consistent) = (Self::default(), false);
+        let mut params = Self::default();
+        let mut consistent = false;
+        let mut stale_name = "stale";
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
-            let invalid = |expected| Error::invalid(format!("invalid value {text:?} for ?{name}: expected {expected}"));
-            let boolean = || value::boolean(&text).ok_or_else(|| invalid("true or false"));
+            let boolean = || value::boolean(&text).ok_or_else(|| Error::invalid(format!("Invalid value for ?{name}")));
             match &*name {
-                "stale" | "cached" => params.stale = true,
+                "stale" => params.stale = true,
+                "cached" => {
+                    params.stale = true;
+                    stale_name = "cached";
+                }
                 "consistent" => consistent = true,
                 "passing" => params.filter.passing = text.is_empty() || boolean()?,
                 "replace-existing-checks" => params.replace_checks = text.is_empty() || boolean()?,
                 _ if text.is_empty() => {}
                 "index" => {
-                    let index: u64 = text.parse().map_err(|_| invalid("the X-Consul-Index of an earlier response"))?;
+                    let index: u64 = text.parse().map_err(|_| Error::invalid("Invalid index"))?;
                     params.index = index.try_into().unwrap_or(i64::MAX);
                 }
-                "wait" => params.wait = value::duration(&text).ok_or_else(|| invalid("a duration such as 30s"))?,
-                "tag" if params.filter.tags.len() == MAX_TAGS => {
-                    return Err(Error::invalid(format!("?tag may be given at most {MAX_TAGS} times")));
+                "wait" => params.wait = value::duration(&text).ok_or_else(|| Error::invalid("Invalid wait time"))?,
+                "max_stale" => {
+                    let limit = value::duration(&text)
+                        .ok_or_else(|| Error::invalid(format!("Invalid max_stale value {text:?}")))?;
+                    params.max_stale = Some(limit).filter(|limit| !limit.is_zero());
+                    params.stale |= !limit.is_zero();
+                }
+                "tag" | "node-meta" if params.filter.tags.len() + params.filter.node_meta.len() == MAX_TAGS => {
+                    return Err(Error::invalid(format!("?{name} may be given at most {MAX_TAGS} times")));
                 }
                 "tag" => params.filter.tags.push(text.into_owned()),
-                "node-meta" => params.node_meta = true,
+                "node-meta" => params.filter.node_meta.push(text.into_owned()),
                 "token" => params.token = text.into_owned(),
-                "enable" => params.enable = Some(boolean()?),
+                "enable" => {
+                    params.enable =
+                        Some(boolean().map_err(|_| Error::invalid(format!("Invalid value for enable: {text:?}")))?)
+                }
                 "note" | "reason" => params.note = text.into_owned(),
                 "format" => params.as_text = text == "text",
                 "dc" => check_datacenter(&text, datacenter)?,
                 "ns" | "partition" if text == "default" => {}
-                "filter" => return Err(Error::invalid("Conclave does not support ?filter; use ?tag and ?passing")),
-                "ns" | "partition" | "peer" | "sameness-group" | "hash" => {
+                "filter" => params.expression = text.into_owned(),
+                "hash" => params.hash = text.into_owned(),
+                "ns" | "partition" | "peer" | "sameness-group" => {
                     return Err(Error::invalid(format!("Conclave does not support ?{name}")));
                 }
                 _ => {}
             }
         }
         if consistent && params.stale {
-            return Err(Error::invalid("?consistent cannot be combined with ?stale or ?cached"));
+            return Err(Error::invalid(format!(
+                "Cannot specify ?{stale_name} with ?consistent, conflicting semantics."
+            )));
         }
         params.wait = if params.wait.is_zero() { DEFAULT_WAIT } else { params.wait.min(MAX_WAIT) };
         Ok(params)
@@ -75,5 +96,5 @@ pub(crate) fn check_datacenter(requested: &str, own: &str) -> Result<(), Error> 
     if requested.is_empty() || requested.eq_ignore_ascii_case(own) {
         return Ok(());
     }
-    Err(Error::invalid(format!("No path to datacenter {requested:?}: this cluster has --datacenter={own}")))
+    Err(Error::internal(format!("No path to datacenter {requested:?}: this cluster has --datacenter={own}")))
 }

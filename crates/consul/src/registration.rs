@@ -1,11 +1,14 @@
-//! Translates Consul's request bodies into the registry's messages. The registry validates the values.
+//! Translates the bodies of Consul's agent routes into instances and checks. The registry validates the values.
 
 use std::collections::BTreeMap;
 
-use conclave_registry::MAX_CHECKS;
-use conclave_wire::conclave::v1::{Health, InstanceCheck, ServiceInstance};
+use conclave_api::Status;
+use conclave_registry::{
+    Check, CheckKind, ConsulFields, Health, Host, Instance, MAX_CHECKS, NODES, TaggedAddress, probe::Tls,
+};
+use conclave_wire::conclave::v1::{self as pb, InstanceCheck, ServiceInstance};
 
-use crate::{caller::Caller, fields::Fields, params::check_datacenter, reply::Error};
+use crate::{caller::Caller, fields::Fields, reply::Error};
 
 /// Consul's default, which is longer than the registry's.
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
@@ -14,150 +17,220 @@ const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 const CONSUL_MIN_DEREGISTER_MS: u64 = 60_000;
 
 /// Parses the body of `agent/service/register`.
-pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<ServiceInstance, Error> {
+pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Error> {
     let mut fields = Fields::parse(body)?;
-    let mut checks = vec![fields.take::<Fields>("Check")?];
-    checks.extend(fields.take::<Vec<Option<Fields>>>("Checks")?.into_iter().flatten());
-    checks.retain(|check| !check.is_blank());
+    let checks = take_checks(&mut fields)?;
     // Each check copies the service's name and ID, so the number is limited before any check is built.
     if checks.len() > MAX_CHECKS {
         return Err(Error::invalid(format!("an instance may have at most {MAX_CHECKS} checks")));
     }
-    let mut instance = service(fields, "Name", caller.node(), &caller.host)?;
+    let name = fields.required("Name", Error::invalid("Missing service name"))?;
+    let mut instance = service(fields, name, caller.node(), &caller.address)?;
+    if let Some(consul) = &mut instance.consul {
+        consul.tags_own_address = !consul.uses_node_address && consul.address.is_empty();
+    }
+
     let numbered = checks.len() > 1;
+    let mut built: Vec<Check> = Vec::new();
     for (number, mut fields) in (1..).zip(checks) {
         let suffix = if numbered { format!(":{number}") } else { String::new() };
         let id = check_id(&mut fields, &format!("service:{}{suffix}", instance.id))?;
+        if built.iter().any(|other| *other.id == id) {
+            return Err(Error::invalid(format!("two checks have the ID {id:?}; give each its own")));
+        }
         let name = fields.text_or("Name", &format!("Service '{}' check", instance.service))?;
         fields.ignore(&["ServiceID"]);
-        instance.checks.push(for_caller(check(fields, id, name)?, caller, &instance.host));
+        let check = AgentCheck::parse(fields, id, name, "Status for checks must 'passing', 'warning', 'critical'")?;
+        built.push(check.build(caller, &instance.host)?);
     }
+    instance.checks = built.into();
     Ok(instance)
 }
 
-/// Parses the body of `agent/check/register` into a service ID and a check.
-pub(crate) fn agent_check(body: &[u8]) -> Result<(String, InstanceCheck), Error> {
+/// Parses the body of `agent/check/register` into a service ID, which is empty for the node, and a check.
+pub(crate) fn agent_check(body: &[u8]) -> Result<(String, AgentCheck), Error> {
     let mut fields = Fields::parse(body)?;
-    let service: String = fields.take("ServiceID")?;
-    if service.is_empty() {
-        return Err(Error::invalid("ServiceID is required: Conclave does not support node checks"));
-    }
-    let name = fields.required("Name")?;
+    let service = fields.take("ServiceID")?;
+    let name = fields.required("Name", Error::invalid("Missing check name"))?;
     let id = check_id(&mut fields, &name)?;
-    Ok((service, check(fields, id, name)?))
+    Ok((service, AgentCheck::parse(fields, id, name, "Bad check status")?))
 }
 
 /// Parses the body of `agent/check/update` into a status and an output.
 pub(crate) fn check_update(body: &[u8]) -> Result<(Health, String), Error> {
     let mut fields = Fields::parse(body)?;
-    let update = (status(&fields.required("Status")?)?, fields.take("Output")?);
-    fields.finish("a check update").map(|()| update)
+    let given: String = fields.take("Status")?;
+    let status = status(&given).ok_or_else(|| Error::invalid(format!("Invalid check status: '{given}'")))?;
+    let output = fields.take("Output")?;
+    fields.finish("a check update").map(|()| (status, output))
 }
 
-/// Parses the body of `catalog/register`.
-pub(crate) fn catalog_service(body: &[u8], datacenter: &str) -> Result<ServiceInstance, Error> {
-    let mut fields = Fields::parse(body)?;
-    check_datacenter(&fields.take::<String>("Datacenter")?, datacenter)?;
-    let (node, address) = (fields.required("Node")?, fields.take::<String>("Address")?);
-    // On this route, the Go client sends zeros if no weights are set.
-    let instance = service(fields.take::<Fields>("Service")?.without_blank("Weights"), "Service", &node, &address)?;
-    fields.ignore(&["ID", "SkipNodeUpdate", "WriteRequest"]);
-    fields.finish("a catalog registration").map(|()| instance)
+/// Removes `Check` and `Checks`.
+pub(crate) fn take_checks(fields: &mut Fields) -> Result<Vec<Fields>, Error> {
+    let mut checks = vec![fields.take::<Fields>("Check")?];
+    checks.extend(fields.take::<Vec<Option<Fields>>>("Checks")?.into_iter().flatten());
+    checks.retain(|check| !check.is_blank());
+    Ok(checks)
 }
 
-/// The body of `catalog/deregister`. Without either ID, it removes all instances of the node.
-pub(crate) struct Deregistration {
-    pub(crate) node: String,
-    pub(crate) service_id: String,
-    pub(crate) check_id: String,
+/// Finds the host in an address. Consul takes any text, and programs register URLs and `HOST:PORT`.
+fn host_in(address: &str) -> Option<Host> {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+    Host::parse(authority).or_else(|| Host::parse(authority.rsplit_once(':')?.0))
 }
 
-pub(crate) fn catalog_deregistration(body: &[u8], datacenter: &str) -> Result<Deregistration, Error> {
-    let mut fields = Fields::parse(body)?;
-    check_datacenter(&fields.take::<String>("Datacenter")?, datacenter)?;
-    let (node, service_id, check_id) = (fields.required("Node")?, fields.take("ServiceID")?, fields.take("CheckID")?);
-    fields.ignore(&["Address", "WriteRequest"]);
-    fields.finish("a catalog deregistration").map(|()| Deregistration { node, service_id, check_id })
+/// The address to store besides the host, which is empty if it is nothing more.
+pub(crate) fn verbatim(address: &str) -> Box<str> {
+    if Host::parse(address).is_some() { Box::default() } else { address.into() }
 }
 
-/// Points a check of `localhost` at the caller's machine.
-pub(crate) fn for_caller(mut check: InstanceCheck, caller: &Caller, instance_host: &str) -> InstanceCheck {
-    for target in [&mut check.http, &mut check.tcp, &mut check.grpc] {
-        caller.resolve_localhost(target, instance_host);
-    }
-    check
+/// Builds the record of a node.
+pub(crate) fn node(name: &str, address: &str, meta: BTreeMap<String, String>) -> Result<Instance, Error> {
+    let host = host_in(address).map(String::from).unwrap_or_default();
+    let given = ServiceInstance {
+        service: NODES.to_owned(),
+        id: name.to_owned(),
+        node: name.to_owned(),
+        host,
+        meta,
+        ..Default::default()
+    };
+    Ok(Instance::try_from(given).map_err(Status::from)?)
 }
 
-fn service(mut fields: Fields, name_field: &str, node: &str, default_host: &str) -> Result<ServiceInstance, Error> {
-    let service = fields.required(name_field)?;
-    let (mut weights, mut locality): (Fields, Fields) = (fields.take("Weights")?, fields.take("Locality")?);
+pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_address: &str) -> Result<Instance, Error> {
+    conclave_registry::check_service_name(&service).map_err(Status::from)?;
+    let mut weights: Fields = fields.take("Weights")?;
     let (weight, warning_weight) = match (weights.take("Passing")?, weights.take("Warning")?) {
         (None, 0) => (1, 1),
-        (None | Some(0), _) => return Err(Error::invalid("invalid Weights: Passing must be at least 1")),
+        (None | Some(0), _) => return Err(Error::invalid("Invalid Weights: Passing must be greater than 0")),
         (Some(passing), warning) => (passing, warning),
     };
-    let instance = ServiceInstance {
+    weights.finish("Weights")?;
+
+    let address: String = fields.take("Address")?;
+    // The path of a socket names no host.
+    let is_local = address.is_empty() || address.starts_with('/') || address.contains(":///");
+    let host = host_in(if is_local { node_address } else { &address })
+        .filter(|host| !host.ip().is_some_and(|ip| ip.is_unspecified()));
+    let given = ServiceInstance {
         id: fields.text_or("ID", &service)?,
         service,
         node: node.to_owned(),
-        host: fields.text_or("Address", default_host)?,
+        host: host.ok_or_else(|| Error::invalid("Invalid service address"))?.into(),
         port: fields.take::<u16>("Port")?.into(),
         tags: fields.take("Tags")?,
         meta: fields.take("Meta")?,
-        zone: locality.take("Zone")?,
+        zone: fields.take::<Fields>("Locality")?.take("Zone")?,
         weight: Some(weight),
         warning_weight: Some(warning_weight),
         ..ServiceInstance::default()
     };
-    weights.finish("Weights")?;
-    fields.ignore(&["EnableTagOverride", "Token", "Datacenter", "CreateIndex", "ModifyIndex"]);
-    fields.finish("a service").map(|()| instance)
+
+    let tagged = fields.take::<BTreeMap<Box<str>, Fields>>("TaggedAddresses")?.into_iter();
+    let tagged =
+        tagged.map(|(tag, mut one)| Ok(TaggedAddress { tag, address: one.take("Address")?, port: one.take("Port")? }));
+    let consul = ConsulFields {
+        address: verbatim(&address),
+        tagged_addresses: tagged.collect::<Result<_, Error>>()?,
+        uses_node_address: is_local,
+        tag_override: fields.take("EnableTagOverride")?,
+        ..ConsulFields::default()
+    };
+    fields.ignore(&["Token", "Datacenter", "CreateIndex", "ModifyIndex", "ContentHash"]);
+    fields.finish("a service")?;
+
+    let mut instance = Instance::try_from(given).map_err(Status::from)?;
+    instance.consul = Some(consul.into());
+    Ok(instance)
 }
 
-fn check_id(fields: &mut Fields, default: &str) -> Result<String, Error> {
+pub(crate) fn check_id(fields: &mut Fields, default: &str) -> Result<String, Error> {
     let id = fields.text_or("CheckID", default)?;
     fields.text_or("ID", &id)
 }
 
-fn check(mut fields: Fields, id: String, name: String) -> Result<InstanceCheck, Error> {
-    let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?;
-    let mut check = InstanceCheck {
-        id,
-        name,
-        notes: fields.take("Notes")?,
-        ttl_ms: fields.milliseconds("TTL")?,
-        http: fields.take("HTTP")?,
-        tcp: fields.take("TCP")?,
-        grpc: fields.take("GRPC")?,
-        method: fields.take("Method")?,
-        headers: headers.into_iter().map(|(name, values)| (name, values.join(", "))).collect(),
-        grpc_tls: fields.take("GRPCUseTLS")?,
-        tls_skip_verify: fields.take("TLSSkipVerify")?,
-        interval_ms: fields.milliseconds("Interval")?,
-        timeout_ms: fields.milliseconds("Timeout")?,
-        success_before_passing: fields.take("SuccessBeforePassing")?,
-        failures_before_warning: fields.take("FailuresBeforeWarning")?,
-        failures_before_critical: fields.take("FailuresBeforeCritical")?,
-        status: status(&fields.text_or("Status", "critical")?)?.into(),
-        ..InstanceCheck::default()
-    };
-    if check.ttl_ms == 0 && check.timeout_ms == 0 {
-        check.timeout_ms = DEFAULT_TIMEOUT_MS;
-    }
-    check.deregister_after_ms = Some(match fields.milliseconds("DeregisterCriticalServiceAfter")? {
-        0 => 0,
-        // A new check is critical, so the instance must outlive the wait for its first probe.
-        requested => requested.max(CONSUL_MIN_DEREGISTER_MS.min(2 * check.interval_ms)),
-    });
-    fields.ignore(&["Token", "DisableRedirects", "OutputMaxSize"]);
-    fields.finish("a check").map(|()| check)
+/// A check whose `localhost` has not been given a meaning yet.
+pub(crate) struct AgentCheck {
+    common: InstanceCheck,
+    body: Box<str>,
+    server_name: Box<str>,
+    disable_redirects: bool,
+    tcp_tls: bool,
 }
 
-fn status(text: &str) -> Result<Health, Error> {
-    match text {
-        "passing" => Ok(Health::Passing),
-        "warning" => Ok(Health::Warning),
-        "critical" => Ok(Health::Critical),
-        _ => Err(Error::invalid(format!("invalid Status {text:?}: expected passing, warning or critical"))),
+impl AgentCheck {
+    fn parse(mut fields: Fields, id: String, name: String, bad_status: &str) -> Result<Self, Error> {
+        let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?;
+        let mut check = InstanceCheck {
+            id,
+            name,
+            notes: fields.take("Notes")?,
+            ttl_ms: fields.milliseconds("TTL")?,
+            http: fields.take("HTTP")?,
+            tcp: fields.take("TCP")?,
+            grpc: fields.take("GRPC")?,
+            method: fields.take("Method")?,
+            headers: headers.into_iter().map(|(name, values)| (name, values.join(", "))).collect(),
+            grpc_tls: fields.take("GRPCUseTLS")?,
+            tls_skip_verify: fields.take("TLSSkipVerify")?,
+            interval_ms: fields.milliseconds("Interval")?,
+            timeout_ms: fields.milliseconds("Timeout")?,
+            success_before_passing: fields.take("SuccessBeforePassing")?,
+            failures_before_warning: fields.take("FailuresBeforeWarning")?,
+            failures_before_critical: fields.take("FailuresBeforeCritical")?,
+            status: pb::Health::from(
+                status(&fields.text_or("Status", "critical")?).ok_or_else(|| Error::invalid(bad_status))?,
+            )
+            .into(),
+            ..InstanceCheck::default()
+        };
+        if check.ttl_ms == 0 && check.timeout_ms == 0 {
+            check.timeout_ms = DEFAULT_TIMEOUT_MS;
+        }
+        check.deregister_after_ms = Some(match fields.milliseconds("DeregisterCriticalServiceAfter")? {
+            0 => 0,
+            requested => requested.max(CONSUL_MIN_DEREGISTER_MS),
+        });
+
+        let has_target = [&check.http, &check.tcp, &check.grpc].iter().any(|target| !target.is_empty());
+        let parsed = Self {
+            common: check,
+            body: fields.take("Body")?,
+            server_name: fields.take("TLSServerName")?,
+            disable_redirects: fields.take("DisableRedirects")?,
+            tcp_tls: fields.take("TCPUseTLS")?,
+        };
+        fields.ignore(&["Token", "OutputMaxSize"]);
+        fields.finish("a check")?;
+        match (has_target, parsed.common.ttl_ms) {
+            (false, 0) => Err(Error::invalid("Invalid check: TTL must be > 0 for TTL checks")),
+            (true, 1..) => Err(Error::invalid("Invalid check: Interval and TTL cannot both be specified")),
+            _ => Ok(parsed),
+        }
     }
+
+    /// Points a check of `localhost` at the caller's machine, and validates it.
+    pub(crate) fn build(&self, caller: &Caller, instance_host: &Host) -> Result<Check, Error> {
+        let mut given = self.common.clone();
+        let targets = [&mut given.http, &mut given.tcp, &mut given.grpc];
+        let local_name =
+            targets.into_iter().find_map(|target| caller.resolve_localhost(target, &instance_host.to_string()));
+
+        let mut check = Check::try_from(&given).map_err(|error| Error::invalid(format!("Invalid check: {error}")))?;
+        if let CheckKind::Probe(spec) = &mut check.kind {
+            let options = &mut spec.options;
+            options.local_name = local_name.unwrap_or_default().into();
+            options.body.clone_from(&self.body);
+            options.server_name.clone_from(&self.server_name);
+            options.disable_redirects = self.disable_redirects;
+            options.tcp_tls = self.tcp_tls.then_some(if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify });
+        }
+        Ok(check)
+    }
+}
+
+pub(crate) fn status(text: &str) -> Option<Health> {
+    [Health::Passing, Health::Warning, Health::Critical].into_iter().find(|status| status.as_str() == text)
 }

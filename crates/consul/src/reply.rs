@@ -23,6 +23,11 @@ impl Error {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
+    /// Consul reports every error of its servers in this way, including invalid input.
+    pub(crate) fn internal(text: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+
     pub(crate) fn into_response(self) -> Response<Bytes> {
         let mut response = text(self.text);
         *response.status_mut() = self.status;

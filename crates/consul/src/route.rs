@@ -1,13 +1,14 @@
 //! The table of routes.
 
 use conclave_api::OperationKind;
-use conclave_wire::conclave::v1::Health;
+use conclave_registry::Health;
 use http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use crate::{
     agent::AgentRoute,
     listing::{List, ServiceView},
+    members::MembersRoute,
     reply::Error,
     status::StatusRoute,
     write::WriteRoute,
@@ -18,16 +19,26 @@ pub(crate) enum Route {
     Status(StatusRoute),
     Service(ServiceView),
     List(List),
-    Identity,
+    Members(MembersRoute),
     Agent(AgentRoute),
     Write(WriteRoute),
 }
 
 impl Route {
+    fn argument_name(self) -> &'static str {
+        match self {
+            Self::Service(_) | Self::Agent(AgentRoute::HealthByName) => "service name",
+            Self::List(List::ChecksInState) => "check state",
+            Self::List(_) => "node name",
+            Self::Write(WriteRoute::RemoveCheck | WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => "check ID",
+            _ => "service ID",
+        }
+    }
+
     pub(crate) fn kind(self) -> OperationKind {
         match self {
             Self::Status(_) => OperationKind::Public,
-            Self::Service(_) | Self::List(_) | Self::Identity | Self::Agent(_) => OperationKind::Read,
+            Self::Service(_) | Self::List(_) | Self::Members(_) | Self::Agent(_) => OperationKind::Read,
             Self::Write(WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => OperationKind::SignOfLife,
             Self::Write(_) => OperationKind::Write,
         }
@@ -59,7 +70,10 @@ pub(crate) const ROUTES: &[(&str, Route)] = &[
     ("agent/check/warn/", Route::Write(WriteRoute::SetCheck(Health::Warning))),
     ("agent/check/fail/", Route::Write(WriteRoute::SetCheck(Health::Critical))),
     ("agent/check/update/", Route::Write(WriteRoute::UpdateCheck)),
-    ("agent/self", Route::Identity),
+    ("agent/self", Route::Members(MembersRoute::Identity)),
+    ("agent/members", Route::Members(MembersRoute::List)),
+    ("operator/raft/configuration", Route::Members(MembersRoute::Raft)),
+    ("agent/maintenance", Route::Write(WriteRoute::NodeMaintenance)),
     ("agent/services", Route::Agent(AgentRoute::Services)),
     ("agent/service/", Route::Agent(AgentRoute::Service)),
     ("agent/checks", Route::Agent(AgentRoute::Checks)),
@@ -98,7 +112,7 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<Match, Error> {
         return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed; use {expected}")));
     }
     if pattern.ends_with('/') && rest.is_empty() {
-        return Err(Error::invalid(format!("a name or ID must follow {path}")));
+        return Err(Error::invalid(format!("Missing {}", route.argument_name())));
     }
     let argument = percent_decode_str(rest).decode_utf8().map_err(|_| Error::invalid("the path is not valid UTF-8"))?;
     Ok(Match { pattern, route, argument: argument.into_owned() })

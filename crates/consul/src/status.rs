@@ -27,6 +27,6 @@ impl Consul {
     }
 }
 
-fn address(member: &Member) -> &str {
+pub(crate) fn address(member: &Member) -> &str {
     member.peer_urls.first().and_then(|url| url.rsplit("://").next()).unwrap_or_default()
 }

@@ -1,7 +1,8 @@
 use std::sync::Arc;
 
-use conclave_registry::{Catalog, Instance, Service};
+use conclave_registry::{Catalog, Service};
 use conclave_state::memory::{Budget, Pool};
+use conclave_wire::conclave::v1::ServiceInstance;
 use http::Method;
 
 use crate::{
@@ -29,12 +30,21 @@ fn remote() -> Caller {
 
 #[test]
 fn a_registration_gets_consuls_defaults() {
-    let instance = agent_service(FULL.as_bytes(), &remote()).unwrap();
+    let instance = ServiceInstance::from(&agent_service(FULL.as_bytes(), &remote()).unwrap());
     assert_eq!((&*instance.node, &*instance.host), ("192.0.2.1", "192.0.2.1"));
     assert_eq!((instance.weight, instance.warning_weight), (Some(3), Some(0)));
     let [ttl, grpc] = &instance.checks[..] else { panic!("{instance:?}") };
     assert_eq!((&*ttl.id, ttl.ttl_ms, ttl.deregister_after_ms), ("service:a:1", 90_000, Some(0)));
     assert_eq!((&*grpc.id, &*grpc.grpc, grpc.timeout_ms), ("service:a:2", "192.0.2.1:81/x", 10_000));
+}
+
+#[test]
+fn a_removal_time_is_at_least_a_minute() {
+    let stored = ["0s", "5s", "2m"].map(|time| {
+        let body = format!(r#"{{"Name":"a","Check":{{"TTL":"20s","DeregisterCriticalServiceAfter":"{time}"}}}}"#);
+        agent_service(body.as_bytes(), &remote()).unwrap().checks[0].deregister_after_ms
+    });
+    assert_eq!(stored, [0, 60_000, 120_000]);
 }
 
 #[test]
@@ -95,6 +105,7 @@ fn localhost_in_a_check_means_the_callers_machine() {
         (remote(), ":80", "192.0.2.1:80"),
         (remote(), "http://localhost.example:80", "http://localhost.example:80"),
         (remote(), "", ""),
+        (remote(), "http://a:b@localhost:1/@", "http://a:b@192.0.2.1:1/@"),
         (caller("2001:db8::1", IdScope::Address), "127.0.0.1:80", "[2001:db8::1]:80"),
         (caller("::1", IdScope::Address), "localhost:80", "member.example:80"),
         (caller("192.0.2.1", IdScope::Cluster), "localhost:80", "instance.example:80"),
@@ -110,7 +121,7 @@ fn parameters_are_parsed_or_rejected_by_name() {
     let params = Params::parse("passing&tag=a+b&tag=c%2C&wait=1h&index=7&dc=DC1&filter=&near=_agent", "dc1").unwrap();
     assert_eq!((params.filter.passing, params.wait.as_secs(), params.index), (true, 600, 7));
     assert_eq!(params.filter.tags, ["a b", "c,"]);
-    for query in ["index=-1", "wait=5", "passing=yes", "filter=a", "dc=dc2", "ns=team", "consistent=&stale"] {
+    for query in ["index=-1", "wait=5", "passing=yes", "max_stale=a", "dc=dc2", "ns=team", "consistent=&stale"] {
         let error = Params::parse(query, "dc1").err().unwrap();
         assert!(error.text.contains(query.split('=').next().unwrap()), "{query}: {error:?}");
     }
@@ -129,7 +140,7 @@ fn every_route_is_reachable_and_documented() {
 }
 
 fn snapshot(body: &str) -> Arc<Service> {
-    let instance = Instance::try_from(agent_service(body.as_bytes(), &remote()).unwrap()).unwrap();
+    let instance = agent_service(body.as_bytes(), &remote()).unwrap();
     Catalog::from_instances(1, [instance]).service("web").unwrap()
 }
 
@@ -151,7 +162,7 @@ fn a_reply_beyond_the_memory_budget_is_an_error_and_is_not_cached() {
     let (cache, service) = (ReplyCache::new(memory.clone()), snapshot(FULL));
     let get = || cache.get(&service, ServiceView::Health, &Filter::default(), "dc1");
     let held = memory.force(Pool::Replies, 1 << 16);
-    assert!(get().unwrap_err().text.contains("--max-reply-bytes"));
+    assert!(conclave_api::Status::from(get().unwrap_err()).text.contains("--max-reply-bytes"));
     drop(held);
     assert!(get().unwrap().ends_with(b"}]"));
 }

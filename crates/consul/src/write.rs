@@ -1,20 +1,17 @@
 //! The routes that change the registry. Consul names an instance by ID alone, so most look up its service first.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use conclave_api::{Method, Principal, Status};
-use conclave_registry::{Catalog, HEARTBEAT_VIEW_TIMEOUT, Instance};
-use conclave_state::error::Code;
-use conclave_wire::conclave::v1::{self as pb, Health};
-use http::Response;
+use conclave_api::{Principal, Status};
+use conclave_registry::{Catalog, Change, HEARTBEAT_VIEW_TIMEOUT, Health, Instance, truncated};
+use http::{Response, StatusCode};
 
 use crate::{
     Consul,
     caller::Caller,
-    json::node_name,
-    listing::instances,
+    catalog_entry::{Deregistration, Registration},
     params::Params,
-    registration::{self, Deregistration},
+    registration,
     reply::{self, Error, Reply},
 };
 
@@ -23,6 +20,7 @@ pub(crate) enum WriteRoute {
     Register,
     Deregister,
     Maintenance,
+    NodeMaintenance,
     AddCheck,
     RemoveCheck,
     SetCheck(Health),
@@ -31,155 +29,158 @@ pub(crate) enum WriteRoute {
     CatalogDeregister,
 }
 
-/// A change to an existing instance.
-enum Change<'a> {
-    Deregister,
-    Maintenance { enable: bool, reason: &'a str },
-    AddCheck(&'a pb::InstanceCheck),
-    RemoveCheck(&'a str),
-    SetCheck { check_id: &'a str, status: Health, output: &'a str },
-}
-
 pub(crate) struct Writer<'a> {
     pub(crate) consul: &'a Consul,
     pub(crate) principal: Principal,
     pub(crate) caller: Caller,
 }
 
-impl Writer<'_> {
-    pub(crate) async fn run(self, route: WriteRoute, id: &str, params: &Params, body: &[u8]) -> Reply {
+impl<'a> Writer<'a> {
+    pub(crate) async fn run(mut self, route: WriteRoute, id: &str, params: &Params, body: &[u8]) -> Reply {
+        let catalog = self.catalog_for(route, id).await?;
+        self.caller = self.caller.identify(Some(catalog));
+
         let datacenter = &self.consul.options.datacenter;
+        let heartbeat =
+            |status, output: &str| Change::Heartbeat { check: id.into(), status, output: truncated(output) };
         match route {
             WriteRoute::Register => {
-                self.register(registration::agent_service(body, &self.caller)?, params.replace_checks).await?;
+                let instance = registration::agent_service(body, &self.caller)?;
+                self.send(&instance, register(instance.clone(), !params.replace_checks)).await?;
+                self.remove_replaced(catalog, &instance).await?;
             }
-            WriteRoute::Deregister => self.change(id, Change::Deregister).await?,
+            WriteRoute::Deregister => self.change(catalog, id, Change::Deregister).await?,
             WriteRoute::Maintenance => {
-                let enable =
-                    params.enable.ok_or_else(|| Error::invalid("?enable=true or ?enable=false is required"))?;
-                self.change(id, Change::Maintenance { enable, reason: &params.note }).await?;
+                self.change(catalog, id, Change::Maintenance(maintenance(params, "service")?)).await?
             }
-            WriteRoute::AddCheck => {
-                let (service_id, check) = registration::agent_check(body)?;
-                self.change(&service_id, Change::AddCheck(&check)).await?;
+            WriteRoute::NodeMaintenance => {
+                self.change_node(catalog, Change::Maintenance(maintenance(params, "node")?)).await?
             }
-            WriteRoute::RemoveCheck => self.change(id, Change::RemoveCheck(id)).await?,
-            WriteRoute::SetCheck(status) => {
-                self.change(id, Change::SetCheck { check_id: id, status, output: &params.note }).await?;
-            }
+            WriteRoute::AddCheck => self.add_check(catalog, body).await?,
+            WriteRoute::RemoveCheck => self.change(catalog, id, Change::RemoveCheck(id.into())).await?,
+            WriteRoute::SetCheck(status) => self.change(catalog, id, heartbeat(status, &params.note)).await?,
             WriteRoute::UpdateCheck => {
                 let (status, output) = registration::check_update(body)?;
-                self.change(id, Change::SetCheck { check_id: id, status, output: &output }).await?;
+                self.change(catalog, id, heartbeat(status, &output)).await?;
             }
             WriteRoute::CatalogRegister => {
-                self.register(registration::catalog_service(body, datacenter)?, false).await?;
+                self.catalog_register(catalog, Registration::parse(body, datacenter)?).await?;
                 return Ok(reply::json("true"));
             }
             WriteRoute::CatalogDeregister => {
-                self.remove_from_node(registration::catalog_deregistration(body, datacenter)?).await?;
+                self.catalog_deregister(catalog, Deregistration::parse(body, datacenter)?).await?;
                 return Ok(reply::json("true"));
             }
         }
         Ok(Response::default())
     }
 
-    async fn register(&self, instance: pb::ServiceInstance, replace_checks: bool) -> Result<(), Status> {
-        let mut replaced = self.consul.access.linearizable().await?.find_instances(&instance.node, &instance.id);
-        replaced.retain(|old| *old.service != instance.service);
-        let request = pb::RegisterRequest { instance: Some(instance), keep_other_checks: !replace_checks };
-        self.send(Method::RegistryRegister, request).await?;
-        // The ID has moved to another service, unless the old instance belongs to another user.
-        match self.apply_to_permitted(&replaced, &Change::Deregister).await {
-            Err(status) if matches!(status.code, Code::NotFound | Code::PermissionDenied) => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Changes the caller's instance with this service ID or check ID.
-    async fn change(&self, id: &str, change: Change<'_>) -> Result<(), Error> {
-        let catalog = self.catalog_for(&change).await?;
-        let node = self.caller.node();
-        let (kind, found) = match change {
-            Change::RemoveCheck(_) | Change::SetCheck { .. } => ("check", catalog.find_by_check(node, id)),
-            _ => ("service", catalog.find_instances(node, id)),
-        };
-        if found.is_empty() {
-            return Err(self.caller.unknown(kind, id));
-        }
-        Ok(self.apply_to_permitted(&found, &change).await?)
-    }
-
     /// Returns a current catalog. A heartbeat does not wait long for it, if this member already knows the check.
-    async fn catalog_for(&self, change: &Change<'_>) -> Result<&Catalog, Status> {
+    async fn catalog_for(&self, route: WriteRoute, id: &str) -> Result<&'a Catalog, Status> {
         let access = &self.consul.access;
-        if let Change::SetCheck { check_id, .. } = change
+        if matches!(route, WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck)
             && let Ok(local) = access.catalog()
-            && !local.find_by_check(self.caller.node(), check_id).is_empty()
+            && !self.find_by_check(local, id).is_empty()
         {
             return tokio::time::timeout(HEARTBEAT_VIEW_TIMEOUT, access.linearizable()).await.unwrap_or(Ok(local));
         }
         access.linearizable().await
     }
 
-    async fn remove_from_node(
-        &self,
-        Deregistration { node, service_id, check_id }: Deregistration,
-    ) -> Result<(), Status> {
-        let only_check = service_id.is_empty() && !check_id.is_empty();
-        let change = if only_check { Change::RemoveCheck(&check_id) } else { Change::Deregister };
-        let services = self.consul.access.linearizable().await?.services();
-        let named = instances(&services)
-            .filter(|instance| service_id.is_empty() || *instance.id == service_id)
-            .filter(|instance| !only_check || instance.checks.iter().any(|check| *check.id == check_id))
-            .filter(|instance| instance.managed && node_name(instance) == node);
-        for instance in named {
-            match self.apply(instance, &change).await {
-                Err(status) if status.code == Code::NotFound => {}
+    /// Even if all callers share the IDs of instances, each has its own node.
+    fn find_by_check(&self, catalog: &Catalog, id: &str) -> Vec<Arc<Instance>> {
+        let found = catalog.find_by_check(self.caller.node(), id);
+        if found.is_empty() { catalog.find_by_check(&self.caller.host, id) } else { found }
+    }
+
+    /// An ID moves to the service that it was last registered for, unless the old instance belongs to another user.
+    pub(crate) async fn remove_replaced(&self, catalog: &Catalog, instance: &Instance) -> Result<(), Error> {
+        let same_id = catalog.find_instances(&instance.node, &instance.id);
+        let registered_at =
+            same_id.iter().find(|one| one.service == instance.service).map_or(0, |one| one.create_revision);
+        for old in
+            same_id.iter().filter(|old| old.create_revision < registered_at && self.principal.may_write(&old.service))
+        {
+            match self.send(old, Change::Deregister).await {
+                Err(error) if error.status == StatusCode::NOT_FOUND => {}
                 result => result?,
             }
         }
         Ok(())
+    }
+
+    /// Changes the caller's instance with this service ID or check ID.
+    async fn change(&self, catalog: &Catalog, id: &str, change: Change) -> Result<(), Error> {
+        let (kind, found) = match change {
+            Change::RemoveCheck(_) | Change::Heartbeat { .. } => ("check", self.find_by_check(catalog, id)),
+            _ => ("service", catalog.find_instances(self.caller.node(), id)),
+        };
+        for instance in self.permitted(found).ok_or_else(|| self.caller.unknown(kind, id))? {
+            self.send(&instance, change.clone()).await?;
+        }
+        Ok(())
+    }
+
+    async fn add_check(&self, catalog: &Catalog, body: &[u8]) -> Result<(), Error> {
+        let (service_id, check) = registration::agent_check(body)?;
+        if service_id.is_empty() {
+            return self
+                .change_node(catalog, Change::AddCheck(check.build(&self.caller, &self.own_node()?.host)?))
+                .await;
+        }
+
+        let found = self.permitted(catalog.find_instances(self.caller.node(), &service_id));
+        for instance in found.ok_or_else(|| self.caller.unknown("service", &service_id))? {
+            self.send(&instance, Change::AddCheck(check.build(&self.caller, &instance.host)?)).await?;
+        }
+        Ok(())
+    }
+
+    /// The caller's node gets a record when it first needs one.
+    async fn change_node(&self, catalog: &Catalog, change: Change) -> Result<(), Error> {
+        if let Some(record) = catalog.node_record(&self.caller.host) {
+            return self.send(&record, change).await;
+        }
+
+        let mut node = self.own_node()?;
+        match change {
+            Change::AddCheck(check) => node.checks = [check].into(),
+            Change::Maintenance(reason @ Some(_)) => node.maintenance = reason,
+            _ => return Ok(()),
+        }
+        self.send(&node, register(node.clone(), true)).await
+    }
+
+    fn own_node(&self) -> Result<Instance, Error> {
+        registration::node(&self.caller.host, &self.caller.address, BTreeMap::new())
     }
 
     /// Different users may choose the same ID, so a denial is an error only if it applies to all of the instances.
-    async fn apply_to_permitted(&self, instances: &[Arc<Instance>], change: &Change<'_>) -> Result<(), Status> {
-        let mut remaining = instances.len();
-        for instance in instances {
-            match self.apply(instance, change).await {
-                Err(status) if status.code == Code::PermissionDenied && remaining > 1 => remaining -= 1,
-                result => result?,
-            }
+    /// Returns `None` if there are none.
+    fn permitted(&self, mut found: Vec<Arc<Instance>>) -> Option<Vec<Arc<Instance>>> {
+        if found.len() > 1 && found.iter().any(|instance| self.principal.may_write(&instance.service)) {
+            found.retain(|instance| self.principal.may_write(&instance.service));
         }
-        Ok(())
+        (!found.is_empty()).then_some(found)
     }
 
-    async fn apply(&self, instance: &Instance, change: &Change<'_>) -> Result<(), Status> {
-        let [service, id, node] = [&instance.service, &instance.id, &instance.node].map(|text| text.to_string());
-        match *change {
-            Change::Deregister => {
-                self.send(Method::RegistryDeregister, pb::DeregisterRequest { service, id, node }).await
-            }
-            Change::Maintenance { enable, reason } => {
-                let request = pb::SetMaintenanceRequest { service, id, node, enable, reason: reason.to_owned() };
-                self.send(Method::RegistrySetMaintenance, request).await
-            }
-            Change::AddCheck(check) => {
-                let check = Some(registration::for_caller(check.clone(), &self.caller, &instance.host.to_string()));
-                self.send(Method::RegistryAddCheck, pb::AddCheckRequest { service, id, node, check }).await
-            }
-            Change::RemoveCheck(check_id) => {
-                let request = pb::RemoveCheckRequest { service, id, node, check_id: check_id.to_owned() };
-                self.send(Method::RegistryRemoveCheck, request).await
-            }
-            Change::SetCheck { check_id, status, output } => {
-                let (check_id, status, output) = (check_id.to_owned(), status.into(), output.to_owned());
-                self.send(Method::RegistrySetCheck, pb::SetCheckRequest { service, id, node, check_id, status, output })
-                    .await
-            }
-        }
+    async fn send(&self, instance: &Instance, change: Change) -> Result<(), Error> {
+        Ok(Box::pin(self.consul.access.write(&self.principal, instance, change)).await?)
     }
+}
 
-    async fn send(&self, method: Method, request: impl prost::Message) -> Result<(), Status> {
-        self.consul.access.write(&self.principal, method, &request).await
-    }
+pub(crate) fn register(instance: Instance, keep_other_checks: bool) -> Change {
+    Change::Register { instance: instance.into(), keep_other_checks }
+}
+
+/// Returns the reason, or `None` to end maintenance. `subject` is `node` or `service`.
+fn maintenance(params: &Params, subject: &str) -> Result<Option<Box<str>>, Error> {
+    let reason = match params.note.as_str() {
+        "" => format!(
+            "Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
+        )
+        .into(),
+        given => truncated(given),
+    };
+    Ok(params.enable.ok_or_else(|| Error::invalid("Missing value for enable"))?.then_some(reason))
 }

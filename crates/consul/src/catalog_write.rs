@@ -1,0 +1,153 @@
+//! `catalog/register` and `catalog/deregister`. A request can change a node and several instances, so all of its writes
+//! are authorized and validated before the first is made.
+
+use std::sync::Arc;
+
+use conclave_api::Status;
+use conclave_registry::{Catalog, Change, Check, Instance, NODES, NODES_LEVEL, Write, truncated};
+use conclave_state::error::Code;
+
+use crate::{
+    catalog::denied,
+    catalog_entry::{Deregistration, Registration},
+    json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
+    reply::Error,
+    write::{Writer, register},
+};
+
+type Step = (Arc<Instance>, Change);
+
+impl Writer<'_> {
+    pub(crate) async fn catalog_register(&self, catalog: &Catalog, mut request: Registration) -> Result<(), Error> {
+        let stored = catalog.node_record(&request.node_name);
+        let mut node = request.node.take().filter(|_| stored.is_none() || !request.skip_node_update);
+        let mut instance = request.take_instance(node.as_ref().or(stored.as_deref()))?;
+        if node.is_none() && instance.is_none() && !request.skip_node_update {
+            return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
+        }
+
+        let mut later = Vec::new();
+        for (service_id, check) in request.checks {
+            let given = if service_id.is_empty() {
+                node.as_mut()
+            } else {
+                instance.as_mut().filter(|instance| *instance.id == service_id)
+            };
+            if let Some(given) = given {
+                attach(given, check);
+                continue;
+            }
+            let owner = if service_id.is_empty() {
+                stored.clone()
+            } else {
+                catalog.find_instances(&request.node_name, &service_id).pop()
+            };
+            let kind = if service_id.is_empty() { "node" } else { "service" };
+            let missing = || {
+                Error::internal(format!(
+                    "failed inserting check: Missing {kind} registration on node {:?}",
+                    request.node_name
+                ))
+            };
+            let owner = owner.ok_or_else(missing)?;
+            let change = if is_maintenance(&owner, &check.id) {
+                Change::Maintenance(Some(truncated(&check.notes)))
+            } else {
+                Change::AddCheck(check)
+            };
+            later.push((owner, change));
+        }
+
+        // An instance needs no record of its node, and so no permission on nodes.
+        if instance.is_some()
+            && !(self.principal.may_write(NODES) && self.consul.access.handle().has_level(NODES_LEVEL).await)
+        {
+            node.take_if(|node| is_only_an_address(node));
+        }
+        let moved = node.iter().flat_map(|node| moved_with(catalog, node));
+        let registered = node.iter().cloned().chain(moved).chain(instance.clone());
+        self.apply_all(registered.map(|one| (Arc::new(one.clone()), register(one, true))).chain(later).collect())
+            .await?;
+        match instance {
+            Some(instance) => self.remove_replaced(catalog, &instance).await,
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn catalog_deregister(&self, catalog: &Catalog, request: Deregistration) -> Result<(), Error> {
+        let mut found = catalog.on_node(&request.node);
+        found.retain(|instance| instance.managed);
+        // The record goes last, because it may be keeping the instances out of service.
+        found.sort_by_key(|instance| instance.is_node());
+
+        let change = |instance: &Instance| match (request.service_id.as_str(), request.check_id.as_str()) {
+            ("", "") => Some(Change::Deregister),
+            ("", id) if is_maintenance(instance, id) => Some(Change::Maintenance(None)),
+            ("", id) => instance.checks.iter().any(|check| *check.id == *id).then(|| Change::RemoveCheck(id.into())),
+            (id, _) => (!instance.is_node() && *instance.id == *id).then_some(Change::Deregister),
+        };
+        self.apply_all(found.iter().filter_map(|instance| Some((Arc::clone(instance), change(instance)?))).collect())
+            .await
+    }
+
+    /// Skips an instance that has been removed in the meantime.
+    async fn apply_all(&self, steps: Vec<Step>) -> Result<(), Error> {
+        let access = &self.consul.access;
+        let unless_removed = |result: Result<(), Status>| {
+            result.or_else(|status| if status.code == Code::NotFound { Ok(()) } else { Err(status) })
+        };
+        for (instance, change) in steps.iter().filter(|_| steps.len() > 1) {
+            if !self.principal.may_write(&instance.service) {
+                return Err(denied("write", &instance.service));
+            }
+            let write = Write { key: instance.key(), change: change.clone() };
+            let planned = access.registry().plan(access.handle(), &access.handle().read_view(), &write).await;
+            unless_removed(planned.map(drop).map_err(Status::from))?;
+        }
+
+        for (instance, change) in steps {
+            unless_removed(access.write(&self.principal, &instance, change).await)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_maintenance(owner: &Instance, check_id: &str) -> bool {
+    if owner.is_node() {
+        check_id == NODE_MAINTENANCE
+    } else {
+        check_id.strip_prefix(SERVICE_MAINTENANCE) == Some(&*owner.id)
+    }
+}
+
+/// Of two checks with one ID, the later counts.
+fn attach(owner: &mut Instance, check: Check) {
+    if is_maintenance(owner, &check.id) {
+        owner.maintenance = Some(truncated(&check.notes));
+    } else {
+        owner.checks = owner.checks.iter().filter(|other| other.id != check.id).chain([&check]).cloned().collect();
+    }
+}
+
+fn is_only_an_address(node: &Instance) -> bool {
+    node.meta.is_empty()
+        && node.checks.is_empty()
+        && node.maintenance.is_none()
+        && node.consul.as_ref().is_none_or(|fields| fields.tagged_addresses.is_empty())
+}
+
+/// New registrations for the instances that have no address of their own, if the node's has changed.
+fn moved_with(catalog: &Catalog, node: &Instance) -> Vec<Instance> {
+    if catalog.node_record(&node.node).is_none_or(|stored| stored.host == node.host) {
+        return Vec::new();
+    }
+    let mut moved: Vec<_> = catalog.on_node(&node.node).into_iter().map(Arc::unwrap_or_clone).collect();
+    moved.retain(|instance| instance.consul.as_ref().is_some_and(|fields| fields.uses_node_address));
+    for instance in &mut moved {
+        instance.host = node.host.clone();
+        // Registering keeps the current ones.
+        instance.checks = Box::default();
+        instance.maintenance = None;
+    }
+    moved
+}

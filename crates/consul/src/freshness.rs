@@ -1,0 +1,47 @@
+//! Tells clients how stale a reply is, and when to move to another member.
+
+use std::{future::pending, time::Duration};
+
+use bytes::Bytes;
+use conclave_registry::{CUT_OFF_AFTER, STALENESS_RESOLUTION};
+use http::{HeaderValue, Response};
+
+use crate::{
+    Consul,
+    params::Params,
+    reply::{self, Error},
+};
+
+impl Consul {
+    pub(crate) fn has_leader(&self) -> bool {
+        self.access.handle().status().leader.is_some()
+    }
+
+    /// Whether this member's own copy satisfies the request.
+    pub(crate) fn may_be_stale(&self, params: &Params) -> bool {
+        params.stale && params.max_stale.is_none_or(|limit| self.access.registry().staleness() <= limit)
+    }
+
+    /// Completes when a blocked query must fail, because this member would no longer hear of a change.
+    pub(crate) async fn leader_lost(&self, params: &Params) -> Error {
+        if params.stale && params.max_stale.is_none() {
+            return pending().await;
+        }
+        self.access.registry().stale_for(params.max_stale.unwrap_or_default().max(CUT_OFF_AFTER)).await;
+        Error::internal("No cluster leader")
+    }
+
+    /// Builds a response with the headers that clients require of a query.
+    pub(crate) fn indexed(&self, body: Bytes, index: i64) -> Response<Bytes> {
+        let staleness = self.access.registry().staleness();
+        let age = if staleness < STALENESS_RESOLUTION { Duration::ZERO } else { staleness };
+
+        let mut response = reply::json(body);
+        let headers = response.headers_mut();
+        headers.insert("x-consul-index", index.max(1).into());
+        headers
+            .insert("x-consul-knownleader", HeaderValue::from_static(if self.has_leader() { "true" } else { "false" }));
+        headers.insert("x-consul-lastcontact", i32::try_from(age.as_millis()).unwrap_or(i32::MAX).into());
+        response
+    }
+}

@@ -1,0 +1,121 @@
+//! Describes the caller's node and the cluster's members as Consul describes its agents and servers.
+
+use conclave_api::Principal;
+use conclave_registry::{MEMBERS_SERVICE, NODES, Voter};
+use conclave_state::members;
+use serde_json::{Value, json};
+
+use crate::{
+    Consul,
+    caller::Caller,
+    catalog::denied,
+    json::{Node, node_id},
+    reply::{self, Reply},
+    status::address,
+};
+
+/// Clients choose features by this version. Nomad places no service below 1.8.
+const CONSUL_VERSION: &str = "1.16.0";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MembersRoute {
+    Identity,
+    List,
+    Raft,
+}
+
+impl Consul {
+    pub(crate) fn members(&self, route: MembersRoute, caller: &Caller, principal: &Principal) -> Reply {
+        let value = match route {
+            MembersRoute::Identity => self.identity(caller, principal),
+            _ if !principal.may_read(MEMBERS_SERVICE) => return Err(denied("read", MEMBERS_SERVICE)),
+            MembersRoute::List => {
+                Voter::all(self.access.handle()).iter().map(|voter| self.gossip_member(voter, "consul")).collect()
+            }
+            MembersRoute::Raft => self.raft_configuration(),
+        };
+        Ok(reply::json(value.to_string()))
+    }
+
+    /// `role` is `consul` for a server, and `node` for a client. The protocol versions are those of every current Consul.
+    fn gossip_member(&self, Voter { name, host, port, is_connected }: &Voter, role: &str) -> Value {
+        const ALIVE: u8 = 1;
+        const FAILED: u8 = 4;
+        json!({
+            "Name": name,
+            "Addr": host,
+            "Port": port,
+            "Tags": {
+                "build": format!("{CONSUL_VERSION}:"),
+                "dc": self.options.datacenter,
+                "id": node_id(name),
+                "port": port.to_string(),
+                "role": role,
+                "segment": "",
+                "vsn": "2",
+                "vsn_max": "3",
+                "vsn_min": "2",
+            },
+            "Status": if *is_connected { ALIVE } else { FAILED },
+            "ProtocolMin": 1,
+            "ProtocolMax": 5,
+            "ProtocolCur": 2,
+            "DelegateMin": 2,
+            "DelegateMax": 5,
+            "DelegateCur": 4,
+        })
+    }
+
+    fn raft_configuration(&self) -> Value {
+        let handle = self.access.handle();
+        let members = members::all(&handle.read_view().view);
+        let servers = members.iter().map(|member| {
+            json!({
+                "ID": node_id(&member.name),
+                "Node": member.name,
+                "Address": address(member),
+                "Leader": handle.status().leader == Some(member.id),
+                "ProtocolVersion": "3",
+                "Voter": !member.learner,
+            })
+        });
+        json!({ "Servers": servers.collect::<Value>(), "Index": 0 })
+    }
+
+    /// The reply of `agent/self`. The Go client requires every top-level value to be an object.
+    fn identity(&self, caller: &Caller, principal: &Principal) -> Value {
+        let datacenter = &self.options.datacenter;
+        let record = self.access.catalog().ok().and_then(|catalog| catalog.node_record(&caller.host));
+        let mut node = match record.filter(|_| principal.may_read(NODES)) {
+            Some(record) => json!(Node::of(&record, datacenter)),
+            None => json!({ "ID": node_id(&caller.host) }),
+        };
+        node["Meta"]["conclave-version"] = env!("CARGO_PKG_VERSION").into();
+
+        let own = Voter { name: caller.host.clone(), host: caller.address.clone(), port: 0, is_connected: true };
+        let servers = Voter::all(self.access.handle()).len();
+        json!({
+            "Config": {
+                "Datacenter": datacenter,
+                "PrimaryDatacenter": datacenter,
+                "NodeName": caller.host,
+                "NodeID": node["ID"],
+                "Revision": "",
+                "Server": false,
+                "Version": CONSUL_VERSION,
+            },
+            // Nomad and Patroni read these. -1 turns a port off.
+            "DebugConfig": {
+                "ConnectEnabled": false,
+                "DNSPort": -1,
+                "GRPCPort": -1,
+                "GRPCTLSPort": -1,
+                "SessionTTLMin": "10s",
+            },
+            "Coord": { "Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.000_01 },
+            "Member": self.gossip_member(&own, "node"),
+            "Meta": node["Meta"],
+            "Stats": { "consul": { "known_servers": servers.to_string(), "server": "false" } },
+        })
+    }
+}

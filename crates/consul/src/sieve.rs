@@ -1,0 +1,53 @@
+//! Applies `?filter` to the entries of a reply while it is encoded.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use conclave_api::JsonReply;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::{Consul, filter::Filter, reply::Error};
+
+/// The default keeps every entry.
+#[derive(Default)]
+pub(crate) struct Sieve {
+    filter: Option<Filter>,
+    failure: OnceLock<String>,
+}
+
+impl Sieve {
+    pub(crate) fn parse(expression: &str) -> Result<Arc<Self>, Error> {
+        let filter = (!expression.is_empty()).then(|| Filter::parse(expression)).transpose();
+        Ok(Arc::new(Self {
+            filter: filter.map_err(|error| Error::internal(error.to_string()))?,
+            failure: OnceLock::new(),
+        }))
+    }
+
+    pub(crate) fn keeps_all(&self) -> bool {
+        self.filter.is_none()
+    }
+
+    pub(crate) fn keeps(&self, entry: &impl Serialize) -> bool {
+        let Some(filter) = &self.filter else { return true };
+        self.failure.get().is_none()
+            && filter.matches(&json!(entry)).unwrap_or_else(|error| {
+                self.failure.get_or_init(|| error.to_string());
+                false
+            })
+    }
+}
+
+impl Consul {
+    /// Encodes a reply on a reader thread. It fails if the filter does not fit one of the entries.
+    pub(crate) async fn sieved(
+        &self,
+        sieve: Arc<Sieve>,
+        write: impl Fn(&mut JsonReply, &Sieve) + Send + Sync + 'static,
+    ) -> Result<Bytes, Error> {
+        let shared = Arc::clone(&sieve);
+        let body = self.access.json_reply(move |out| write(out, &shared)).await?;
+        sieve.failure.get().map_or(Ok(body), |failure| Err(Error::internal(failure)))
+    }
+}
