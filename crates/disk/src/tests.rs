@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod bounded_scan;
+mod churn;
 mod corruption;
 mod defragment;
 mod empty_ranges;

@@ -107,22 +107,24 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     if matches!(family, Family::Cur | Family::Zk) {
         // Lists step over every uncompacted overwrite: 960 instead of 560 µs per 500 keys.
         settings.set_level_zero_file_num_compaction_trigger(2);
-        // Keep compactions small. The defaults rewrite a 256 MB level, in 64 MB files, every second flush.
-        settings.set_max_bytes_for_level_base(64 << 20);
+        // A flushed file spans most keys, so every second flush rewrites the whole first level, changed or not, and
+        // evicts it from the cache. The default size of that level is 256 MB.
+        settings.set_max_bytes_for_level_base(16 << 20);
         settings.set_target_file_size_base(8 << 20);
         settings.set_target_file_size_multiplier(2);
-        // Lists step over tombstones too. Compact a file early if 512 of 1,024 consecutive entries, or half of all, are
-        // deletes.
-        settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
         // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (`docs/decisions/storage.md`).
         settings.set_memtable_whole_key_filtering(true);
         settings.set_memtable_prefix_bloom_ratio(0.03);
     }
     if family == Family::Heads {
-        // Scans step over overwrites and tombstones, as in `cur`.
-        settings.set_max_bytes_for_level_base(8 << 20);
+        // Its flushes are far smaller than those of `cur`.
+        settings.set_max_bytes_for_level_base(4 << 20);
         settings.set_target_file_size_base(2 << 20);
-        settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
+    }
+    if matches!(family, Family::Cur | Family::Zk | Family::Heads) {
+        // Lists step over tombstones. Compact a file early if half of 8,192 consecutive entries, or half of all, are
+        // deletes. With a shorter window, a steady turnover of Pods sends every flush down through all levels.
+        settings.add_compact_on_deletion_collector_factory(8192, 4096, 0.5);
     }
     if family == Family::Log {
         // History is dropped in whole files, so smaller files follow the floor more closely.
