@@ -138,6 +138,17 @@ interface QueueEntry {
   remaining_ms?: Int64;
 }
 
+interface ConsulLock {
+  key: Base64;
+  lock_index?: Int64;
+  session: string;
+  name?: string;
+  node: string;
+  user?: string;
+  lease?: Int64;
+  remaining_ms?: Int64;
+}
+
 interface LockEntry {
   prefix: Base64;
   queue?: QueueEntry[];
@@ -219,7 +230,7 @@ interface Responses {
   ListKeys: { entries?: KeyEntry[]; next?: Base64; examined?: Int64; total?: Int64 };
   ListDeletions: { deletions?: { key: Base64; revision: Int64 }[]; next?: Base64 };
   ListLeases: { leases?: LeaseEntry[]; next?: Int64 };
-  ListLocks: { locks?: LockEntry[]; next?: Int64 };
+  ListLocks: { locks?: LockEntry[]; next?: Int64; consul_locks?: ConsulLock[]; consul_next?: Base64 };
   Activity: { seconds?: number; prefixes?: Load[]; clients?: Load[]; total: Load };
   Range: { header: Header; kvs?: KeyValue[]; count?: Int64 };
   Txn: { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };

@@ -13,7 +13,7 @@ import { link, navigate } from "../lib/router.js";
 
 /** @param {{params: Params}} props */
 export function LocksPage({ params }) {
-  const query = useCall("ListLocks", { from: params.from }, { poll: true });
+  const query = useCall("ListLocks", { from: params.from, consul_from: toBase64(params.consul ?? "") }, { poll: true });
   const open = withFields(({ name }) => navigate("lock", { name: fromText(name) }));
   return html`
     ${pageHeader("Locks and elections", "The oldest entry of a queue holds the lock, or leads the election.")}
@@ -22,7 +22,44 @@ export function LocksPage({ params }) {
         <div class="search">${icon("search")}<input name="name" required aria-label="Lock name" placeholder="Lock name" /></div>
         <button>Open</button>
       </form>
-      ${whenLoaded(query, ({ locks, next }) => [locks ? lockTable(locks) : noLocks(Boolean(next || params.from)), pager("locks", params, next)])}
+      ${whenLoaded(query, ({ locks, next, consul_locks }) => [
+        locks ? lockTable(locks) : !consul_locks && noLocks(Boolean(next || params.from)),
+        pager("locks", params, next),
+      ])}
+    <//>
+    ${query.data && consulCard(query.data, params)}`;
+}
+
+/**
+ * @param {Responses["ListLocks"]} page
+ * @param {Params} params
+ */
+function consulCard({ consul_locks: locks, consul_next: next }, params) {
+  if (!locks && !next && !params.consul) return null;
+  /** @param {ConsulLock} lock */
+  const holder = ({ name, node, session, user }) => html`
+    <div>${name ? showText(name) : "Unnamed"} <span class="muted">on</span> ${showText(node)}</div>
+    <div class="muted small">${showText(session)}${user && html`, user ${showText(user)}`}</div>`;
+  const rows = table(locks ?? [], (lock) => lock.key, [
+    {
+      title: "Key",
+      cell: ({ key }) => html`<span class="entry mono">${icon("locks")}${showBytes(fromBase64(key))}</span>`,
+    },
+    { title: "Session", kind: "wide", cell: holder },
+    { title: "Lease", cell: ({ lease }) => lease && leaseLink(lease) },
+    { title: "Lock index", kind: "number", cell: (lock) => lock.lock_index ?? "0" },
+    { title: "Expires in", kind: "number", cell: (lock) => (lock.lease ? duration(lock.remaining_ms) : "No TTL") },
+  ]);
+  return html`
+    <${Card} title="Consul locks">
+      ${rows}
+      <footer>
+        <span class="muted">Consul's clients keep no queue. Each contender for a semaphore holds a key of its own.</span>
+        <div class="actions">
+          ${params.consul && html`<a class="button" href=${link("locks", { ...params, consul: undefined })}>First page</a>`}
+          ${next && html`<a class="button" href=${link("locks", { ...params, consul: fromBase64(next) })}>Next page</a>`}
+        </div>
+      </footer>
     <//>`;
 }
 
