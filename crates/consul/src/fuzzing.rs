@@ -25,6 +25,9 @@ pub fn request(input: &[u8]) {
     let errors = [
         route::find(&Method::GET, &text).err(),
         route::find(&Method::PUT, &text).err(),
+        crate::kv::routes::KeyRequest::new("key".to_owned(), &text).into_put(bytes::Bytes::new()).err(),
+        crate::kv::txn::parse(input).err(),
+        crate::session::settings::parse(input, "node").err(),
         Params::parse(&text, "dc1").err(),
         registration::agent_service(input, &caller).map(round_trip).err(),
         Registration::parse(input, "dc1")

@@ -1,11 +1,12 @@
-//! Consul's HTTP API for service discovery, on top of the registry (`docs/discovery/consul.md`).
+//! Consul's HTTP API: service discovery (`docs/discovery/consul.md`), keys and sessions (`docs/discovery/consul-keys.md`).
 //!
 //! `route`, `params` and `registration` parse a request. `catalog` serves catalog and health queries, `agent` and `status`
 //! the other reads, and `write` the changes. `json` defines the replies.
+//! `store_routes` passes the remaining routes to `kv` and `session`.
 //!
 //! # Invariants
 //!
-//! - This crate stores nothing. Reads come from the catalog, and writes are calls of the `Registry` service.
+//! - Services are read from the catalog, and written by calls of the `Registry` service.
 //! - A route, field or parameter that would change the result but is not implemented is rejected by name.
 //! - A failure is an error status, never an empty list, so clients keep their last targets.
 
@@ -21,6 +22,7 @@ mod freshness;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod json;
+mod kv;
 mod listing;
 mod members;
 mod metrics;
@@ -28,8 +30,10 @@ mod params;
 mod registration;
 mod reply;
 mod route;
+mod session;
 mod sieve;
 mod status;
+mod store_routes;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
@@ -43,20 +47,24 @@ use conclave_state::{
     error::Code,
     memory::{Backlog, Charge, attach},
 };
-use http::{Response, StatusCode, request::Parts};
+use http::{Response, StatusCode, Uri, request::Parts};
 use http_body::Body;
 use http_body_util::BodyExt;
 
 use cache::ReplyCache;
 use caller::Caller;
+use kv::changes::Changes;
 use params::Params;
 use reply::{Error, Reply};
 use route::Route;
 
 pub use caller::IdScope;
 pub use metrics::Metrics;
+pub use session::reaper::run_reaper;
 
 const MAX_BODY_BYTES: usize = 512 << 10;
+/// A body that is too large is read up to this size, so that its sender gets the error and not a reset connection.
+const MAX_DISCARDED_BYTES: usize = 64 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
@@ -72,6 +80,7 @@ pub struct Frontend {
     gate: Gate,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
+    changes: Rc<Changes>,
     metrics: Arc<Metrics>,
 }
 
@@ -80,13 +89,20 @@ struct Consul {
     access: Admitted,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
+    changes: Rc<Changes>,
     metrics: Arc<Metrics>,
 }
 
 impl Frontend {
     #[must_use]
     pub fn new(gate: Gate, options: Options, metrics: Arc<Metrics>) -> Self {
-        Self { cache: Rc::new(ReplyCache::new(gate.memory().clone())), gate, options: Rc::new(options), metrics }
+        Self {
+            cache: Rc::new(ReplyCache::new(gate.memory().clone())),
+            changes: Rc::default(),
+            gate,
+            options: Rc::new(options),
+            metrics,
+        }
     }
 
     /// Handles a request. Its extensions should hold the connection's [`conclave_api::Origin`] and [`Backlog`].
@@ -119,10 +135,13 @@ impl Frontend {
             access: self.gate.admit(&credentials, operation).await?,
             options: Rc::clone(&self.options),
             cache: Rc::clone(&self.cache),
+            changes: Rc::clone(&self.changes),
             metrics: Arc::clone(&self.metrics),
         };
 
-        let handler = pin!(consul.dispatch(found, &params, &credentials, consul.read_body(body, backlog)));
+        let handler = pin!(
+            consul.dispatch(found, &parts.uri, &params, &credentials, || Box::pin(consul.read_body(body, backlog)))
+        );
         let reply = consul.access.serve(handler).await;
 
         consul.access.sent(reply.as_ref().map_or(0, |response| response.body().len()));
@@ -132,12 +151,13 @@ impl Frontend {
 }
 
 impl Consul {
-    async fn dispatch(
+    async fn dispatch<B: Future<Output = Result<(Vec<u8>, Charge), Error>>>(
         &self,
         route::Match { route, argument, .. }: route::Match,
+        uri: &Uri,
         params: &Params,
         credentials: &Credentials,
-        body: impl Future<Output = Result<(Vec<u8>, Charge), Error>>,
+        read_body: impl FnOnce() -> B,
     ) -> Reply {
         let principal = self.access.principal().clone();
         let caller = || {
@@ -150,8 +170,9 @@ impl Consul {
             Route::List(list) => self.query_list(list, argument, params, principal).await,
             Route::Members(route) => self.members(route, &caller(), &principal),
             Route::Agent(route) => Box::pin(self.agent(route, &argument, params, caller(), principal)).await,
+            Route::Store(route) => self.serve_store((route, argument), (uri, params), caller, read_body).await,
             Route::Write(route) => {
-                let (body, _charge) = body.await?;
+                let (body, _charge) = read_body().await?;
                 let writer = write::Writer { consul: self, principal, caller: caller() };
                 // Boxing keeps the future of a blocked query small.
                 Box::pin(writer.run(route, &argument, params, &body)).await
@@ -168,17 +189,22 @@ impl Consul {
         let late =
             |_| Error::new(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
         let (mut bytes, mut charge) = (Vec::new(), RequestCharge::new(self.access.memory(), backlog));
+        let mut length = 0;
         while let Some(frame) = tokio::time::timeout_at(deadline, body.frame()).await.map_err(late)? {
             let frame = frame.map_err(|_| Error::invalid("the request body is incomplete"))?;
             let data = frame.into_data().unwrap_or_default();
-            if bytes.len() + data.len() > MAX_BODY_BYTES {
-                let text = format!("the request body is larger than {MAX_BODY_BYTES} bytes");
-                return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, text));
-            }
-            charge.grow_to(bytes.len() + data.len())?;
+            length += data.len();
             backlog.record_transfer(data.len());
             self.access.received(data.len());
-            bytes.extend_from_slice(&data);
+            if length <= MAX_BODY_BYTES {
+                charge.grow_to(length)?;
+                bytes.extend_from_slice(&data);
+            } else if length > MAX_DISCARDED_BYTES {
+                break;
+            }
+        }
+        if length > MAX_BODY_BYTES {
+            return Err(Error::too_large(length, MAX_BODY_BYTES));
         }
         Ok((bytes, charge.complete()))
     }
@@ -191,7 +217,6 @@ fn code_of(status: StatusCode) -> Code {
         StatusCode::NOT_FOUND => Code::NotFound,
         StatusCode::CONFLICT => Code::Aborted,
         StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
-        StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
         _ if status.is_client_error() => Code::InvalidArgument,
         _ => Code::Unknown,
     }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_state::error::Code;
-use http::{HeaderValue, Response, StatusCode, header};
+use conclave_state::error::{Code, Error as StoreError};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 pub(crate) type Reply = Result<Response<Bytes>, Error>;
 
@@ -28,6 +28,19 @@ impl Error {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
+    /// Clients recognize this status and phrase for both missing permissions and invalid credentials.
+    pub(crate) fn denied(reason: &str) -> Self {
+        Self::new(StatusCode::FORBIDDEN, format!("Permission denied: {reason}"))
+    }
+
+    /// Terraform splits its state when it finds the words "too large".
+    pub(crate) fn too_large(bytes: usize, max_bytes: usize) -> Self {
+        Self::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("Request body({bytes} bytes) too large, max size: {max_bytes} bytes."),
+        )
+    }
+
     pub(crate) fn into_response(self) -> Response<Bytes> {
         let mut response = text(self.text);
         *response.status_mut() = self.status;
@@ -38,18 +51,33 @@ impl Error {
 impl From<Status> for Error {
     fn from(Status { code, text, .. }: Status) -> Self {
         let status = match code {
-            // Clients recognize this status and phrase for both cases.
-            Code::Unauthenticated | Code::PermissionDenied => {
-                return Self::new(StatusCode::FORBIDDEN, format!("Permission denied: {text}"));
-            }
+            Code::Unauthenticated => return Self::denied(&format!("ACL not found: {text}")),
+            Code::PermissionDenied => return Self::denied(&text),
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-            Code::Unavailable | Code::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,
+            // After a timeout the outcome is unknown, so the cause stays in the text.
+            Code::Unavailable
+                if text == StoreError::NoLeader.text() || text.starts_with(StoreError::Timeout.text()) =>
+            {
+                return Self::internal(format!("No cluster leader answered: {text}"));
+            }
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, text)
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::RequestTooManyRequests => Self::new(StatusCode::TOO_MANY_REQUESTS, error.text()),
+            StoreError::RequestTooLarge => {
+                Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large for --max-request-bytes")
+            }
+            error => Status::from(error).into(),
+        }
     }
 }
 
@@ -61,7 +89,11 @@ pub(crate) fn json(body: impl Into<Bytes>) -> Response<Bytes> {
 
 pub(crate) fn text(body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    mark_as_text(response.headers_mut());
     response
+}
+
+pub(crate) fn mark_as_text(headers: &mut HeaderMap) {
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }

@@ -11,6 +11,7 @@ use crate::{
     members::MembersRoute,
     reply::Error,
     status::StatusRoute,
+    store_routes::StoreRoute,
     write::WriteRoute,
 };
 
@@ -22,6 +23,7 @@ pub(crate) enum Route {
     Members(MembersRoute),
     Agent(AgentRoute),
     Write(WriteRoute),
+    Store(StoreRoute),
 }
 
 impl Route {
@@ -41,12 +43,32 @@ impl Route {
             Self::Service(_) | Self::List(_) | Self::Members(_) | Self::Agent(_) => OperationKind::Read,
             Self::Write(WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => OperationKind::SignOfLife,
             Self::Write(_) => OperationKind::Write,
+            Self::Store(route) => route.kind(),
+        }
+    }
+
+    pub(crate) fn method(self) -> Method {
+        match self {
+            Self::Store(route) => route.method(),
+            Self::Write(_) => Method::PUT,
+            _ => Method::GET,
         }
     }
 }
 
 /// Paths below `/v1/`. The first match applies. After a final slash, the rest of the path is an argument.
 pub(crate) const ROUTES: &[(&str, Route)] = &[
+    ("kv/", Route::Store(StoreRoute::GetKey)),
+    ("kv/", Route::Store(StoreRoute::PutKey)),
+    ("kv/", Route::Store(StoreRoute::DeleteKey)),
+    ("txn", Route::Store(StoreRoute::Txn)),
+    ("session/create", Route::Store(StoreRoute::CreateSession)),
+    ("session/renew/", Route::Store(StoreRoute::RenewSession)),
+    ("session/destroy/", Route::Store(StoreRoute::DestroySession)),
+    ("session/info/", Route::Store(StoreRoute::SessionInfo)),
+    ("session/node/", Route::Store(StoreRoute::NodeSessions)),
+    ("session/list", Route::Store(StoreRoute::Sessions)),
+    ("acl/token/self", Route::Store(StoreRoute::OwnToken)),
     ("health/service/", Route::Service(ServiceView::Health)),
     ("health/checks/", Route::Service(ServiceView::Checks)),
     ("health/state/", Route::List(List::ChecksInState)),
@@ -81,6 +103,39 @@ pub(crate) const ROUTES: &[(&str, Route)] = &[
     ("agent/health/service/name/", Route::Agent(AgentRoute::HealthByName)),
 ];
 
+/// The prefixes of the paths that are not implemented, and why.
+const OUT_OF_SCOPE: &[(&[&str], &str)] = &[
+    (
+        &[
+            "connect/",
+            "agent/connect/",
+            "catalog/connect/",
+            "catalog/gateway",
+            "health/connect/",
+            "health/ingress/",
+            "config",
+            "discovery-chain/",
+        ],
+        "The service mesh is out of scope",
+    ),
+    (
+        &[
+            "agent/join",
+            "agent/leave",
+            "agent/force-leave",
+            "coordinate/",
+            "event/",
+            "operator/keyring",
+            "operator/segment",
+        ],
+        "Gossip is out of scope",
+    ),
+    (&["peering", "exported-services", "operator/area", "acl/replication"], "Federation is out of scope"),
+    (&["acl/", "agent/token/"], "Tokens, users and roles are managed with conclavectl"),
+    (&["snapshot", "operator/"], "Backups and members are managed with conclavectl"),
+    (&[""], "It serves Consul's catalog, health, agent, key, session and transaction routes"),
+];
+
 #[derive(Debug)]
 pub(crate) struct Match {
     pub(crate) pattern: &'static str,
@@ -95,23 +150,25 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<Match, Error> {
             "this port serves Consul's HTTP API, whose paths start with /v1/",
         ));
     };
-    let found = ROUTES.iter().find_map(|&(pattern, route)| {
+    let relative = if relative == "kv" { "kv/" } else { relative };
+    let found = ROUTES.iter().find_map(|&(pattern, _)| {
         let rest = relative.strip_prefix(pattern)?;
-        (rest.is_empty() || pattern.ends_with('/')).then_some((pattern, route, rest))
+        (rest.is_empty() || pattern.ends_with('/')).then_some((pattern, rest))
     });
-    let Some((pattern, route, rest)) = found else {
-        // Clients would read 404 as "no such key".
-        let text = format!(
-            "Conclave does not implement {path}. It supports Consul's catalog, health and registration routes; \
-             for keys, locks and users, use the etcd API"
-        );
-        return Err(Error::new(StatusCode::NOT_IMPLEMENTED, text));
+    let Some((pattern, rest)) = found else {
+        let scope =
+            OUT_OF_SCOPE.iter().find(|(prefixes, _)| prefixes.iter().any(|prefix| relative.starts_with(prefix)));
+        let reason = scope.map_or("", |(_, reason)| *reason);
+        // Clients would read 404 as an empty result.
+        return Err(Error::new(StatusCode::NOT_IMPLEMENTED, format!("Conclave does not implement {path}. {reason}")));
     };
-    let expected = if matches!(route, Route::Write(_)) { Method::PUT } else { Method::GET };
-    if *method != expected {
-        return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed; use {expected}")));
-    }
-    if pattern.ends_with('/') && rest.is_empty() {
+
+    let routes = || ROUTES.iter().filter(|(other, _)| *other == pattern).map(|(_, route)| *route);
+    let Some(route) = routes().find(|route| route.method() == *method) else {
+        let allowed = routes().map(|route| route.method().to_string()).collect::<Vec<_>>().join(" or ");
+        return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed; use {allowed}")));
+    };
+    if pattern.ends_with('/') && rest.is_empty() && !matches!(route, Route::Store(_)) {
         return Err(Error::invalid(format!("Missing {}", route.argument_name())));
     }
     let argument = percent_decode_str(rest).decode_utf8().map_err(|_| Error::invalid("the path is not valid UTF-8"))?;

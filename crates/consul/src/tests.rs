@@ -3,7 +3,6 @@ use std::sync::Arc;
 use conclave_registry::{Catalog, Service};
 use conclave_state::memory::{Budget, Pool};
 use conclave_wire::conclave::v1::ServiceInstance;
-use http::Method;
 
 use crate::{
     IdScope, Options,
@@ -129,11 +128,14 @@ fn parameters_are_parsed_or_rejected_by_name() {
 
 #[test]
 fn every_route_is_reachable_and_documented() {
-    let manual = include_str!("../../../docs/discovery/consul.md");
+    let manual = concat!(
+        include_str!("../../../docs/discovery/consul.md"),
+        include_str!("../../../docs/discovery/consul-keys.md")
+    );
     for (pattern, expected) in route::ROUTES {
         let (encoded, argument) = if pattern.ends_with('/') { ("a%20b/c+", "a b/c+") } else { ("", "") };
         let path = format!("/v1/{pattern}{encoded}");
-        let found = route::find(&Method::GET, &path).or_else(|_| route::find(&Method::PUT, &path)).unwrap();
+        let found = route::find(&expected.method(), &path).unwrap();
         assert_eq!((found.route, &*found.argument), (*expected, argument));
         assert!(manual.contains(&format!("`{pattern}")), "{pattern} is not documented");
     }

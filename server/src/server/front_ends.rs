@@ -115,12 +115,18 @@ pub(super) fn start(
     let (settings, stopping) = (super::settings(config), services.stopping());
     let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
     threads.serve_http("xds", sockets.xds, |gate| move |request| transport::xds::serve(gate.clone(), request))?;
+    if !sockets.consul.is_empty() && config.compaction.automatic.is_none() {
+        tracing::warn!(
+            "Consul's clients never compact, so history will fill the quota; set --auto-compaction-retention"
+        );
+    }
     threads.serve_consul(sockets.consul, config.front_ends.consul.clone())?;
     threads.serve_dns(sockets.dns, config.front_ends.dns.clone())?;
     let (registry, probes, mut stopping) = (services.registry(), services.checked(), services.stopping());
     threads.started.push(spawn_runtime("registry", node, |handle| async move {
         tokio::select! {
-            () = registry.run(handle, probes.unwrap_or_default()) => {}
+            () = conclave_consul::run_reaper(&registry, &handle) => {}
+            () = Arc::clone(&registry).run(handle.clone(), probes.unwrap_or_default()) => {}
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }
     })?);

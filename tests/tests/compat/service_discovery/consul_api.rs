@@ -106,7 +106,7 @@ fn bad_requests_name_the_cause_and_change_nothing() -> Result<()> {
     for (method, path, body, status, cause) in [
         ("PUT", REGISTER, "", 400, "not a JSON object"),
         ("PUT", REGISTER, &r#"{"a":"#.repeat(10_000), 400, "recursion limit"),
-        ("PUT", REGISTER, &" ".repeat((512 << 10) + 1), 413, "larger than"),
+        ("PUT", REGISTER, &" ".repeat((512 << 10) + 1), 413, "too large"),
         ("PUT", REGISTER, r#"{"Name":"a/b"}"#, 400, "service name"),
         ("PUT", REGISTER, &probe, 400, "--health-checks-targets"),
         ("POST", REGISTER, r#"{"Name":"a"}"#, 405, "use PUT"),
@@ -117,7 +117,7 @@ fn bad_requests_name_the_cause_and_change_nothing() -> Result<()> {
         ("GET", "health/service/%ff", "", 400, "UTF-8"),
         ("GET", "health/service/a?filter=x", "", 400, "filter"),
         ("GET", "health/state/fine", "", 400, "fine"),
-        ("GET", "kv/a", "", 501, "/v1/kv/a"),
+        ("GET", "connect/ca/roots", "", 501, "service mesh is out of scope"),
     ] {
         let reply = member.ports.call(method, path, body)?;
         assert!(reply.status == status && reply.body.contains(cause), "{path}, {cause}: {reply:?}");

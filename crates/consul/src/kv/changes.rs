@@ -1,0 +1,153 @@
+//! Wakes blocked queries. All queries of a thread share one watcher, which runs only while some are blocked.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, HashMap},
+    rc::Rc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_api::{Admitted, KeyChange};
+use conclave_registry::consul_records::ROOT;
+use tokio::sync::{Notify, OnceCell};
+
+use super::selection::{Answer, Selection};
+
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The stored keys that a query waits for.
+pub(super) enum Subject {
+    Key(Bytes),
+    Prefix(Bytes),
+}
+
+/// A selection, and the user whose permissions limit it.
+type Question = (Selection, Option<String>);
+
+/// The next change of a subject.
+#[derive(Default)]
+struct NextChange {
+    /// Set once it has happened. 0 if it only may have.
+    revision: Cell<Option<i64>>,
+    happened: Notify,
+    /// Queries that wake together read and encode their answer once.
+    answers: RefCell<HashMap<Question, Rc<OnceCell<Answer>>>>,
+}
+
+impl NextChange {
+    fn announce(&self, revision: i64) {
+        self.revision.set(Some(revision));
+        self.happened.notify_waiters();
+    }
+}
+
+type ByKey = HashMap<Bytes, Rc<NextChange>>;
+
+#[derive(Default)]
+struct Awaited {
+    keys: ByKey,
+    /// By length, so that a change costs one lookup for each length in use.
+    prefixes: BTreeMap<usize, ByKey>,
+}
+
+impl Awaited {
+    fn table<'a>(&mut self, subject: &'a Subject) -> (&mut ByKey, &'a Bytes) {
+        match subject {
+            Subject::Key(key) => (&mut self.keys, key),
+            Subject::Prefix(prefix) => (self.prefixes.entry(prefix.len()).or_default(), prefix),
+        }
+    }
+
+    fn wake(&mut self, change: KeyChange<'_>) {
+        match change {
+            KeyChange::Key { key, revision } => {
+                let prefixes =
+                    self.prefixes.range_mut(..=key.len()).filter_map(|(length, table)| table.remove(&key[..*length]));
+                prefixes.chain(self.keys.remove(key)).for_each(|next| next.announce(revision));
+            }
+            KeyChange::Unknown => {
+                let Self { keys, prefixes } = std::mem::take(self);
+                prefixes.into_values().flatten().chain(keys).for_each(|(_, next)| next.announce(0));
+            }
+        }
+    }
+
+    /// Drops unused tables, and returns whether any query still waits.
+    fn prune(&mut self) -> bool {
+        self.prefixes.retain(|_, table| !table.is_empty());
+        !self.keys.is_empty() || !self.prefixes.is_empty()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Changes {
+    awaited: RefCell<Awaited>,
+    is_watching: Cell<bool>,
+}
+
+impl Changes {
+    /// The subscription reports any change that a view taken after this call lacks. It may also report an earlier one.
+    pub(super) fn subscribe(self: &Rc<Self>, access: &Admitted, subject: Subject) -> Subscription<'_> {
+        if !self.is_watching.replace(true) {
+            self.start_watching(access);
+        }
+        let mut awaited = self.awaited.borrow_mut();
+        let (table, key) = awaited.table(&subject);
+        let next = Rc::clone(table.entry(key.clone()).or_default());
+        Subscription { changes: self, subject, next }
+    }
+
+    fn start_watching(self: &Rc<Self>, access: &Admitted) {
+        let feed = access.key_feed(ROOT);
+        let changes = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            let is_needed = || changes.awaited.borrow_mut().prune();
+            let idle = async {
+                while is_needed() {
+                    tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = idle => {}
+                () = feed.follow(|change| changes.awaited.borrow_mut().wake(change)) => {}
+            }
+            changes.is_watching.set(false);
+        });
+    }
+}
+
+pub(super) struct Subscription<'a> {
+    changes: &'a Changes,
+    subject: Subject,
+    next: Rc<NextChange>,
+}
+
+impl Subscription<'_> {
+    /// Waits for a change and returns its revision, or 0 if the subject only may have changed.
+    pub(super) async fn changed(&self) -> i64 {
+        loop {
+            match self.next.revision.get() {
+                Some(revision) => return revision,
+                None => self.next.happened.notified().await,
+            }
+        }
+    }
+
+    /// The cell for an answer that is read after the change.
+    pub(super) fn shared_answer(&self, question: Question) -> Rc<OnceCell<Answer>> {
+        Rc::clone(self.next.answers.borrow_mut().entry(question).or_default())
+    }
+}
+
+impl Drop for Subscription<'_> {
+    fn drop(&mut self) {
+        // Until the change happens, the table holds one reference.
+        if self.next.revision.get().is_none() && Rc::strong_count(&self.next) == 2 {
+            let mut awaited = self.changes.awaited.borrow_mut();
+            let (table, key) = awaited.table(&self.subject);
+            table.remove(key);
+        }
+    }
+}

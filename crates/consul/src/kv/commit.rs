@@ -1,0 +1,81 @@
+//! Runs a transaction until its outcome is certain.
+
+use std::sync::Arc;
+
+use conclave_api::{Principal, ReadMeter};
+use conclave_registry::consul_records::Table;
+use conclave_state::{auth::Access, error::Error as StoreError, memory::Charge, mvcc::ReadView};
+use conclave_wire::conclave::raft::v1::command::Kind;
+
+use super::{
+    batch::propose,
+    operation::Transaction,
+    permissions::Permissions,
+    plan::{COMMIT_INDEX, Outcome, Plan, plan},
+};
+use crate::{Consul, reply::Error};
+
+/// A leader of an older level would not end sessions.
+pub(crate) const REQUIRED_LEVEL: u32 = 4;
+pub(crate) const MAX_ATTEMPTS: usize = 100;
+
+pub(crate) fn too_many_conflicts() -> Error {
+    Error::internal(format!("gave up after {MAX_ATTEMPTS} conflicts with other writes; retry"))
+}
+
+impl Consul {
+    pub(crate) async fn require_level(&self) -> Result<(), Error> {
+        let handle = self.access.handle();
+        if !handle.has_level(REQUIRED_LEVEL).await {
+            // The upgrade may just have been finalized through another member.
+            handle.linearizable().await?;
+            if !handle.has_level(REQUIRED_LEVEL).await {
+                return Err(Error::internal(StoreError::UpgradeNotFinalized.text()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Evaluates a transaction without writing. The charge covers the plan's memory.
+    pub(super) async fn evaluate(
+        &self,
+        view: &Arc<ReadView>,
+        txn: &Arc<Transaction>,
+        principal: &Principal,
+    ) -> Result<(Plan, Charge), Error> {
+        let permissions = Permissions::load(view, principal)?;
+        let txn = Arc::clone(txn);
+        let read = move |view: &ReadView, meter: &mut ReadMeter| Ok(plan(view, &permissions, &txn, meter));
+        Ok(self.access.read_store(view, read).await?)
+    }
+
+    /// The first attempt uses this member's view, which saves a round to the leader: the batch's compares detect a stale one.
+    pub(super) async fn commit(&self, txn: Transaction, principal: &Principal) -> Result<(Outcome, Charge), Error> {
+        self.require_level().await?;
+        let handle = self.access.handle();
+        let txn = Arc::new(txn);
+        let mut is_rate_charged = false;
+        for attempt in 0..MAX_ATTEMPTS {
+            // After one linearizable read, every later view is recent enough too.
+            let view = if attempt == 1 { handle.linearizable().await? } else { handle.read_view() };
+            let (Plan { mut outcome, write }, charge) = self.evaluate(&view, &txn, principal).await?;
+            let (request, quotas) = match write {
+                Some((batch, quotas)) => (batch.into_request(), quotas),
+                None if attempt == 0 => continue,
+                None => return Ok((outcome, charge)),
+            };
+
+            if !std::mem::replace(&mut is_rate_charged, true) {
+                let writes = txn.operations.iter().filter(|operation| operation.verb.access() == Access::Write);
+                self.access.charge_write_rates(writes.map(|operation| Table::Values.key(&operation.key)))?;
+            }
+            if let Some(revision) = propose(handle, &view, Kind::Txn(request), quotas).await? {
+                let indexes =
+                    outcome.iter_mut().flatten().flat_map(|entry| [&mut entry.create_index, &mut entry.modify_index]);
+                indexes.filter(|index| **index == COMMIT_INDEX).for_each(|index| *index = revision);
+                return Ok((outcome, charge));
+            }
+        }
+        Err(too_many_conflicts())
+    }
+}

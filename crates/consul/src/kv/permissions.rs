@@ -1,0 +1,79 @@
+//! A caller's rights to Consul's keys and sessions, which follow from its permissions below `/consul/kv/`.
+
+use conclave_api::Principal;
+use conclave_registry::consul_records::{Session, Table};
+use conclave_state::{
+    auth::{Access, PermittedRanges},
+    mvcc::ReadView,
+    state::prefix_end,
+};
+
+use crate::reply::Error;
+
+pub(crate) enum Permissions {
+    /// The caller has the root role, or authentication is off.
+    All,
+    Limited {
+        user: String,
+        readable: PermittedRanges,
+        writable: PermittedRanges,
+    },
+}
+
+impl Permissions {
+    /// Reads the permissions from the view that they protect.
+    pub(crate) fn load(view: &ReadView, principal: &Principal) -> Result<Self, Error> {
+        if !view.guarded {
+            return Ok(Self::All);
+        }
+
+        let (name, user) =
+            principal.user_in(view).ok_or_else(|| Error::denied("the credentials are no longer valid"))?;
+        if user.is_root() {
+            return Ok(Self::All);
+        }
+        Ok(Self::Limited {
+            user: name.to_owned(),
+            readable: PermittedRanges::of(&view.view, &user, Access::Read),
+            writable: PermittedRanges::of(&view.view, &user, Access::Write),
+        })
+    }
+
+    /// Callers for which this is equal get the same replies.
+    pub(super) fn limited_user(&self) -> Option<&str> {
+        match self {
+            Self::All => None,
+            Self::Limited { user, .. } => Some(user),
+        }
+    }
+
+    fn ranges(&self, access: Access) -> Option<&PermittedRanges> {
+        match (self, access) {
+            (Self::All, _) => None,
+            (Self::Limited { readable, .. }, Access::Read) => Some(readable),
+            (Self::Limited { writable, .. }, Access::Write) => Some(writable),
+        }
+    }
+
+    pub(super) fn allow_key(&self, access: Access, key: &[u8]) -> bool {
+        self.ranges(access).is_none_or(|ranges| ranges.cover(&Table::Values.key(key), &[]))
+    }
+
+    pub(super) fn allow_tree(&self, access: Access, prefix: &[u8]) -> bool {
+        let from = Table::Values.key(prefix);
+        self.ranges(access).is_none_or(|ranges| ranges.cover(&from, &prefix_end(&from)))
+    }
+
+    /// A caller may list sessions if it may read some key, and create them if it may write some key.
+    pub(crate) fn allow_sessions(&self, access: Access) -> bool {
+        let from = Table::Values.prefix();
+        let end = prefix_end(from);
+        self.ranges(access).is_none_or(|ranges| ranges.within(from, Some(&end[..])).next().is_some())
+    }
+
+    /// Whether the caller may lock with, renew and destroy the session.
+    pub(crate) fn allow_session(&self, session: &Session) -> bool {
+        self.limited_user().is_none_or(|user| session.owner.is_empty() || session.owner == user)
+            && self.allow_sessions(Access::Write)
+    }
+}

@@ -1,0 +1,396 @@
+//! Evaluates a transaction on a view of the store, and builds the batch that makes its outcome true.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use conclave_api::ReadMeter;
+use conclave_registry::consul_records::{Entry, Meta, Session, Table, decode, encode};
+use conclave_state::{
+    auth::Access,
+    mvcc::{self, Browse, ReadView},
+};
+
+use super::{
+    batch::{Batch, Quotas, held_key},
+    operation::{Failure, Operation, Transaction, Verb},
+    permissions::Permissions,
+    selection::{held_bytes, read_tree},
+};
+use crate::session::id;
+
+/// In a result, stands for the revision at which the batch commits.
+pub(super) const COMMIT_INDEX: i64 = -1;
+/// A batch repeats a key about ten times, and must fit a request.
+const MAX_KEY_BYTES: usize = 32 << 10;
+/// Bounds the rows of [`Table::Held`] that a recursive deletion removes. The others go when their session ends.
+const MAX_HELD_ROW_BYTES: usize = 64 << 10;
+
+/// The results, or each failure with the position of its operation.
+pub(super) type Outcome = Result<Vec<Entry>, Vec<(usize, Failure)>>;
+
+pub(super) struct Plan {
+    pub(super) outcome: Outcome,
+    /// `None` if nothing changes.
+    pub(super) write: Option<(Batch, Quotas)>,
+}
+
+/// How much of a key's stored state the outcome depends on. Each includes the ones before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Dependence {
+    Nothing,
+    /// Its existence and its session.
+    Holder,
+    LockIndex,
+    Everything,
+}
+
+/// A key that the transaction uses.
+struct Slot {
+    stored: Option<Entry>,
+    current: Option<Entry>,
+    dependence: Dependence,
+    is_written: bool,
+    was_deleted: bool,
+}
+
+struct Planner<'a> {
+    view: &'a ReadView,
+    permissions: &'a Permissions,
+    meter: &'a mut ReadMeter,
+    wants_results: bool,
+    slots: BTreeMap<&'a str, Slot>,
+    deleted_trees: Vec<&'a str>,
+    deletes_stored_tree: bool,
+    held_row_bytes: usize,
+    quotas: Quotas,
+    batch: Batch,
+    results: Vec<Entry>,
+}
+
+pub(super) fn plan(view: &ReadView, permissions: &Permissions, txn: &Transaction, meter: &mut ReadMeter) -> Plan {
+    let mut planner = Planner {
+        view,
+        permissions,
+        meter,
+        wants_results: txn.wants_results,
+        slots: BTreeMap::new(),
+        deleted_trees: Vec::new(),
+        deletes_stored_tree: false,
+        held_row_bytes: 0,
+        quotas: Quotas::Waived,
+        batch: Batch::default(),
+        results: Vec::new(),
+    };
+
+    // As in Consul, an operation that is not admitted keeps all others from being evaluated.
+    let numbered = || txn.operations.iter().enumerate();
+    let mut failures: Vec<_> =
+        numbered().filter_map(|(at, operation)| Some((at, planner.admit(operation).err()?))).collect();
+    if failures.is_empty() {
+        for (at, operation) in numbered() {
+            if planner.meter.hold(operation.key.len()) {
+                failures.extend(planner.evaluate(operation).err().map(|failure| (at, failure)));
+            }
+        }
+    }
+    if failures.is_empty() { planner.finish() } else { Plan { outcome: Err(failures), write: None } }
+}
+
+fn ensure(condition: bool, otherwise: impl FnOnce() -> String) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(Failure::Unmet(otherwise())) }
+}
+
+impl<'a> Planner<'a> {
+    fn admit(&mut self, Operation { verb, key, .. }: &Operation) -> Result<(), Failure> {
+        if key.is_empty() && *verb != Verb::DeleteTree {
+            return Err(Failure::Invalid("Must provide key".to_owned()));
+        }
+        if key.len() > MAX_KEY_BYTES {
+            return Err(Failure::Invalid(format!("the key is longer than {MAX_KEY_BYTES} bytes")));
+        }
+
+        let is_allowed = match verb {
+            Verb::GetTree => true,
+            Verb::DeleteTree => self.permissions.allow_tree(Access::Write, key.as_bytes()),
+            verb => self.permissions.allow_key(verb.access(), key.as_bytes()),
+        };
+        if !is_allowed {
+            return Err(Failure::Denied);
+        }
+
+        if matches!(verb, Verb::Lock(_)) {
+            ensure(Table::Delays.get(self.view, key).is_none(), || {
+                format!("failed to lock key {key:?} due to lock delay")
+            })?;
+            self.batch.require_modified_at(&Table::Delays.key(key), 0);
+        }
+        Ok(())
+    }
+
+    fn evaluate(&mut self, operation: &'a Operation) -> Result<(), Failure> {
+        let key = operation.key.as_str();
+        let missing = |context: &str| Failure::Unmet(format!("{context}key {key:?} doesn't exist"));
+        match &operation.verb {
+            Verb::Set => self.set(operation),
+            Verb::Cas(index) => {
+                let is_current = self.modify_index(key).unwrap_or(0) == i128::from(*index);
+                ensure(is_current, || format!("failed to set key {key:?}, index is stale"))?;
+                self.set(operation);
+            }
+            Verb::Lock(session) => self.lock(operation, session)?,
+            Verb::Unlock(session) => self.unlock(operation, session)?,
+            Verb::Delete => self.delete(key),
+            Verb::DeleteCas(index) => {
+                let is_current = self.modify_index(key).is_none_or(|current| current == i128::from(*index));
+                ensure(is_current, || format!("failed to delete key {key:?}, index is stale"))?;
+                self.delete(key);
+            }
+            Verb::DeleteTree => self.delete_tree(key),
+            Verb::Get => {
+                let entry = self.read(key).ok_or_else(|| missing(""))?;
+                self.results.push(entry);
+            }
+            Verb::GetOrEmpty => {
+                let entry = self.read(key).unwrap_or_else(|| Entry { key: key.to_owned().into(), ..Entry::default() });
+                self.results.push(entry);
+            }
+            Verb::GetTree => self.get_tree(key),
+            Verb::CheckIndex(index) => {
+                let current = self.modify_index(key).ok_or_else(|| missing("failed to check index, "))?;
+                let differs =
+                    || format!("failed index check for key {key:?}, current modify index {current} != {index}");
+                ensure(current == i128::from(*index), differs)?;
+                self.report(key);
+            }
+            Verb::CheckSession(session) => {
+                let entry = self.read(key).ok_or_else(|| missing("failed to check session, "))?;
+                // Fencing starts when the session expires, before its keys are released.
+                let holder = entry.session.filter(|holder| self.is_alive(holder)).unwrap_or_default();
+                let differs =
+                    || format!("failed session check for key {key:?}, current session {holder:?} != {session:?}");
+                ensure(holder == *session, differs)?;
+                self.report(key);
+            }
+            Verb::CheckNotExists => ensure(self.read(key).is_none(), || format!("key {key:?} exists"))?,
+            Verb::Unknown(name) => return Err(Failure::Invalid(format!("unknown KV verb {name:?}"))),
+        }
+        Ok(())
+    }
+
+    fn slot(&mut self, key: &'a str, dependence: Dependence) -> &mut Slot {
+        let was_deleted = self.is_in_deleted_tree(key.as_bytes());
+        let slot = self.slots.entry(key).or_insert_with(|| {
+            let stored = Entry::read(self.view, key.as_bytes());
+            self.meter.hold(stored.as_ref().map_or(0, held_bytes));
+            Slot {
+                current: stored.clone().filter(|_| !was_deleted),
+                stored,
+                dependence,
+                is_written: false,
+                was_deleted,
+            }
+        });
+        slot.dependence = slot.dependence.max(dependence);
+        slot
+    }
+
+    fn is_in_deleted_tree(&self, key: &[u8]) -> bool {
+        self.deleted_trees.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
+    fn read(&mut self, key: &'a str) -> Option<Entry> {
+        self.slot(key, Dependence::Everything).current.clone()
+    }
+
+    fn modify_index(&mut self, key: &'a str) -> Option<i128> {
+        self.read(key).map(|entry| entry.modify_index.into())
+    }
+
+    /// Adds a key to the results, without its value.
+    fn report(&mut self, key: &'a str) {
+        if self.wants_results {
+            let entry = self.slot(key, Dependence::Holder).current.clone();
+            self.results.extend(entry.map(|entry| Entry { value: Bytes::new(), ..entry }));
+        }
+    }
+
+    fn is_alive(&mut self, session: &str) -> bool {
+        let revision = Table::Alive.get(self.view, session).map_or(0, |alive| alive.mod_revision);
+        self.batch.require_modified_at(&Table::Alive.key(session), revision);
+        revision != 0
+    }
+
+    fn check_owner(&self, session: &str) -> Result<(), Failure> {
+        if session.is_empty() {
+            return Err(Failure::Invalid("missing session".to_owned()));
+        }
+        let is_foreign = self.permissions.limited_user().is_some()
+            && Session::read(self.view, session).is_some_and(|session| !self.permissions.allow_session(&session));
+        if is_foreign { Err(Failure::Denied) } else { Ok(()) }
+    }
+
+    /// As in Consul, a plain write keeps the session and resets the lock index.
+    fn set(&mut self, operation: &'a Operation) {
+        let slot = self.slot(&operation.key, Dependence::Nothing);
+        let session = slot.current.as_ref().and_then(|entry| entry.session.clone());
+        self.quotas = Quotas::Enforced;
+        self.write(operation, 0, session);
+    }
+
+    fn lock(&mut self, operation: &'a Operation, session: &str) -> Result<(), Failure> {
+        self.check_owner(session)?;
+        id::check(session).map_err(Failure::Invalid)?;
+        if !self.is_alive(session) {
+            return Err(Failure::Invalid(format!("invalid session {session:?}")));
+        }
+
+        let key = &operation.key;
+        let entry = self.slot(key, Dependence::LockIndex).current.clone().unwrap_or_default();
+        let is_available = entry.session.as_ref().is_none_or(|holder| holder == session);
+        ensure(is_available, || format!("failed to lock key {key:?}, lock is already held"))?;
+
+        self.quotas = Quotas::Enforced;
+        let lock_index = entry.meta.lock_index.saturating_add(entry.session.is_none().into());
+        self.write(operation, lock_index, Some(session.to_owned()));
+        Ok(())
+    }
+
+    fn unlock(&mut self, operation: &'a Operation, session: &str) -> Result<(), Failure> {
+        self.check_owner(session)?;
+        let key = &operation.key;
+        let entry = self.slot(key, Dependence::LockIndex).current.clone().unwrap_or_default();
+        let holds = entry.session.as_deref() == Some(session) && self.is_alive(session);
+        ensure(holds, || format!("failed to unlock key {key:?}, lock isn't held, or is held by another session"))?;
+
+        if operation.value.len() > entry.value.len() {
+            self.quotas = Quotas::Enforced;
+        }
+        self.write(operation, entry.meta.lock_index, None);
+        Ok(())
+    }
+
+    fn write(&mut self, Operation { key, value, flags, .. }: &'a Operation, lock_index: u64, session: Option<String>) {
+        let meta = Meta { flags: *flags, lock_index };
+        let slot = self.slot(key, Dependence::Nothing);
+        let is_identical = |entry: &Entry| entry.meta == meta && entry.session == session && entry.value == *value;
+        if slot.current.as_ref().is_some_and(is_identical) {
+            slot.dependence = Dependence::Everything;
+        } else {
+            slot.is_written = true;
+            slot.current = Some(Entry {
+                key: key.clone().into(),
+                value: value.clone(),
+                meta,
+                session,
+                create_index: slot.stored.as_ref().map_or(COMMIT_INDEX, |stored| stored.create_index),
+                modify_index: COMMIT_INDEX,
+            });
+        }
+        self.report(key);
+    }
+
+    fn delete(&mut self, key: &'a str) {
+        let slot = self.slot(key, Dependence::Nothing);
+        if slot.current.take().is_some() {
+            slot.is_written = true;
+            slot.was_deleted = true;
+        } else {
+            slot.dependence = Dependence::Everything;
+        }
+    }
+
+    fn delete_tree(&mut self, prefix: &'a str) {
+        for (_, slot) in self.slots.iter_mut().filter(|(key, _)| key.starts_with(prefix)) {
+            slot.current = None;
+            slot.was_deleted = true;
+        }
+        self.deleted_trees.push(prefix);
+        self.batch.delete_tree(prefix.as_bytes());
+
+        let view = self.view;
+        mvcc::browse(&view.view, &[Table::Values.range(prefix)], &mut |_| {
+            self.deletes_stored_tree = true;
+            Browse::Stop
+        });
+        mvcc::browse(&view.view, &[Table::Holders.range(prefix)], &mut |holder| {
+            let key = Table::Holders.name(holder.key);
+            if let Some(session) = Table::Holders.get(view, key).and_then(|row| decode::<String>(&row.value)) {
+                self.batch.delete(held_key(&session, key));
+            }
+            self.held_row_bytes += holder.key.len() + holder.value_bytes;
+            if self.held_row_bytes < MAX_HELD_ROW_BYTES { Browse::Next } else { Browse::Stop }
+        });
+    }
+
+    fn get_tree(&mut self, prefix: &str) {
+        for rows in [Table::Values.key(prefix), Table::DeletedKeys.key(prefix), Table::DeletedTrees.key("")] {
+            self.batch.require_no_put_since(self.view, &rows);
+        }
+
+        let mut entries = read_tree(self.view, prefix.as_bytes(), self.permissions, self.meter);
+        let has_slot = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| self.slots.contains_key(key));
+        entries.retain(|entry| !has_slot(&entry.key) && !self.is_in_deleted_tree(&entry.key));
+        let is_listed = |entry: &Entry| {
+            entry.key.starts_with(prefix.as_bytes()) && self.permissions.allow_key(Access::Read, &entry.key)
+        };
+        entries.extend(self.slots.values().filter_map(|slot| slot.current.clone()).filter(is_listed));
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
+        self.results.append(&mut entries);
+    }
+
+    fn finish(mut self) -> Plan {
+        if !self.deletes_stored_tree && !self.slots.values().any(|slot| slot.is_written) {
+            return Plan { outcome: Ok(self.results), write: None };
+        }
+
+        for (key, slot) in self.slots {
+            slot.add_compares(self.view, key.as_bytes(), &mut self.batch);
+            if slot.is_written {
+                slot.add_writes(key.as_bytes(), &mut self.batch);
+            }
+        }
+        Plan { outcome: Ok(self.results), write: Some((self.batch, self.quotas)) }
+    }
+}
+
+impl Slot {
+    fn add_compares(&self, view: &ReadView, key: &[u8], batch: &mut Batch) {
+        match (self.dependence, &self.stored) {
+            (Dependence::Nothing, _) => {}
+            (_, None) => batch.require_modified_at(&Table::Values.key(key), 0),
+            (Dependence::Everything, Some(stored)) => {
+                batch.require_modified_at(&Table::Values.key(key), stored.modify_index)
+            }
+            (dependence, Some(stored)) => {
+                batch.require_created_at(&Table::Values.key(key), stored.create_index);
+                batch.require_unchanged(view, Table::Holders, key);
+                if dependence == Dependence::LockIndex {
+                    batch.require_unchanged(view, Table::Meta, key);
+                }
+            }
+        }
+    }
+
+    fn add_writes(self, key: &[u8], batch: &mut Batch) {
+        let former_holder = self.stored.as_ref().and_then(|entry| entry.session.as_deref());
+        let holder = self.current.as_ref().and_then(|entry| entry.session.as_deref());
+        if self.was_deleted || holder != former_holder {
+            batch.delete(Table::Holders.key(key));
+            if let Some(session) = former_holder {
+                batch.delete(held_key(session, key));
+            }
+            if let Some(session) = holder {
+                batch.put(Table::Holders.key(key), encode(&session));
+                batch.mark(held_key(session, key), 0);
+            }
+        }
+
+        let Some(entry) = self.current else { return batch.delete_entry(key) };
+        batch.put(Table::Values.key(key), entry.value);
+        if entry.meta == Meta::default() {
+            batch.delete(Table::Meta.key(key));
+        } else {
+            batch.put(Table::Meta.key(key), encode(&entry.meta));
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Queries of keys and sessions: consistency, permissions and blocking.
+
+use std::{sync::Arc, time::Duration};
+
+use conclave_api::{Principal, ReadMeter};
+use conclave_state::{auth::Access, mvcc::ReadView};
+use http::{HeaderValue, StatusCode, header};
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    changes::Subscription,
+    permissions::Permissions,
+    selection::{Answer, Selection},
+};
+use crate::{
+    Consul,
+    params::Params,
+    reply::{self, Error, Reply},
+};
+
+/// A client's index that is too high comes from another cluster or from before a restore, so the client needs the data. The
+/// short wait keeps a client that never lowers its index from spinning.
+const FOREIGN_INDEX_WAIT: Duration = Duration::from_secs(1);
+
+struct Query<'a> {
+    consul: &'a Consul,
+    selection: Arc<Selection>,
+    params: &'a Params,
+    principal: &'a Principal,
+}
+
+impl Consul {
+    pub(crate) async fn query_store(&self, selection: Selection, params: &Params, principal: &Principal) -> Reply {
+        let handle = self.access.handle();
+        let mut may_lag = false;
+        if !self.may_be_stale(params) {
+            handle.linearizable().await?;
+        } else if params.index > handle.read_view().position.revision.0 {
+            may_lag = handle.status().leader.is_none() || handle.linearizable().await.is_err();
+        }
+
+        let is_raw = matches!(selection, Selection::Key { raw: true, .. });
+        let query = Query { consul: self, selection: Arc::new(selection), params, principal };
+        let changed = if params.index > 0 { query.wait_for_change(may_lag).await? } else { None };
+        let Answer { index, body } = match changed {
+            Some(answer) => answer,
+            None => query.answer().await?,
+        };
+
+        let is_found = body.is_some();
+        let mut response = self.indexed(body.unwrap_or_default(), index);
+        if !is_found {
+            *response.status_mut() = StatusCode::NOT_FOUND;
+            response.headers_mut().remove(header::CONTENT_TYPE);
+        } else if is_raw {
+            // A browser must not run a stored value as a page.
+            reply::mark_as_text(response.headers_mut());
+            response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+        }
+        Ok(response)
+    }
+}
+
+impl Query<'_> {
+    fn authorized_view(&self) -> Result<(Arc<ReadView>, Permissions), Error> {
+        let view = self.consul.access.handle().read_view();
+        let permissions = Permissions::load(&view, self.principal)?;
+        match &*self.selection {
+            Selection::Key { key, .. } if !permissions.allow_key(Access::Read, key.as_bytes()) => {
+                Err(Error::denied(&format!("this needs read permission on the key {:?}", format!("/consul/kv/{key}"))))
+            }
+            _ => Ok((view, permissions)),
+        }
+    }
+
+    async fn index(&self) -> Result<i64, Error> {
+        let (view, _) = self.authorized_view()?;
+        let selection = Arc::clone(&self.selection);
+        let read = move |view: &ReadView, meter: &mut ReadMeter| Ok(selection.index(view, meter));
+        Ok(self.consul.access.read_store(&view, read).await?.0)
+    }
+
+    async fn answer(&self) -> Result<Answer, Error> {
+        let (view, permissions) = self.authorized_view()?;
+        let selection = Arc::clone(&self.selection);
+        let read = move |view: &ReadView, meter: &mut ReadMeter| selection.answer(view, &permissions, meter);
+        Ok(self.consul.access.read_store(&view, read).await?.0)
+    }
+
+    /// Blocks until the index exceeds the client's or the time is up. Returns the answer if a change supplied it.
+    async fn wait_for_change(&self, may_lag: bool) -> Result<Option<Answer>, Error> {
+        let Self { consul, params, .. } = self;
+        // The jitter spreads out the next requests of clients that woke up together.
+        let mut deadline = Instant::now() + params.wait + (params.wait / 16).mul_f64(rand::random());
+        loop {
+            let subscription = consul.changes.subscribe(&consul.access, self.selection.subject());
+            let index = self.index().await?;
+            if index > params.index {
+                return Ok(None);
+            }
+            if index < params.index && !may_lag {
+                deadline = deadline.min(Instant::now() + FOREIGN_INDEX_WAIT);
+            }
+
+            match consul.access.waiting(self.block(&subscription, deadline)).await? {
+                // Boxed, to keep the future of a blocked query small.
+                Some(revision) if revision > params.index => {
+                    return Box::pin(self.answer_after(&subscription, revision)).await.map(Some);
+                }
+                Some(_) => {}
+                None => return Ok(None),
+            }
+        }
+    }
+
+    async fn block(&self, subscription: &Subscription<'_>, deadline: Instant) -> Result<Option<i64>, Error> {
+        let access = &self.consul.access;
+        let _counted = (access.watch_permit()?, self.consul.metrics.blocked());
+        let revision = tokio::select! {
+            biased;
+            () = sleep_until(deadline) => None,
+            revision = subscription.changed() => Some(revision),
+            error = self.consul.leader_lost(self.params) => return Err(error),
+            () = access.stopping() => None,
+        };
+        access.refresh(self.principal)?;
+        Ok(revision)
+    }
+
+    async fn answer_after(&self, subscription: &Subscription<'_>, revision: i64) -> Result<Answer, Error> {
+        let user = self.authorized_view()?.1.limited_user().map(str::to_owned);
+        let shared = subscription.shared_answer((Selection::clone(&self.selection), user));
+        let answer = shared.get_or_try_init(|| self.answer()).await?;
+        // The stored index can miss an etcd client's deletion.
+        Ok(Answer { index: answer.index.max(revision), body: answer.body.clone() })
+    }
+}

@@ -1,0 +1,199 @@
+//! Reads the keys or sessions that a query selects, and their index.
+
+use bytes::Bytes;
+use conclave_api::ReadMeter;
+use conclave_registry::consul_records::{Entry, Session, Table};
+use conclave_state::{
+    auth::Access,
+    memory::Exhausted,
+    mvcc::{self, Browse, KeyInfo, KeyRange, ReadView},
+};
+
+use super::{changes::Subject, json::EntryJson, permissions::Permissions};
+use crate::{json::Array, session::json::SessionJson};
+
+/// An etcd client's deletion leaves no tombstone, so the index also consults the history of this many deleted keys.
+const MAX_DELETED_KEYS: usize = 1_024;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Selection {
+    Key { key: String, raw: bool },
+    Tree { prefix: String },
+    Names { prefix: String, separator: String },
+    Session { id: String },
+    Sessions { node: Option<String> },
+}
+
+#[derive(Clone)]
+pub(super) struct Answer {
+    pub(super) index: i64,
+    /// `None` if nothing matches.
+    pub(super) body: Option<Bytes>,
+}
+
+impl Selection {
+    /// The stored keys whose changes can alter the answer.
+    pub(super) fn subject(&self) -> Subject {
+        match self {
+            Self::Key { key, .. } => Subject::Key(Table::Values.key(key)),
+            Self::Tree { prefix } | Self::Names { prefix, .. } => Subject::Prefix(Table::Values.key(prefix)),
+            Self::Session { id } => Subject::Key(Table::Sessions.key(id)),
+            Self::Sessions { .. } => Subject::Prefix(Table::Sessions.key("")),
+        }
+    }
+
+    /// Returns the revision of the last change, and at least 1.
+    pub(super) fn index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
+        let revision_of = |table: Table, name: &str| table.get(view, name).map(|row| row.mod_revision);
+        let in_history = |range: KeyRange| {
+            mvcc::last_deletion(&view.view, view.position, &range, MAX_DELETED_KEYS).map_or(1, |revision| revision.0)
+        };
+        let last_session_end = || revision_of(Table::SessionEnded, "").unwrap_or(1);
+        match self {
+            Self::Key { key, .. } => revision_of(Table::Values, key).unwrap_or_else(|| {
+                in_history(KeyRange::One(Table::Values.key(key)))
+                    .max(revision_of(Table::DeletedKeys, key).unwrap_or(0))
+                    .max(last_enclosing_deletion(view, key, meter))
+            }),
+            Self::Tree { prefix } | Self::Names { prefix, .. } => {
+                let ranges = [Table::Values, Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix));
+                in_history(Table::Values.range(prefix))
+                    .max(last_put(view, &ranges, meter))
+                    .max(last_enclosing_deletion(view, prefix, meter))
+            }
+            Self::Session { id } => revision_of(Table::Sessions, id).unwrap_or_else(last_session_end),
+            Self::Sessions { .. } => last_put(view, &[Table::Sessions.range("")], meter).max(last_session_end()),
+        }
+    }
+
+    /// Lists omit what the caller may not read. The permission for a single key must have been checked.
+    pub(super) fn answer(
+        &self,
+        view: &ReadView,
+        permissions: &Permissions,
+        meter: &mut ReadMeter,
+    ) -> Result<Answer, Exhausted> {
+        let body = match self {
+            Self::Key { key, raw } => {
+                if let Some(entry) = Entry::read(view, key.as_bytes()) {
+                    let body = if *raw { meter.reply(entry.value)? } else { meter.json(&[EntryJson::of(&entry)])? };
+                    return Ok(Answer { index: entry.modify_index, body: Some(body) });
+                }
+                None
+            }
+            Self::Tree { prefix } => {
+                let entries = read_tree(view, prefix.as_bytes(), permissions, meter);
+                (!entries.is_empty()).then(|| meter.json(&Array(entries.iter().map(EntryJson::of))))
+            }
+            Self::Names { prefix, separator } => {
+                let names = read_names(view, prefix.as_bytes(), separator.as_bytes(), permissions, meter);
+                (!names.is_empty() || prefix.is_empty()).then(|| meter.json(&names))
+            }
+            Self::Session { .. } | Self::Sessions { .. } if !permissions.allow_sessions(Access::Read) => {
+                Some(Ok(Bytes::from_static(b"[]")))
+            }
+            Self::Session { id } => Some(meter.json(&Array(Session::read(view, id).iter().map(SessionJson::of)))),
+            Self::Sessions { node } => {
+                let sessions = read_sessions(view, node.as_deref(), meter);
+                Some(meter.json(&Array(sessions.iter().map(SessionJson::of))))
+            }
+        };
+        Ok(Answer { body: body.transpose()?, index: self.index(view, meter) })
+    }
+}
+
+/// Visits stored keys for as long as the meter allows.
+fn browse(
+    view: &ReadView,
+    ranges: &[KeyRange],
+    meter: &mut ReadMeter,
+    mut visit: impl FnMut(KeyInfo<'_>, &mut ReadMeter) -> Browse,
+) {
+    mvcc::browse(&view.view, ranges, &mut |row| if meter.count_key() { visit(row, meter) } else { Browse::Stop });
+}
+
+fn last_put(view: &ReadView, ranges: &[KeyRange], meter: &mut ReadMeter) -> i64 {
+    let mut last = 0;
+    browse(view, ranges, meter, |row, _| {
+        last = row.modified.0.max(last);
+        Browse::Next
+    });
+    last
+}
+
+/// Returns the revision of the last recursive deletion of a prefix of `key`.
+fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) -> i64 {
+    let longest = Table::DeletedTrees.key(key);
+    let range = KeyRange::Between { from: Table::DeletedTrees.key(""), to: [&longest[..], &[0]].concat().into() };
+    let mut last = 0;
+    browse(view, &[range], meter, |row, _| {
+        let shared = row.key.iter().zip(longest.iter()).take_while(|(a, b)| a == b).count();
+        if shared < row.key.len() {
+            return Browse::SkipPrefix(shared + 1);
+        }
+        last = row.modified.0.max(last);
+        Browse::Next
+    });
+    last
+}
+
+/// The memory that an entry takes.
+pub(super) fn held_bytes(entry: &Entry) -> usize {
+    2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
+}
+
+pub(super) fn read_tree(
+    view: &ReadView,
+    prefix: &[u8],
+    permissions: &Permissions,
+    meter: &mut ReadMeter,
+) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    browse(view, &[Table::Values.range(prefix)], meter, |row, meter| {
+        let key = Table::Values.name(row.key);
+        if permissions.allow_key(Access::Read, key) {
+            entries.extend(Entry::read(view, key).filter(|entry| meter.hold(held_bytes(entry))));
+        }
+        Browse::Next
+    });
+    entries
+}
+
+/// Lists keys, each cut after the first separator that follows the prefix.
+fn read_names(
+    view: &ReadView,
+    prefix: &[u8],
+    separator: &[u8],
+    permissions: &Permissions,
+    meter: &mut ReadMeter,
+) -> Vec<String> {
+    let mut names = Vec::new();
+    browse(view, &[Table::Values.range(prefix)], meter, |row, meter| {
+        let key = Table::Values.name(row.key);
+        if !permissions.allow_key(Access::Read, key) {
+            return Browse::Next;
+        }
+
+        let cut = (prefix.len()..key.len())
+            .find(|at| !separator.is_empty() && key[*at..].starts_with(separator))
+            .map(|at| at + separator.len());
+        meter.hold(size_of::<String>() + key.len());
+        names.push(String::from_utf8_lossy(&key[..cut.unwrap_or(key.len())]).into_owned());
+        cut.map_or(Browse::Next, |length| Browse::SkipPrefix(Table::Values.prefix().len() + length))
+    });
+    names
+}
+
+fn read_sessions(view: &ReadView, node: Option<&str>, meter: &mut ReadMeter) -> Vec<Session> {
+    let mut sessions = Vec::new();
+    browse(view, &[Table::Sessions.range("")], meter, |row, meter| {
+        if let Some(session) = Session::read(view, &String::from_utf8_lossy(Table::Sessions.name(row.key)))
+            && node.is_none_or(|node| session.node.eq_ignore_ascii_case(node))
+            && meter.hold(size_of::<Session>() + row.value_bytes)
+        {
+            sessions.push(session);
+        }
+        Browse::Next
+    });
+    sessions
+}

@@ -1,0 +1,147 @@
+//! Ends a session in steps, each of which is safe to repeat and to run on several members at once.
+
+use std::time::Duration;
+
+use conclave_node::handle::Handle;
+use conclave_registry::consul_records::{Behavior, Entry, Session, Table};
+use conclave_state::{
+    error::Error,
+    mvcc::{self, Browse, KeyRange, ReadView},
+    state::prefix_end,
+};
+use conclave_wire::conclave::raft::v1::{LeaseGrant, LeaseRevoke, command::Kind};
+
+use crate::kv::{
+    batch::{Batch, Quotas, held_key, propose},
+    commit::MAX_ATTEMPTS,
+};
+
+const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
+/// No lease is shorter. During a shorter lock delay, the keys stay locked instead.
+const MIN_LEASE_TTL: Duration = Duration::from_secs(1);
+/// One step releases keys until it has this many, or until their names and values reach this size.
+const STEP_KEYS: usize = 64;
+const STEP_BYTES: usize = 64 << 10;
+
+/// Invalidates the session, releases or deletes its keys, and deletes it.
+pub(super) async fn end(handle: &Handle, session: &Session) -> Result<(), Error> {
+    let delay = Duration::from_nanos(session.lock_delay_ns).min(MAX_LOCK_DELAY);
+    let mut ending = Ending { handle, session, delay, delay_lease: None };
+    let mut conflicts = 0;
+    while conflicts < MAX_ATTEMPTS {
+        let view = handle.read_view();
+        if Table::Sessions.get(&view, &session.id).is_none() {
+            return Ok(());
+        }
+        let committed = match Table::Alive.get(&view, &session.id) {
+            Some(alive) => ending.invalidate(&view, alive.lease).await?,
+            None => ending.release_some(&view).await?,
+        };
+        conflicts = if committed { 0 } else { conflicts + 1 };
+    }
+    Err(Error::RequestTooManyRequests)
+}
+
+struct Ending<'a> {
+    handle: &'a Handle,
+    session: &'a Session,
+    /// Zero once a short delay has passed.
+    delay: Duration,
+    delay_lease: Option<i64>,
+}
+
+impl Ending<'_> {
+    async fn invalidate(&self, view: &ReadView, lease: i64) -> Result<bool, Error> {
+        if lease != 0 {
+            // A revocation takes no space.
+            let revoke = Kind::LeaseRevoke(LeaseRevoke { id: lease });
+            return Ok(propose(self.handle, view, revoke, Quotas::Enforced).await?.is_some());
+        }
+        let mut batch = Batch::default();
+        batch.delete(Table::Alive.key(&self.session.id));
+        self.commit(view, Kind::Txn(batch.into_request())).await
+    }
+
+    async fn commit(&self, view: &ReadView, command: Kind) -> Result<bool, Error> {
+        Ok(propose(self.handle, view, command, Quotas::Waived).await?.is_some())
+    }
+
+    /// An invalid session gains no keys, so `view` lists all that remain.
+    async fn release_some(&mut self, view: &ReadView) -> Result<bool, Error> {
+        let (mut batch, released) = self.plan_step(view);
+        if !released.is_empty() && self.delay >= MIN_LEASE_TTL {
+            let lease = self.delay_lease(view).await?;
+            for entry in released {
+                batch.mark(Table::Delays.key(&entry.key), lease);
+            }
+        } else if !released.is_empty() && !self.delay.is_zero() {
+            tokio::time::sleep(std::mem::take(&mut self.delay)).await;
+        }
+
+        let committed = self.commit(view, Kind::Txn(batch.into_request())).await?;
+        if !committed {
+            // The lease may be the cause: it has expired, or was not granted.
+            self.delay_lease = None;
+        }
+        Ok(committed)
+    }
+
+    async fn delay_lease(&mut self, view: &ReadView) -> Result<i64, Error> {
+        if let Some(id) = self.delay_lease {
+            return Ok(id);
+        }
+        let id = rand::random_range(1..=i64::MAX);
+        self.commit(view, Kind::LeaseGrant(LeaseGrant { id, ttl_ms: self.delay.as_millis() as i64 })).await?;
+        Ok(*self.delay_lease.insert(id))
+    }
+
+    /// Returns the next batch, and the entries that it releases. The last batch deletes the session.
+    fn plan_step(&self, view: &ReadView) -> (Batch, Vec<Entry>) {
+        let id = &self.session.id;
+        let mut batch = Batch::default();
+        batch.require_created_at(&Table::Sessions.key(id), self.session.create_index);
+
+        let prefix = held_key(id, b"");
+        let mut released = Vec::new();
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut is_last = true;
+        mvcc::browse(&view.view, &[KeyRange::parse(&prefix, &prefix_end(&prefix))], &mut |row| {
+            if keys == STEP_KEYS || bytes >= STEP_BYTES {
+                is_last = false;
+                return Browse::Stop;
+            }
+            let key = &row.key[prefix.len()..];
+            let entry = Entry::read(view, key);
+            keys += 1;
+            bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+            batch.delete(held_key(id, key));
+            match entry {
+                Some(entry) if entry.session.as_ref() == Some(id) => released.push(entry),
+                Some(Entry { session: Some(_), .. }) => {}
+                // If an etcd client deleted the key, its record is left.
+                _ => {
+                    batch.require_unchanged(view, Table::Holders, key);
+                    batch.delete(Table::Holders.key(key));
+                }
+            }
+            Browse::Next
+        });
+
+        for Entry { key, create_index, .. } in &released {
+            batch.require_created_at(&Table::Values.key(key), *create_index);
+            batch.require_unchanged(view, Table::Holders, key);
+            batch.delete(Table::Holders.key(key));
+            match self.session.behavior {
+                Behavior::Release => batch.touch(Table::Values.key(key)),
+                Behavior::Delete => batch.delete_entry(key),
+            }
+        }
+        if is_last {
+            batch.delete(Table::Sessions.key(id));
+            batch.delete(Table::Checked.key(id));
+            batch.mark(Table::SessionEnded.key(""), 0);
+        }
+        (batch, released)
+    }
+}

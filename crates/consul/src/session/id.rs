@@ -1,0 +1,29 @@
+//! Session IDs.
+
+use conclave_storage::types::LeaseId;
+use ring::digest::{SHA256, digest};
+
+pub(super) fn random() -> String {
+    let hex = format!("{:032x}", rand::random::<u128>());
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|digits| &hex[digits]).join("-")
+}
+
+/// Rejects an ID that is not a UUID, with Consul's text.
+pub(crate) fn check(id: &str) -> Result<(), String> {
+    let reason = if id.len() != 36 {
+        "UUID must be 36 characters"
+    } else if !id.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit()) {
+        "Invalid UUID"
+    } else {
+        return Ok(());
+    };
+    Err(format!("failed session lookup: index error: {reason}"))
+}
+
+/// The lease follows from the ID, so that a member can renew a session that it has not applied yet. The hash keeps callers from
+/// choosing a lease.
+pub(super) fn lease(id: &str) -> LeaseId {
+    let hash = digest(&SHA256, id.as_bytes());
+    let first = hash.as_ref().first_chunk().expect("a digest has 32 bytes");
+    LeaseId((i64::from_be_bytes(*first) & i64::MAX).max(1))
+}

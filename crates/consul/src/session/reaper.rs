@@ -1,0 +1,199 @@
+//! The leader's work: it ends sessions that expired or failed a check, and removes old tombstones.
+
+use std::{cell::RefCell, collections::HashSet, rc::Rc, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use conclave_node::handle::Handle;
+use conclave_registry::{
+    Registry,
+    consul_records::{Session, Table, decode},
+};
+use conclave_state::mvcc::{self, Browse, KeyRange, ReadView};
+use conclave_wire::conclave::raft::v1::command::Kind;
+use tokio::{
+    sync::Semaphore,
+    task::{spawn_local, yield_now},
+    time::sleep,
+};
+
+use super::{checks, ending};
+use crate::kv::{
+    batch::{Batch, Quotas, propose},
+    commit::REQUIRED_LEVEL,
+};
+
+const TICK: Duration = Duration::from_millis(100);
+/// The tick of a member that does not lead or has no sessions.
+const IDLE_TICK: Duration = Duration::from_millis(500);
+/// Lengthens the tick, so that scans of many sessions take a small share of a core.
+const PAUSE_PER_SESSION: Duration = Duration::from_micros(20);
+const MAX_CONCURRENT_ENDINGS: usize = 256;
+/// A tombstone lasts between once and twice this long, which exceeds the longest blocking query.
+const TOMBSTONE_AGE: Duration = Duration::from_secs(15 * 60);
+/// The size of the keys to read before other tasks of the thread may run.
+const CHUNK_BYTES: usize = 8 << 10;
+
+/// Runs on every member, since the leader may have no Consul port. Needs a `LocalSet`, and never completes.
+pub async fn run_reaper(registry: &Registry, handle: &Handle) {
+    let reaper =
+        Reaper { registry, handle, ending: Rc::default(), slots: Semaphore::new(MAX_CONCURRENT_ENDINGS).into() };
+    tokio::join!(reaper.end_sessions(), reaper.remove_tombstones());
+}
+
+struct Reaper<'a> {
+    registry: &'a Registry,
+    handle: &'a Handle,
+    /// The IDs of the sessions that are being ended.
+    ending: Rc<RefCell<HashSet<String>>>,
+    slots: Arc<Semaphore>,
+}
+
+impl Reaper<'_> {
+    async fn is_responsible(&self) -> bool {
+        let status = self.handle.status();
+        status.leader == Some(status.member)
+            && self.handle.readiness().is_open()
+            && self.handle.has_level(REQUIRED_LEVEL).await
+    }
+
+    async fn end_sessions(&self) {
+        // The last revision at which no session had to end.
+        let mut settled = None;
+        let mut pause = IDLE_TICK;
+        loop {
+            sleep(pause).await;
+            if !self.is_responsible().await {
+                pause = IDLE_TICK;
+                continue;
+            }
+            let view = self.handle.read_view();
+            if settled == Some(view.position.revision) {
+                continue;
+            }
+
+            let count = |table: Table| mvcc::count_in(&view.view, &[table.range("")]);
+            let sessions = count(Table::Sessions);
+            let mut is_settled = true;
+            pause = IDLE_TICK;
+            if sessions > 0 {
+                pause = TICK + PAUSE_PER_SESSION.mul_f64(sessions as f64);
+                if sessions != count(Table::Alive) {
+                    is_settled = !self.end_expired(&view).await;
+                }
+                is_settled &= !self.end_unhealthy(&view).await;
+            }
+            settled = is_settled.then_some(view.position.revision);
+        }
+    }
+
+    /// Returns whether it found any.
+    async fn end_expired(&self, view: &ReadView) -> bool {
+        let mut found = false;
+        let mut rows = Rows::of(Table::Sessions);
+        while let Some(ids) = rows.next_names(view).await {
+            for id in ids.iter().filter(|id| Table::Alive.get(view, id).is_none()) {
+                if let Some(session) = Session::read(view, &String::from_utf8_lossy(id)) {
+                    found = true;
+                    self.start_ending(session).await;
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns whether it found any, or could not tell.
+    async fn end_unhealthy(&self, view: &ReadView) -> bool {
+        let mut found = false;
+        let mut rows = Rows::of(Table::Checked);
+        while let Some(ids) = rows.next_names(view).await {
+            for session in ids.iter().filter_map(|id| Session::read(view, &String::from_utf8_lossy(id))) {
+                let Ok(catalog) = self.registry.catalog_at(view.position.revision).await else { return true };
+                if let Some(reason) = checks::first_failure(catalog, &session) {
+                    tracing::info!(session = session.id, reason, "Consul session failed a health check");
+                    found = true;
+                    self.start_ending(session).await;
+                }
+            }
+        }
+        found
+    }
+
+    async fn start_ending(&self, session: Session) {
+        if !self.ending.borrow_mut().insert(session.id.clone()) {
+            return;
+        }
+        let slot = self.slots.clone().acquire_owned().await;
+        let handle = self.handle.clone();
+        let ids = Rc::clone(&self.ending);
+        spawn_local(async move {
+            if let Err(error) = ending::end(&handle, &session).await {
+                tracing::warn!(session = session.id, %error, "cannot end Consul session; retrying");
+                sleep(IDLE_TICK).await;
+            }
+            ids.borrow_mut().remove(&session.id);
+            drop(slot);
+        });
+    }
+
+    /// Every member keeps the time, so that a change of leader does not restart it.
+    async fn remove_tombstones(&self) {
+        loop {
+            let old = self.handle.read_view().position.revision.0;
+            sleep(TOMBSTONE_AGE).await;
+            for table in [Table::DeletedKeys, Table::DeletedTrees] {
+                let mut rows = Rows::of(table);
+                while self.is_responsible().await {
+                    let view = self.handle.read_view();
+                    let Some(names) = rows.next_names(&view).await else { break };
+                    let request = removal(&view, table, &names, old).into_request();
+                    if !request.success.is_empty() {
+                        // After a failure or conflict, the next pass removes them.
+                        let _ = propose(self.handle, &view, Kind::Txn(request), Quotas::Waived).await;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Deletes those of the named tombstones that were written up to the revision `old`.
+fn removal(view: &ReadView, table: Table, names: &[Bytes], old: i64) -> Batch {
+    let mut batch = Batch::default();
+    for row in names.iter().filter_map(|name| table.get(view, name)) {
+        if row.mod_revision <= old && decode::<()>(&row.value).is_some() {
+            batch.require_modified_at(&row.key, row.mod_revision);
+            batch.delete(row.key);
+        }
+    }
+    batch
+}
+
+/// Reads a table in chunks.
+struct Rows {
+    table: Table,
+    unread: Option<KeyRange>,
+}
+
+impl Rows {
+    fn of(table: Table) -> Self {
+        Self { table, unread: Some(table.range("")) }
+    }
+
+    async fn next_names(&mut self, view: &ReadView) -> Option<Vec<Bytes>> {
+        let range = self.unread.take()?;
+        yield_now().await;
+
+        let mut names = Vec::new();
+        let mut bytes = 0;
+        mvcc::browse(&view.view, std::slice::from_ref(&range), &mut |row| {
+            if bytes >= CHUNK_BYTES {
+                self.unread = Some(range.at_or_above(Bytes::copy_from_slice(row.key)));
+                return Browse::Stop;
+            }
+            bytes += row.key.len();
+            names.push(Bytes::copy_from_slice(self.table.name(row.key)));
+            Browse::Next
+        });
+        Some(names)
+    }
+}

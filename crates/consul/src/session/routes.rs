@@ -1,0 +1,167 @@
+//! The routes that create, renew and destroy a session.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use conclave_api::Principal;
+use conclave_registry::{
+    HEARTBEAT_VIEW_TIMEOUT,
+    consul_records::{Session, Table, encode},
+};
+use conclave_state::{
+    auth::Access,
+    error::Error as StoreError,
+    mvcc::{self, ReadView},
+};
+use conclave_storage::types::LeaseId;
+use conclave_wire::conclave::raft::v1::{LeaseGrant, command::Kind};
+use http::StatusCode;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{checks, ending, id, json::SessionJson, settings};
+use crate::{
+    Consul,
+    caller::Caller,
+    kv::{
+        batch::{Batch, Quotas, propose},
+        commit::{MAX_ATTEMPTS, too_many_conflicts},
+        permissions::Permissions,
+    },
+    reply::{self, Error, Reply},
+};
+
+/// A session outlasts its TTL by this factor.
+const TTL_FACTOR: u32 = 2;
+
+impl Consul {
+    pub(crate) async fn create_session(&self, body: &[u8], caller: &Caller, principal: &Principal) -> Reply {
+        let (mut session, ttl) = settings::parse(body, &caller.host)?;
+        self.require_level().await?;
+        session.owner = principal.caller().map(|caller| caller.user.clone()).unwrap_or_default();
+
+        for _ in 0..MAX_ATTEMPTS {
+            let view = self.view_for_new_session(principal).await?;
+            self.resolve_checks(&mut session, caller).await?;
+            session.id = id::random();
+            if self.store_session(&view, &session, ttl).await? {
+                return Ok(reply::json(json!({ "ID": session.id }).to_string()));
+            }
+        }
+        Err(too_many_conflicts())
+    }
+
+    async fn view_for_new_session(&self, principal: &Principal) -> Result<Arc<ReadView>, Error> {
+        let authorized = |view: Arc<ReadView>| -> Result<Arc<ReadView>, Error> {
+            if Permissions::load(&view, principal)?.allow_sessions(Access::Write) {
+                return Ok(view);
+            }
+            Err(Error::denied("a session needs write permission on a key below /consul/kv/"))
+        };
+        let handle = self.access.handle();
+        match authorized(handle.read_view()) {
+            Ok(view) => Ok(view),
+            Err(_) => authorized(handle.linearizable().await?),
+        }
+    }
+
+    /// Finds the session's node, and requires that its checks pass.
+    async fn resolve_checks(&self, session: &mut Session, caller: &Caller) -> Result<(), Error> {
+        let is_own_node = session.node == caller.host;
+        session.check_node = if is_own_node { caller.node().to_owned() } else { session.node.clone() };
+        if is_own_node && checks::of(session).next().is_none() {
+            return Ok(());
+        }
+
+        let catalog = self.access.linearizable().await?;
+        if !is_own_node && catalog.on_node(&session.node).is_empty() {
+            return Err(Error::internal("Missing node registration"));
+        }
+        checks::first_failure(catalog, session).map_or(Ok(()), |reason| Err(Error::internal(reason)))
+    }
+
+    /// Returns whether the session was stored. If not, its lease expires unused.
+    async fn store_session(&self, view: &ReadView, session: &Session, ttl: Duration) -> Result<bool, Error> {
+        let handle = self.access.handle();
+        // Sessions without a TTL need no lease, but the same limit bounds their number.
+        let (lease, in_use) = if ttl.is_zero() {
+            (0, mvcc::count_in(&view.view, &[Table::Sessions.range("")]))
+        } else {
+            (id::lease(&session.id).0, handle.stats().leases.load(Relaxed))
+        };
+        if in_use >= self.access.registry().options().max_leases {
+            return Err(Error::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many sessions and leases; end some or raise --max-leases",
+            ));
+        }
+
+        let mut batch = Batch::default();
+        batch.put(Table::Sessions.key(&session.id), encode(session));
+        batch.mark(Table::Alive.key(&session.id), lease);
+        if checks::of(session).next().is_some() {
+            batch.mark(Table::Checked.key(&session.id), 0);
+        }
+        let request = batch.into_request();
+        self.access.charge_write_rates([Table::Sessions.key(&session.id)])?;
+
+        if lease != 0 {
+            let grant = LeaseGrant { id: lease, ttl_ms: (ttl * TTL_FACTOR).as_millis() as i64 };
+            propose(handle, view, Kind::LeaseGrant(grant), Quotas::Enforced).await?;
+        }
+        Ok(propose(handle, view, Kind::Txn(request), Quotas::Enforced).await?.is_some())
+    }
+
+    /// A successful renewal of the lease proves that the session is valid, however old this member's view is.
+    pub(crate) async fn renew_session(&self, id: &str, principal: &Principal) -> Reply {
+        let handle = self.access.handle();
+        let not_found = || Error::new(StatusCode::NOT_FOUND, format!("Session id '{id}' not found"));
+        let lease_in = |view: &ReadView| Table::Alive.get(view, id).map(|alive| alive.lease);
+
+        let mut view = handle.read_view();
+        if lease_in(&view).is_none_or(|lease| lease == 0) {
+            view = self.catch_up_while_renewing(id).await?;
+        }
+
+        let session = own_session(&view, id, principal)?.ok_or_else(not_found)?;
+        let lease = lease_in(&view).ok_or_else(not_found)?;
+        if lease != 0 {
+            handle.lease_renew(LeaseId(lease)).await?.ok_or_else(not_found)?;
+        }
+        Ok(reply::json(serde_json::to_vec(&[SessionJson::of(&session)]).expect("a session contains no maps")))
+    }
+
+    /// Waits for a linearizable view. If that takes long, renews a session that this member may not have applied yet.
+    async fn catch_up_while_renewing(&self, id: &str) -> Result<Arc<ReadView>, StoreError> {
+        let handle = self.access.handle();
+        let mut view = std::pin::pin!(handle.linearizable());
+        if let Ok(view) = timeout(HEARTBEAT_VIEW_TIMEOUT, &mut view).await {
+            return view;
+        }
+        handle.lease_renew(id::lease(id)).await?;
+        view.await
+    }
+
+    pub(crate) async fn destroy_session(&self, id: &str, principal: &Principal) -> Reply {
+        let handle = self.access.handle();
+        let view = handle.linearizable().await?;
+        if let Some(session) = own_session(&view, id, principal)? {
+            drop(view);
+            ending::end(handle, &session).await?;
+        }
+        Ok(reply::json("true"))
+    }
+}
+
+/// Reads a session that the caller wants to use.
+fn own_session(view: &ReadView, id: &str, principal: &Principal) -> Result<Option<Session>, Error> {
+    let permissions = Permissions::load(view, principal)?;
+    match Session::read(view, id) {
+        Some(session) if !permissions.allow_session(&session) => {
+            Err(Error::denied("the session belongs to another user, or its user may write no key below /consul/kv/"))
+        }
+        session => Ok(session),
+    }
+}
