@@ -129,8 +129,12 @@ impl Connection {
     /// # Errors
     /// Fails if the server does not accept the connection.
     pub fn open(address: SocketAddr) -> Result<Self> {
+        Self::with_timeout(address, READ_TIMEOUT)
+    }
+
+    pub(crate) fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(READ_TIMEOUT))?;
+        stream.set_read_timeout(Some(timeout))?;
         Ok(Self(BufReader::new(stream)))
     }
 

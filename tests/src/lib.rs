@@ -27,6 +27,7 @@ pub mod cluster;
 pub mod command_lines;
 pub mod conclavectl;
 pub mod consul;
+pub mod consul_keys;
 pub mod contenders;
 pub mod control_plane;
 pub mod corruption;

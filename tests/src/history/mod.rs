@@ -27,6 +27,7 @@
 mod authors;
 mod clocks;
 mod committed;
+pub mod holds;
 mod responses;
 pub mod windows;
 

@@ -5,6 +5,7 @@ mod auth;
 mod backup;
 mod changing_permissions;
 mod clients;
+mod consul;
 mod created_twice;
 mod data;
 mod discovery;

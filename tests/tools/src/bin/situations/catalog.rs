@@ -6,7 +6,7 @@ use anyhow::{Error, Result, ensure};
 use conclave_sim::situation::{Access, Condition, Origin, Role, Situation};
 use conclave_tests::cluster::Cluster;
 
-use crate::{backups, disks, keys, locks, members, recipes, runner::Job};
+use crate::{backups, consul, disks, keys, locks, members, recipes, runner::Job};
 
 type Run = for<'a> fn(&'a mut Cluster) -> Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
 
@@ -86,6 +86,11 @@ const ON_MEMBERSHIP: &[Scenario] = scenarios! {
     members::replacement, Always: "Membership changes lose", "A removed member cannot", "A new member serves no state";
 };
 
+/// This finalizes an upgrade, so it needs a cluster of its own.
+const ON_CONSUL: &[Scenario] = scenarios! {
+    consul::consul_lock, Always: "A Consul lock has one holder", "A Consul session can be renewed";
+};
+
 /// These add keys to the situation's data. The last one replaces stores.
 const ON_KEYS: &[Scenario] = scenarios! {
     keys::history, Always: "Requests are strictly serializable", "An unanswered write takes effect";
@@ -126,14 +131,14 @@ pub(crate) const MUTANTS: [(&str, &str); 4] = [
 ];
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Scenario> {
-    ON_ANY_DATA.iter().chain(ON_MEMBERSHIP).chain(ON_KEYS)
+    ON_ANY_DATA.iter().chain(ON_MEMBERSHIP).chain(ON_CONSUL).chain(ON_KEYS)
 }
 
 /// Returns the jobs that run the wanted scenarios in those of the situations that they apply to.
 pub(crate) fn jobs(situations: &[Situation], is_wanted: impl Fn(&str) -> bool) -> Vec<Job> {
     let mut jobs = Vec::new();
     for situation in situations {
-        for group in [ON_ANY_DATA, ON_MEMBERSHIP, ON_KEYS] {
+        for group in [ON_ANY_DATA, ON_MEMBERSHIP, ON_CONSUL, ON_KEYS] {
             let scenarios = group.iter().filter(|one| is_wanted(one.name) && one.scope.includes(situation)).collect();
             jobs.push(Job { situation: *situation, scenarios, mutant: None });
         }

@@ -6,6 +6,7 @@
 
 mod backups;
 mod catalog;
+mod consul;
 mod disks;
 mod keys;
 mod locks;

@@ -1,0 +1,132 @@
+//! Keys, transactions and blocking queries.
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use super::Member;
+
+#[tokio::test]
+async fn keys_keep_their_flags_and_indexes() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    assert!(consul.put("a/b?flags=16210313421097356768&cas=0", "one")?);
+    let first = consul.entry("a/b")?;
+    assert_eq!((&first["Flags"], &first["Value"]), (&json!(16_210_313_421_097_356_768_u64), &json!("b25l")));
+    assert_eq!(member.ctl("get /consul/kv/a/b --print-value-only").await?, "one\n");
+
+    assert!(consul.put("a/b?flags=16210313421097356768", "one")?);
+    assert!(!consul.put("a/b?cas=0", "two")? && !consul.delete("a/b?cas=1")? && consul.delete("missing?cas=1")?);
+    assert_eq!(consul.entry("a/b")?, first);
+    assert!(consul.put(&format!("a/b?cas={}", first["ModifyIndex"]), "two")?);
+    assert_eq!(consul.call("GET", "kv/a/b?raw", "")?.body, "two");
+
+    for key in ["a/c/d?flags=7", "a/c/e", "ab"] {
+        consul.put(key, "")?;
+    }
+    assert_eq!(consul.json("GET", "kv/a/?keys&separator=/", "")?, json!(["a/b", "a/c/"]));
+    member.ctl("del /consul/kv/a/c/d").await?;
+    member.ctl("put /consul/kv/a/c/d new").await?;
+    assert_eq!(consul.entry("a/c/d")?["Flags"], 0);
+    consul.delete("a/?recurse")?;
+    assert_eq!(consul.json("GET", "kv/?keys", "")?, json!(["ab"]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn bad_input_gets_consuls_error_and_changes_nothing() -> Result<()> {
+    let member = Member::start().await?;
+    let oversized = "x".repeat(4 << 20);
+    let too_many = json!(vec![json!({ "KV": { "Verb": "set", "Key": "a" } }); 129]).to_string();
+    for (method, path, body, status, text) in [
+        ("PUT", "kv/", "", 400, "Missing key name"),
+        ("DELETE", "kv/", "", 400, "Missing key name"),
+        ("POST", "kv/a", "", 405, "method POST not allowed"),
+        ("PUT", "kv//a", "", 301, ""),
+        ("PUT", "kv/a?cas=-1", "", 500, "invalid syntax"),
+        ("PUT", "kv/a?cas=0&acquire=x", "", 400, "Conflicting flags: acquire=x&cas=0"),
+        ("PUT", "kv/a?acquire=00000000-0000-0000-0000-000000000000", "", 500, "invalid session"),
+        ("PUT", "kv/a", oversized.as_str(), 413, "too large"),
+        ("PUT", "txn", too_many.as_str(), 413, "too many operations"),
+        ("PUT", "txn", r#"[{"KV":{"Verb":"set","Key":"a","Value":"!"}}]"#, 400, "illegal base64"),
+        ("PUT", "txn", r#"[{"KV":{"Verb":"set","Key":"a"}},{"KV":{"Verb":"get","Key":"b"}}]"#, 409, r#""OpIndex":1"#),
+        ("PUT", "txn", r#"[{"KV":{"Verb":"set","Key":"a"}},{"Node":{"Verb":"get"}}]"#, 501, "Node operations"),
+        ("PUT", "session/create", r#"{"ttl":"9.5s"}"#, 500, "Invalid Session TTL '9500000000'"),
+        ("PUT", "session/create", r#"{"Checks":["x"]}"#, 500, "Missing check 'x'"),
+        ("PUT", "session/create", r#"{"Node":"x"}"#, 500, "Missing node registration"),
+        ("PUT", "session/create", "{", 400, "Request decode failed"),
+        ("PUT", "session/renew/x", "", 500, "UUID must be 36 characters"),
+        ("GET", "acl/token/self", "", 401, "ACL support disabled"),
+        ("PUT", "event/fire/x", "", 501, "Gossip is out of scope"),
+    ] {
+        let reply = member.consul.call(method, path, body)?;
+        assert!(reply.status == status && reply.body.contains(text), "{method} {path}: {reply:?}");
+    }
+    assert_eq!(member.ctl("get /consul/ --prefix").await?, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_transaction_sees_its_own_writes() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    // Enough keys that a list moves to a reader thread.
+    for batch in 0..4 {
+        let sets: Vec<_> =
+            (0..128).map(|n| json!({ "Verb": "set", "Key": format!("t/{batch}/{n}"), "Flags": 1 })).collect();
+        consul.txn(&sets)?.context("rolled back")?;
+    }
+    assert_eq!(consul.json("GET", "kv/t/?recurse", "")?.as_array().map(Vec::len), Some(512));
+    let session = consul.create_session("")?;
+    assert!(consul.acquire("t/1/1", &session)?);
+
+    let results = consul.txn(&[
+        json!({ "Verb": "set", "Key": "t/dropped" }),
+        json!({ "Verb": "delete-tree", "Key": "t/" }),
+        json!({ "Verb": "cas", "Key": "t/1/1", "Value": "YQ==", "Index": 0 }),
+        json!({ "Verb": "set", "Key": "t/1/1", "Value": "Yg==" }),
+        json!({ "Verb": "get-tree", "Key": "t/" }),
+    ])?;
+    let listed = results.context("rolled back")?.split_off(3);
+    assert_eq!((&listed[0]["Value"], &listed[0]["Session"]), (&json!("Yg=="), &Value::Null));
+    assert_eq!(consul.json("GET", "kv/t/?recurse", "")?, json!(listed));
+    assert_eq!(member.ctl("get /consul/~state/h --prefix").await?, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_query_wakes_for_each_change_of_its_keys_and_for_no_other() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    let tree = "kv/app/db/?keys";
+    let index = || consul.call("GET", tree, "").map(|reply| reply.index);
+
+    let waiting = [member.block(consul, tree)?, member.block(consul, tree)?, member.block(consul, "kv/app/db/a?raw")?];
+    consul.put("app/dbx", "")?;
+    consul.delete("app/dbx?recurse")?;
+    assert_eq!(index()?, 1);
+    consul.put("app/db/a", "value")?;
+    for (mut query, expected) in waiting.into_iter().zip([r#"["app/db/a"]"#, r#"["app/db/a"]"#, "value"]) {
+        let reply = query.receive()?;
+        assert_eq!((reply.body.as_str(), reply.index), (expected, index()?));
+    }
+
+    let mut query = member.block(consul, tree)?;
+    member.ctl("del /consul/kv/app/db/a").await?;
+    let reply = query.receive()?;
+    assert_eq!((reply.status, reply.index), (404, index()?));
+
+    for deletion in ["app/db/a", "app/db/a?recurse", "ap?recurse"] {
+        consul.put("app/db/a", "")?;
+        let before = index()?;
+        let mut query = member.block(consul, tree)?;
+        consul.delete(deletion)?;
+        assert_eq!(query.receive()?.index, before + 1);
+        member.ctl(&format!("compaction {}", before + 1)).await?;
+        assert_eq!([index()?, consul.call("GET", "kv/app/db/a", "")?.index], [before + 1; 2], "{deletion}");
+    }
+
+    // An index from another cluster is not echoed, and does not block for long.
+    consul.put("other", "")?;
+    assert_eq!(consul.call("GET", &format!("{tree}&index={}", index()? + 1), "")?.index, index()?);
+    Ok(())
+}
