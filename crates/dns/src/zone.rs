@@ -208,10 +208,8 @@ impl Zone {
                     },
                 );
             let texts = texts.filter(|text| !text.is_empty());
-            return self.records(
-                query,
-                texts.map(|text| RData::TXT(TXT::from_bytes(text.as_bytes().chunks(MAX_STRING_BYTES).collect()))),
-            );
+            let data = texts.filter_map(|text| TXT::try_new(text.as_bytes().chunks(MAX_STRING_BYTES)).ok());
+            return self.records(query, data.map(RData::TXT));
         }
         match on_node.node_host() {
             Host::Ip(address) => self.fixed(query, [address.into()]),

@@ -103,9 +103,12 @@ impl Change {
         Ok(Some(next))
     }
 
-    /// Whether the change is the result of a check.
-    pub(crate) fn is_result(&self) -> bool {
-        matches!(self, Self::Heartbeat { .. } | Self::Probed { .. } | Self::Expire { .. })
+    /// Whether the change is the failure of a check.
+    pub(crate) fn is_failure(&self) -> bool {
+        match self {
+            Self::Heartbeat { status, .. } | Self::Probed { status, .. } => *status == Health::Critical,
+            other => matches!(other, Self::Expire { .. }),
+        }
     }
 
     /// The checks that the request defines.

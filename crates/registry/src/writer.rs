@@ -8,11 +8,11 @@ use conclave_storage::types::Revision;
 use conclave_wire::conclave::raft::v1::Caller;
 
 use crate::{
-    Change, Check, Health, Instance, Registry, RegistryError, Write, catalog::Totals, probe::Guard, store,
+    Change, Check, Instance, Registry, RegistryError, Write, catalog::Totals, probe::Guard, store,
     transaction::Transaction,
 };
 
-/// The feature level of nodes, and of the other registrations that older members would misread.
+/// The feature level of nodes, of essential writes, and of the registrations that older members would misread.
 pub const NODES_LEVEL: u32 = 4;
 /// A leader of an older level would not run the checks.
 const REQUIRED_LEVEL: u32 = 3;
@@ -121,7 +121,7 @@ impl Registry {
             Ok(revision) if revision != view.position.revision => self.charge_allowance(handle, next),
             // Below feature level 4, no put is exempt.
             Err(RegistryError::Store(Error::NoSpace | Error::PrefixFull))
-                if change.is_result() && next.health() == Health::Critical =>
+                if change.is_failure() && !next.health().is_healthy() =>
             {
                 return begin().withdraw(current).await;
             }
@@ -132,12 +132,21 @@ impl Registry {
 
     /// Whether a write keeps health current without adding to the registry, and so must not wait for space.
     fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
-        let has_allowance = self.written_during_alarm.load(Relaxed) < ALARM_ALLOWANCE_BYTES;
+        let has_allowance = self.has_allowance();
         let Some(current) = current else { return has_allowance && next.is_node() && next.maintenance.is_some() };
 
         let leaves_service = current.health().is_healthy() && !next.health().is_healthy();
         next.text_bytes() <= current.text_bytes()
             && (has_allowance || leaves_service || matches!(change, Change::FollowNode))
+    }
+
+    /// Whether an instance that recovers is sure to be stored as healthy.
+    pub(crate) fn can_store_recovery(&self, handle: &Handle) -> bool {
+        handle.alarms().is_empty() || (self.has_allowance() && handle.agreed_versions().level >= NODES_LEVEL)
+    }
+
+    fn has_allowance(&self) -> bool {
+        self.written_during_alarm.load(Relaxed) < ALARM_ALLOWANCE_BYTES
     }
 
     fn charge_allowance(&self, handle: &Handle, written: &Instance) {

@@ -41,23 +41,6 @@ impl Filter {
     pub(crate) fn matches(&self, entry: &Value) -> Result<bool, FilterError> {
         self.0.holds(entry)
     }
-
-    /// Removes the elements of an array, or the values of an object, that do not match.
-    pub(crate) fn retain(&self, entries: &mut Value) -> Result<(), FilterError> {
-        let mut outcome = Ok(());
-        let mut keep = |entry: &Value| {
-            self.matches(entry).unwrap_or_else(|error| {
-                outcome = Err(error);
-                false
-            })
-        };
-        match entries {
-            Value::Array(items) => items.retain(keep),
-            Value::Object(fields) => fields.retain(|_, entry| keep(entry)),
-            _ => {}
-        }
-        outcome
-    }
 }
 
 impl Expression {

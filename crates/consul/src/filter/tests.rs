@@ -55,13 +55,3 @@ fn invalid_and_excessive_expressions_name_the_cause() {
         assert!(error.contains(cause), "{error}");
     }
 }
-
-#[test]
-fn lists_and_maps_keep_their_matching_entries() -> Result<(), FilterError> {
-    let filter = Filter::parse("Port == 1")?;
-    let mut replies = [json!([{ "Port": 1 }, { "Port": 2 }]), json!({ "a": { "Port": 1 }, "b": { "Port": 2 } })];
-    replies.iter_mut().try_for_each(|reply| filter.retain(reply))?;
-    assert_eq!(replies, [json!([{ "Port": 1 }]), json!({ "a": { "Port": 1 } })]);
-    assert!(filter.retain(&mut json!([{}])).is_err());
-    Ok(())
-}

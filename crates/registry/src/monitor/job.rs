@@ -88,8 +88,7 @@ impl Job {
 
     /// Most programs register only once, so a removal needs more than the stored status, which may be outdated.
     async fn is_removal_confirmed(&self, leader: &Leadership) -> bool {
-        // During an alarm, an instance's recovery may have found no space.
-        leader.handle.alarms().is_empty()
+        leader.registry.can_store_recovery(&leader.handle)
             && matches!(self.ask_others(leader).await, Opinion::Failed | Opinion::Abstained)
     }
 
