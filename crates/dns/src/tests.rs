@@ -91,7 +91,7 @@ fn nxdomain_is_only_for_names_with_nothing_below_them() {
     let missing = [
         "x.",
         "192.0.2.6.node.",
-        "6.node.",
+        "x.node.",
         "__nodes._tcp.",
         "x.service.",
         "web.service.dc2.",

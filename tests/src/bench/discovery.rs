@@ -65,7 +65,10 @@ pub fn run(size: Size) -> Result<Page> {
     raise_file_limit()?;
     let mut page = Page { versions: vec![first_line(Command::new("consul").arg("version"))?], ..Page::default() };
     let (ours, theirs, dir) = (Ports::free()?, Ports::free()?, tempfile::tempdir()?);
-    let conclave = Server::start(Kind::Conclave, &Options { flags: ours.flags(), ..Options::default() })?;
+    let conclave = Server::start(
+        Kind::Conclave,
+        &Options { flags: [ours.flags(), vec!["--dns-max-answers=8".to_owned()]].concat(), ..Options::default() },
+    )?;
     let consul = theirs.start_consul(Path::new("consul"), dir.path())?;
     ours.wait_until_writable()?;
     let systems = [

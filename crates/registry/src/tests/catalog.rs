@@ -64,3 +64,17 @@ fn the_reply_cache_is_typed_and_bounded() {
     }
     assert_eq!(*service.cached(b"key", |_| 3), 3);
 }
+
+#[test]
+fn a_lookup_joins_the_readable_spellings_of_a_name() {
+    let instances = ["Web", "web"].map(|name| Instance::try_from(request(name, "a", [])).unwrap());
+    let catalog = Catalog::from_instances(1, instances.clone());
+    let count =
+        |may_read: &dyn Fn(&str) -> bool| catalog.lookup("WEB", may_read).1.map(|found| found.instances().len());
+    assert_eq!([count(&|_| true), count(&|name| name == "Web"), count(&|_| false)], [Some(2), Some(1), None]);
+
+    let mut updates = Updates::default();
+    updates.insert(instances[1].key(), 2, None);
+    catalog.apply(2, updates);
+    assert_eq!((catalog.lookup("Web", &|_| true).0, count(&|_| true)), (2, Some(1)));
+}

@@ -18,7 +18,7 @@ fn the_stored_registration_is_stable() {
 #[test]
 fn any_id_has_its_own_keys() {
     let suffixes = [("a@b", ""), ("a", "b"), ("a%40b", ""), ("ä/ b", "::1")].map(|(id, node)| {
-        let given = request("web", id, [pb::InstanceCheck { id: id.into(), ..ttl() }]);
+        let given = request(id, id, [pb::InstanceCheck { id: id.into(), ..ttl() }]);
         let instance = Instance::try_from(pb::ServiceInstance { node: node.into(), ..given }).unwrap();
         check_stored_forms(&instance.key(), &instance);
         instance.suffix.into_string()
@@ -79,4 +79,6 @@ fn invalid_registrations_name_the_cause() {
     }
     let listed = pb::ServiceInstance::from(&Instance::try_from(header("Authorization", "secret")).unwrap());
     assert!(listed.checks[0].headers.is_empty());
+    let listed = pb::ServiceInstance::from(&Instance::try_from(with(http("http://user:secret@a/b"))).unwrap());
+    assert_eq!(listed.checks[0].http, "http://a/b");
 }

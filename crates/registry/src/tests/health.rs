@@ -6,8 +6,9 @@ use super::{instance, pb, tcp, ttl};
 use crate::{
     Change, CheckKind,
     Health::{Critical, Maintenance, Passing, Warning},
-    Instance,
-    monitor::{isolation::Isolation, thresholds::Streak},
+    Instance, Opinion,
+    monitor::{confirmation::Confirmation, isolation::Isolation, thresholds::Streak},
+    notes::Notes,
     probe::{Outcome, Probe},
 };
 
@@ -101,4 +102,38 @@ fn an_unreachable_target_keeps_its_status_while_most_healthy_checks_wait_for_a_r
     }
     assert!(others.iter_mut().all(|check| !check.holds(true, true, now)));
     assert!(!unreachable.holds(false, true, now));
+}
+
+#[test]
+fn a_failure_without_an_answer_needs_a_second_opinion() {
+    let start = Instant::now();
+    let at = |seconds| start + Duration::from_secs(seconds);
+    let silent = || Outcome::Unreachable(String::new());
+    let mut confirmation = Confirmation::default();
+
+    assert!(!confirmation.is_needed(&Outcome::Failed("HTTP status 500".into()), true, at(0)));
+    assert_eq!(confirmation.decide(silent(), Opinion::Passed, at(0)), Some(Outcome::Passed));
+    assert_eq!(
+        [1, 5, 11].map(|seconds| confirmation.decide(silent(), Opinion::Unknown, at(seconds))),
+        [None, None, Some(silent())]
+    );
+    assert_eq!(confirmation.decide(silent(), Opinion::Failed, at(20)), Some(silent()));
+    assert_eq!([21, 30].map(|seconds| confirmation.is_needed(&silent(), false, at(seconds))), [false, true]);
+}
+
+#[test]
+fn a_changing_note_is_stored_every_few_minutes_or_with_a_new_status() {
+    let notes = Notes::default();
+    let start = Instant::now();
+    let mut current = instance([ttl()]);
+    let stored = [(0, Passing), (1, Passing), (2, Passing), (181, Passing), (182, Passing), (183, Warning)].map(
+        |(seconds, status)| {
+            let heartbeat = Change::Heartbeat { check: "".into(), status, output: format!("{seconds}").into() };
+            let mut next = apply(&heartbeat, &current).unwrap();
+            notes.defer_frequent(&heartbeat, &current, &mut next, start + Duration::from_secs(seconds));
+            current = next;
+            current.checks[0].output.to_string()
+        },
+    );
+    assert_eq!(stored, ["0", "1", "1", "181", "181", "183"]);
 }

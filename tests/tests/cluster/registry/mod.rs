@@ -2,6 +2,9 @@
 
 mod access;
 mod checks;
+mod nodes;
+mod outages;
+mod probes;
 mod records;
 mod xds;
 
@@ -14,9 +17,11 @@ use conclave_client::{
 };
 use conclave_tests::{
     cluster::{Cluster, eventually},
+    consul::Ports,
     process::Kind,
 };
 
+const REGISTER: &str = "agent/service/register";
 const ALLOW_PROBES: &str = "--health-checks-targets=127.0.0.0/8";
 /// A TTL that does not expire during a test.
 const HOUR_MS: u64 = 3_600_000;
@@ -25,6 +30,26 @@ async fn start(size: usize, flags: &[&str]) -> Result<(Cluster, Client)> {
     let cluster = Cluster::unproxied(Kind::Conclave, size, flags.iter().map(ToString::to_string).collect())?;
     let client = connect(&cluster).await?;
     Ok((cluster, client))
+}
+
+/// Plans a cluster whose members serve the Consul API.
+fn plan_with_consul(size: usize, flags: &[&str]) -> Result<(Cluster, Vec<Ports>)> {
+    let mut cluster = Cluster::plan(Kind::Conclave, size, 1)?;
+    let mut all = Vec::new();
+    for member in &mut cluster.members {
+        let ports = Ports::free()?;
+        member.flags.extend(ports.flags().into_iter().chain(flags.iter().map(ToString::to_string)));
+        all.push(ports);
+    }
+    Ok((cluster, all))
+}
+
+async fn start_with_consul(size: usize, flags: &[&str]) -> Result<(Cluster, Client, Vec<Ports>)> {
+    let (mut cluster, ports) = plan_with_consul(size, flags)?;
+    cluster.start_members(&Vec::from_iter(0..size))?;
+    let client = connect(&cluster).await?;
+    ports.iter().try_for_each(|ports| ports.wait_until_writable())?;
+    Ok((cluster, client, ports))
 }
 
 async fn connect(cluster: &Cluster) -> Result<Client> {

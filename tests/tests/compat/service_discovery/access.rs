@@ -50,13 +50,22 @@ fn callers_see_and_change_only_their_services() -> Result<()> {
         ("GET", "agent/service/127.0.0.3", "", 404),
         ("PUT", "agent/service/deregister/127.0.0.3", "", 403),
         ("PUT", "catalog/deregister", r#"{"Node":"127.0.0.1","ServiceID":"127.0.0.3"}"#, 403),
+        ("PUT", "catalog/deregister", r#"{"Node":"127.0.0.1"}"#, 403),
+        ("PUT", "agent/maintenance", "", 403),
+        ("PUT", "catalog/register", r#"{"Node":"n","Address":"127.0.0.9"}"#, 403),
+        ("GET", "agent/service/127.0.0.2", "", 200),
+        ("PUT", "catalog/register", r#"{"Node":"n","Address":"127.0.0.9","Service":{"Service":"web"}}"#, 200),
         ("PUT", "agent/service/register", r#"{"Name":"db"}"#, 403),
         ("PUT", "agent/service/register", r#"{"Name":"web","ID":"127.0.0.3"}"#, 200),
         ("PUT", "agent/service/deregister/127.0.0.3", "", 200),
     ] {
-        assert_eq!(ports.call(method, &format!("{path}?token=app:pw"), body)?.status, status, "{path} {body}");
+        assert_eq!(
+            ports.call(method, &format!("{path}?enable=true&token=app:pw"), body)?.status,
+            status,
+            "{path} {body}"
+        );
     }
-    assert_eq!(ports.get("catalog/services?token=root:pw")?, json!({ "db": [], "web": [] }));
+    assert_eq!(ports.get("catalog/services?token=root:pw")?, json!({ "consul": [], "db": [], "web": [] }));
     assert!(!member.server.log().contains("app:pw"));
     Ok(())
 }

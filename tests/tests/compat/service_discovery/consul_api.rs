@@ -67,7 +67,7 @@ async fn ids_are_scoped_by_source_address_unless_the_flag_says_otherwise() -> Re
         assert_eq!(listed[instances - 1]["ServiceAddress"], "127.0.0.3");
         assert_eq!(member.ports.call("PUT", "agent/service/deregister/web", "")?.status, deregistration);
         member.ports.put("catalog/deregister", r#"{"Node":"127.0.0.3","ServiceID":"web"}"#)?;
-        assert_eq!(member.ports.get("catalog/nodes")?.as_array().map(Vec::len), Some(instances - 1));
+        assert_eq!(member.ports.get("catalog/service/web")?.as_array().map(Vec::len), Some(instances - 1));
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ fn reusing_an_id_moves_the_instance_to_the_new_service() -> Result<()> {
     let member = Member::start(&[])?;
     member.register("old", "127.0.0.2")?;
     member.register("new", "127.0.0.2")?;
-    assert_eq!(member.ports.get("catalog/services")?, json!({ "new": [] }));
+    assert_eq!(member.ports.get("catalog/services")?, json!({ "consul": [], "new": [] }));
     Ok(())
 }
 
@@ -107,22 +107,22 @@ fn bad_requests_name_the_cause_and_change_nothing() -> Result<()> {
         ("PUT", REGISTER, "", 400, "not a JSON object"),
         ("PUT", REGISTER, &r#"{"a":"#.repeat(10_000), 400, "recursion limit"),
         ("PUT", REGISTER, &" ".repeat((512 << 10) + 1), 413, "too large"),
-        ("PUT", REGISTER, r#"{"Name":"a/b"}"#, 400, "service name"),
+        ("PUT", REGISTER, r#"{"Name":"_nodes"}"#, 400, "service name"),
         ("PUT", REGISTER, &probe, 400, "--health-checks-targets"),
         ("POST", REGISTER, r#"{"Name":"a"}"#, 405, "use PUT"),
-        ("PUT", "agent/check/register", r#"{"Name":"a","TTL":"1s"}"#, 400, "node checks"),
+        ("PUT", "agent/check/register", r#"{"Name":"a"}"#, 400, "TTL must be > 0"),
         ("PUT", "agent/check/pass/a", "", 404, "Unknown check ID"),
         ("PUT", "agent/service/maintenance/a", "", 400, "enable"),
-        ("GET", "health/service/", "", 400, "must follow"),
+        ("GET", "health/service/", "", 400, "Missing service name"),
         ("GET", "health/service/%ff", "", 400, "UTF-8"),
-        ("GET", "health/service/a?filter=x", "", 400, "filter"),
-        ("GET", "health/state/fine", "", 400, "fine"),
+        ("GET", "health/service/a?filter=x", "", 500, "expression"),
+        ("GET", "health/state/any?max_stale=x", "", 400, "Invalid max_stale"),
         ("GET", "connect/ca/roots", "", 501, "service mesh is out of scope"),
     ] {
         let reply = member.ports.call(method, path, body)?;
         assert!(reply.status == status && reply.body.contains(cause), "{path}, {cause}: {reply:?}");
     }
     assert_eq!(get(member.ports.http, "/v1/catalog/services", &[("Host", "other.test")])?.0, 421);
-    assert_eq!(member.ports.get("catalog/services")?, json!({}));
+    assert_eq!(member.ports.get("catalog/services")?, json!({ "consul": [] }));
     member.wait_for_metric("conclave_consul_requests_total{code=\"501\",route=\"other\"}", 1.0)
 }

@@ -100,3 +100,11 @@ fn invalid_settings_stop_the_member_and_name_the_flag() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn host_names_and_members_resolve() -> Result<()> {
+    let member = Member::start(&["--dns-resolve-hosts"])?;
+    member.register("db", "localhost")?;
+    expect_dig(member.ports.dns, "+short db.service.conclave", "localhost.\n127.0.0.1")?;
+    expect_dig(member.ports.dns, "+short consul.service.conclave", "127.0.0.1")
+}

@@ -1,0 +1,85 @@
+//! Health and lookups with a full store, a lagging member and a lost quorum.
+
+use anyhow::{Result, ensure};
+use conclave_client::registry::Health::{Critical, Maintenance, Passing, Warning};
+use conclave_tests::{
+    cluster::eventually,
+    consul::Connection,
+    process::{Tracer, metric},
+};
+
+use super::{HOUR_MS, REGISTER, health, passing_ttl, start, start_with_consul, wait_for_health, web};
+
+#[tokio::test]
+async fn health_stays_current_in_a_full_store() -> Result<()> {
+    let (cluster, client) = start(1, &["--quota-backend-bytes=1000000"]).await?;
+    let instance = client.registry().register(web("a", [passing_ttl(HOUR_MS)])).await?;
+    assert!(cluster.conclavectl(0, "quota set conclave/ --bytes=1")?.output()?.status.success());
+    instance.set_check("", Critical, "this note exceeds the prefix quota").await?;
+
+    assert!(client.put("/other", vec![0_u8; 1_100_000]).await.is_err());
+    assert!(cluster.ctl(0, &["alarm", "list"])?.contains("NOSPACE"));
+    for status in [Passing, Warning, Critical, Passing] {
+        instance.set_check("", status, "").await?;
+        assert_eq!((health(&client).await?, client.get("web/a").await?.is_some()), (vec![status], status != Critical));
+    }
+    instance.add_check(passing_ttl(100)).await?;
+    wait_for_health(&client, &[Critical]).await?;
+    instance.set_maintenance(Some("upgrade")).await?;
+    assert!(client.registry().register(web("b", [])).await.is_err());
+    assert_eq!(health(&client).await?, [Maintenance]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lagging_member_does_not_drop_a_change_of_status() -> Result<()> {
+    let (cluster, client, ports) = start_with_consul(2, &[]).await?;
+    let leader = cluster.leader().await?;
+    let lagging = ports[1 - leader];
+    lagging.put(REGISTER, r#"{"Name":"web","Check":{"TTL":"1h","Status":"passing"}}"#)?;
+    let stall = Tracer::attach(cluster.server(1 - leader)?, "apply", "futex", "delay_exit=600s")?;
+    ports[leader].put("agent/check/warn/service:web", "")?;
+    assert_eq!(lagging.get("health/checks/web?stale")?[0]["Status"], "passing");
+
+    // A heartbeat that repeats the true status needs no current view. The one that changes it must wait for one.
+    let mut change = Connection::open(lagging.http)?;
+    change.send("PUT", "agent/check/pass/service:web", "")?;
+    for _ in 0..2 {
+        lagging.put("agent/check/warn/service:web", "")?;
+    }
+    drop(stall);
+    change.receive()?.ok()?;
+    assert_eq!(health(&client).await?, [Passing]);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: waits until a member counts as cut off"]
+async fn a_member_without_a_quorum_serves_only_those_who_accept_stale_data() -> Result<()> {
+    let (mut cluster, client, ports) = start_with_consul(2, &[]).await?;
+    let consul = ports[0];
+    consul.put(REGISTER, r#"{"Name":"web"}"#)?;
+    client.put("/unconfirmed-after-a-crash", "").await?;
+    let mut watcher = Connection::open(consul.http)?;
+    watcher.send(
+        "GET",
+        &format!("health/service/web?index={}", consul.call("GET", "health/service/web", "")?.index),
+        "",
+    )?;
+    eventually("the blocked query", async || {
+        ensure!(metric(cluster.members[0].client, "conclave_consul_blocked_queries")? == 1.0);
+        Ok(())
+    })
+    .await?;
+
+    cluster.kill(1)?;
+    assert_eq!(watcher.receive()?.status, 500);
+    assert_eq!(consul.call("GET", "health/service/web?max_stale=2s", "")?.status, 500);
+    assert_eq!(consul.get("health/service/consul?passing&max_stale=1h")?.as_array().map(Vec::len), Some(1));
+
+    cluster.kill(0)?;
+    cluster.spawn(0)?;
+    let found = eventually("a stale lookup", async || consul.get("health/service/web?stale")).await?;
+    assert_eq!(found[0]["Service"]["ID"], "web");
+    Ok(())
+}
