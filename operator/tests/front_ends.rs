@@ -83,3 +83,15 @@ fn zookeeper_addresses_outlive_their_members() {
     let read_ports = manifest::read_service(&cluster).unwrap().spec.unwrap().ports.unwrap();
     assert_eq!(read_ports.iter().map(|port| port.port).collect::<Vec<_>>(), [2379, 2181]);
 }
+
+#[test]
+fn a_zookeeper_connect_string_outlives_scaling_down() {
+    let mut cluster = cluster(&json!({ "version": "0.4.1", "replicas": 5, "zookeeper": { "enabled": true } }));
+    let published = manifest::Names::of(&cluster).zookeeper_connect();
+    cluster.status.get_or_insert_default().zookeeper_connect.clone_from(&published);
+    cluster.spec.replicas = 3;
+
+    assert_eq!(manifest::Names::of(&cluster).zookeeper_connect(), published);
+    let services = manifest::zookeeper_services(&cluster, &[1, 2, 3].map(Serial).into());
+    assert_eq!(services.iter().filter(|(_, service)| service.is_some()).count(), 5);
+}

@@ -66,10 +66,14 @@ impl<'c> Names<'c> {
     }
 
     /// Returns the names of the Services for ZooKeeper connect strings. The first three exist at every cluster size.
+    /// A published name outlives scaling down, because some clients fail if any of their hosts does not resolve.
     #[must_use]
     pub fn zookeeper_services(self) -> Vec<String> {
-        let count = if self.0.spec.zookeeper.enabled { self.0.spec.replicas.unsigned_abs().max(3) } else { 0 };
-        (0..count as usize).map(|number| self.zookeeper_service(number)).collect()
+        let published = self.0.status.as_ref().and_then(|status| status.zookeeper_connect.as_ref());
+        let published = published.map_or(0, |addresses| addresses.split(',').count());
+        let needed = self.0.spec.replicas.unsigned_abs().max(3) as usize;
+        let count = if self.0.spec.zookeeper.enabled { needed.max(published) } else { 0 };
+        (0..count).map(|number| self.zookeeper_service(number)).collect()
     }
 
     /// Returns `None` if the ZooKeeper port is off.
