@@ -2,16 +2,14 @@
 
 use std::rc::Rc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use conclave_node::handle::Handle;
 use conclave_registry::{Catalog, Change, Instance, Registry, Write};
 use conclave_state::{
     error::{Code, Error},
-    memory::{Budget, Exhausted, Pool},
+    memory::{Budget, Exhausted},
 };
 use conclave_wire::conclave::v1 as pb;
-use futures::StreamExt;
-use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
@@ -19,7 +17,7 @@ use super::{
     principal::Principal,
     request::{OperationKind, Outcome},
 };
-use crate::{Call, Method, Part, Responses, Status, pipeline::codec, policy::budget::MemoryWait};
+use crate::{Call, Method, Status, pipeline::codec, policy::budget::MemoryWait};
 
 impl Admitted {
     #[must_use]
@@ -91,35 +89,6 @@ impl Admitted {
         }
     }
 
-    /// Calls a unary method as `who`, and returns its response.
-    ///
-    /// # Errors
-    /// Returns the status of the call.
-    pub async fn call<R: Message + Default>(
-        &self,
-        who: &Principal,
-        method: Method,
-        request: &impl Message,
-    ) -> Result<R, Status> {
-        let mut parts = self.start_call(who, method, codec::encode(request), None).await?;
-        let mut message = BytesMut::new();
-        let mut charge = self.memory().empty(Pool::Replies);
-        while let Some(part) = parts.next().await {
-            match part? {
-                Part::Message(whole) => whole.write(&mut message),
-                Part::Start { length, .. } if length > self.memory().largest(Pool::Replies) => {
-                    return Err(self.memory().too_large(Pool::Replies).into());
-                }
-                Part::Start { length, head } => {
-                    charge.set(length);
-                    message.extend_from_slice(&head);
-                }
-                Part::Chunk(chunk) => message.extend_from_slice(&chunk),
-            }
-        }
-        codec::decode(message.freeze())
-    }
-
     /// Changes an instance through the Registry service. That call stands for the request in the audit log.
     ///
     /// # Errors
@@ -142,30 +111,22 @@ impl Admitted {
             codec::encode(&pb::DeregisterRequest { service, id, node })
         };
 
-        let result = self.start_call(who, method, names, Some(Write { key: instance.key(), change })).await.map(drop);
+        let result = self.call_registry(who, method, names, Write { key: instance.key(), change }).await;
         self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
         result
     }
 
-    async fn start_call(
-        &self,
-        who: &Principal,
-        method: Method,
-        message: Bytes,
-        write: Option<Write>,
-    ) -> Result<Responses, Status> {
+    async fn call_registry(&self, who: &Principal, method: Method, message: Bytes, write: Write) -> Result<(), Status> {
         let is_sign_of_life = self.kind == OperationKind::SignOfLife;
         let mut call =
             Call::nested(Rc::clone(&self.api), method, &self.ticket, who.caller().cloned(), is_sign_of_life)?;
-        if let Some(write) = write {
-            call.set_registry_write(write);
-        }
+        call.set_registry_write(write);
         match call.unary(message).await {
             // etcd's code for this error is `Unknown`.
             Err(status) if status == Error::RequestTooManyRequests.into() => {
                 Err(Status::new(Code::ResourceExhausted, Error::RequestTooManyRequests.text()))
             }
-            outcome => outcome,
+            outcome => outcome.map(drop),
         }
     }
 }

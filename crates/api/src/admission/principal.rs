@@ -61,12 +61,6 @@ impl Principal {
         self.writable().is_none_or(|writable| all_services::covers(writable, service))
     }
 
-    /// Returns whether the caller may read every service.
-    #[must_use]
-    pub fn may_read_all(&self) -> bool {
-        self.readable().is_none_or(all_services::covers_all)
-    }
-
     /// Returns the caller's name and record, if its credentials are valid in `view`.
     #[must_use]
     pub fn user_in(&self, view: &ReadView) -> Option<(&str, auth::User)> {

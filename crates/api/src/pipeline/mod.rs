@@ -9,6 +9,7 @@ pub(crate) mod metadata;
 pub(crate) mod method;
 pub(crate) mod metrics;
 mod readiness;
+pub(crate) mod registry_request;
 pub(crate) mod status;
 pub(crate) mod streams;
 pub(crate) mod tally;

@@ -16,13 +16,9 @@ use conclave_wire::{conclave::raft::v1::Caller, etcdserverpb::PutRequest};
 const PREFIX: &[u8] = b"*/";
 const PREFIX_END: &[u8] = b"*0";
 
-pub(crate) fn covers_all(ranges: &PermittedRanges) -> bool {
-    ranges.cover(PREFIX, PREFIX_END)
-}
-
 pub(crate) fn covers(ranges: &PermittedRanges, service: &str) -> bool {
     let prefix = service_prefix(service);
-    ranges.cover(&prefix, &prefix_end(&prefix)) || covers_all(ranges)
+    ranges.cover(&prefix, &prefix_end(&prefix)) || ranges.cover(PREFIX, PREFIX_END)
 }
 
 /// Authorizes a registry method's access to a service's prefix by the permission on all services.

@@ -1,9 +1,8 @@
 //! `conclave.v1.Registry`: authorizes calls and passes them to `conclave-registry`.
 
 use bytes::Bytes;
-use conclave_registry::{Health, Instance, InstanceKey, RegistryError, Write, check_service_name, service_prefix};
+use conclave_registry::{Health, Write, check_service_name, service_prefix};
 use conclave_state::{
-    error::Code,
     mvcc::ReadView,
     state::{Request, prefix_end},
 };
@@ -14,39 +13,11 @@ use prost::Message;
 use crate::{
     Api, Method,
     admission::Principal,
-    pipeline::{codec, metadata::Metadata, status::Status},
+    pipeline::{codec, metadata::Metadata, registry_request::decode, status::Status},
 };
 
-/// Twice the largest instance. It also bounds the memory of the decoded request.
-const MAX_REQUEST_BYTES: usize = 64 << 10;
 const MAX_PAGE_ITEMS: usize = 1_000;
 const MAX_PAGE_BYTES: usize = 1 << 20;
-
-impl From<RegistryError> for Status {
-    fn from(error: RegistryError) -> Self {
-        match error {
-            RegistryError::Store(error) => error.into(),
-            error => Self::with(error.code(), format!("conclave: {error}")),
-        }
-    }
-}
-
-pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    if message.len() > MAX_REQUEST_BYTES {
-        return Err(Status::new(Code::InvalidArgument, "conclave: a registry request is limited to 64 KiB"));
-    }
-    codec::decode(message)
-}
-
-/// The instance that a request changes. All requests but a registration start with the same three fields.
-pub(crate) fn instance_of(method: Method, message: Bytes) -> Result<InstanceKey, Status> {
-    if method == Method::RegistryRegister {
-        let instance = decode::<pb::RegisterRequest>(message)?.instance.unwrap_or_default();
-        return Ok(Instance::try_from(instance)?.key());
-    }
-    let named: pb::DeregisterRequest = decode(message)?;
-    Ok(InstanceKey::parse(&named.service, &named.id, &named.node)?)
-}
 
 /// Decodes and validates the request of a method that changes an instance.
 fn parse_write(method: Method, message: Bytes) -> Result<Write, Status> {

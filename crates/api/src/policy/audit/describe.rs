@@ -13,8 +13,7 @@ use conclave_wire::{
 
 use crate::{
     Method,
-    pipeline::{codec, status::Status},
-    services::registry,
+    pipeline::{codec, registry_request, status::Status},
 };
 
 /// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
@@ -182,9 +181,11 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::Resign => leading(codec::decode::<ResignRequest>(m)?.leader),
         Method::RegistryListServices => Vec::new(),
         Method::RegistryListInstances => {
-            vec![("service", Value::Text(registry::decode::<ListInstancesRequest>(m)?.service))]
+            vec![("service", Value::Text(registry_request::decode::<ListInstancesRequest>(m)?.service))]
         }
-        _ if method.is_registry() => vec![("instance", Value::Text(registry::instance_of(method, m)?.to_string()))],
+        _ if method.is_registry() => {
+            vec![("instance", Value::Text(registry_request::instance_of(method, m)?.to_string()))]
+        }
         // The remaining methods apply to the whole member or cluster.
         _ => Vec::new(),
     })
