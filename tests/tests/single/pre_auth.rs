@@ -184,3 +184,20 @@ async fn zookeeper_access_ends_with_the_role_or_the_user() -> Result<()> {
     }
     administrator.read_root()
 }
+
+#[tokio::test]
+async fn a_deleted_users_session_expires_even_if_a_password_login_is_possible() -> Result<()> {
+    let digest = "--zookeeper-super-digest=super:AAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+    let mut member =
+        Member::start(&["--zookeeper-certificate-role=zk", "--zookeeper-max-session-timeout=4s", digest]).await?;
+    let app = member.certs.of_user("app")?;
+    member.root.auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "app".into(), role: "root".into() }).await?;
+    member.root.auth.auth_enable(pb::AuthEnableRequest {}).await?;
+    let session = retry_until_ok(|| TlsSession::attach(&member, &app, (0, [0; 16])))?;
+
+    member.root.auth.user_delete(pb::AuthUserDeleteRequest { name: "app".into() }).await?;
+    retry_until_ok(|| {
+        ensure!(TlsSession::attach(&member, &app, session)?.0 == 0, "reconnecting keeps the session alive");
+        Ok(())
+    })
+}
