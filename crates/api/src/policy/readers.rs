@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    sync::{Arc, Condvar, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -41,12 +41,13 @@ pub struct PoolLoad {
 struct State {
     queue: FairQueue<Option<task::Id>, Job>,
     load: PoolLoad,
+    /// The thread that worked last is woken first, because each thread in use keeps some memory to itself.
+    idle: Vec<thread::Thread>,
     is_closed: bool,
 }
 
 struct Shared {
     state: Mutex<State>,
-    changed: Condvar,
 }
 
 /// The pool. Its threads end when it is dropped.
@@ -59,8 +60,8 @@ impl Readers {
 
     pub(crate) fn start_named(name: &'static str, threads: usize) -> io::Result<Self> {
         let load = PoolLoad { name, threads, ..PoolLoad::default() };
-        let state = Mutex::new(State { queue: FairQueue::new(QUEUE), load, is_closed: false });
-        let pool = Self(Arc::new(Shared { state, changed: Condvar::new() }));
+        let state = Mutex::new(State { queue: FairQueue::new(QUEUE), load, idle: Vec::new(), is_closed: false });
+        let pool = Self(Arc::new(Shared { state }));
         for number in 0..threads {
             let shared = Arc::clone(&pool.0);
             thread::Builder::new().name(format!("{name}-{number}")).spawn(move || shared.work())?;
@@ -84,7 +85,6 @@ impl Readers {
         });
         // Dropping a rejected job fails its caller.
         drop(self.0.push(Job { queued: Instant::now(), run }));
-        self.0.changed.notify_one();
 
         let (output, cost) = response_rx.await.map_err(|_| Error::RequestTooManyRequests)?;
         conclave_node::metrics::work::add(cost);
@@ -100,8 +100,9 @@ impl Readers {
 
 impl Drop for Readers {
     fn drop(&mut self) {
-        lock(&self.0.state).is_closed = true;
-        self.0.changed.notify_all();
+        let mut state = lock(&self.0.state);
+        state.is_closed = true;
+        state.idle.iter().for_each(thread::Thread::unpark);
     }
 }
 
@@ -109,14 +110,28 @@ impl Shared {
     /// Queues a job for the calling task. Returns the job that a full queue rejects.
     fn push(&self, job: Job) -> Option<Job> {
         let mut state = lock(&self.state);
-        state.queue.push(task::try_id(), job).inspect(|_| state.load.rejected += 1)
+        let rejected = state.queue.push(task::try_id(), job).inspect(|_| state.load.rejected += 1);
+        let idle = state.idle.pop();
+        drop(state);
+
+        if let Some(thread) = idle {
+            thread.unpark();
+        }
+        rejected
     }
 
     fn work(&self) {
+        let own_id = thread::current().id();
         let mut state = lock(&self.state);
         while !state.is_closed {
             let Some((client, job)) = state.queue.pop() else {
-                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state.idle.push(thread::current());
+                drop(state);
+                thread::park();
+
+                // After a spurious wake-up the thread is still listed.
+                state = lock(&self.state);
+                state.idle.retain(|idle| idle.id() != own_id);
                 continue;
             };
             let started = Instant::now();
