@@ -38,18 +38,21 @@ impl Consul {
     }
 
     /// `role` is `consul` for a server, and `node` for a client. The protocol versions are those of every current Consul.
-    fn gossip_member(&self, Voter { name, host, port, is_connected }: &Voter, role: &str) -> Value {
+    fn gossip_member(&self, Voter { name, node, host, port, is_connected }: &Voter, role: &str) -> Value {
         const ALIVE: u8 = 1;
         const FAILED: u8 = 4;
         json!({
-            "Name": name,
+            "Name": node,
             "Addr": host,
             "Port": port,
             "Tags": {
+                "acls": if self.access.handle().read_view().guarded { "1" } else { "0" },
                 "build": format!("{CONSUL_VERSION}:"),
                 "dc": self.options.datacenter,
-                "id": node_id(name),
+                "id": node_id(node),
+                "member": name,
                 "port": port.to_string(),
+                "raft_vsn": "3",
                 "role": role,
                 "segment": "",
                 "vsn": "2",
@@ -69,10 +72,12 @@ impl Consul {
     fn raft_configuration(&self) -> Value {
         let handle = self.access.handle();
         let members = members::all(&handle.read_view().view);
+        let voters = Voter::all(handle);
         let servers = members.iter().map(|member| {
+            let node = voters.iter().find(|voter| voter.name == member.name).map_or(&member.name, |voter| &voter.node);
             json!({
-                "ID": node_id(&member.name),
-                "Node": member.name,
+                "ID": node_id(node),
+                "Node": node,
                 "Address": address(member),
                 "Leader": handle.status().leader == Some(member.id),
                 "ProtocolVersion": "3",
@@ -92,7 +97,13 @@ impl Consul {
         };
         node["Meta"]["conclave-version"] = env!("CARGO_PKG_VERSION").into();
 
-        let own = Voter { name: caller.host.clone(), host: caller.address.clone(), port: 0, is_connected: true };
+        let own = Voter {
+            name: String::new(),
+            node: caller.host.clone(),
+            host: caller.address.clone(),
+            port: 0,
+            is_connected: true,
+        };
         let servers = Voter::all(self.access.handle()).len();
         json!({
             "Config": {

@@ -21,6 +21,8 @@ pub const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Hash)]
 pub struct Voter {
     pub name: String,
+    /// Named after the host, like the node of the programs on the same machine, unless voters share the host.
+    pub node: String,
     /// The host and port of its first peer URL.
     pub host: String,
     pub port: u16,
@@ -38,6 +40,7 @@ impl Voter {
             let is_local = ["localhost", "0.0.0.0"].contains(&url.host.as_str());
             Some(Self {
                 name: member.name.clone(),
+                node: member.name.clone(),
                 host: if is_local { "127.0.0.1".to_owned() } else { url.host },
                 port: url.port,
                 is_connected: member.id == handle.status().member || handle.connected_for(member.id).is_some(),
@@ -45,13 +48,18 @@ impl Voter {
         });
         let mut voters: Vec<_> = voters.collect();
         voters.sort_by(|a, b| a.name.cmp(&b.name));
+
+        let hosts: Vec<_> = voters.iter().map(|voter| voter.host.clone()).collect();
+        for voter in &mut voters {
+            if hosts.iter().filter(|host| **host == voter.host).count() == 1 {
+                voter.node.clone_from(&voter.host);
+            }
+        }
         voters
     }
 
-    /// The node is named after the host, like that of the programs on the same machine, unless voters share the host.
-    fn instance(&self, all: &[Self]) -> Option<Arc<Instance>> {
-        let shares_host = all.iter().filter(|voter| voter.host == self.host).count() > 1;
-        let node = if shares_host { &self.name } else { &self.host };
+    fn instance(&self) -> Option<Arc<Instance>> {
+        let node = &self.node;
         let on_node = |service: &str, id: &str| {
             let given = pb::ServiceInstance {
                 service: service.to_owned(),
@@ -94,7 +102,7 @@ pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
         let voters = Voter::all(handle);
         let checksum = (BuildHasherDefault::<DefaultHasher>::default().hash_one(&voters) >> 34).cast_signed() + 1;
         if std::mem::replace(&mut published, checksum) != checksum {
-            let instances = voters.iter().filter_map(|voter| voter.instance(&voters)).collect();
+            let instances = voters.iter().filter_map(Voter::instance).collect();
             catalog.set_members(Service::new(MEMBERS_SERVICE.into(), checksum, instances));
         }
         let is_starting =
