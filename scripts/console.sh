@@ -22,10 +22,14 @@ prepare_browser() {
 
 scripts/setup.sh node
 installed=console/node_modules/.installed-lock
+# The linter and the tests can start at the same time.
+exec 9<console/package.json
+flock 9
 if ! cmp -s console/package-lock.json "$installed"; then
   (cd console && npm ci --include=dev --no-audit --no-fund >&2)
   cp console/package-lock.json "$installed"
 fi
+exec 9<&-
 
 action=${1:-}
 shift || true

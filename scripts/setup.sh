@@ -58,8 +58,10 @@ apt_install() {
     exit 1
   fi
   say "$why is missing: installing $* (apt)"
-  "${root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300 update >&2
-  "${root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o DPkg::Lock::Timeout=300 --no-install-recommends install "$@" >&2
+  # Suites run side by side, and `apt-get update` fails instead of waiting for another one.
+  local apt=(flock --close scripts/setup.sh "${root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get)
+  "${apt[@]}" -qq -o DPkg::Lock::Timeout=300 update >&2
+  "${apt[@]}" -qq -y -o DPkg::Lock::Timeout=300 --no-install-recommends install "$@" >&2
 }
 
 # bindgen looks where clang-sys looks: LIBCLANG_PATH, llvm-config, the usual folders. Its names are libclang.so* and

@@ -14,23 +14,31 @@ export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
 tests=(cargo test --no-fail-fast --locked --workspace)
 [ $# = 0 ] || exec "${tests[@]}" "$@"
 
-# Cargo runs one test binary at a time. The two that start servers leave the CPU idle, so all others run beside them.
-targets=$("${tests[@]}" --no-run --message-format=json-render-diagnostics |
-  sed -nE 's/.*"kind":\["(bin|test|example|bench)"\][^{}]*"name":"([^"]+)".*"profile":\{[^}]*"test":true.*/--\1=\2/p' |
-  grep -vxE -- '--test=(cluster|single)')
-mapfile -t targets <<<"$targets"
+# The tests that start servers leave the CPU idle, so all others are built and run beside them. They run without Cargo,
+# which would wait for that build.
+build=("${tests[@]}" --no-run --message-format=json-render-diagnostics)
+server_tests=$("${build[@]}" --test cluster --test single | sed -nE 's/.*"kind":\["test"\].*"executable":"([^"]+)".*/\1/p')
+mapfile -t server_tests <<<"$server_tests"
 log=$(mktemp)
 trap 'cat "$log"; rm -f "$log"' EXIT
-# A background job would otherwise ignore Ctrl-C.
-beside=(env --default-signal=INT "RUST_TEST_THREADS=$(nproc)" "${tests[@]}")
+
 run_others() {
-  local status=0
-  "${beside[@]}" --lib "${targets[@]}" || status=$?
-  "${beside[@]}" --doc && return "$status"
+  # A background job would otherwise ignore Ctrl-C.
+  local beside=(env --default-signal=INT "RUST_TEST_THREADS=$(nproc)") status=0 listed targets
+  listed=$("${beside[@]}" nice "${build[@]}" |
+    sed -nE 's/.*"kind":\["(bin|test|example|bench)"\][^{}]*"name":"([^"]+)".*"profile":\{[^}]*"test":true.*/--\1=\2/p' |
+    grep -vxE -- '--test=(cluster|single)')
+  mapfile -t targets <<<"$listed"
+  "${beside[@]}" "${tests[@]}" --lib "${targets[@]}" || status=$?
+  "${beside[@]}" "${tests[@]}" --doc && return "$status"
 }
 run_others >"$log" 2>&1 &
+
 status=0
-"${tests[@]}" --test cluster --test single || status=$?
+for program in "${server_tests[@]}"; do
+  echo "Running $program"
+  env --chdir=tests "$program" || status=$?
+done
 echo "Waiting for the unit, doc, operator and simulator tests"
 wait $! || status=$?
 exit "$status"

@@ -6,10 +6,11 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
 
-verify=(lint dependencies charts console compat faults situation_sample)
+static_checks=(charts dependencies lint)
+verify=(compat console faults situation_sample)
 soak=(long_tests situations schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
 
-suites=("${verify[@]}") seed=1
+suites=("${verify[@]}") seed=1 is_full_run=$(($# == 0))
 if [ "${1:-}" = --soak ]; then
   suites=("${soak[@]}") seed=$(date +%s)
   shift
@@ -114,10 +115,26 @@ prove_packages() {
 
 for suite in "${suites[@]}"; do
   if ! declare -F "prove_$suite" >/dev/null; then
-    echo "unknown suite '$suite'; choose from: ${verify[*]} ${soak[*]}" >&2
+    echo "unknown suite '$suite'; choose from: ${static_checks[*]} ${verify[*]} ${soak[*]}" >&2
     exit 2
   fi
 done
+
+# The static checks use the CPU while the other suites wait for their servers.
+finish_static_checks() {
+  local status=$?
+  wait "$static_job" || status=$?
+  cat "$static_log"
+  rm -f "$static_log"
+  exit "$status"
+}
+if ((is_full_run)); then
+  static_log=$(mktemp)
+  env --default-signal=INT nice scripts/verify.sh "${static_checks[@]}" >"$static_log" 2>&1 &
+  static_job=$!
+  trap finish_static_checks EXIT
+fi
+
 for suite in "${suites[@]}"; do
   echo "running $suite with CONCLAVE_SEED=$CONCLAVE_SEED"
   started=$SECONDS
