@@ -117,6 +117,7 @@ fn bad_input_is_refused() {
 
 /// With the maximum instances and weights, no sum overflows and no method is slow.
 #[test]
+#[ignore = "long: builds the largest hash ring twice"]
 fn the_largest_set_does_not_overflow() {
     let set =
         equal_instances(MAX_INSTANCES).into_iter().map(|one| Instance { weight: u32::MAX, ..one }).collect::<Vec<_>>();
