@@ -37,6 +37,7 @@ mod dns;
 mod forced;
 mod front_ends;
 mod health_checks;
+mod http1;
 mod listen;
 mod logging;
 mod members;

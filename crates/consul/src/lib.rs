@@ -106,7 +106,7 @@ impl Frontend {
     }
 
     /// Handles a request. Its extensions should hold the connection's [`conclave_api::Origin`] and [`Backlog`].
-    pub async fn call(&self, parts: &Parts, body: impl Body<Data = Bytes> + Unpin) -> Response<Bytes> {
+    pub async fn call(&self, parts: &mut Parts, body: impl Body<Data = Bytes> + Unpin) -> Response<Bytes> {
         let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
         let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
             Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),
@@ -123,12 +123,16 @@ impl Frontend {
     async fn serve(
         &self,
         found: route::Match,
-        parts: &Parts,
+        parts: &mut Parts,
         body: impl Body<Data = Bytes> + Unpin,
         backlog: &Backlog,
     ) -> Reply {
         let params = Params::parse(parts.uri.query().unwrap_or_default(), &self.options.datacenter)?;
         let credentials = credentials(parts, &params);
+        if params.index > 0 {
+            release_head(parts);
+        }
+
         let name = found.pattern.trim_end_matches('/');
         let operation = Operation { protocol: Protocol::Consul, name, kind: found.route.kind(), key: &found.argument };
         let consul = Consul {
@@ -166,8 +170,8 @@ impl Consul {
         };
         match route {
             Route::Status(route) => Ok(self.status(route)),
-            Route::Service(view) => self.query_service(view, &argument, params, principal).await,
-            Route::List(list) => self.query_list(list, argument, params, principal).await,
+            Route::Service(view) => Box::pin(self.query_service(view, &argument, params, principal)).await,
+            Route::List(list) => Box::pin(self.query_list(list, argument, params, principal)).await,
             Route::Members(route) => self.members(route, &caller(), &principal),
             Route::Agent(route) => Box::pin(self.agent(route, &argument, params, caller(), principal)).await,
             Route::Store(route) => self.serve_store((route, argument), (uri, params), caller, read_body).await,
@@ -207,6 +211,15 @@ impl Consul {
             return Err(Error::too_large(length, MAX_BODY_BYTES));
         }
         Ok((bytes, charge.complete()))
+    }
+}
+
+/// Frees the headers of a query that may block. They and the URI refer to the connection's whole read buffer.
+fn release_head(parts: &mut Parts) {
+    parts.headers = http::HeaderMap::new();
+    parts.extensions = http::Extensions::new();
+    if let Some(copy) = parts.uri.path_and_query().and_then(|target| target.as_str().parse::<Uri>().ok()) {
+        parts.uri = copy;
     }
 }
 

@@ -95,7 +95,7 @@ impl Consul {
                 return Box::pin(self.create_session(&body, &caller(), principal)).await;
             }
         };
-        self.query_store(selection, params, principal).await
+        self.query_store(selection.into(), params, principal).await
     }
 
     /// Describes the caller's credentials as a token whose policies are the user's roles. The secret is not stored.

@@ -30,6 +30,8 @@ struct WriteBuffer<S> {
     written: usize,
     /// The stream may still buffer written data, as TLS does.
     unflushed: bool,
+    /// The protocol code has written since it last flushed.
+    is_writing: bool,
     /// An error from `send`, reported by the next operation.
     failure: Option<io::Error>,
 }
@@ -47,8 +49,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedConnection<S> {
             waiting: Vec::new(),
             written: 0,
             unflushed: false,
+            is_writing: false,
             failure: None,
         })))
+    }
+
+    /// Whether the protocol code has flushed since its last write.
+    pub(super) fn is_flushed(&self) -> bool {
+        !self.0.borrow().is_writing
     }
 
     /// Sends the data buffered by the last poll. If the stream blocks, the task is woken when it is writable.
@@ -113,6 +121,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
     ) -> Poll<io::Result<usize>> {
         let buffer = &mut *self.0.borrow_mut();
         buffer.result()?;
+        buffer.is_writing = true;
         let length = slices.iter().map(|slice| slice.len()).sum();
         if buffer.waiting.len() + length > BUFFER_BYTES {
             ready!(buffer.poll_empty(cx))?;
@@ -131,7 +140,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
 
     /// Only reports errors. Data is flushed after the poll.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.0.borrow_mut().result())
+        let buffer = &mut *self.0.borrow_mut();
+        buffer.is_writing = false;
+        Poll::Ready(buffer.result())
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

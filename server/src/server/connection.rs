@@ -11,17 +11,14 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use conclave_api::{Api, Origin};
 use conclave_http2::{AnyAuthority, PREFACE};
 use conclave_net::tls;
 use conclave_state::{memory::Budget, watch::WatcherCount};
 use futures::FutureExt;
 use http::{Method, Request, Response, Version};
-use hyper::{
-    server::conn::{http1, http2},
-    service::service_fn,
-};
+use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf},
@@ -32,6 +29,7 @@ use tokio::{
 
 use super::{
     coalesce::BufferedConnection,
+    http1,
     pings::{ActiveCalls, Watched},
     socket::Stream,
 };
@@ -156,7 +154,8 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 pub(super) type Ended = Result<(), Error>;
 
 /// Handles a connection's requests. Handlers and streams are trait objects, so that the protocols are compiled only once.
-type Handler<'a> = &'a dyn Fn(Request<Incoming>) -> Pin<Box<dyn Future<Output = Response<Body>>>>;
+pub(super) type Handler<'a> = &'a dyn Fn(Request<Incoming>) -> PendingResponse;
+pub(super) type PendingResponse = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
 /// A TCP stream, TLS stream or Unix socket.
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
@@ -185,8 +184,9 @@ impl Wire {
         R: Future<Output = Response<Body>> + 'static,
     {
         let call: Handler<'_> = &move |request| Box::pin(call(request));
-        let (stream, presented) = self.accept(settings.headers).await?;
-        serve(stream, presented, call, settings, shutdown).await
+        // Boxed, so that the memory of a TLS handshake is freed after it.
+        let (stream, presented) = Box::pin(self.accept(settings.headers)).await?;
+        serve(stream, presented, call, &settings, shutdown).await
     }
 
     /// Completes the TLS handshake, if there is one.
@@ -214,10 +214,10 @@ async fn serve(
     mut stream: Box<dyn Duplex>,
     presented: Option<tls::PresentedCertificate>,
     call: Handler<'_>,
-    settings: Settings,
+    settings: &Settings,
     shutdown: ShutdownSignal,
 ) -> Ended {
-    let (first, is_http2) = tokio::time::timeout(settings.headers, first_bytes(&mut stream)).await??;
+    let (first, is_http2) = Box::pin(tokio::time::timeout(settings.headers, first_bytes(&mut stream))).await??;
     let stream = Resumed { first, stream };
     let watcher_count = WatcherCount::default();
     let call = move |mut request: Request<Incoming>| {
@@ -230,15 +230,15 @@ async fn serve(
         }
         call(request)
     };
-    // Box hyper's futures, or every connection would be as large as the largest of the three.
+    // Box the futures, or every connection would be as large as the largest of the three.
     if !is_http2 {
-        return Box::pin(serve_http1(stream, call, settings, shutdown)).await;
+        return Box::pin(serve_http1(stream, &call, settings, shutdown)).await;
     }
     let calls = ActiveCalls::default();
     let stream = Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone());
     match settings.http2 {
-        Http2::Own => serve_http2(stream, calls, call, settings, shutdown).await,
-        Http2::Hyper => Box::pin(serve_http2_with_hyper(stream, calls, call, settings, shutdown)).await,
+        Http2::Own => Box::pin(serve_http2(stream, calls, call, *settings, shutdown)).await,
+        Http2::Hyper => Box::pin(serve_http2_with_hyper(stream, calls, call, *settings, shutdown)).await,
     }
 }
 
@@ -300,43 +300,30 @@ where
     Ok(())
 }
 
-async fn serve_http1<S, R>(
-    stream: Resumed<S>,
-    call: impl Fn(Request<Incoming>) -> R + Unpin,
-    settings: Settings,
-    shutdown: ShutdownSignal,
-) -> Ended
+async fn serve_http1<S>(stream: Resumed<S>, call: Handler<'_>, settings: &Settings, shutdown: ShutdownSignal) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
-    R: Future<Output = Response<Body>> + Unpin + 'static,
 {
     let upgrade = Upgrade::default();
-    let started = upgrade.clone();
-    let respond = service_fn(move |request: Request<_>| {
-        let mut request = request.map(Incoming::Hyper);
+    let respond = |mut request: Request<Incoming>| {
         if gateway::is_path(request.uri().path()) {
-            request.extensions_mut().insert(started.clone());
+            request.extensions_mut().insert(upgrade.clone());
         }
-        call(request).map(Ok::<_, Infallible>)
-    });
-    let mut builder = http1::Builder::new();
-    let max = usize::try_from(settings.header_bytes).expect("usize has 32 bits at least");
-    builder.timer(TokioTimer::new()).header_read_timeout(settings.headers);
-    builder.max_buf_size(max).title_case_headers(true);
+        call(request)
+    };
     let stream = BufferedConnection::new(stream);
-    let mut connection = builder.serve_connection(TokioIo::new(stream.clone()), respond);
+    let mut connection = http1::Connection::new(stream.clone(), &respond, settings);
     let (mut end, mut is_finished, mut inside) = (stream.clone(), false, None);
-    let step = |connection: &mut http1::Connection<_, _>, cx: &mut Context<'_>| -> Poll<Ended> {
+    let step = |connection: &mut http1::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
         if !is_finished {
-            ready!(connection.poll_without_shutdown(cx))?;
+            ready!(connection.poll_requests(cx))?;
             (is_finished, inside) = (true, upgrade.take());
         }
         if inside.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut end).poll_shutdown(cx).map_err(Into::into) }
     };
-    let finish = |connection: &mut http1::Connection<_, _>| Pin::new(connection).graceful_shutdown();
-    run(&mut connection, step, finish, &stream, shutdown.clone()).await?;
+    run(&mut connection, step, http1::Connection::finish, &stream, shutdown.clone()).await?;
     if let Some(inside) = inside {
-        relay(&stream, &connection.into_parts().read_buf, inside, shutdown).await?;
+        Box::pin(relay(&stream, &connection.stop_hyper(), inside, shutdown)).await?;
     }
     Ok(())
 }
@@ -463,9 +450,9 @@ impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for LocalExecu
 }
 
 /// A stream whose first bytes were read already.
-struct Resumed<S> {
-    first: Bytes,
-    stream: S,
+pub(super) struct Resumed<S> {
+    pub(super) first: Bytes,
+    pub(super) stream: S,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
@@ -475,7 +462,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
         }
         let length = self.first.len().min(buffer.remaining());
         buffer.put_slice(&self.first[..length]);
-        self.first.advance(length);
+        // Unlike `advance`, this frees the buffer at its end.
+        self.first = if length == self.first.len() { Bytes::new() } else { self.first.slice(length..) };
         Poll::Ready(Ok(()))
     }
 }

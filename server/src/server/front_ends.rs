@@ -198,14 +198,12 @@ impl Threads<'_> {
         self.serve_http("consul", sockets, move |gate| {
             let consul = Rc::new(conclave_consul::Frontend::new(gate, options, metrics));
             move |request: Request<Incoming>| {
-                let (parts, body) = request.into_parts();
-                let (rejected, consul) = (hosts.reject_host(&parts), Rc::clone(&consul));
-                async move {
-                    match rejected {
-                        Some(response) => response.map(Body::full),
-                        None => consul.call(&parts, body).await.map(Body::full),
-                    }
+                let (mut parts, mut body) = request.into_parts();
+                if let Some(rejection) = hosts.reject_host(&parts) {
+                    return std::future::ready(rejection.map(Body::full)).left_future();
                 }
+                let consul = Rc::clone(&consul);
+                async move { consul.call(&mut parts, &mut body).await.map(Body::full) }.right_future()
             }
         })
     }

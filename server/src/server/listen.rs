@@ -156,14 +156,16 @@ pub(super) async fn serve_on_this_thread<F, R>(
                 }
                 response(request)
             };
-            let mut stalled = JoinSet::new();
-            if let Some(memory) = memory {
-                stalled.spawn_local(conclave_api::stalled(backlog, memory));
-            }
+            let stalled = async move {
+                match memory {
+                    Some(memory) => conclave_api::stalled(backlog, memory).await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 // Client connection errors need no action.
                 _ = wire.serve(call, settings, shutdown) => {}
-                Some(_) = stalled.join_next() => {}
+                () = stalled => {}
             }
         });
     }

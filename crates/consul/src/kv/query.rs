@@ -1,6 +1,6 @@
 //! Queries of keys and sessions: consistency, permissions and blocking.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use conclave_api::{Principal, ReadMeter};
 use conclave_state::{auth::Access, mvcc::ReadView};
@@ -30,7 +30,7 @@ struct Query<'a> {
 }
 
 impl Consul {
-    pub(crate) async fn query_store(&self, selection: Selection, params: &Params, principal: &Principal) -> Reply {
+    pub(crate) async fn query_store(&self, selection: Arc<Selection>, params: &Params, principal: &Principal) -> Reply {
         let handle = self.access.handle();
         let mut may_lag = false;
         if !self.may_be_stale(params) {
@@ -39,8 +39,8 @@ impl Consul {
             may_lag = handle.status().leader.is_none() || handle.linearizable().await.is_err();
         }
 
-        let is_raw = matches!(selection, Selection::Key { raw: true, .. });
-        let query = Query { consul: self, selection: Arc::new(selection), params, principal };
+        let is_raw = matches!(*selection, Selection::Key { raw: true, .. });
+        let query = Query { consul: self, selection, params, principal };
         let changed = if params.index > 0 { query.wait_for_change(may_lag).await? } else { None };
         let Answer { index, body } = match changed {
             Some(answer) => answer,
@@ -102,7 +102,8 @@ impl Query<'_> {
                 deadline = deadline.min(Instant::now() + FOREIGN_INDEX_WAIT);
             }
 
-            match consul.access.waiting(self.block(&subscription, deadline)).await? {
+            let woken = consul.access.waiting(pin!(self.block(&subscription, deadline))).await?;
+            match woken {
                 // Boxed, to keep the future of a blocked query small.
                 Some(revision) if revision > params.index => {
                     return Box::pin(self.answer_after(&subscription, revision)).await.map(Some);

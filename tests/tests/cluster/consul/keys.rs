@@ -130,3 +130,33 @@ async fn a_query_wakes_for_each_change_of_its_keys_and_for_no_other() -> Result<
     assert_eq!(consul.call("GET", &format!("{tree}&index={}", index()? + 1), "")?.index, index()?);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_blocked_connection_keeps_its_order_and_ends_with_either_side() -> Result<()> {
+    let mut member = Member::start().await?;
+    let consul = member.consul.clone();
+    let large = "x".repeat(500_000);
+    consul.put("large", &large)?;
+
+    // The query behind the large replies blocks while the socket cannot take them all.
+    let mut connection = member.block(&consul, "kv/a?raw")?;
+    for _ in 0..30 {
+        connection.send("GET", "kv/large?raw", "")?;
+    }
+    connection.send("GET", "kv/b?raw&index=1", "")?.send("PUT", "kv/c", "third")?;
+    consul.put("a", "first")?;
+    assert_eq!(connection.receive()?.body, "first");
+    for _ in 0..30 {
+        assert!(connection.receive()?.body == large);
+    }
+    member.wait_for_blocked(1.0)?;
+    consul.put("b", "second")?;
+    assert_eq!([connection.receive()?.body, connection.receive()?.body], ["second", "true"]);
+
+    drop(member.block(&consul, "kv/c?raw")?);
+    member.wait_for_blocked(0.0)?;
+    let mut last = member.block(&consul, "kv/c?raw")?;
+    member.cluster.stop(0).await?;
+    assert_eq!(last.receive()?.body, "third");
+    Ok(())
+}

@@ -36,14 +36,21 @@ impl Member {
 
     /// Starts a query at its current index, and waits until it is blocked. `path` must have a query string.
     fn block(&self, client: &KeyClient, path: &str) -> Result<Connection> {
-        let blocked = || metric(self.cluster.members[0].client, "conclave_consul_blocked_queries");
-        let expected = blocked()? + 1.0;
+        let before = self.blocked()?;
         let index = client.call("GET", path, "")?.index;
         let connection = client.send("GET", &format!("{path}&index={index}"), "")?;
+        self.wait_for_blocked(before + 1.0).map(|()| connection)
+    }
+
+    fn blocked(&self) -> Result<f64> {
+        metric(self.cluster.members[0].client, "conclave_consul_blocked_queries")
+    }
+
+    fn wait_for_blocked(&self, expected: f64) -> Result<()> {
         retry_until_ok(|| {
-            ensure!(blocked()? == expected, "{path} is not blocked");
+            let found = self.blocked()?;
+            ensure!(found == expected, "{found} queries are blocked instead of {expected}");
             Ok(())
-        })?;
-        Ok(connection)
+        })
     }
 }
