@@ -7,6 +7,9 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 pub(crate) type Reply = Result<Response<Bytes>, Error>;
 
+/// How a request fails when no leader answers it.
+const LEADERLESS: [StoreError; 3] = [StoreError::NoLeader, StoreError::Timeout, StoreError::ContextDeadlineExceeded];
+
 /// A failed request. Consul's clients show the body as plain text.
 #[derive(Debug)]
 pub(crate) struct Error {
@@ -58,9 +61,7 @@ impl From<Status> for Error {
             Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             // After a timeout the outcome is unknown, so the cause stays in the text.
-            Code::Unavailable
-                if text == StoreError::NoLeader.text() || text.starts_with(StoreError::Timeout.text()) =>
-            {
+            _ if LEADERLESS.iter().any(|error| text.starts_with(error.text())) => {
                 return Self::internal(format!("No cluster leader answered: {text}"));
             }
             _ => StatusCode::INTERNAL_SERVER_ERROR,

@@ -305,13 +305,21 @@ impl<'a> Planner<'a> {
             slot.was_deleted = true;
         }
         self.deleted_trees.push(prefix);
-        self.batch.delete_tree(prefix.as_bytes());
 
         let view = self.view;
+        let mut is_empty = true;
         mvcc::browse(&view.view, &[Table::Values.range(prefix)], &mut |_| {
-            self.deletes_stored_tree = true;
+            is_empty = false;
             Browse::Stop
         });
+        if is_empty {
+            // A tombstone would move the prefix's index, and take space without freeing any.
+            self.batch.require_no_put_since(view, &Table::Values.key(prefix));
+            return;
+        }
+
+        self.deletes_stored_tree = true;
+        self.batch.delete_tree(prefix.as_bytes());
         mvcc::browse(&view.view, &[Table::Holders.range(prefix)], &mut |holder| {
             let key = Table::Holders.name(holder.key);
             if let Some(session) = Table::Holders.get(view, key).and_then(|row| decode::<String>(&row.value)) {

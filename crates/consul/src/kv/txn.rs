@@ -43,7 +43,10 @@ pub(crate) fn parse(body: &[u8]) -> Result<Transaction, Error> {
                 return Err(Error::new(StatusCode::NOT_IMPLEMENTED, text));
             }
         }
-        operations.extend(parse_operation(item).map_err(|error| malformed(&error.text))?);
+        operations.extend(
+            parse_operation(item)
+                .map_err(|error| malformed(error.text.trim_start_matches("Request decode failed: ")))?,
+        );
     }
     Ok(Transaction { operations, wants_results: true })
 }

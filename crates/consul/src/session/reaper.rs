@@ -60,6 +60,7 @@ impl Reaper<'_> {
         // The last revision at which no session had to end.
         let mut settled = None;
         let mut pause = IDLE_TICK;
+        let mut counts_agreed = false;
         loop {
             sleep(pause).await;
             if !self.is_responsible().await {
@@ -77,9 +78,12 @@ impl Reaper<'_> {
             pause = IDLE_TICK;
             if sessions > 0 {
                 pause = TICK + PAUSE_PER_SESSION.mul_f64(sessions as f64);
-                if sessions != count(Table::Alive) {
+                // Equal counts mean that no session has expired, unless a stray key had made them differ before.
+                let counts_agree = sessions == count(Table::Alive);
+                if !counts_agree || !counts_agreed {
                     is_settled = !self.end_expired(&view).await;
                 }
+                counts_agreed = counts_agree && is_settled;
                 is_settled &= !self.end_unhealthy(&view).await;
             }
             settled = is_settled.then_some(view.position.revision);
@@ -195,5 +199,36 @@ impl Rows {
             Browse::Next
         });
         Some(names)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_registry::consul_records::encode;
+    use conclave_state::mvcc::{Changes, Position};
+    use conclave_storage::{
+        engine::{self, Engine},
+        types::{LeaseId, LogIndex, Revision, Sub},
+    };
+
+    use super::*;
+
+    #[test]
+    fn only_old_tombstones_are_removed() {
+        let store = Engine::memory();
+        let names = ["old", "foreign", "recent"].map(Bytes::from);
+        let values = [encode(&()), Bytes::from("null"), encode(&())];
+        for ((name, value), revision) in names.iter().zip(&values).zip(2..) {
+            let mut batch = engine::Batch::new(store.view());
+            Changes::new(&mut batch, Revision(revision), Sub(0)).put(&Table::DeletedKeys.key(name), value, LeaseId(0));
+            store.write(batch);
+        }
+
+        let position = Position { revision: Revision(4), compacted: Revision::NEVER };
+        let view = ReadView { applied: LogIndex(3), position, guarded: false, view: store.view() };
+        let mut expected = Batch::default();
+        expected.require_modified_at(&Table::DeletedKeys.key("old"), 2);
+        expected.delete(Table::DeletedKeys.key("old"));
+        assert_eq!(removal(&view, Table::DeletedKeys, &names, 3).into_request(), expected.into_request());
     }
 }

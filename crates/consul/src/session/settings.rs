@@ -19,8 +19,7 @@ pub(crate) fn parse(body: &[u8], own_node: &str) -> Result<(Session, Duration), 
     if body.len() > MAX_SETTINGS_BYTES {
         return Err(Error::too_large(body.len(), MAX_SETTINGS_BYTES));
     }
-    let (mut session, behavior) =
-        decode(body, own_node).map_err(|error| Error::invalid(format!("Request decode failed: {}", error.text)))?;
+    let (mut session, behavior) = decode(body, own_node)?;
 
     if session.node.is_empty() {
         return Err(Error::internal("Must provide Node"));
@@ -77,7 +76,7 @@ fn parse_lock_delay(given: &Value) -> Result<Duration, Error> {
         }),
     };
     let shown = || given.as_str().map_or_else(|| given.to_string(), str::to_owned);
-    delay.ok_or_else(|| Error::invalid(format!("time: invalid duration {}", shown())))
+    delay.ok_or_else(|| Error::invalid(format!("Request decode failed: time: invalid duration {}", shown())))
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, Error> {

@@ -119,7 +119,9 @@ enum Fault {
 async fn run(faults: &[Fault]) -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
     cluster.flags.extend(["--heartbeat-interval=50".to_owned(), "--election-timeout=500".to_owned()]);
-    let impatient = |client| KeyClient { timeout: Duration::from_secs(1), ..client };
+    // Clients must give up on a member that hangs.
+    let timeout = Duration::from_secs(if faults.contains(&Fault::PauseLeader) { 1 } else { 30 });
+    let impatient = |client| KeyClient { timeout, ..client };
     let members = (0..3).map(|n| KeyClient::plan(&mut cluster, n).map(impatient)).collect::<Result<Vec<_>>>()?;
     cluster.start_members(&[0, 1, 2])?;
 

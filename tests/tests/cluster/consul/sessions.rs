@@ -104,7 +104,7 @@ async fn full_quotas_stop_growth_but_free_locks_and_keys() -> Result<()> {
 async fn a_restore_keeps_locks_and_other_applications_keys() -> Result<()> {
     let mut member = Member::start().await?;
     let consul = member.consul.clone();
-    let foreign = ["/consul/sessions/a", "/consul/~state/sessions/a", "/consul/~state/checked/a"];
+    let foreign = ["/consul/sessions/a", "/consul/~state/alive/a", "/consul/~state/checked/a"];
     for key in foreign {
         member.ctl(&format!("put {key} mine")).await?;
     }
