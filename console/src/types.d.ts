@@ -200,6 +200,7 @@ interface ServiceInstance {
   health: Health;
   maintenance_reason?: string;
   managed?: boolean;
+  mod_revision: Int64;
 }
 
 interface Znode {

@@ -4,8 +4,7 @@ import assert from "node:assert/strict";
 import { buffer } from "node:stream/consumers";
 import { after, afterEach, before, test } from "node:test";
 import { launch, Tab } from "./support/browser.js";
-import { Cluster, decode, directory, encode, PASSWORD } from "./support/cluster.js";
-import { register } from "./support/example.js";
+import { Cluster, decode, directory, encode, PASSWORD, until } from "./support/cluster.js";
 
 let browser, cluster, tab;
 
@@ -97,7 +96,17 @@ test("a draft survives navigation, and only a confirmation discards it", async (
   await declineReload();
   await ctl("put draft meanwhile");
   await tab.page.goBack();
+  let slowSave;
+  await tab.page.route(
+    "**/Txn",
+    (route) => {
+      slowSave = route;
+    },
+    { times: 1 },
+  );
   await tab.click("Save");
+  await tab.page.locator("textarea:read-only").waitFor();
+  await (await until("the save is sent", () => slowSave)).continue();
   await tab.see("another client changed");
   await tab.click("Cancel");
   await tab.click("Keep editing");
@@ -161,10 +170,11 @@ test("deletions are listed in pages, within the user's rights, until they are co
 });
 
 test("services are searched, filtered and deregistered, and a dialog keeps its action", async () => {
-  await Promise.all(Array.from({ length: 260 }, (_, index) => register(cluster, `batch${index}`, 0, "PASSING")));
+  await cluster.putMany(260, (index) => `batch${index}/a`, 128, '{"Addr":"192.0.2.9:80"}');
   await ctl("service register web 192.0.2.1:80 --detach --tag=canary");
   await ctl("service register web 192.0.2.2:80 --detach");
   await tab.visit("services");
+  await tab.see("batch0");
   await tab.fill("Search service names", "WE");
   await tab.click("Search");
   await tab.follow("web");
@@ -183,6 +193,26 @@ test("services are searched, filtered and deregistered, and a dialog keeps its a
   await tab.submitDialog();
   await tab.see("No match");
   assert.deepEqual([...new Set((await ctl("service health web")).match(/192\.0\.2\.\d/g))], ["192.0.2.2"]);
+});
+
+test("plain records are deregistered, also under an exposed prefix, and other keys stay", async () => {
+  await cluster.hold("source/", ["service", "register", "source", "192.0.2.1:80"]);
+  // The running client would restore its own record, so this uses a copy.
+  await cluster.put("plain/a", await stored("source/192.0.2.1:80"));
+  await ctl('put legacy/b {"Addr":"192.0.2.2:80"}');
+  await ctl("put plain/b unrelated");
+  await ctl("service expose plain --prefix=legacy/");
+  for (const [address, key] of [
+    ["192.0.2.1", "plain/a"],
+    ["192.0.2.2", "legacy/b"],
+  ]) {
+    await tab.visit(`service?name=plain&search=${address}`);
+    await tab.click("Deregister");
+    await tab.submitDialog();
+    await tab.see("No match");
+    assert.equal(await cluster.get(key), undefined);
+  }
+  assert.equal(await stored("plain/b"), "unrelated");
 });
 
 test("a user is offered only the actions that its roles allow", async () => {

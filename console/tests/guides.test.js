@@ -62,7 +62,7 @@ after(async () => {
 /** Starts the manual's server with a Basic login added, and returns the console's address. */
 async function startNginx() {
   const listen = await freeAddress();
-  await bash(`. ./definitions; issue ops ops 1; echo 'staff:{PLAIN}door' >staff`);
+  await bash(`. ./definitions; issue ops ops 1; echo 'staff:{PLAIN}secret' >staff`);
   const server = /```nginx(.*?)```/s
     .exec(manual("console.md"))[1]
     .replace("listen 443", `auth_basic staff; auth_basic_user_file staff; listen ${listen}`)
@@ -92,7 +92,7 @@ test("the guide's certificate and password open the console", async () => {
 
 test("the console works under a path of nginx, with TLS and the proxy's own login", async () => {
   const base = await startNginx();
-  const tab = await Tab.open(browser, null, { base, httpCredentials: { username: "staff", password: "door" } });
+  const tab = await Tab.open(browser, null, { base, httpCredentials: { username: "staff", password: "secret" } });
   await tab.visit("keys?view=tail");
   await tab.logIn("alice", password);
   await tab.see("Live", ".badge");

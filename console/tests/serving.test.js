@@ -59,6 +59,11 @@ test("every method rejects other origins and host names", async () => {
     assert.equal(await status(`${normal.url}/ui/`, { host }), 421, host);
 });
 
+test("a proxy's own credentials do not disturb a cluster without authentication", async () => {
+  for (const method of ["Overview", "Txn", "ListServices", "UserList"])
+    assert.equal((await call(normal, method, { ...OWN, authorization: "Basic YTpi" })).status, 200, method);
+});
+
 test("read-only mode rejects every method that is not a read", async () => {
   const reads = /^(Authenticate|Overview|Activity|Range|Watch|Znodes|UserOptions|List\w+|\w+List|\w+Get)$/;
   for (const method of METHODS.filter((name) => !reads.test(name)))

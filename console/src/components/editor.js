@@ -47,6 +47,7 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
   const [fields, setFields] = useState(() => findDraft(href)?.fields ?? {});
   const [conflict, setConflict] = useState(/** @type {(Conflict & {yours: Bytes}) | null} */ (null));
   const [wasRejectedAsJson, setRejectedAsJson] = useState(false);
+  const [isSaving, setSaving] = useState(false);
   const value = useMemo(() => valueIfValid(editable), [editable]);
   const isChanged = value !== stored || Boolean(fields.name);
   const dropDraft = useDraftKeeper(href, isChanged ? { href, name, original, editable, fields } : undefined);
@@ -57,7 +58,10 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
   const save = async (entered) => {
     if (json?.error && !entered.not_json) return setRejectedAsJson(true);
     const yours = fromEditable(editable);
-    const found = await write(yours, entered.reviewed ? conflict?.theirs : original, entered);
+    const expected = entered.reviewed ? conflict?.theirs : original;
+    // Anything typed from now on would be lost when the editor closes.
+    setSaving(true);
+    const found = await write(yours, expected, entered).finally(() => setSaving(false));
     if (found) {
       setConflict({ ...found, yours });
       return scrollTo(0, 0);
@@ -82,7 +86,8 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
       <${Form} action="Save" onSubmit=${save} onCancel=${cancel}>
         ${errorNotice(tools.error)}
         <div class="fields" onInput=${remember}>${inputs?.(fields)}</div>
-        <${ValueField} editable=${editable} onChange=${setEditable} rows=${conflict ? 6 : 12} focused=${Boolean(original)} />
+        <${ValueField} editable=${editable} onChange=${setEditable} rows=${conflict ? 6 : 12}
+          focused=${Boolean(original)} readOnly=${isSaving} />
         ${statusLine(editable, setEditable, value, json)}
         ${wasRejectedAsJson && json?.error && notice("bad", `Not saved: the draft is not valid JSON. ${json.error}.`)}
         ${wasRejectedAsJson && json?.error && checkbox("not_json", "Save it although it is not JSON")}
@@ -178,8 +183,8 @@ function useTools(editable, onChange, onUpload, json) {
   return { buttons, error };
 }
 
-/** @param {{editable: Editable, onChange: (changed: Editable) => void, rows: number, focused: boolean}} props */
-function ValueField({ editable, onChange, rows, focused }) {
+/** @param {{editable: Editable, onChange: (changed: Editable) => void, rows: number, focused: boolean, readOnly: boolean}} props */
+function ValueField({ editable, onChange, rows, focused, readOnly }) {
   const textArea = useRef(/** @type {HTMLTextAreaElement | null} */ (null));
   useLayoutEffect(() => {
     if (focused) textArea.current?.focus();
@@ -190,7 +195,7 @@ function ValueField({ editable, onChange, rows, focused }) {
     <label class="field">
       Value
       <textarea ref=${textArea} class="mono" dir="auto" rows=${rows} spellcheck=${false} autocapitalize="off"
-        value=${editable.text} onInput=${onInput} />
+        readOnly=${readOnly} value=${editable.text} onInput=${onInput} />
     </label>`;
 }
 

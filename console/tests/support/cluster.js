@@ -164,8 +164,8 @@ export class Cluster {
 
   logIn = async (name) => (await this.call("auth/authenticate", { name, password: PASSWORD })).token;
 
-  async putMany(count, keyOf, batch = 128) {
-    const value = encode("v".repeat(64));
+  async putMany(count, keyOf, batch = 128, text = "v".repeat(64)) {
+    const value = encode(text);
     for (let first = 0; first < count; first += batch) {
       const put = (_, index) => ({ request_put: { key: encode(keyOf(first + index)), value } });
       await this.call("kv/txn", { success: Array.from({ length: Math.min(batch, count - first) }, put) });

@@ -150,6 +150,10 @@ export const TOUR = {
   load: page("load", "By client"),
   access: page("access", /checkout.*checkout/),
   user: page("user?name=checkout", "Revoke"),
+  password: async (tab) => {
+    await tab.click("Change password");
+    await tab.see("Repeat the password");
+  },
   role: page("role?name=checkout", "inventory/"),
   backups: page("backups", "Snapshot in etcd's format"),
   overview: page("overview", "conclave-2"),

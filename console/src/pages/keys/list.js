@@ -29,7 +29,7 @@ export function KeysPage({ params }) {
   const range = prefixRange(prefix);
   const { mayRead, mayWrite, mayCreateIn } = usePermissions();
   const actions = html`
-    ${prefix && mayRead(range) && mayWrite(range) && deletePrefixButton(prefix, () => navigate("keys", { prefix: parent, separator }))}
+    ${prefix && !view && mayRead(range) && mayWrite(range) && deletePrefixButton(prefix, () => navigate("keys", { prefix: parent, separator }))}
     ${mayCreateIn(range) && html`<a class="button primary" href=${link("new-key", { prefix, separator })}>New key</a>`}`;
   const views = { Browse: undefined, Deleted: "deleted", ...(mayRead(range) && { "Live tail": "tail" }) };
   const List = view === "deleted" ? DeletedKeys : KeyList;

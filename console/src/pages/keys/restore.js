@@ -41,7 +41,7 @@ function RestoreForm({ label, version, onRestored, close }) {
       <${Form} action=${label} onSubmit=${submit} onCancel=${close}>
         <p>This ${current ? "overwrites" : "creates"} <code>${showBytes(key)}</code> with its value of revision ${version.mod_revision}.</p>
         <div class="card"><${Diff} before=${current?.value ?? ""} after=${value} /></div>
-        ${version.lease && !current?.lease && notice("warning", "That version had a lease. The new one has none, so it never expires.")}
+        ${version.lease && !current?.lease && notice("warning", "That version had a lease. The new one has none, so it never expires. A lock would stay held.")}
       <//>`;
   });
 }

@@ -11,6 +11,7 @@ import { html } from "../../lib/html.js";
 import { usePermissions } from "../../lib/permissions.js";
 import { useQuery } from "../../lib/query.js";
 import { link } from "../../lib/router.js";
+import { DeregisterButton } from "./deregister.js";
 import { filterBar, isFiltered, loadMatches, noMatch, TONES } from "./filter.js";
 
 /** A permission on this prefix applies to every service. */
@@ -45,14 +46,16 @@ const loadInstances = (params) =>
 export function ServicePage({ params }) {
   const { name = "" } = params;
   const query = useQuery(name, () => loadInstances(params), { poll: true });
-  const mayChange = [`${name}/`, ALL_SERVICES].map(prefixRange).some(usePermissions().mayWrite);
+  const prefix = `${name.replace(/[%/@]/g, encodeURIComponent)}/`;
+  const mayChange = [prefix, ALL_SERVICES].map(prefixRange).some(usePermissions().mayWrite);
   const none = emptyState("services", "No instances", "They were deregistered, or the service never had any.");
 
   /** @param {ServiceInstance} instance */
-  const actions = (instance) =>
-    instance.managed
-      ? html`<div class="actions">${maintenanceButton(instance, query.reload)}${deregisterButton(instance, query.reload)}</div>`
-      : html`<a class="button" href=${link("keys", { prefix: `${name}/` })} title="This instance is a plain endpoint record">Show keys</a>`;
+  const actions = (instance) => html`
+    <div class="actions">
+      ${instance.managed && maintenanceButton(instance, query.reload)}
+      <${DeregisterButton} instance=${instance} onDone=${query.reload} />
+    </div>`;
   /** @type {import("../../components/table.js").Column<ServiceInstance>[]} */
   const columns = [
     { title: "Instance", cell: identity },
@@ -110,10 +113,3 @@ function maintenanceButton({ service, id, node, health }, reload) {
       ${enable && field("Reason (optional)", "reason", { required: false })}
     <//>`;
 }
-
-/** @type {(instance: ServiceInstance, reload: () => void) => Content} */
-const deregisterButton = ({ service, id, node }, reload) => html`
-  <${FormButton} action="Deregister" danger onSubmit=${() => call("Deregister", { service, id, node }).then(reload)}>
-    <p>This removes <code>${showText(id)}</code>${node && html` on <code>${showText(node)}</code>`} and its checks.</p>
-    <p class="muted">A running client may register it again. To keep traffic away from it, start maintenance instead.</p>
-  <//>`;
