@@ -1,4 +1,6 @@
 //! A connection with many long reads does not make another one wait for them.
+//!
+//! Reading a metric blocks the test's thread, so the floods are sent from another.
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
@@ -28,7 +30,7 @@ fn newest(prefix: &str) -> pb::RangeRequest {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_light_read_overtakes_another_connections_long_reads() -> Result<()> {
     let cluster =
         Cluster::unproxied(Kind::Conclave, 1, ["--reader-threads=1", "--max-txn-ops=30000"].map(str::to_owned).into())?;
@@ -61,9 +63,9 @@ async fn a_light_read_overtakes_another_connections_long_reads() -> Result<()> {
 }
 
 /// The jobs of one connection run in order, so only slices let its later read finish before its earlier ones.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn sorted_and_past_reads_run_in_slices() -> Result<()> {
-    const READS: u32 = 40;
+    const READS: u32 = 200;
     let cluster =
         Cluster::unproxied(Kind::Conclave, 1, ["--reader-threads=1", "--max-txn-ops=30000"].map(str::to_owned).into())?;
     let waiting = || metric(cluster.members[0].client, "conclave_pool_waiting_jobs{pool=\"reader\"}");
@@ -91,7 +93,7 @@ async fn sorted_and_past_reads_run_in_slices() -> Result<()> {
             );
         }
         eventually("queue", async || {
-            ensure!(waiting()? >= f64::from(READS - 1));
+            ensure!(waiting()? > f64::from(READS * 3 / 4));
             Ok(())
         })
         .await?;

@@ -287,7 +287,7 @@ impl<Io: LogIo> ApplyThread<Io> {
     fn notify(&mut self, applied: Vec<Applied>, elapsed: Duration) {
         let mut leases = Vec::new();
         let term = self.shared.term();
-        let (mut members_changed, mut more_ran_out) = (false, false);
+        let mut members_changed = false;
         let is_lone = applied.len() == 1;
         // The first entries of a batch may have been skipped as already applied.
         let weights = &self.weights[self.weights.len() - applied.len()..];
@@ -330,30 +330,38 @@ impl<Io: LogIo> ApplyThread<Io> {
                 self.outcomes.push((RequestToken(request.sequence), Outcome::Response(response)));
             }
         }
+
         if members_changed {
             self.shared.publish_members();
         }
-        if !leases.is_empty() {
-            let (shared, now_ms) = (&self.shared, self.shared.now_ms());
-            let count = leases.iter().fold(shared.stats.leases.load(Relaxed), |count, effect| match effect {
-                LeaseEffect::Granted { .. } => count + 1,
-                LeaseEffect::Revoked { .. } => count.saturating_sub(1),
-                LeaseEffect::Checkpointed { .. } => count,
-            });
-            shared.stats.leases.store(count, Relaxed);
-            let checkpointed = leases.iter().any(|effect| matches!(effect, LeaseEffect::Checkpointed { .. }));
-            more_ran_out = shared.lessor.follow(leases.into_iter(), now_ms);
-            if checkpointed {
-                shared.send_lease_responses(shared.pending_queries.settled(&shared.lessor, now_ms));
-            }
-        }
+        let more_expired = !leases.is_empty() && self.notify_lessor(leases);
         self.znodes.publish(&self.shared);
+
         let (index, _) = self.state.applied();
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);
-        if more_ran_out {
+        if more_expired {
             self.shared.events.run_attended(|| self.shared.events.push(Event::MoreRanOut));
         }
+    }
+
+    /// Passes on grants, revocations and checkpoints. Returns whether more leases have expired and wait to be revoked.
+    fn notify_lessor(&self, effects: Vec<LeaseEffect>) -> bool {
+        let shared = &self.shared;
+        let count = effects.iter().fold(shared.stats.leases.load(Relaxed), |count, effect| match effect {
+            LeaseEffect::Granted { .. } => count + 1,
+            LeaseEffect::Revoked { .. } => count.saturating_sub(1),
+            LeaseEffect::Checkpointed { .. } => count,
+        });
+        shared.stats.leases.store(count, Relaxed);
+
+        let now_ms = shared.now_ms();
+        let has_checkpoint = effects.iter().any(|effect| matches!(effect, LeaseEffect::Checkpointed { .. }));
+        let more_expired = shared.lessor.follow(effects.into_iter(), now_ms);
+        if has_checkpoint {
+            shared.send_lease_responses(shared.pending_queries.settled(&shared.lessor, now_ms));
+        }
+        more_expired
     }
 }
 

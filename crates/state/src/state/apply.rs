@@ -321,16 +321,9 @@ impl State {
         work.no_space = self.raised.no_space;
         applied.reply = command::apply(&mut work, kind, terms);
         assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
-
-        // Refresh the cached copy of whatever the command may have changed.
-        match kind {
-            Kind::Alarm(_) => self.raised = ActiveAlarms::read(work.read()),
-            Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.guarded = auth::status(work.read()).enabled,
-            Kind::QuotaSet(_) => self.prefixes = Arc::new(Prefixes::read(work.read())),
-            _ => {}
-        }
-
         let done = work.finish();
+
+        self.refresh_cached_tables(&writer.batch, kind);
         writer.prefixes = Arc::clone(&self.prefixes);
         self.settled.position = done.position;
         applied.revision = done.position.revision;
@@ -344,6 +337,16 @@ impl State {
                 result: applied.reply.as_ref().map(|_| StoredResult::Complete(done.outcome)).map_err(|error| *error),
             };
             self.settled.window.remember(&mut writer.batch, &key, &remembered, self.limits.window_keys);
+        }
+    }
+
+    /// Reads again whichever cached table the command may have changed.
+    fn refresh_cached_tables(&mut self, read: &impl Read, kind: &Kind) {
+        match kind {
+            Kind::Alarm(_) => self.raised = ActiveAlarms::read(read),
+            Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.guarded = auth::status(read).enabled,
+            Kind::QuotaSet(_) => self.prefixes = Arc::new(Prefixes::read(read)),
+            _ => {}
         }
     }
 }

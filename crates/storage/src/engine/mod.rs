@@ -119,6 +119,8 @@ const RECENT_IN_MEMORY: usize = 4 << 10;
 
 /// Enough hints for a list of 30,000 keys.
 const MIN_HINT_BYTES: usize = 256 << 10;
+/// Enough for four million. The first hint allocates them all.
+const MAX_HINT_BYTES: usize = 32 << 20;
 
 /// Scans remember a run of this many tombstones. Stepping over it takes about 5 µs.
 const MIN_TOMBSTONE_RUN: u64 = 64;
@@ -164,7 +166,7 @@ impl Caches {
             empty: EmptyRanges::new(min_tombstones),
             counts: CountCache::new(),
             auth: AuthCache::new(),
-            hints: Hints::new((recent_bytes / 2).max(MIN_HINT_BYTES)),
+            hints: Hints::new((recent_bytes / 2).clamp(MIN_HINT_BYTES, MAX_HINT_BYTES)),
             prefetched: Prefetched::new(recent_bytes / 2),
             lacks_heads: AtomicBool::new(false),
         }

@@ -195,6 +195,31 @@ async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Re
     Ok(())
 }
 
+/// Keys-only lists use an index that the release does not maintain.
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn a_keys_only_list_shows_the_writes_of_a_rollback() -> Result<()> {
+    let released = Release::Second.programs()?.join("conclave");
+    let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
+    for (writes_so_far, is_released) in (0..).zip([true, false, true, false, false]) {
+        cluster.members[0].program = is_released.then(|| released.clone());
+        cluster.start_member(0).await?;
+        cluster.wait_for_feature_level(Release::Second.level()).await?;
+        let mut client = Client::connect(&cluster.members[0].url()).await?;
+
+        let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), keys_only: true, ..Default::default() };
+        let versions: Vec<_> = client.kv.range(list).await?.into_inner().kvs.iter().map(|kv| kv.version).collect();
+        ensure!(writes_so_far == 0 || versions == [writes_so_far; 100], "after {writes_so_far} writes: {versions:?}");
+
+        for number in 0..100 {
+            let key = format!("k{number}").into();
+            client.kv.put(pb::PutRequest { key, value: vec![7; 2000].into(), ..Default::default() }).await?;
+        }
+        cluster.stop(0).await?;
+    }
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn an_outdated_learner_stops_after_a_finalization_and_is_not_promoted() -> Result<()> {
