@@ -10,7 +10,7 @@ use conclave_api::Gate;
 use conclave_dns::Responder;
 use conclave_net::{connection_limits::ConnectionLimits, tls, url::Endpoint};
 use conclave_node::{handle::Handle, startup::Node};
-use conclave_registry::Options;
+use conclave_registry::{Options, Registry};
 use futures::FutureExt;
 use http::{Request, Response};
 use tokio::{
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    http::FrontEndMetrics,
+    http::{FrontEndMetrics, PeerProber},
     transport::{self, Body, Incoming},
 };
 
@@ -57,7 +57,11 @@ pub(super) fn metrics(Config { front_ends, .. }: &Config) -> FrontEndMetrics {
     }
 }
 
-pub(super) fn registry_options(config: &Config) -> Result<Options, String> {
+pub(super) fn registry(config: &Config, dialer: &Arc<tls::Dialer>) -> Result<Arc<Registry>, String> {
+    Ok(Arc::new(Registry::new(registry_options(config)?).with_peers(Arc::new(PeerProber(Arc::clone(dialer))))))
+}
+
+fn registry_options(config: &Config) -> Result<Options, String> {
     let ca_file = config
         .registry
         .probe_ca_file

@@ -35,7 +35,7 @@ use crate::{
     config::{self, AuditConfig, Config, RaftLogConfig},
     console::{Console, ConsoleSettings},
     gateway::{Gateway, Routes},
-    http::{Access, Checks, EndpointSet, Http, MethodLabels, PeerProber, Shared, StatusProbe},
+    http::{Access, Checks, EndpointSet, Http, MethodLabels, Shared, StatusProbe},
 };
 
 /// Creates the memory budget that the node and the services share.
@@ -231,10 +231,7 @@ impl Services {
             audited,
             zookeeper: Default::default(),
             checked: (!config.health_checks.is_empty()).then(Arc::default),
-            registry: Arc::new(
-                Registry::new(front_ends::registry_options(config)?)
-                    .with_peers(Arc::new(PeerProber(Arc::clone(dialer)))),
-            ),
+            registry: front_ends::registry(config, dialer)?,
             front_ends: front_ends::metrics(config),
         });
         let jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);

@@ -2,7 +2,7 @@
 
 use conclave_replica::log::{LogEntry, ReadError};
 use conclave_state::{
-    members,
+    alarm, members,
     state::{Properties, Request, decode_entry},
 };
 use conclave_wire::conclave::raft::v1::command::Kind;
@@ -20,6 +20,7 @@ impl Handle {
         let status = self.status();
         if !self.readiness().get().waits_only_for_leader()
             || status.leader.is_some()
+            || self.alarms().iter().any(|alarm| alarm.kind == alarm::Kind::CORRUPT)
             || members::get(&view.view, status.member).is_none_or(|own| own.name.is_empty())
         {
             return false;

@@ -36,10 +36,10 @@ impl Readiness {
         self.integrity == Integrity::Diverged || (self.is_stale && self.replay == Replay::Done)
     }
 
-    /// Whether contact with a leader is all that the member lacks.
+    /// Whether contact with a leader may be all that the member lacks. Its data is unverified until then.
     #[must_use]
     pub fn waits_only_for_leader(self) -> bool {
-        self == Self { replay: Replay::NeedsLeader, integrity: Integrity::Trusted, is_stale: false }
+        self.replay == Replay::NeedsLeader && self.integrity != Integrity::Diverged && !self.is_stale
     }
 
     /// Why clients are not served, or `None` if they are.
