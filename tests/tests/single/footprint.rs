@@ -10,7 +10,8 @@ use conclave_tests::{
     zookeeper::{self, Session, request},
 };
 use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
-use rand::RngExt;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 
 /// Reads a number from a file in `/proc`.
@@ -39,50 +40,48 @@ fn key(number: usize) -> bytes::Bytes {
 }
 
 /// Returns the revision after the writes.
-async fn write(client: &mut Client, numbers: impl Iterator<Item = usize>, value_bytes: usize) -> Result<i64> {
-    let values = noise(100 * value_bytes);
+async fn write(client: &mut Client, numbers: impl Iterator<Item = usize>, value: fn() -> Vec<u8>) -> Result<i64> {
     let mut revision = 0;
     for numbers in Vec::from_iter(numbers).chunks(100) {
-        let put = |(number, value): (&usize, &[u8])| {
-            let put = pb::PutRequest { key: key(*number), value: value.to_vec().into(), ..Default::default() };
+        let put = |number: &usize| {
+            let put = pb::PutRequest { key: key(*number), value: value().into(), ..Default::default() };
             pb::RequestOp { request: Some(Request::RequestPut(put)) }
         };
-        let success = numbers.iter().zip(values.chunks(value_bytes)).map(put).collect();
+        let success = numbers.iter().map(put).collect();
         let response = client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await?;
         revision = response.into_inner().header.context("no header")?.revision;
     }
     Ok(revision)
 }
 
-/// Lets 32 clients list a store that exceeds the cache, one after another. Returns the anonymous memory after that.
-async fn memory_after_lists_kib(threads: usize) -> Result<u64> {
-    const KEYS: usize = 12_000;
-    let [api, readers, passwords] = ["api", "reader", "password"].map(|pool| format!("--{pool}-threads={threads}"));
-    let server = start(&[&api, &readers, &passwords, "--block-cache-bytes=16777216", "--memtable-bytes=4194304"])?;
+/// Clients on different threads list a store that exceeds the cache, one after another.
+#[tokio::test]
+async fn threads_share_the_memory_of_the_cache() -> Result<()> {
+    const KEYS: usize = 16_000;
+    const PER_THREAD_KIB: u64 = 1_536;
+    let [api, readers, passwords] = ["api", "reader", "password"].map(|pool| format!("--{pool}-threads=32"));
+    let server = start(&[&api, &readers, &passwords, "--block-cache-bytes=33554432", "--memtable-bytes=4194304"])?;
     let mut clients = Vec::new();
-    for _ in 0..32 {
+    for _ in 0..16 {
         clients.push(Client::connect(&server.url()).await?);
     }
-    write(&mut clients[0], 0..KEYS, 2_000).await?;
+    write(&mut clients[0], 0..KEYS, || vec![0; 2_000]).await?;
 
-    let mut pages = (0..).map(|page| page * 7_700 % KEYS);
+    let mut random = ChaCha8Rng::seed_from_u64(1);
+    let mut resident_kib = Vec::new();
     for client in &mut clients {
-        for first in pages.by_ref().take(50) {
+        for _ in 0..100 {
+            let first = random.random_range(0..KEYS - 100);
             let page =
                 pb::RangeRequest { key: key(first), range_end: key(first + 100), limit: 100, ..Default::default() };
             ensure!(client.kv.range(page).await?.into_inner().kvs.len() == 100);
         }
+        resident_kib.push(field(format!("/proc/{}/status", server.pid()), "RssAnon:")?);
     }
-    field(format!("/proc/{}/status", server.pid()), "RssAnon:")
-}
 
-#[tokio::test]
-async fn threads_share_the_memory_of_the_cache() -> Result<()> {
-    const PER_CORE_KIB: u64 = 2_048;
-    let few = memory_after_lists_kib(2).await?;
-    let many = memory_after_lists_kib(32).await?;
-    println!("{few} KiB with 2 threads per pool, {many} KiB with 32");
-    ensure!(many <= few + 30 * PER_CORE_KIB);
+    // The first two clients fill the cache.
+    println!("KiB after each client: {resident_kib:?}");
+    ensure!(resident_kib[15] <= resident_kib[1] + 14 * PER_THREAD_KIB);
     Ok(())
 }
 
@@ -122,7 +121,7 @@ async fn a_nearly_full_store_is_rewritten_only_for_enough_garbage() -> Result<()
     const STORE_BYTES: u64 = 4_000 * KEYS as u64;
     let (server, _) = zookeeper::start_member(&[&format!("--quota-backend-bytes={}", STORE_BYTES * 9 / 8)]).await?;
     let mut client = Client::connect(&server.url()).await?;
-    write(&mut client, 0..KEYS, 4_000).await?;
+    write(&mut client, 0..KEYS, || noise(4_000)).await?;
     client.maintenance.defragment(pb::DefragmentRequest {}).await?;
     server.wait_for_log("compacted the whole store").await?;
 
@@ -132,7 +131,7 @@ async fn a_nearly_full_store_is_rewritten_only_for_enough_garbage() -> Result<()
     let written_before = written()?;
     let size_before = size()?;
     let flushes_before = flushes()?;
-    let revision = write(&mut client, (0..KEYS).step_by(200), 4_000).await?;
+    let revision = write(&mut client, (0..KEYS).step_by(200), || noise(4_000)).await?;
     client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
     eventually("the flush after the compaction", async || (flushes()? > flushes_before).then_some(()).context("none"))
         .await?;
@@ -140,7 +139,7 @@ async fn a_nearly_full_store_is_rewritten_only_for_enough_garbage() -> Result<()
     ensure!(bytes < STORE_BYTES / 4, "{bytes} bytes were written");
 
     // Far less than a quarter of the store, but half of the free space.
-    let revision = write(&mut client, (0..KEYS).step_by(16), 4_000).await?;
+    let revision = write(&mut client, (0..KEYS).step_by(16), || noise(4_000)).await?;
     client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
     eventually("the space", async || (size()? < size_before * 1.02).then_some(()).context("not freed")).await
 }
@@ -176,7 +175,7 @@ async fn only_live_znodes_exhaust_the_quota() -> Result<()> {
 async fn an_etcd_snapshot_has_few_messages_and_little_padding() -> Result<()> {
     let server = start(&[])?;
     let mut client = Client::connect(&server.url()).await?;
-    write(&mut client, 0..2_000, 2_000).await?;
+    write(&mut client, 0..2_000, || noise(2_000)).await?;
 
     let mut stream = client.maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner();
     let mut sizes = Vec::new();
