@@ -22,7 +22,7 @@ use crate::{
 /// Each open question is a connection to every voter's peer port, which accepts only a few from one address.
 const MAX_QUESTIONS: usize = 32;
 /// The time that a question may wait for its turn, and again for the network.
-const PATIENCE: Duration = Duration::from_secs(2);
+const MAX_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub struct Question {
@@ -79,12 +79,12 @@ impl Registry {
         let Some(peers) = self.opinions.peers.as_ref().filter(|_| !others.is_empty()) else {
             return Opinion::Abstained;
         };
-        let Ok(_turn) = timeout(PATIENCE, self.opinions.asking.acquire()).await else { return Opinion::Unknown };
+        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.asking.acquire()).await else { return Opinion::Unknown };
 
         let mut asked = JoinSet::new();
         for member in others.into_iter().filter(|member| handle.connected_for(member.id).is_some()) {
             asked.spawn_local(timeout(
-                time_limit + PATIENCE,
+                time_limit + MAX_DELAY,
                 peers.ask(status.cluster, member.clone(), question.clone()),
             ));
         }
