@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use conclave_registry::service_prefix;
 use conclave_state::{
     auth::{self, Access, FixedToken, PermittedRanges},
     mvcc::ReadView,
@@ -9,7 +10,7 @@ use conclave_state::{
 use conclave_storage::types::LogIndex;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use crate::policy::all_services;
+use crate::policy::all_services::WideGrants;
 
 /// The most users and passwords that one thread remembers.
 pub(super) const MAX_CACHED: usize = 4_096;
@@ -20,8 +21,26 @@ pub(super) struct Grants {
     /// The auth revision of the user's password. Credentials that were checked earlier are invalid.
     since: u64,
     /// `None` for the root role.
-    readable: Option<PermittedRanges>,
-    writable: Option<PermittedRanges>,
+    readable: Option<Services>,
+    writable: Option<Services>,
+}
+
+/// The services that a user may read, or change.
+#[derive(Default)]
+struct Services {
+    ranges: PermittedRanges,
+    wide: WideGrants,
+}
+
+impl Services {
+    fn of(view: &ReadView, user: &auth::User, access: Access) -> Self {
+        let ranges = PermittedRanges::of(&view.view, user, access);
+        Self { wide: WideGrants::of(view, user, access, &ranges), ranges }
+    }
+
+    fn contain(&self, service: &str) -> bool {
+        self.wide.cover(&self.ranges, &service_prefix(service))
+    }
 }
 
 /// The caller of a request, with its permissions at the time of the check.
@@ -37,7 +56,7 @@ impl Principal {
 
     /// A caller without any permission.
     pub(super) fn nobody() -> Self {
-        let nothing = || Some(PermittedRanges::default());
+        let nothing = || Some(Services::default());
         let grants = Grants { caller: Caller::default(), since: 0, readable: nothing(), writable: nothing() };
         Self { grants: Some(Arc::new(grants)), fixed_token: None }
     }
@@ -45,7 +64,7 @@ impl Principal {
     /// Returns `None` if the user does not exist or has changed its password since the caller was authenticated.
     pub(crate) fn load(view: &ReadView, caller: Caller) -> Option<Self> {
         let user = auth::user(&view.view, &caller.user).filter(|user| user.since <= caller.auth_revision)?;
-        let ranges = |access| (!user.is_root()).then(|| PermittedRanges::of(&view.view, &user, access));
+        let ranges = |access| (!user.is_root()).then(|| Services::of(view, &user, access));
         let grants =
             Grants { caller, since: user.since, readable: ranges(Access::Read), writable: ranges(Access::Write) };
         Some(Self { grants: Some(Arc::new(grants)), fixed_token: None })
@@ -53,12 +72,12 @@ impl Principal {
 
     #[must_use]
     pub fn may_read(&self, service: &str) -> bool {
-        self.readable().is_none_or(|readable| all_services::covers(readable, service))
+        self.readable().is_none_or(|readable| readable.contain(service))
     }
 
     #[must_use]
     pub fn may_write(&self, service: &str) -> bool {
-        self.writable().is_none_or(|writable| all_services::covers(writable, service))
+        self.writable().is_none_or(|writable| writable.contain(service))
     }
 
     /// Returns the caller's name and record, if its credentials are valid in `view`.
@@ -79,11 +98,11 @@ impl Principal {
         self.fixed_token.as_deref()
     }
 
-    fn writable(&self) -> Option<&PermittedRanges> {
+    fn writable(&self) -> Option<&Services> {
         self.grants.as_ref()?.writable.as_ref()
     }
 
-    fn readable(&self) -> Option<&PermittedRanges> {
+    fn readable(&self) -> Option<&Services> {
         self.grants.as_ref()?.readable.as_ref()
     }
 

@@ -1,36 +1,71 @@
-//! The permission on all services, which grants none of their keys.
+//! The permissions on all services and on the nodes, which reach beyond their own keys.
 //!
 //! A service is governed by the permissions on its key prefix. The registry's methods also accept a permission on the
 //! prefix `*/`, which no service can have. It is stored like any other, so every etcd client can grant it.
+//!
+//! A role must name exactly that prefix, or that of the nodes. A range such as `!` to `a` contains both by accident.
 
-use bytes::Bytes;
-use conclave_registry::service_prefix;
+use conclave_registry::{NODES, service_prefix};
 use conclave_state::{
-    auth::PermittedRanges,
+    auth::{self, Access, PermittedRanges, User},
     error::Error,
     mvcc::ReadView,
     state::{self, Decision, Request, prefix_end},
 };
-use conclave_wire::{conclave::raft::v1::Caller, etcdserverpb::PutRequest};
+use conclave_wire::{authpb::permission::Type, conclave::raft::v1::Caller};
 
 const PREFIX: &[u8] = b"*/";
-const PREFIX_END: &[u8] = b"*0";
+/// No service's prefix sorts before this key, which starts an escaped letter.
+const FIRST_SERVICE: &[u8] = b"%";
 
-pub(crate) fn covers(ranges: &PermittedRanges, service: &str) -> bool {
-    let prefix = service_prefix(service);
-    ranges.cover(&prefix, &prefix_end(&prefix)) || ranges.cover(PREFIX, PREFIX_END)
+/// What a user may read, or change, apart from single services.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct WideGrants {
+    all_services: bool,
+    nodes: bool,
 }
 
-/// Authorizes a registry method's access to a service's prefix by the permission on all services.
-pub(super) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
-    match request {
-        Request::Range { .. } => {
-            state::authorize(&view.view, caller, &Request::Range { key: PREFIX, range_end: PREFIX_END })
-        }
-        Request::PutBelow(_) => {
-            let all = PutRequest { key: Bytes::from_static(PREFIX), ..Default::default() };
-            state::authorize(&view.view, caller, &Request::PutBelow(&all))
-        }
-        _ => Err(Error::PermissionDenied),
+impl WideGrants {
+    /// `ranges` are the user's keys for `access`.
+    pub(crate) fn of(view: &ReadView, user: &User, access: Access, ranges: &PermittedRanges) -> Self {
+        let kind = if access == Access::Read { Type::Read } else { Type::Write };
+        let is_named = |prefix: &[u8]| {
+            let end = prefix_end(prefix);
+            let permissions = user.roles.iter().filter_map(|name| auth::role(&view.view, name)).flatten();
+            let mut exact = permissions.filter(|one| one.key[..] == *prefix && one.range_end[..] == end[..]);
+            // The first test saves reading the roles.
+            ranges.cover(prefix, &end)
+                && exact.any(|one| [kind, Type::Readwrite].map(i32::from).contains(&one.perm_type))
+        };
+
+        let all_services = is_named(PREFIX);
+        let nodes = all_services || ranges.cover(FIRST_SERVICE, &[0]) || is_named(&service_prefix(NODES));
+        Self { all_services, nodes }
     }
+
+    /// Returns whether these grants or `ranges` cover the service with this key prefix.
+    pub(crate) fn cover(self, ranges: &PermittedRanges, prefix: &[u8]) -> bool {
+        if is_of_nodes(prefix) { self.nodes } else { self.all_services || ranges.cover(prefix, &prefix_end(prefix)) }
+    }
+}
+
+fn is_of_nodes(prefix: &[u8]) -> bool {
+    prefix.strip_suffix(b"/") == Some(NODES.as_bytes())
+}
+
+/// Authorizes a registry method's access to a service's prefix.
+pub(super) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
+    let by_keys = state::authorize(&view.view, caller, request);
+    let (prefix, access) = match *request {
+        Request::Range { key, .. } => (key, Access::Read),
+        Request::PutBelow(put) => (&put.key[..], Access::Write),
+        _ => return by_keys,
+    };
+    let is_undecided = by_keys.map_or_else(|error| error == Error::PermissionDenied, |()| is_of_nodes(prefix));
+    let Some(caller) = caller.filter(|_| is_undecided) else { return by_keys };
+
+    let account = auth::account(&view.view, &caller.user);
+    let user = account.user.as_ref().ok_or(Error::PermissionDenied)?;
+    let ranges = account.permitted(access);
+    WideGrants::of(view, user, access, ranges).cover(ranges, prefix).then_some(()).ok_or(Error::PermissionDenied)
 }

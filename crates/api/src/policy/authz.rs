@@ -254,11 +254,10 @@ impl Api {
             ticket.identify(&caller.user);
         }
 
-        match state::authorize(&view.view, caller.as_ref(), request) {
-            Err(Error::PermissionDenied) if metadata.is_for_services => {
-                all_services::authorize(view, caller.as_ref(), request)?
-            }
-            decision => decision?,
+        if metadata.is_for_services {
+            all_services::authorize(view, caller.as_ref(), request)?;
+        } else {
+            state::authorize(&view.view, caller.as_ref(), request)?;
         }
         super::health_checks::authorize(view, caller.as_ref(), request)?;
         Ok(caller)

@@ -231,3 +231,24 @@ async fn the_permission_on_all_services_grants_no_keys() -> Result<()> {
     assert_eq!(member.ctl("--user=root:pw get billing/secret --print-value-only").await?, "x\n", "{outcome:?}");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_range_that_contains_a_special_prefix_grants_only_its_own_services() -> Result<()> {
+    let member = Member::start(&["--bcrypt-cost=4"]).await?;
+    let login = member.enable_auth("read").await?;
+    let put = |path: &str, body: &str| member.ports.call("PUT", &format!("{path}token=app:pw"), body);
+    let drain_node = || put("agent/maintenance?enable=true&", "");
+
+    member.ctl("--user=root:pw role grant-permission app readwrite ! a").await?;
+    assert_eq!(put("agent/service/register?", r#"{"Name":"2fa"}"#)?.status, 200);
+    assert_eq!(put("agent/service/register?", r#"{"Name":"db"}"#)?.status, 403);
+    assert_eq!(drain_node()?.status, 403);
+
+    member.ctl("--user=root:pw role revoke-permission app */ --prefix").await?;
+    assert_eq!(grpc(member.server.client, LIST_INSTANCES, &instances_of_web(), &login).await?, Answer::Denied);
+    ensure!(member.ports.get("catalog/services?token=app:pw")?["web"].is_null());
+
+    member.ctl("--user=root:pw role grant-permission app readwrite _nodes/ --prefix").await?;
+    assert_eq!(drain_node()?.status, 200);
+    Ok(())
+}
