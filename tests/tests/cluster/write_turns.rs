@@ -134,3 +134,35 @@ async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()
     ensure!(passed.code == 0 && earlier <= 2, "{earlier} writes came first");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_zookeeper_write_that_gets_no_turn_keeps_its_connection_and_order() -> Result<()> {
+    const OPERATIONS: i32 = 2_000;
+    let (cluster, addresses) = zookeeper::start_cluster(2, &[]).await?;
+    let mut busy = Session::open(addresses[0]).await?;
+    let mut patient = Session::open(addresses[0]).await?;
+    patient.succeed(&request::create("/patient", b"", request::PERSISTENT)).await?;
+    let multi = |path| request::multi(Opcode::Multi, &vec![request::set_data(path, b"", -1); OPERATIONS as usize]);
+    let at_least = async |name: &str, least: f64| {
+        eventually(name, async || {
+            let value = metric(cluster.members[0].client, name)?;
+            ensure!(value >= least, "{value}");
+            Ok(value)
+        })
+        .await
+    };
+    let failed = at_least("etcd_server_proposals_failed_total", 0.0).await?;
+
+    let stall = stall_apply(&cluster)?;
+    busy.send(&vec![multi("/busy"); 3]).await?;
+    at_least("conclave_writes_waiting", 1.0).await?;
+    patient.send(&[multi("/patient"), request::set_data("/patient", b"", OPERATIONS)]).await?;
+    let waiting = at_least("conclave_writes_waiting", 3.0).await?;
+    at_least("etcd_server_proposals_failed_total", failed + waiting).await?;
+    drop(stall);
+
+    for _ in 0..2 {
+        assert_eq!(patient.receive().await?.context("the connection closed")?.code, 0);
+    }
+    Ok(())
+}

@@ -111,6 +111,12 @@ impl Pipeline {
             let oldest = self.proposals.front_mut().map(|proposal| Pin::new(proposal).poll(cx));
             let Some(Poll::Ready(outcome)) = oldest else { return Ok(None) };
             self.proposals.pop_front();
+            if matches!(outcome, Err(Error::RequestTooManyRequests)) {
+                // It never reached the log, so the writes behind it will be rejected as early.
+                self.rejected += 1;
+                self.retry_ms = Some(now_ms + RETRY_MS);
+                continue;
+            }
             match outcome? {
                 WriteOutcome::Applied { zxid, results } if self.rejected == 0 => {
                     let (call, write) = self.queue.pop_front().expect("each proposal has a queued write");
