@@ -12,6 +12,9 @@ use std::{
     time::Duration,
 };
 
+/// The most time that a new client gets before the least charged of the waiting ones.
+const MAX_HEAD_START: Duration = Duration::from_millis(200);
+
 pub(super) struct FairQueue<C, J> {
     accounts: HashMap<C, Account<J>>,
     clock: Duration,
@@ -69,6 +72,11 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
 
     /// Takes the next job. The caller must report its end with [`FairQueue::finish`].
     pub(super) fn pop(&mut self) -> Option<(C, J)> {
+        // The clock falls behind while light clients leave their shares unused.
+        let waiting = self.accounts.values().filter(|account| !account.jobs.is_empty());
+        let least_charged = waiting.map(|account| account.charged).min()?;
+        self.clock = self.clock.max(least_charged.saturating_sub(MAX_HEAD_START));
+
         // Running jobs are not charged yet, so their number comes first.
         let ready = self.accounts.iter_mut().filter(|(_, account)| !account.jobs.is_empty());
         let (client, account) =
@@ -157,6 +165,24 @@ mod tests {
             }
             assert!(waited <= Some(2), "turn {turn}");
         }
+    }
+
+    #[test]
+    fn time_that_a_light_client_left_unused_is_no_debt() {
+        let mut queue = Queue::new(100);
+        queue.push(0, 100);
+        for _ in 0..500 {
+            queue.push(0, 100);
+            assert_eq!(queue.pop(), Some((0, 100)));
+            queue.push(LIGHT, 1);
+            queue.finish(0, Duration::from_millis(100));
+            assert_eq!(run_next(&mut queue).0, LIGHT);
+        }
+
+        for _ in 0..50 {
+            queue.push(1, 100);
+        }
+        assert!((0..5).any(|_| run_next(&mut queue).0 == 0));
     }
 
     #[test]

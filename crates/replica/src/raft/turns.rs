@@ -24,6 +24,8 @@ const TRIVIAL_US: u64 = 50;
 const MIN_SCAN_US: u64 = 100;
 /// A scan's estimate is the mean of about this many recent runs.
 const AVERAGED_RUNS: u64 = 32;
+/// The most apply time that a new client gets before the least charged of the waiting ones.
+const MAX_HEAD_START_US: u64 = 200_000;
 
 /// The expected time to apply a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,7 +156,10 @@ impl Turns {
 
         let window_us = WINDOW_US + self.round_trip_us;
         let mut released = Vec::new();
-        while let Some(&(_, _, client)) = self.order.first() {
+        while let Some(&(charged_us, _, client)) = self.order.first() {
+            // The clock falls behind while light clients leave their shares unused.
+            self.clock_us = self.clock_us.max(charged_us.saturating_sub(MAX_HEAD_START_US));
+
             let &(ref proposal, demand) = &self.accounts[&client].waiting[0];
             let token = proposal.token;
             let is_tracked = !is_untracked(proposal, demand);

@@ -122,3 +122,18 @@ fn overdue_and_abandoned_writes_give_up_their_turns() {
     member.turns.finish(&[member.calls[3].0], 0);
     assert_eq!(member.drain(30_000).len(), 2);
 }
+
+#[test]
+fn time_that_a_light_client_left_unused_is_no_debt() {
+    const HEAVY: Cost = Cost::Micros(100_000);
+    let mut member = Member::default();
+    member.send(10, 1, HEAVY);
+    member.send(1, 2, Cost::Micros(100));
+    for _ in 0..1_000 {
+        let Demand { client, cost, .. } = member.apply_next(0);
+        member.send(1, client, cost);
+    }
+
+    member.send(100, 3, HEAVY);
+    assert!(member.drain(0)[..20].iter().filter(|write| write.client == 1).count() >= 7);
+}
