@@ -42,12 +42,12 @@ mod write;
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_api::{Admitted, Credentials, Gate, Operation, Protocol, RequestCharge};
+use conclave_api::{Admitted, Credentials, Gate, Operation, Protocol};
 use conclave_state::{
     error::Code,
     memory::{Backlog, Charge, attach},
 };
-use http::{Response, StatusCode, Uri, request::Parts};
+use http::{Response, StatusCode, Uri, Version, request::Parts};
 use http_body::Body;
 use http_body_util::BodyExt;
 
@@ -143,9 +143,11 @@ impl Frontend {
             metrics: Arc::clone(&self.metrics),
         };
 
-        let handler = pin!(
-            consul.dispatch(found, &parts.uri, &params, &credentials, || Box::pin(consul.read_body(body, backlog)))
-        );
+        let handler = pin!(consul.dispatch(found, &parts.uri, &params, &credentials, || Box::pin(consul.read_body(
+            body,
+            parts.version,
+            backlog
+        ))));
         let reply = consul.access.serve(handler).await;
 
         consul.access.sent(reply.as_ref().map_or(0, |response| response.body().len()));
@@ -187,12 +189,17 @@ impl Consul {
     async fn read_body(
         &self,
         mut body: impl Body<Data = Bytes> + Unpin,
+        version: Version,
         backlog: &Backlog,
     ) -> Result<(Vec<u8>, Charge), Error> {
+        // In HTTP/2, an unread body would fill the window that the connection's other requests need.
+        let announced = if version < Version::HTTP_2 { body.size_hint().lower() } else { 0 };
+        let mut charge = self.access.reserve_body(announced.min(MAX_BODY_BYTES as u64) as usize, backlog).await?;
+
         let deadline = tokio::time::Instant::now() + BODY_TIMEOUT;
         let late =
             |_| Error::new(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
-        let (mut bytes, mut charge) = (Vec::new(), RequestCharge::new(self.access.memory(), backlog));
+        let mut bytes = Vec::new();
         let mut length = 0;
         while let Some(frame) = tokio::time::timeout_at(deadline, body.frame()).await.map_err(late)? {
             let frame = frame.map_err(|_| Error::invalid("the request body is incomplete"))?;

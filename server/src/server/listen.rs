@@ -156,9 +156,10 @@ pub(super) async fn serve_on_this_thread<F, R>(
                 }
                 response(request)
             };
+            let origin = wire.origin().map(|origin| origin.0);
             let stalled = async move {
                 match memory {
-                    Some(memory) => conclave_api::stalled(backlog, memory).await,
+                    Some(memory) => conclave_api::stalled(backlog, memory, origin).await,
                     None => std::future::pending().await,
                 }
             };

@@ -42,7 +42,11 @@ impl Protocol for Service {
         let in_flight_writes = InFlightWrites::for_client(wire.origin().map(|origin| origin.0));
         let mut stalled = JoinSet::new();
         if let Some(memory) = self.memory() {
-            stalled.spawn_local(conclave_api::stalled(in_flight_writes.backlog().clone(), memory.clone()));
+            stalled.spawn_local(conclave_api::stalled(
+                in_flight_writes.backlog().clone(),
+                memory.clone(),
+                in_flight_writes.origin(),
+            ));
         }
         let call = move |request| Rc::clone(&self).call(request, in_flight_writes.clone());
         tokio::select! {

@@ -7,7 +7,7 @@ use conclave_node::handle::Handle;
 use conclave_registry::{Catalog, Change, Instance, Registry, Write};
 use conclave_state::{
     error::{Code, Error},
-    memory::{Budget, Exhausted},
+    memory::{Backlog, Budget, Exhausted},
 };
 use conclave_wire::conclave::v1 as pb;
 use tokio::sync::OwnedSemaphorePermit;
@@ -17,7 +17,7 @@ use super::{
     principal::Principal,
     request::{OperationKind, Outcome},
 };
-use crate::{Call, Method, Status, pipeline::codec, policy::budget::MemoryWait};
+use crate::{Call, Method, RequestCharge, Status, pipeline::codec, policy::budget::MemoryWait};
 
 impl Admitted {
     #[must_use]
@@ -87,6 +87,16 @@ impl Admitted {
                 Err(exhausted) => Box::pin(wait.until_free(exhausted)).await?,
             }
         }
+    }
+
+    /// Waits for the memory of a body that has not been read yet.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` if it does not fit in time.
+    pub async fn reserve_body(&self, bytes: usize, backlog: &Backlog) -> Result<RequestCharge, Status> {
+        let mut charge = RequestCharge::new(&self.api.memory, backlog);
+        charge.reserve(&self.api, bytes).await?;
+        Ok(charge)
     }
 
     /// Changes an instance through the Registry service. That call stands for the request in the audit log.

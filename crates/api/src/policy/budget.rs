@@ -207,6 +207,20 @@ impl RequestCharge {
         Ok(())
     }
 
+    /// Waits until a body of `bytes` fits. It must hold nothing yet, or waiting requests could block each other.
+    pub(crate) async fn reserve(&mut self, api: &Api, bytes: usize) -> Result<(), Status> {
+        if bytes <= UNCHARGED_BYTES {
+            return Ok(());
+        }
+
+        let mut wait = MemoryWait::new(api);
+        while let Err(exhausted) = self.charge.grow_to(bytes) {
+            wait.pause(exhausted.into()).await?;
+        }
+        self.pending.set(bytes);
+        Ok(())
+    }
+
     /// The request is complete, and no longer waits for the client.
     #[must_use]
     pub fn complete(self) -> Charge {

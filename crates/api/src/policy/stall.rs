@@ -2,7 +2,7 @@
 //!
 //! Closing it frees its buffers in every layer. While the budget has enough memory, a client may be as slow as it likes.
 
-use std::{future::poll_fn, time::Duration};
+use std::{future::poll_fn, net::SocketAddr, time::Duration};
 
 use conclave_state::memory::{Backlog, Budget};
 
@@ -14,7 +14,7 @@ const STALLED_TICKS: u32 = 3;
 const PROGRESS_DIVISOR: usize = 32;
 
 /// Completes when the connection should be closed.
-pub async fn stalled(backlog: Backlog, memory: Budget) {
+pub async fn stalled(backlog: Backlog, memory: Budget, origin: Option<SocketAddr>) {
     loop {
         poll_fn(|cx| backlog.poll_large(cx)).await;
         backlog.take_transferred();
@@ -29,6 +29,7 @@ pub async fn stalled(backlog: Backlog, memory: Budget) {
             }
             if tick >= STALLED_TICKS.into() && memory.shortages() > shortages {
                 tracing::warn!(
+                    remote = origin.map(|origin| origin.to_string()).unwrap_or_default(),
                     held_bytes = bytes,
                     "closing a stalled client connection because client memory is exhausted"
                 );

@@ -38,6 +38,7 @@ pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     shutdown: ShutdownSignal,
 ) {
     let (backlog, memory) = (Backlog::default(), service.memory.clone());
+    let origin = Some(peer.address);
     let mut driver = Driver {
         service,
         stream,
@@ -50,7 +51,7 @@ pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     let mut interruption = JoinSet::new();
     interruption.spawn_local(async move {
         tokio::select! {
-            () = conclave_api::stalled(backlog, memory) => OUT_OF_MEMORY,
+            () = conclave_api::stalled(backlog, memory, origin) => OUT_OF_MEMORY,
             () = shutdown.begins() => Close::Unavailable,
         }
     });

@@ -10,6 +10,7 @@ use conclave_wire::{
 use conclave_zookeeper::codec::Opcode;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
+use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{
     Login, Member,
@@ -250,5 +251,24 @@ async fn a_range_that_contains_a_special_prefix_grants_only_its_own_services() -
 
     member.ctl("--user=root:pw role grant-permission app readwrite _nodes/ --prefix").await?;
     assert_eq!(drain_node()?.status, 200);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_consul_write_waits_until_a_stalled_upload_is_closed() -> Result<()> {
+    let member = Member::start(&["--max-incomplete-bytes=600000"]).await?;
+    let mut stalled = TcpStream::connect(member.ports.http).await?;
+    stalled.write_all(b"PUT /v1/kv/stalled HTTP/1.1\r\nHost: localhost\r\nContent-Length: 500001\r\n\r\n").await?;
+    stalled.write_all(&vec![b'x'; 500_000]).await?;
+    eventually("the upload", async || {
+        ensure!(metric(member.server.client, "conclave_client_memory_bytes")? >= 500_000.0);
+        Ok(())
+    })
+    .await?;
+
+    member.ports.put("kv/healthy", &"x".repeat(100_000))?;
+    member.server.wait_for_log("closing a stalled client").await?;
+    let culprit = stalled.local_addr()?.to_string();
+    ensure!(json_lines(&member.server.log()).any(|line| line["remote"] == culprit && line["held_bytes"].is_number()));
     Ok(())
 }
