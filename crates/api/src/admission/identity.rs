@@ -16,6 +16,7 @@ use ring::digest::{SHA256, digest};
 use super::{
     credentials::Credentials,
     principal::{MAX_CACHED, Principal, PrincipalCache},
+    request::OperationKind,
 };
 use crate::{
     Api, Method, Status,
@@ -57,13 +58,17 @@ impl Identities {
         user.and_then(|user| self.principal(user, None)).ok_or(NO_CREDENTIALS)
     }
 
-    pub(super) async fn authenticate(&self, credentials: &Credentials) -> Result<Principal, Status> {
+    pub(super) async fn authenticate(
+        &self,
+        credentials: &Credentials,
+        kind: OperationKind,
+    ) -> Result<Principal, Status> {
         self.api.check_ready()?;
         let Credentials { token, presented, origin } = credentials;
         match (token, presented.as_ref().and_then(PresentedCertificate::user)) {
             _ if !self.api.is_guarded() => self.without_auth(presented.as_ref()),
             (Some(token), _) => match token.split_once(':') {
-                Some((user, password)) => Box::pin(self.by_password(user, password, *origin)).await,
+                Some((user, password)) => Box::pin(self.by_password(user, password, *origin, kind)).await,
                 None => Box::pin(self.by_token(token)).await.ok_or(BAD_CREDENTIALS),
             },
             (None, Some(user)) => self.principal(user, None).ok_or(BAD_CREDENTIALS),
@@ -121,29 +126,54 @@ impl Identities {
         }
     }
 
-    async fn by_password(&self, user: &str, password: &str, origin: Option<SocketAddr>) -> Result<Principal, Status> {
+    /// Returns the user if the password fits in `view`, and the auth revision of `view`.
+    async fn check_password(
+        &self,
+        view: Arc<ReadView>,
+        user: &str,
+        password: &str,
+    ) -> Result<Option<(Principal, u64)>, Status> {
+        let revision = auth::status(&view.view).revision;
+        let stored = auth::user(&view.view, user).filter(|user| !user.no_password);
+        drop(view);
+
+        let fits = self.api.passwords.fits(stored, password.to_owned()).await?;
+        Ok(self.principal(user, Some(revision)).zip(fits.then_some(revision)))
+    }
+
+    async fn by_password(
+        &self,
+        user: &str,
+        password: &str,
+        origin: Option<SocketAddr>,
+        kind: OperationKind,
+    ) -> Result<Principal, Status> {
         let key = digest(&SHA256, format!("{user}:{password}").as_bytes()).as_ref().to_vec();
         let verified_at = self.verified.borrow().get(&key).copied();
         if let Some(principal) = verified_at.and_then(|revision| self.principal(user, Some(revision))) {
             return Ok(principal);
         }
-        let (revision, stored) = {
-            let view = self.freshest_view().await;
-            (auth::status(&view.view).revision, auth::user(&view.view, user).filter(|user| !user.no_password))
-        };
-        let fits = self.api.passwords.fits(stored, password.to_owned()).await?;
-        let outcome = self.principal(user, Some(revision)).filter(|_| fits).ok_or(BAD_CREDENTIALS);
+
+        // A fresh view waits for the writes of other clients.
+        let mut checked = None;
+        if kind == OperationKind::SignOfLife {
+            checked = self.check_password(self.handle().read_view(), user, password).await?;
+        }
+        if checked.is_none() {
+            checked = self.check_password(self.freshest_view().await, user, password).await?;
+        }
+
+        let outcome = checked.ok_or(BAD_CREDENTIALS);
         if let Some(record) = Record::begin(&self.api, Method::Authenticate, origin) {
             record.record_request(&codec::encode(&AuthenticateRequest { name: user.to_owned(), ..Default::default() }));
             record.end(outcome.as_ref().map(|_| ()));
         }
-        if outcome.is_ok() {
-            let mut verified = self.verified.borrow_mut();
-            if verified.len() >= MAX_CACHED {
-                verified.clear();
-            }
-            verified.insert(key, revision);
+        let (principal, revision) = outcome?;
+        let mut verified = self.verified.borrow_mut();
+        if verified.len() >= MAX_CACHED {
+            verified.clear();
         }
-        outcome
+        verified.insert(key, revision);
+        Ok(principal)
     }
 }
