@@ -26,6 +26,10 @@ const IN_FLIGHT: usize = 60;
 const MAX_PASSING: usize = IN_FLIGHT / 4;
 /// The median of these ignores a request during which the system paused a thread.
 const SAMPLES: usize = 5;
+/// The bound for one request on an open connection.
+const MAX_AHEAD: usize = 2;
+/// Pauses of the system only add to a count, so one run of [`SAMPLES`] among this many must keep that bound.
+const MAX_SAMPLES: usize = 200;
 
 /// [`newest_key`] in JSON.
 const NEWEST_KEY: &str =
@@ -140,6 +144,21 @@ impl Flood<'_> {
             println!("{heavy:?} that completed during a read over {protocol:?}: {passing:?}");
             ensure!(passing[SAMPLES / 2] <= MAX_PASSING, "{protocol:?} waited for {passing:?} of {heavy:?}");
         }
+        self.check_light_scan(heavy).await
+    }
+
+    /// Unlike a get, this read shares the pool of readers with the flood.
+    async fn check_light_scan(&self, heavy: Heavy) -> Result<()> {
+        let mut client = self.member.grpc().await?;
+        let scan = pb::RangeRequest { key: "/small/".into(), range_end: "/small0".into(), ..newest_key() };
+        let mut passing = Vec::new();
+        while !passing.last_chunk().is_some_and(|run: &[usize; SAMPLES]| run.iter().all(|count| *count <= MAX_AHEAD)) {
+            ensure!(passing.len() < MAX_SAMPLES, "a short scan waited for {passing:?} of {heavy:?}");
+            let before = self.completed.get();
+            client.kv.range(scan.clone()).await?;
+            passing.push(self.completed.get() - before);
+        }
+        println!("{heavy:?} that completed during a short scan: {passing:?}");
         Ok(())
     }
 }
@@ -151,6 +170,7 @@ async fn in_parallel(send: impl AsyncFn() -> Result<Infallible>) -> Result<Infal
 async fn cross(heavy_clients: &[Heavy]) -> Result<()> {
     let member = Member::start(&["--reader-threads=1", "--api-threads=1", "--max-txn-ops=20000"]).await?;
     member.put_endpoints("/big", 20_000).await?;
+    member.put_endpoints("/small", 100).await?;
     member.put_endpoints("many", 3_000).await?;
     for &heavy in heavy_clients {
         let flood = Flood { member: &member, completed: Cell::new(0) };
