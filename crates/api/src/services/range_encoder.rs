@@ -21,8 +21,6 @@ use crate::pipeline::{
 /// Approximate chunk size in bytes: small enough to allocate and grow cheaply, large enough to fill several DATA
 /// frames.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// The size of a reply's first chunks. The allocator keeps 512 KiB per thread for each larger size in use.
-const SMALL_CHUNK_BYTES: usize = 8 * 1024;
 
 /// Bytes for the header's four integers, one key's integers, `count` and `more`.
 const NUMBERS: usize = 128;
@@ -128,14 +126,13 @@ impl RangeReply {
         if needed <= capacity {
             return ControlFlow::Continue(());
         }
-        if needed <= SMALL_CHUNK_BYTES || self.keys == 0 {
+        if needed <= CHUNK_BYTES || self.keys == 0 {
             // Most replies are short, so the first chunk starts small and doubles.
             self.charge_for(needed.max(2 * capacity))?;
             self.buffer.reserve(needed - self.buffer.len());
             return ControlFlow::Continue(());
         }
-        let is_small = self.full_bytes < CHUNK_BYTES;
-        let next = bytes.max(if is_small { SMALL_CHUNK_BYTES } else { CHUNK_BYTES }) + NUMBERS;
+        let next = bytes.max(CHUNK_BYTES) + NUMBERS;
         self.charge_for(capacity + next)?;
         let full = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(next));
         self.full_bytes += full.len();
