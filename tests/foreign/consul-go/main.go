@@ -81,8 +81,8 @@ func register(client *api.Client) {
 	must(err)
 	expect(len(listed), 1)
 	expect(listed[0].Address, "127.0.0.9")
-	_, _, err = client.KV().Get("key", nil)
-	expect(strings.Contains(fmt.Sprint(err), "does not implement"), true)
+	_, _, err = client.Connect().CARoots(nil)
+	expect(strings.Contains(fmt.Sprint(err), "501"), true)
 }
 
 func watch(client *api.Client) {
