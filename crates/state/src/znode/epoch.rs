@@ -4,8 +4,8 @@
 //! tree's source, or in an earlier restore of the same backup. Skipping an epoch covers the first case. The backup knows
 //! nothing about the second, so the first session after a restore also raises the zxid to the current time.
 //!
-//! Below [`CLOCK_LEVEL`] no command can do that. There, clusters with different members at least start at different
-//! points of the epoch, which keeps their zxids and session IDs apart.
+//! Below [`CLOCK_LEVEL`] a restore only skips the epoch. Each member is restored by itself, perhaps by an older release,
+//! and all must get the same state.
 
 use conclave_storage::engine::Batch;
 
@@ -36,22 +36,21 @@ pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
 /// the initial members.
 pub fn mark_restored(batch: &mut Batch, bump: u64) {
     start_epoch(batch, bump);
+    if version::cluster(batch).level < CLOCK_LEVEL {
+        return;
+    }
 
-    let mut summary = Summary::read(batch);
+    let mut summary = Summary { restored: true, ..Summary::read(batch) };
+    // An import can put the zxid ahead of the clock. Clusters with different members then still start at different points.
     if summary.zxid > 0 {
         let ids: Vec<u8> = members::initial_members(batch).iter().flat_map(|(id, _)| id.0.to_le_bytes()).collect();
         summary.zxid += Zxid::from(crc32c::crc32c(&ids));
     }
-    if version::cluster(batch).level >= CLOCK_LEVEL {
-        summary.restored = true;
-        // The zxid has moved by up to three epochs. If it followed the clock, the clock must move too, or it would not count.
-        if summary.zxid >= MIN_CLOCK_ZXID {
-            summary.clock_lead = summary.clock_lead.saturating_add(3 << COUNTER_BITS).saturating_add_unsigned(bump);
-        }
+    // The zxid has moved by up to three epochs. If it followed the clock, the clock must move too, or it would not count.
+    if summary.zxid >= MIN_CLOCK_ZXID {
+        summary.clock_lead = summary.clock_lead.saturating_add(3 << COUNTER_BITS).saturating_add_unsigned(bump);
     }
-    if summary != Summary::default() {
-        summary.write(batch);
-    }
+    summary.write(batch);
 }
 
 /// Raises the zxid of a restored tree to the time of its first connection.

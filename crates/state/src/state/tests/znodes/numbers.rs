@@ -38,10 +38,16 @@ fn a_later_restore_has_later_sessions_even_if_the_source_was_just_restored() {
 }
 
 #[test]
-fn restores_at_level_3_differ_by_their_members_and_not_by_the_time() {
-    let first_session = |member, time_ms| Fixture::new().restore(3, member, time_ms);
-    assert_eq!(first_session(1, 0), first_session(1, NOW_MS));
-    assert!(first_session(1, 0).abs_diff(first_session(2, 0)) > 1_000_000);
+fn a_restore_at_level_3_gives_the_zxid_that_older_releases_give() {
+    for (member, time_ms) in [(1, 0), (2, NOW_MS)] {
+        assert_eq!(Fixture::new().restore(3, member, time_ms), 0x2_0000_0001);
+    }
+}
+
+#[test]
+fn restores_ahead_of_the_clock_differ_by_their_members() {
+    let first_session = |member| Fixture::new().restore(4, member, 0);
+    assert!(first_session(1).abs_diff(first_session(2)) > 1_000_000);
 }
 
 #[test]
