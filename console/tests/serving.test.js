@@ -26,7 +26,8 @@ const status = async (url, headers) => (await request(url, { headers })).status;
 test("the front page leads to the console, which has a strict policy", async () => {
   for (const path of ["/", "/ui"]) assert.equal((await request(normal.url + path)).headers.location, "ui/");
   const { headers } = await request(`${normal.url}/ui/`);
-  assert.match(headers["content-security-policy"], /^default-src 'none'; script-src 'self';.*frame-ancestors 'none'/);
+  const policy = /^default-src 'none'; script-src 'self' 'sha256-[^']+';.*frame-ancestors 'none'/;
+  assert.match(headers["content-security-policy"], policy);
   assert.equal(headers["x-content-type-options"], "nosniff");
   assert.equal(await status(`${normal.url}/ui/`, { "if-none-match": headers.etag }), 304);
   assert.equal((await call(normal, "ListKeys")).headers["cache-control"], "no-store");
@@ -97,4 +98,14 @@ test("a host list replaces the default hosts, and the console can be turned off"
   single.run(single.member);
   await until("the listed host is served", async () => (await status(page, { host: "console.example" })) === 200);
   assert.equal(await status(page), 421);
+});
+
+test("the page adds the slash that a proxy's path prefix lacks", async () => {
+  const page = await browser.newPage();
+  const rewrite = async (route) => route.fulfill({ response: await route.fetch({ url: `${normal.url}/ui/` }) });
+  await page.route(`${normal.url}/ui`, rewrite);
+  await page.goto(`${normal.url}/ui#/leases`, { waitUntil: "commit" });
+  await page.locator("#app h1").waitFor();
+  assert.equal(page.url(), `${normal.url}/ui/#/leases`);
+  await page.close();
 });

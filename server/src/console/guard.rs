@@ -16,7 +16,9 @@ const CALL_HEADER: &str = "x-conclave-console";
 const SECURITY_HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+        // The hash is that of the script in `index.html`.
+        "default-src 'none'; script-src 'self' 'sha256-X1cj+nRWFE3Cwikbs163coDxLN9ANLNkrPqJAvYPTyM='; \
+         style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
          form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
     ),
     ("x-content-type-options", "nosniff"),
