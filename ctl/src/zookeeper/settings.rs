@@ -236,7 +236,12 @@ impl Translator {
         ] {
             match self.number(key)? {
                 Some(0) => self.note(key, &format!("the default of --{flag} applies")),
-                Some(limit) => self.flag(flag, limit),
+                Some(limit) => {
+                    self.flag(flag, limit);
+                    if flag.starts_with("max-connections") {
+                        self.note(key, &format!("--{flag} also counts the clients of other protocols"));
+                    }
+                }
                 None => {}
             }
         }
