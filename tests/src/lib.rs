@@ -31,6 +31,7 @@ pub mod consul_keys;
 pub mod contenders;
 pub mod control_plane;
 pub mod corruption;
+pub mod delay;
 pub mod differential;
 pub mod drop_in;
 pub mod etcdctl;

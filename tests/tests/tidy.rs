@@ -257,11 +257,12 @@ fn each_limit_is_reached_by_a_test() {
 #[test]
 fn tests_wait_for_conditions() {
     let mut broken = Vec::new();
-    for source in sources().iter().filter(|source| source.is_test()) {
-        let sleeps = source.code().filter(|(_, line)| line.contains("sleep("));
+    for source in sources().iter().filter(|source| source.is_test() && source.path != "tests/src/delay.rs") {
+        let times_out = |line: &str| line.contains("timeout(") && line.contains("pending::<");
+        let sleeps = source.code().filter(|(_, line)| line.contains("sleep(") || times_out(line));
         broken.extend(sleeps.map(|(n, _)| format!("{}:{n}", source.path)));
     }
-    none("wait for a condition instead of a time", &broken);
+    none("wait for a condition, or call `delay` with a reason", &broken);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use super::{middle, one::PUT, sample::Load};
-use crate::{client::Client, process::peers};
+use crate::{client::Client, delay::delay, process::peers};
 
 /// The same load as in the other benchmarks.
 pub(super) const PEAK: Load = PUT;
@@ -95,8 +95,7 @@ impl Generator {
     }
 
     pub(super) async fn warm(&self) {
-        // Covers the warm-up and connection setup.
-        let _ = tokio::time::timeout(Duration::from_millis(1_200), std::future::pending::<()>()).await;
+        delay(Duration::from_millis(1_200), "the load generator connects and warms up").await;
     }
 
     pub(super) fn finish(mut self) -> Result<Value> {

@@ -21,7 +21,7 @@ use super::{
     operator::{self, Replacement, Step},
     report::FaultCounts,
 };
-use crate::{client::TIMEOUT, cluster::Cluster, process::Kind};
+use crate::{client::TIMEOUT, cluster::Cluster, delay::delay, process::Kind};
 
 /// Exit codes for engine and log disk errors, and for a removed member (`docs/reference/exit-codes.md`).
 const OF_DISKS: [i32; 2] = [74, 75];
@@ -147,7 +147,7 @@ impl<'a> Nemesis<'a> {
     pub async fn hold(&mut self, time: Duration) -> Result<()> {
         let until = Instant::now() + time;
         while let Some(remaining) = until.checked_duration_since(Instant::now()) {
-            let _ = tokio::time::timeout(remaining.min(STEP), std::future::pending::<()>()).await;
+            delay(remaining.min(STEP), "the fault lasts for a drawn time").await;
             self.replace(Duration::ZERO).await?;
         }
         Ok(())

@@ -26,6 +26,7 @@ use crate::{
     chaos::final_checks,
     client::{Client, in_time},
     cluster::{Cluster, eventually},
+    delay::delay,
     process::metric,
     writers::Writers,
 };
@@ -197,11 +198,6 @@ fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
-/// Sleeps deliberately; no condition is awaited.
-async fn hold(time: Duration) {
-    let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
-}
-
 /// Fills these members' disks. Returns the number of acknowledged writes.
 ///
 /// # Errors
@@ -220,7 +216,7 @@ pub async fn full(dir: &Path, seed: u64, which: &[usize]) -> Result<usize> {
         world.limits_growth(n, which).await.with_context(|| format!("member {n}, whose disk is full"))?;
         world.holds_ballast(n, false).await?;
     }
-    hold(SURVIVES).await;
+    delay(SURVIVES, "a member with a full disk must keep running").await;
     for &n in which {
         let server = world.cluster.members[n].server.as_mut().context("the member was not started")?;
         ensure!(server.ended()?.is_none(), "it stopped\n{}", server.log());

@@ -41,6 +41,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::{
     chaos::{clients::Clients, final_checks, watchers::Watchers},
     cluster::{Cluster, Layout},
+    delay::delay,
     history::Summary,
     process::Kind,
 };
@@ -167,7 +168,7 @@ pub async fn round(plan: &Plan) -> Result<Report> {
         let hit = pick_victims(plan.size, step, &mut rng);
         let enough = workload.done() + rng.random_range(RESPONSES_BETWEEN_FAULTS);
         progress(&workload, enough).await;
-        hold(Duration::from_micros(rng.random_range(0..50_000))).await;
+        delay(Duration::from_micros(rng.random_range(0..50_000)), "the power fails at a random moment").await;
         *(if hit.len() == plan.size { &mut report.all } else { &mut report.some }) += 1;
         report.lost.add(cut_power(&images, &mut cluster, &mut disks, &hit).with_context(|| format!("cut {step}"))?);
         if hit.len() * 2 < plan.size {
@@ -264,9 +265,4 @@ async fn progress(workload: &Workload, enough: usize) {
         }
     })
     .await;
-}
-
-/// Sleeps deliberately; no condition is awaited.
-async fn hold(time: Duration) {
-    let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
 }

@@ -12,6 +12,7 @@ use conclave_tests::{
     chaos::leaders::Leaders,
     client::Client,
     cluster::{Cluster, eventually},
+    delay::delay,
     process::Kind,
     writers::Writers,
 };
@@ -183,7 +184,7 @@ impl Round {
     /// Kills up to two members at random times, restarting each after a random delay.
     async fn inject_faults(&mut self, subject: usize, leaves: bool) -> Result<()> {
         for _ in 0..self.rng.random_range(0..3) {
-            hold(self.rng.random_range(0..250)).await;
+            delay(Duration::from_millis(self.rng.random_range(0..250)), "the kill comes at a random moment").await;
             let leader = self.leaders.current();
             let any = self.members[self.rng.random_range(0..self.members.len())];
             let victim = match self.rng.random_range(0..5) {
@@ -200,7 +201,7 @@ impl Round {
             let is_new = !leaves && !self.members.contains(&victim);
             self.done.new_members += usize::from(is_new);
             self.done.removed_members += usize::from(leaves && victim == subject);
-            hold(self.rng.random_range(0..800)).await;
+            delay(Duration::from_millis(self.rng.random_range(0..800)), "the member stays down").await;
             self.cluster.spawn(victim)?;
         }
         Ok(())
@@ -312,11 +313,6 @@ impl Round {
         }
         Ok(())
     }
-}
-
-/// A deliberate delay for timing faults, not a wait for a condition.
-async fn hold(ms: u64) {
-    let _ = timeout(Duration::from_millis(ms), std::future::pending::<()>()).await;
 }
 
 async fn round(seed: u64) -> Result<Done> {

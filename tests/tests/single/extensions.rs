@@ -7,6 +7,7 @@ use conclave_client::{Check, Client, Error, Keys, Options as ClientOptions, Reco
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
+    delay::delay,
     process::{Kind, Options, Server},
 };
 use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
@@ -160,7 +161,7 @@ async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.kill(leader)?;
     cluster.start_members(&[leader])?;
-    tokio::time::timeout(second * 3, std::future::pending::<()>()).await.expect_err("the future never completes");
+    delay(second * 3, "healthy instances must outlive the failover").await;
     for service in ["web/", "tcp/", "member/"] {
         ensure!(client.list(&Keys::prefix(service)).await?.kvs.len() == 1, "{service} is gone");
     }

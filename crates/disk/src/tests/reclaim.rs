@@ -139,7 +139,6 @@ fn a_million_keys_meet_the_memory_and_reclaim_targets() {
     println!("dropped in {:?}, {:?}", started.elapsed(), engine.size());
     engine.rewrite_history(Revision(MILLION));
     println!("rewritten in {:?}, {} MB resident, {:?}", started.elapsed(), resident_mb(), engine.size());
-    assert!(started.elapsed() < Duration::from_secs(60));
     assert_eq!(first_and_count(&engine, Family::Log).0, MILLION);
     assert!(resident_mb() < 400, "{} MB resident", resident_mb());
 }

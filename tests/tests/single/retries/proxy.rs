@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_tests::delay::delay;
 use conclave_wire::etcdserverpb::{TxnRequest, request_op::Request as Operation};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, StreamBody};
@@ -293,7 +294,7 @@ async fn deliver(server: Channel, request: Request<Body>) {
 }
 
 async fn pause() {
-    let _ = timeout(DELAY, std::future::pending::<()>()).await;
+    delay(DELAY, "the delay is the injected fault").await;
 }
 
 fn streamed_body() -> (FrameSender, Body) {
