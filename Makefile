@@ -7,7 +7,7 @@ help:
 	@sed -n 's/^\([a-z]*\):.*## /  make \1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-14s %s\n", $$1, $$2 }'
 
 setup: ## Install the build and test tools, and prepare RocksDB for plain Cargo and editors
-	@bash -ec '. scripts/env.sh; . scripts/env-oracle.sh; scripts/setup.sh chaos'
+	@bash -ec '. scripts/env.sh; scripts/test-tools.sh'
 
 run: ## Build and start one member on 127.0.0.1:2379, with data in ./data
 	@scripts/run.sh

@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
+. scripts/env-oracle.sh
 scripts/setup.sh chaos
 # Without a number of kills: three minutes.
 [ -n "${KILLS:-}" ] && set -- --kills "$KILLS" "$@" || set -- --seconds $((${MINUTES:-3} * 60)) "$@"

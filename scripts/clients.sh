@@ -3,10 +3,12 @@
 #
 #   scripts/clients.sh generate                regenerate their code from proto/proto/conclave/v1
 #   scripts/clients.sh build DIR [COMMIT]      install both packages, their examples and their tests into DIR
+#   scripts/clients.sh current                 the same for the checkout, once, in the cache; prints the directory
 #   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the guide's examples and those of the last release
 #   scripts/clients.sh java DIR                generate Java stubs and compile them into DIR, beside jetcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/find-only.sh
 
 # Generated Python needs a protobuf at least as new as its generator, so this is the oldest supported version.
 generator=grpcio-tools==1.71.2
@@ -55,6 +57,20 @@ case ${1:-} in
     "$go" -C "$out/source/go" test -trimpath -vet=off -c -o "$out/go-tests"
     pip_install --no-compile --no-warn-conflicts --upgrade --target "$out/python" "$out/source/python"
     ;;
+  current)
+    digest=$({
+      python3 --version
+      find scripts/clients.sh clients \( -name __pycache__ -o -name '.*' \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort
+    } | sha256sum | cut -c1-16)
+    out=$(dirname "$tools")/client-packages-$digest
+    if ! [ -e "$out/complete" ]; then
+      before_installing "the build of the Go and Python packages"
+      mkdir -p "$out"
+      flock "$out" scripts/clients.sh build "$out" >&2
+      touch "$out/complete"
+    fi
+    echo "$out"
+    ;;
   examples)
     out=$(realpath "${2:?examples needs a directory}")
     endpoint=${3:?examples needs the address of a member}
@@ -99,7 +115,7 @@ case ${1:-} in
     javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
     ;;
   *)
-    sed -n '2,7s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,8s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

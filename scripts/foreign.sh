@@ -14,6 +14,7 @@
 # Where something that it needs is not to be had, it prints what, and ends with code 69.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/find-only.sh
 
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 say() { echo "foreign: $*" >&2; }
@@ -128,6 +129,7 @@ sources=$(find scripts/foreign.sh ${folder:+"$folder"} \( -name node_modules -o 
 name=$(xargs cat <<<"$sources" | sha256sum | cut -c1-16)
 out=$cache/foreign-$client-$name
 if ! [ -x "$out/run" ]; then
+  before_installing "the client $client"
   mkdir -p "$cache"
   work=$(mktemp -d "$cache/foreign-build.XXXXXX")
   trap 'rm -rf "$work"' EXIT

@@ -3,6 +3,7 @@
 # into a user cache, and prints the folder. The folder is named by what went into it; deleting it is always safe.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/find-only.sh
 
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 say() { echo "peers: $*" >&2; }
@@ -15,6 +16,7 @@ if [ -x "$out/etcd" ] && [ -x "$out/visit" ]; then
   exit 0
 fi
 
+before_installing etcd
 mkdir -p "$cache"
 work=$(mktemp -d "$cache/peers-build.XXXXXX")
 trap 'rm -rf "$work"' EXIT

@@ -3,6 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
+. scripts/env-oracle.sh
 scripts/setup.sh chaos
 set -- ${SITUATION:+--situation "$SITUATION"} ${SCENARIO:+--scenario "$SCENARIO"} "$@"
 cargo run --quiet --locked --bin situations -- "$@"

@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
-scripts/setup.sh chaos
+scripts/test-tools.sh
 # Tests start the real binary: built first, so that no test's time holds its build.
 cargo build --locked --workspace --bin conclave --bin conclavectl
 programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")

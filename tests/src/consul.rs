@@ -3,9 +3,8 @@
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
-    path::Path,
-    process::{Command, Output},
-    sync::LazyLock,
+    path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -14,7 +13,7 @@ use serde_json::Value;
 
 use crate::{
     drop_in::{Started, retry_until_ok},
-    process::{free_ports, root},
+    process::{free_ports, installed},
 };
 
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -191,14 +190,10 @@ pub fn address_query(service: &str) -> Vec<u8> {
     [HEADER, &[service.len() as u8], service.as_bytes(), b"\x07service\x08conclave\0\0\x01\0\x01"].concat()
 }
 
-/// Installs `dig` if it is missing, and returns its path.
+/// Returns the path of `dig`.
 ///
 /// # Errors
-/// Fails if it cannot be installed.
-pub fn dig_program() -> Result<&'static str> {
-    static SETUP: LazyLock<io::Result<Output>> =
-        LazyLock::new(|| Command::new(root().join("scripts/setup.sh")).arg("dig").output());
-    let output = SETUP.as_ref()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(str::from_utf8(&output.stdout)?.trim())
+/// Fails if it is not installed.
+pub fn dig_program() -> Result<PathBuf> {
+    installed("scripts/setup.sh", &["dig"])
 }

@@ -445,13 +445,13 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is inside the workspace root")
 }
 
-/// Returns the directory of `etcd`, `etcdctl` and `etcdutl`, built once into the user's cache.
+/// Returns the directory of `etcd`, `etcdctl` and `etcdutl`.
 ///
 /// # Errors
-/// Fails if the build fails. Tests must not pass without their oracle.
+/// Fails if they are not installed. Tests must not pass without their oracle.
 pub fn peers() -> Result<PathBuf> {
     static PEERS: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let built = PEERS.get_or_init(|| script("scripts/peers.sh", &[]).map_err(|e| format!("{e:#}")));
+    let built = PEERS.get_or_init(|| installed("scripts/peers.sh", &[]).map_err(|e| format!("{e:#}")));
     built.clone().map_err(anyhow::Error::msg)
 }
 
@@ -556,8 +556,20 @@ fn build(program: &str) -> Result<PathBuf> {
 /// # Errors
 /// Fails if the script does.
 pub fn script(path: &str, arguments: &[&str]) -> Result<PathBuf> {
-    let mut command = Command::new(root().join(path));
-    let output = command.args(arguments).stderr(Stdio::inherit()).output().with_context(|| path.to_owned())?;
+    printed_path(Command::new(root().join(path)).args(arguments), path)
+}
+
+/// Asks an installer for the path of what `make setup` has installed. Nothing is downloaded or built.
+///
+/// # Errors
+/// Fails if the program is missing or out of date.
+pub fn installed(installer: &str, arguments: &[&str]) -> Result<PathBuf> {
+    let mut command = Command::new(root().join(installer));
+    printed_path(command.args(arguments).env("CONCLAVE_FIND_ONLY", "1"), installer).context("run `make setup` first")
+}
+
+fn printed_path(command: &mut Command, path: &str) -> Result<PathBuf> {
+    let output = command.stderr(Stdio::inherit()).output().with_context(|| path.to_owned())?;
     if !output.status.success() {
         bail!("{path} failed ({})", output.status);
     }

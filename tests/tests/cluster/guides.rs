@@ -73,7 +73,11 @@ fn check_on_one_member(page: &str) -> Result<()> {
         page.replace("-p 8600", &format!("-p {}", ports.dns.port())).replace("127.0.0.1:8500", &ports.http.to_string());
     let mut transcript = Transcript::default();
     // DNS reads the member's copy of the registry, which a linearizable read brings up to date.
-    writeln!(transcript.script, "dig() {{ conclavectl service list >&2; {} +time=30 \"$@\"; }}", dig_program()?)?;
+    writeln!(
+        transcript.script,
+        "dig() {{ conclavectl service list >&2; {} +time=30 \"$@\"; }}",
+        dig_program()?.display()
+    )?;
     writeln!(transcript.script, "export ETCDCTL_ENDPOINTS={}", server.url())?;
     transcript.add_blocks(&page)?;
     transcript.check()

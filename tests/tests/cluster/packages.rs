@@ -12,7 +12,7 @@ use conclave_client::Options;
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl, root, wait_for_end},
+    process::{Kind, conclavectl, installed, root, wait_for_end},
     release::Release,
 };
 
@@ -30,10 +30,10 @@ impl Packages {
         script("build", dir, commit).map(|()| Self(dir.to_owned()))
     }
 
-    /// Installs the checkout's packages once for all tests.
+    /// Returns the build of the checkout's packages.
     pub(crate) fn current() -> Result<&'static Self> {
         static CURRENT: LazyLock<Result<Packages>> =
-            LazyLock::new(|| Packages::install(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages"), None));
+            LazyLock::new(|| installed("scripts/clients.sh", &["current"]).map(Packages));
         CURRENT.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 

@@ -16,7 +16,7 @@ use conclave_client::{
 };
 use conclave_tests::{
     cluster::{Cluster, eventually},
-    process::{Kind, free_ports, script},
+    process::{Kind, free_ports, installed},
     raw_codec::RawCodec,
 };
 use serde_json::json;
@@ -35,7 +35,7 @@ impl Grpcio {
         let servers: Vec<_> = servers.iter().map(ToString::to_string).collect();
         let server =
             json!({ "server_uri": format!("ipv4:{}", servers.join(",")), "channel_creds": [{ "type": "insecure" }] });
-        let mut command = Command::new(script("scripts/foreign.sh", &["xds"])?);
+        let mut command = Command::new(installed("scripts/foreign.sh", &["xds"])?);
         command
             .env("GRPC_XDS_BOOTSTRAP_CONFIG", json!({ "xds_servers": [server], "node": { "id": "test" } }).to_string());
         command.env_remove("grpc_proxy").env_remove("https_proxy").env_remove("http_proxy");

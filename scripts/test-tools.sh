@@ -1,0 +1,10 @@
+#!/usr/bin/env bash
+# Installs what the tests of `make test` run. They only look these programs up, and fail if one is missing.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+scripts/setup.sh chaos
+scripts/setup.sh dig >/dev/null
+scripts/peers.sh >/dev/null
+scripts/foreign.sh xds >/dev/null
+scripts/clients.sh current >/dev/null
