@@ -31,7 +31,7 @@ pub(super) struct Extent {
     /// The chain checksum before the first record.
     pub(super) chain: u32,
     /// Log bytes before this extent, counted across segments since start-up.
-    at: u64,
+    bytes_before: u64,
 }
 
 /// An entries record and its location.
@@ -49,7 +49,7 @@ pub(super) struct LocatedRecord {
 
 /// An extent that can be read without holding the lock.
 #[derive(Debug)]
-pub(super) struct Found<F> {
+pub(super) struct LocatedExtent<F> {
     pub(super) extent: Extent,
     pub(super) file: Arc<SegmentFile<F>>,
     /// The index after this extent's last live entry.
@@ -122,6 +122,7 @@ impl<F> Index<F> {
         if record.first > self.last.next() {
             return Err(OutOfOrder);
         }
+
         let replaces = record.first <= self.last;
         if record.first <= self.base.0 {
             // The preceding entry was truncated with an older segment. Only its term survives, in this record.
@@ -135,6 +136,7 @@ impl<F> Index<F> {
         if record.prev_term != self.last_term() || record.terms.iter().any(|(term, _)| *term < self.last_term()) {
             return Err(OutOfOrder);
         }
+
         self.add_record(record, replaces);
         for (term, count) in &record.terms {
             if *term != self.last_term() || self.terms.is_empty() {
@@ -167,27 +169,27 @@ impl<F> Index<F> {
                 offset: record.offset,
                 bytes: record.bytes,
                 chain: record.chain,
-                at: self.written,
+                bytes_before: self.written,
             }),
         }
         self.written += u64::from(record.bytes);
     }
 
-    pub(super) fn find(&self, index: LogIndex) -> Option<Found<F>> {
+    pub(super) fn find(&self, index: LogIndex) -> Option<LocatedExtent<F>> {
         if index <= self.base.0 || index > self.last {
             return None;
         }
         let after = self.extents.partition_point(|extent| extent.first <= index);
         let extent = self.extents[after - 1];
         let end = self.extents.get(after).map_or(self.last.next(), |next| next.first);
-        Some(Found { extent, file: Arc::clone(&self.files[&extent.generation]), end })
+        Some(LocatedExtent { extent, file: Arc::clone(&self.files[&extent.generation]), end })
     }
 
     /// Bytes of log written since the record that holds `index`.
     pub(super) fn bytes_from(&self, index: LogIndex) -> u64 {
         let after = self.extents.partition_point(|extent| extent.first <= index);
         let extent = if after == 0 { self.extents.first() } else { self.extents.get(after - 1) };
-        extent.filter(|_| index <= self.last).map_or(0, |extent| self.written - extent.at)
+        extent.filter(|_| index <= self.last).map_or(0, |extent| self.written - extent.bytes_before)
     }
 
     /// Returns the oldest generation needed for entries from `index` on. Segments are dropped whole, oldest first, and
@@ -206,12 +208,14 @@ impl<F> Index<F> {
     pub(super) fn drop_before(&mut self, generation: u64) -> Vec<Arc<SegmentFile<F>>> {
         let kept = self.files.split_off(&generation);
         let dropped = std::mem::replace(&mut self.files, kept);
-        let gone = self.extents.partition_point(|extent| extent.generation < generation);
-        if gone > 0 {
-            let first = self.extents.get(gone).map_or(self.last.next(), |extent| extent.first);
+
+        // The log now starts with the first remaining extent.
+        let dropped_extents = self.extents.partition_point(|extent| extent.generation < generation);
+        if dropped_extents > 0 {
+            let first = self.extents.get(dropped_extents).map_or(self.last.next(), |extent| extent.first);
             let base = LogIndex(first.0 - 1);
             self.base = (base, self.term(base).expect("the position precedes an existing entry"));
-            self.extents.drain(..gone);
+            self.extents.drain(..dropped_extents);
             let run = self.terms.partition_point(|(start, _)| *start <= first);
             if first > self.last {
                 self.terms.clear();

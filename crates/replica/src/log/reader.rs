@@ -14,7 +14,7 @@ use conclave_storage::{
 use super::{
     entry::{EntryKind, LogEntry},
     failure::{Damage, LogFailed, ReadError},
-    index::{Found, Index},
+    index::{Index, LocatedExtent},
     record::{self, Parsed},
     segment,
 };
@@ -90,13 +90,13 @@ impl<I: LogIo> LogReader<I> {
         let mut bytes = 0;
         let mut next = from;
         while next < to {
-            let found = self.find(next, to)?;
-            let Some(records) = self.load(&found)? else {
+            let located = self.find(next, to)?;
+            let Some(records) = self.load(&located)? else {
                 // Truncated or replaced during the read. Repeat the lookup to find out which.
                 continue;
             };
             for entry in records {
-                if entry.index < next || entry.index >= found.end || entry.index >= to {
+                if entry.index < next || entry.index >= located.end || entry.index >= to {
                     continue;
                 }
                 bytes += entry.data.len() as u64;
@@ -112,7 +112,7 @@ impl<I: LogIo> LogReader<I> {
         Ok(out)
     }
 
-    fn find(&self, next: LogIndex, to: LogIndex) -> Result<Found<I::File>, ReadError> {
+    fn find(&self, next: LogIndex, to: LogIndex) -> Result<LocatedExtent<I::File>, ReadError> {
         let index = self.shared.index();
         if next < index.first() {
             return Err(ReadError::Truncated);
@@ -125,27 +125,33 @@ impl<I: LogIo> LogReader<I> {
 
     /// Reads an extent and verifies it, since corruption can occur after start-up. Returns `None` if the file has been
     /// removed or reused.
-    fn load(&self, found: &Found<I::File>) -> Result<Option<Vec<LogEntry>>, ReadError> {
-        let extent = &found.extent;
+    fn load(&self, located: &LocatedExtent<I::File>) -> Result<Option<Vec<LogEntry>>, ReadError> {
+        let extent = &located.extent;
         let mut buf = vec![0; extent.bytes as usize];
-        if let Err(source) = self.shared.io.read_at(&found.file.file, extent.offset, &mut buf) {
+        if let Err(source) = self.shared.io.read_at(&located.file.file, extent.offset, &mut buf) {
             // A file being deleted shrinks even for readers that have it open.
-            return self.unless_truncated(found, |_| LogFailed::new("read", &found.file.name, source).into());
+            return self.unless_truncated(located, |_| LogFailed::new("read", &located.file.name, source).into());
         }
+
         let buf = Bytes::from(buf);
-        let (mut entries, mut at, mut chain) = (Vec::new(), 0, extent.chain);
-        while at < buf.len() {
-            let rest = &buf[at..];
+        let mut entries = Vec::new();
+        let mut offset = 0;
+        let mut chain = extent.chain;
+        while offset < buf.len() {
+            let rest = &buf[offset..];
             let Parsed::Record(record) = record::parse(rest, segment::tag(extent.generation), rest.len(), chain) else {
                 let corrupt = |index: &Index<_>| ReadError::Corrupt(Box::new(index.corruption(extent, Damage::Record)));
-                return self.unless_truncated(found, corrupt);
+                return self.unless_truncated(located, corrupt);
             };
-            entries.extend(record.entries(&buf, at));
+            entries.extend(record.entries(&buf, offset));
             chain = record.chain;
-            at += record.len;
+            offset += record.len;
         }
+
+        // An entry that an administrator marked as skipped reads as an empty one.
         for entry in entries.iter_mut().filter(|entry| self.shared.skipped.contains(&(entry.index, entry.term))) {
-            (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
+            entry.kind = EntryKind::Normal;
+            entry.data = Bytes::new();
         }
         Ok(Some(entries))
     }
@@ -153,12 +159,14 @@ impl<I: LogIo> LogReader<I> {
     /// Returns the error only if the extent is still part of the log.
     fn unless_truncated(
         &self,
-        found: &Found<I::File>,
+        located: &LocatedExtent<I::File>,
         error: impl FnOnce(&Index<I::File>) -> ReadError,
     ) -> Result<Option<Vec<LogEntry>>, ReadError> {
         let index = self.shared.index();
-        let now = index.find(found.extent.first).map(|now| now.extent);
-        if now.is_some_and(|now| now.generation == found.extent.generation && now.offset == found.extent.offset) {
+        let current = index.find(located.extent.first).map(|current| current.extent);
+        if current.is_some_and(|current| {
+            current.generation == located.extent.generation && current.offset == located.extent.offset
+        }) {
             return Err(error(&index));
         }
         Ok(None)
@@ -182,10 +190,10 @@ mod tests {
         let batch = LogBatch { hard_state, entries: vec![entry], ..LogBatch::default() };
         assert_eq!(store.persist(&batch).expect("written").last_index(), LogIndex(1));
         let reader = store.reader();
-        let found = reader.find(LogIndex(1), LogIndex(2)).expect("it is there");
-        found.file.file.set_len(0).expect("shorter");
-        assert!(matches!(reader.load(&found), Err(ReadError::Failed(_))));
+        let located = reader.find(LogIndex(1), LogIndex(2)).expect("it is there");
+        located.file.file.set_len(0).expect("shorter");
+        assert!(matches!(reader.load(&located), Err(ReadError::Failed(_))));
         store.reset(LogIndex(5), Term(1)).expect("the log was restarted");
-        assert!(matches!(reader.load(&found), Ok(None)));
+        assert!(matches!(reader.load(&located), Ok(None)));
     }
 }

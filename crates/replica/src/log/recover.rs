@@ -48,7 +48,8 @@ pub(super) struct ValidatedLog<I: LogIo> {
     pub(super) skipped: Vec<(LogIndex, Term)>,
 }
 
-pub(super) struct Found<F> {
+/// An open segment file, with its header if that is valid.
+pub(super) struct InspectedSegment<F> {
     file: Arc<SegmentFile<F>>,
     pub(super) header: Option<Header>,
 }
@@ -69,6 +70,7 @@ pub(super) fn create<I: LogIo>(io: &Arc<I>, log_id: u64, size: u64) -> Result<()
     for name in names.iter().filter(|name| segment::slot_of(name).is_some() || *name == hard_state::NEW_FILE) {
         io.unlink(name).map_err(|source| LogFailed::new("remove", name, source))?;
     }
+
     let header = Header {
         log_id,
         generation: 1,
@@ -84,6 +86,7 @@ pub(super) fn create<I: LogIo>(io: &Arc<I>, log_id: u64, size: u64) -> Result<()
     let file = Spares::new(Arc::clone(io), size, slot).take()?;
     io.write_at(&file.file, 0, &header.head()).map_err(|source| LogFailed::new("write", &file.name, source))?;
     io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
+
     let slot = Slot {
         log_id,
         counter: 1,
@@ -100,14 +103,14 @@ pub(super) fn list<I: LogIo>(io: &Arc<I>) -> Result<Vec<String>, LogFailed> {
 }
 
 fn holds_records<I: LogIo>(io: &Arc<I>, name: &str) -> Result<bool, OpenError> {
-    let found = inspect_segment(io, name)?;
-    let Some(header) = found.header else { return Ok(false) };
-    let mut first = 0;
-    scan(io.as_ref(), &found.file, &header, header.size, |_, _, _| first += 1)?;
-    Ok(first > 0)
+    let inspected = inspect_segment(io, name)?;
+    let Some(header) = inspected.header else { return Ok(false) };
+    let mut records = 0;
+    scan(io.as_ref(), &inspected.file, &header, header.size, |_, _, _| records += 1)?;
+    Ok(records > 0)
 }
 
-pub(super) fn inspect_segment<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Found<I::File>, OpenError> {
+pub(super) fn inspect_segment<I: LogIo>(io: &Arc<I>, name: &str) -> Result<InspectedSegment<I::File>, OpenError> {
     let file = io.open(name).map_err(|source| LogFailed::new("open", name, source))?;
     let len = io.len(&file).map_err(|source| LogFailed::new("measure", name, source))?;
     let mut header = None;
@@ -124,22 +127,26 @@ pub(super) fn inspect_segment<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Found
             HeaderRead::Header(_) | HeaderRead::None => {}
         }
     }
-    Ok(Found { file: Arc::new(SegmentFile { file, name: name.to_owned() }), header })
+    Ok(InspectedSegment { file: Arc::new(SegmentFile { file, name: name.to_owned() }), header })
 }
 
+/// Reads the whole log and builds its index, without changing any file.
 pub(super) fn validate<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<ValidatedLog<I>, OpenError> {
     let hard = HardStateFile::open(Arc::clone(io), log_id)?;
+
+    // Sort the files into the segments that the HardState file names, and free ones.
     let mut segments = BTreeMap::new();
     let mut free = Vec::new();
-    let (mut next_slot, mut next_generation) = (0, hard.now().active_generation + 1);
+    let mut next_slot = 0;
+    let mut next_generation = hard.now().active_generation + 1;
     let mut skipped = Vec::new();
     for name in list(io)? {
         skipped.extend(skip::marked_by(&name));
         let Some(slot) = segment::slot_of(&name) else { continue };
         next_slot = next_slot.max(slot + 1);
-        let found = inspect_segment(io, &name)?;
-        let Some(header) = found.header else {
-            free.push(found.file);
+        let inspected = inspect_segment(io, &name)?;
+        let Some(header) = inspected.header else {
+            free.push(inspected.file);
             continue;
         };
         if header.log_id != log_id {
@@ -148,22 +155,24 @@ pub(super) fn validate<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<ValidatedLo
         next_generation = next_generation.max(header.generation + 1);
         let in_use = (hard.now().first_generation..=hard.now().active_generation).contains(&header.generation);
         if !in_use {
-            free.push(found.file);
-        } else if segments.insert(header.generation, (header, found.file)).is_some() {
+            free.push(inspected.file);
+        } else if segments.insert(header.generation, (header, inspected.file)).is_some() {
             return Err(OpenError::Foreign { file: name });
         }
     }
-    let chosen = order_segments(hard.now(), &mut segments)?;
+    let ordered = order_segments(hard.now(), &mut segments)?;
     free.extend(segments.into_values().map(|(_, file)| file));
-    let first = chosen.first().expect("the active segment at least").0;
-    let mut reading = IndexBuilder { io, index: Index::new((first.prev_index, first.prev_term)), commit: LogIndex(0) };
-    for pair in chosen.windows(2) {
-        reading.closed(&pair[0].0, &pair[0].1, &pair[1].0)?;
+
+    let first = ordered.first().expect("the active segment at least").0;
+    let mut builder = IndexBuilder { io, index: Index::new((first.prev_index, first.prev_term)), commit: LogIndex(0) };
+    for pair in ordered.windows(2) {
+        builder.read_closed(&pair[0].0, &pair[0].1, &pair[1].0)?;
     }
-    let (active, file) = chosen.last().expect("the active segment at least");
-    let (end, chain, watermark, torn) = reading.open_end(active, file)?;
-    let commit = reading.commit.max(watermark.commit).max(hard.now().hard_state.commit);
-    let IndexBuilder { index, .. } = reading;
+    let (active, file) = ordered.last().expect("the active segment at least");
+    let (end, chain, watermark, torn) = builder.read_active(active, file)?;
+
+    let commit = builder.commit.max(watermark.commit).max(hard.now().hard_state.commit);
+    let IndexBuilder { index, .. } = builder;
     Ok(ValidatedLog {
         hard,
         index,
@@ -185,11 +194,11 @@ type Segment<F> = (Header, Arc<SegmentFile<F>>);
 
 /// The segments of the log, oldest first, by the links from each to the one before it.
 fn order_segments<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> Result<Vec<Segment<F>>, OpenError> {
-    let mut chosen = Vec::new();
+    let mut ordered = Vec::new();
     let mut wanted = slot.active_generation;
     loop {
         let Some((header, file)) = segments.remove(&wanted) else {
-            let known = chosen.last().map(|(header, _): &(Header, _)| header.prev_index);
+            let known = ordered.last().map(|(header, _): &(Header, _)| header.prev_index);
             return Err(OpenError::Corrupt(Box::new(Corruption {
                 file: format!("segment number {wanted}"),
                 offset: 0,
@@ -198,14 +207,14 @@ fn order_segments<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> R
                 durable_to: known.unwrap_or(slot.hard_state.commit),
             })));
         };
-        chosen.push((header, file));
+        ordered.push((header, file));
         if wanted == slot.first_generation {
             break;
         }
         wanted = header.prev_generation;
     }
-    chosen.reverse();
-    Ok(chosen)
+    ordered.reverse();
+    Ok(ordered)
 }
 
 /// Builds the index while the segments are read in order.
@@ -217,8 +226,13 @@ struct IndexBuilder<'a, I: LogIo> {
 
 impl<I: LogIo> IndexBuilder<'_, I> {
     /// Reads a closed segment. It was synced before the next header recorded its end.
-    fn closed(&mut self, header: &Header, file: &Arc<SegmentFile<I::File>>, next: &Header) -> Result<(), OpenError> {
-        let (end, chain, _) = self.read(header, file, next.prev_end, None)?;
+    fn read_closed(
+        &mut self,
+        header: &Header,
+        file: &Arc<SegmentFile<I::File>>,
+        next: &Header,
+    ) -> Result<(), OpenError> {
+        let Scanned { end, chain, .. } = self.read(header, file, next.prev_end, None)?;
         let damage = if end != next.prev_end || chain != next.prev_chain {
             Damage::Record
         } else if next.prev_index != self.index.last() || next.prev_term != self.index.last_term() {
@@ -230,7 +244,7 @@ impl<I: LogIo> IndexBuilder<'_, I> {
     }
 
     /// Reads the active segment. Data up to its watermark must be intact, and anything may follow.
-    fn open_end(
+    fn read_active(
         &mut self,
         header: &Header,
         file: &Arc<SegmentFile<I::File>>,
@@ -240,44 +254,45 @@ impl<I: LogIo> IndexBuilder<'_, I> {
         let Some(watermark) = header.read_marks(&head) else {
             return Err(self.corruption(file, 0, Damage::Marks, header.prev_index));
         };
-        let (end, chain, torn) = self.read(header, file, header.size, Some(&watermark))?;
+        let Scanned { end, chain, torn } = self.read(header, file, header.size, Some(&watermark))?;
         let torn = torn.then(|| TornTail { file: file.name.clone(), offset: end });
         Ok((end, chain, watermark, torn))
     }
 
-    /// Reads a segment up to its first invalid record. Returns that offset, the chain there, and whether the record is
-    /// torn.
+    /// Indexes a segment up to its first invalid record, which must not precede `watermark`.
     fn read(
         &mut self,
         header: &Header,
         file: &Arc<SegmentFile<I::File>>,
         limit: u64,
         watermark: Option<&SyncWatermark>,
-    ) -> Result<(u64, u32, bool), OpenError> {
+    ) -> Result<Scanned, OpenError> {
         self.index.add_file(header.generation, Arc::clone(file));
-        let mut at_mark =
+        let mut reached_watermark =
             watermark.is_none_or(|watermark| watermark.end == RECORDS && watermark.chain == header.seed());
         let mut out_of_order = None;
-        let (index, commit) = (&mut self.index, &mut self.commit);
+        let index = &mut self.index;
+        let commit = &mut self.commit;
         let scanned = scan(self.io.as_ref(), file, header, limit, |offset, before, record| {
             *commit = (*commit).max(record.meta.commit);
-            at_mark |= watermark.is_some_and(|watermark| {
+            reached_watermark |= watermark.is_some_and(|watermark| {
                 watermark.end == offset + record.len as u64 && watermark.chain == record.chain
             });
-            let Some(placed) = placed(header.generation, offset, before, record) else { return };
-            if out_of_order.is_none() && index.append(&placed).is_err() {
+            let Some(located) = locate(header.generation, offset, before, record) else { return };
+            if out_of_order.is_none() && index.append(&located).is_err() {
                 out_of_order = Some(offset);
             }
         })?;
+
         let durable_to = watermark.map_or(self.index.last(), |watermark| watermark.last);
         if let Some(offset) = out_of_order {
             return Err(self.corruption(file, offset, Damage::Order, durable_to));
         }
         let trusted = mutants::is(if scanned.torn { Mutant::CutAtRot } else { Mutant::TrustShortLog });
-        if !at_mark && !trusted {
+        if !reached_watermark && !trusted {
             return Err(self.corruption(file, scanned.end, Damage::Record, durable_to));
         }
-        Ok((scanned.end, scanned.chain, scanned.torn))
+        Ok(scanned)
     }
 
     fn corruption(
@@ -292,7 +307,7 @@ impl<I: LogIo> IndexBuilder<'_, I> {
     }
 }
 
-fn placed(generation: u64, offset: u64, chain: u32, record: &Record<'_>) -> Option<LocatedRecord> {
+fn locate(generation: u64, offset: u64, chain: u32, record: &Record<'_>) -> Option<LocatedRecord> {
     matches!(record.content, Content::Entries { .. }).then(|| LocatedRecord {
         generation,
         offset,
@@ -316,6 +331,7 @@ pub(super) fn runs(terms: impl Iterator<Item = Term>) -> Vec<(Term, u64)> {
     runs
 }
 
+/// Where a segment's valid records end, and the chain checksum there.
 struct Scanned {
     end: u64,
     chain: u32,
@@ -331,17 +347,21 @@ fn scan<I: LogIo>(
     limit: u64,
     mut visit: impl FnMut(u64, u32, &Record<'_>),
 ) -> Result<Scanned, LogFailed> {
-    let (mut offset, mut chain) = (RECORDS, header.seed());
-    let (mut window, mut window_at, mut wanted) = (Vec::new(), offset, record::HEADER as u64);
+    let mut offset = RECORDS;
+    let mut chain = header.seed();
+    let mut window = Vec::new();
+    let mut window_start = offset;
+    let mut wanted = record::HEADER as u64;
     // Terminates because each iteration advances `offset`, enlarges the window to fit the current record, or returns.
     loop {
         let capacity = limit.saturating_sub(offset);
-        if window_at + (window.len() as u64) < offset + wanted.min(capacity) {
+        if window_start + (window.len() as u64) < offset + wanted.min(capacity) {
             window.resize(usize::try_from(WINDOW.max(wanted).min(capacity)).expect("fits memory"), 0);
-            window_at = offset;
+            window_start = offset;
             io.read_at(&file.file, offset, &mut window).map_err(|source| LogFailed::new("read", &file.name, source))?;
         }
-        let buf = &window[usize::try_from(offset - window_at).expect("within the window")..];
+
+        let buf = &window[usize::try_from(offset - window_start).expect("within the window")..];
         match record::parse(buf, header.tag(), usize::try_from(capacity).expect("fits memory"), chain) {
             Parsed::Record(record) => {
                 visit(offset, chain, &record);

@@ -17,7 +17,7 @@ const MAX_BATCH_DELAY_MS: u64 = 3;
 #[derive(Default)]
 pub(crate) struct ProposalBatcher {
     /// Forwarded proposals. Local ones are parked with those waiting for a leader.
-    theirs: Vec<Message>,
+    forwarded: Vec<Message>,
     /// When the last step went to the log thread, and the last entry that such a step had.
     submitted_ms: u64,
     submitted: LogIndex,
@@ -39,27 +39,27 @@ impl ProposalBatcher {
     }
 
     /// Adds forwarded proposals.
-    pub(crate) fn add(&mut self, theirs: Vec<Message>) {
-        self.theirs.extend(theirs);
+    pub(crate) fn add(&mut self, forwarded: Vec<Message>) {
+        self.forwarded.extend(forwarded);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.theirs.is_empty()
+        self.forwarded.is_empty()
     }
 
     /// Returns the time to wait until, or `None` to propose now.
-    pub(crate) fn until_ms(&self, now_ms: u64, at: &Progress) -> Option<u64> {
-        let busy = if at.leading { self.submitted > at.applied } else { at.syncing };
+    pub(crate) fn until_ms(&self, now_ms: u64, progress: &Progress) -> Option<u64> {
+        let busy = if progress.leading { self.submitted > progress.applied } else { progress.syncing };
         let until_ms = self.submitted_ms + MAX_BATCH_DELAY_MS;
         // Add one byte each, so that empty messages and entries are bounded too.
         let size = |message: &Message| 1 + message.entries.iter().map(|entry| entry.data.len() + 1).sum::<usize>();
-        let fits = self.theirs.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
+        let fits = self.forwarded.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
         (busy && fits && now_ms < until_ms).then_some(until_ms)
     }
 
     /// Takes the delayed proposals.
     pub(crate) fn take(&mut self) -> Vec<Message> {
-        std::mem::take(&mut self.theirs)
+        std::mem::take(&mut self.forwarded)
     }
 }
 
@@ -100,8 +100,8 @@ mod tests {
         let mut batcher = ProposalBatcher::default();
         batcher.submitted(100, Some(LogIndex(7)));
         for syncing in [false, true] {
-            let at = Progress { leading: false, syncing, applied: LogIndex(6) };
-            assert_eq!(batcher.until_ms(101, &at), syncing.then_some(103));
+            let progress = Progress { leading: false, syncing, applied: LogIndex(6) };
+            assert_eq!(batcher.until_ms(101, &progress), syncing.then_some(103));
         }
     }
 

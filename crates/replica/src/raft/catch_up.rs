@@ -18,24 +18,24 @@ pub enum SnapshotDecision {
 
 /// Install progress of the last snapshot that Raft accepted.
 #[derive(Debug, Default)]
-pub(crate) enum Accepted {
+pub(crate) enum SnapshotInstall {
     #[default]
     None,
-    /// Step `number`, which restarts the log, is not yet durable.
-    Pending { number: u64, snapshot: SnapshotMeta },
+    /// Step `step`, which restarts the log, is not yet durable.
+    Pending { step: u64, snapshot: SnapshotMeta },
     /// The log now starts after the snapshot. The apply thread must be notified.
     Durable { snapshot: SnapshotMeta },
     /// The apply thread is installing it, or has finished.
     Installing { up_to: LogIndex },
 }
 
-impl Accepted {
-    pub(crate) fn begin(&mut self, number: u64, snapshot: SnapshotMeta) {
+impl SnapshotInstall {
+    pub(crate) fn begin(&mut self, step: u64, snapshot: SnapshotMeta) {
         assert!(
             !matches!(self, Self::Pending { .. } | Self::Durable { .. }),
             "only one snapshot is installed at a time"
         );
-        *self = Self::Pending { number, snapshot };
+        *self = Self::Pending { step, snapshot };
     }
 
     pub(crate) fn is_pending(&self) -> bool {
@@ -62,11 +62,12 @@ impl Accepted {
 
     /// Records that steps up to `durable` are durable. Returns the snapshot's index if its step just became durable.
     pub(crate) fn persisted(&mut self, durable: u64) -> Option<LogIndex> {
-        let Self::Pending { number, snapshot } = self else { return None };
-        if durable < *number {
+        let Self::Pending { step, snapshot } = self else { return None };
+        if durable < *step {
             return None;
         }
-        let (index, snapshot) = (snapshot.index, snapshot.clone());
+        let index = snapshot.index;
+        let snapshot = snapshot.clone();
         *self = Self::Durable { snapshot };
         Some(index)
     }

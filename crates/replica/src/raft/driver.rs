@@ -13,15 +13,17 @@
 //! 5. Pass [`Effects::install`] and then [`Effects::committed`] to the apply thread. Raft returns only locally
 //!    persisted entries, and a snapshot is installed only once the restarted log is durable.
 
+mod deferred_commits;
 mod disk_space;
+mod leases;
 mod membership;
 mod output;
 mod propose;
 mod recovery;
 mod replay;
 mod slow_disk;
+mod steps;
 mod transfer;
-mod withheld;
 
 use std::collections::VecDeque;
 
@@ -34,16 +36,16 @@ use conclave_storage::{
 };
 
 use self::{
-    disk_space::DiskSpace, output::TermSyncBarrier, recovery::RecoveryRequests, replay::ReplayTarget,
-    slow_disk::SlowDisk, transfer::Transfer, withheld::Withheld,
+    deferred_commits::DeferredCommits, disk_space::DiskSpace, output::TermSyncBarrier, recovery::RecoveryRequests,
+    replay::ReplayTarget, slow_disk::SlowDisk, steps::StepNumbers, transfer::Transfer,
 };
 use super::{
     batching::ProposalBatcher,
-    catch_up::{Accepted, Backlog, Followers, SnapshotDecision},
+    catch_up::{Backlog, Followers, SnapshotDecision, SnapshotInstall},
     conf_changes::Changes,
-    core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, RaftStatus},
+    core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, RaftStartError, RaftStatus},
     links::Links,
-    message::{Extension, LeaseQuery, LeaseQueryResponse, LeaseTime, Message, MessageKind},
+    message::{LeaseQuery, LeaseTime, Message, MessageKind},
     proposals::Proposals,
     reads::Reads,
     request::RequestToken,
@@ -159,7 +161,8 @@ pub enum Input {
 /// Messages that may be sent only once their batch is durable.
 #[derive(Debug, Default)]
 pub struct Held {
-    number: u64,
+    /// The step whose sync releases the messages.
+    step: u64,
     messages: Vec<Message>,
 }
 
@@ -170,13 +173,13 @@ impl Held {
     /// Panics if `persisted` is for an earlier batch, since the messages would acknowledge unsynced data.
     #[must_use]
     pub fn release(self, persisted: &Persisted) -> Vec<Message> {
-        assert!(self.messages.is_empty() || persisted.ready() >= self.number, "held messages wait for their own sync");
+        assert!(self.messages.is_empty() || persisted.ready() >= self.step, "held messages wait for their own sync");
         self.messages
     }
 
     /// Adds the messages of a later batch that shares this one's sync.
     pub fn merge(&mut self, later: Self) {
-        self.number = later.number;
+        self.step = later.step;
         self.messages.extend(later.messages);
     }
 
@@ -243,52 +246,57 @@ pub struct Effects {
 
 /// Drives one member's Raft instance.
 pub struct Driver<Io: LogIo> {
-    core: Core<Io>,
-    reads: Reads,
-    proposals: Proposals,
-    lease_queries: LeaseQueries,
-    links: Links,
     member: MemberId,
+    core: Core<Io>,
+    /// The status at the end of the last step.
     raft_status: RaftStatus,
-    /// The Raft status changed after the last step processed its reads.
-    changed_late: bool,
-    connected_since_ms: Option<u64>,
-    /// The last token issued for a lease query or recovery round.
-    last_query_token: u64,
+    /// The status changed after the last step had started its ReadIndex round, so Raft may have dropped that round.
+    must_retry_reads: bool,
     /// First index of the term in which this member leads.
     term_begins: LogIndex,
+
+    // Requests that wait for Raft or for a leader.
+    proposals: Proposals,
+    batcher: ProposalBatcher,
+    queued_changes: Changes,
+    reads: Reads,
+    lease_queries: LeaseQueries,
+    recoveries: RecoveryRequests,
+    /// The last token issued for a lease query or recovery round.
+    last_query_token: u64,
+
+    // Progress of the log.
+    steps: StepNumbers,
+    term_barrier: TermSyncBarrier,
+    /// A commit index that is not worth a sync of its own. It is written with the next batch.
+    lazy_hard_state: Option<HardState>,
+    deferred_appends: Backlog,
+
+    // Progress of apply.
+    deferred_commits: DeferredCommits,
     applied: LogIndex,
     /// The applied index last reported to Raft.
     reported_applied: LogIndex,
-    /// Membership changes waiting to be proposed. `reconfiguring` holds the committed ones being applied.
-    changes: Changes,
-    reconfiguring: VecDeque<LogIndex>,
-    deferred_commits: Withheld,
-    /// A commit index that is not worth a sync of its own; goes with the next batch.
-    lazy_hard_state: Option<HardState>,
-    accepted: Accepted,
-    backlog: Backlog,
-    followers: Followers,
-    recoveries: RecoveryRequests,
-    batcher: ProposalBatcher,
-    disk: SlowDisk,
-    space: DiskSpace,
-    transfer: Transfer,
-    /// Number of the last step sent to the log thread. `durable` is the last one synced, and `taken` the last one
-    /// overall.
-    submitted: u64,
-    durable: u64,
-    taken: u64,
-    term_barrier: TermSyncBarrier,
+    /// Committed membership changes whose outcome apply has yet to report.
+    applying_changes: VecDeque<LogIndex>,
+    snapshot_install: SnapshotInstall,
     /// `None` once it is reached.
     replay_target: Option<ReplayTarget>,
+
+    // Health of this member and its peers.
+    links: Links,
+    connected_since_ms: Option<u64>,
+    followers: Followers,
+    slow_disk: SlowDisk,
+    space: DiskSpace,
+    transfer: Transfer,
 }
 
 /// The local and forwarded proposals among a step's inputs.
 #[derive(Default)]
 struct StepProposals {
-    ours: Vec<Proposal>,
-    theirs: Vec<Message>,
+    local: Vec<Proposal>,
+    forwarded: Vec<Message>,
 }
 
 impl<Io: LogIo> Driver<Io> {
@@ -296,8 +304,8 @@ impl<Io: LogIo> Driver<Io> {
     ///
     /// # Errors
     /// Fails if Raft cannot start from the state on disk.
-    pub fn new(config: DriverConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, String> {
-        let ticks = |ms: u64| usize::try_from(ms.div_ceil(TICK_MS)).map_err(|_| format!("{ms} ms is too long"));
+    pub fn new(config: DriverConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, RaftStartError> {
+        let ticks = |ms: u64| usize::try_from(ms.div_ceil(TICK_MS)).map_err(|_| RaftStartError::IntervalTooLong(ms));
         let core_config = CoreConfig {
             member: config.member,
             heartbeat_ticks: ticks(config.heartbeat_ms)?,
@@ -307,12 +315,14 @@ impl<Io: LogIo> Driver<Io> {
             seed: config.seed,
         };
         let mut core = Core::new(core_config, start, reader)?;
-        let last = (core.last_index(), core.term_at(core.last_index()));
+
+        let last_entry = (core.last_index(), core.term_at(core.last_index()));
         if core.raft_status().sole {
             core.campaign();
         } else if config.elections.early && config.elections.pre_vote {
             core.shorten_first_election();
         }
+
         let DriverConfig { member, boot, proposal_timeout_ms: timeout_ms, election_ms, heartbeat_ms, .. } = config;
         Ok(Self {
             core,
@@ -322,29 +332,27 @@ impl<Io: LogIo> Driver<Io> {
             links: Links::new(election_ms, heartbeat_ms),
             member,
             raft_status: RaftStatus::default(),
-            changed_late: false,
+            must_retry_reads: false,
             connected_since_ms: None,
             last_query_token: 0,
             term_begins: LogIndex(0),
             applied: start.applied,
             reported_applied: start.applied,
-            changes: Changes::new(timeout_ms),
-            reconfiguring: VecDeque::new(),
-            deferred_commits: Withheld::default(),
+            queued_changes: Changes::new(timeout_ms),
+            applying_changes: VecDeque::new(),
+            deferred_commits: DeferredCommits::default(),
             lazy_hard_state: None,
-            accepted: Accepted::default(),
-            backlog: Backlog::default(),
+            snapshot_install: SnapshotInstall::default(),
+            deferred_appends: Backlog::default(),
             followers: Followers::default(),
             recoveries: RecoveryRequests::new(timeout_ms),
             batcher: ProposalBatcher::default(),
-            disk: SlowDisk::new(heartbeat_ms, election_ms),
+            slow_disk: SlowDisk::new(heartbeat_ms, election_ms),
             space: DiskSpace::new(election_ms),
             transfer: Transfer::new(heartbeat_ms, election_ms),
-            submitted: 0,
-            durable: 0,
-            taken: 0,
+            steps: StepNumbers::default(),
             term_barrier: TermSyncBarrier::default(),
-            replay_target: Some(ReplayTarget::new(last, election_ms)),
+            replay_target: Some(ReplayTarget::new(last_entry, election_ms)),
         })
     }
 
@@ -353,61 +361,48 @@ impl<Io: LogIo> Driver<Io> {
         let mut effects = Effects::default();
         let mut proposals = StepProposals::default();
         for input in inputs {
-            match input {
-                Input::Propose(batch) if proposals.ours.is_empty() => proposals.ours = batch,
-                Input::Propose(batch) => proposals.ours.extend(batch),
-                Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
-                    proposals.ours.extend(commands.into_iter().map(|data| Proposal::new(RequestToken(0), data)));
-                }
-                Input::Message(message) => self.message(now_ms, message, &mut proposals, &mut effects),
-                Input::SnapshotStaged(message) => effects.snapshot = self.staged(message),
-                other => self.step(now_ms, other, &mut effects),
-            }
+            self.handle_input(now_ms, input, &mut proposals, &mut effects);
         }
-        while !self.backlog.is_empty() && !self.is_behind() {
-            let Some(message) = self.backlog.pop() else { break };
-            // The leader may have changed while the message was deferred.
-            match self.core.admit(&message) {
-                Ok(()) if !self.accepted.is_pending() => self.core.step(message),
-                _ => {}
-            }
-        }
+        self.resume_deferred_appends();
+
+        // Submit requests after all inputs, so that they form one batch and go to the latest known leader.
         self.propose(now_ms, proposals, &mut effects);
-        self.change(now_ms, &mut effects);
+        self.propose_next_change(now_ms, &mut effects);
         self.send_lease_queries(now_ms, &mut effects);
-        let changed = self.record_status(&mut effects) | std::mem::take(&mut self.changed_late);
-        if let Some(context) = self.reads.begin(now_ms, changed, &mut effects.expired_reads) {
+        let status_changed = self.record_status(&mut effects);
+        let retry_reads = self.must_retry_reads || status_changed;
+        if let Some(context) = self.reads.begin(now_ms, retry_reads, &mut effects.expired_reads) {
             self.core.read_index(context);
         }
-        if let Some(ready) = self.core.take() {
+
+        // Sort Raft's output into work for the network, the log and apply.
+        if let Some(ready) = self.core.take_output() {
             self.handle_ready(now_ms, ready, &mut effects);
         }
-        effects.committed = self.deferred_commits.release(self.durable);
+        effects.committed = self.deferred_commits.release(self.steps.durable);
         let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
-        // `take` may have advanced the commit index, so refresh the published status.
-        self.changed_late = self.record_status(&mut effects);
+
+        // Taking the output may have advanced the commit index, so refresh the published status.
+        self.must_retry_reads = self.record_status(&mut effects);
         effects.too_slow = self.is_too_slow(now_ms) && self.transfer_leadership(now_ms);
         effects.replay = self.replay(now_ms);
-        effects.install = self.accepted.take_install();
+        effects.install = self.snapshot_install.take_install();
         effects.wants_snapshot = self.core.take_snapshot_requests();
         effects.fetch = self.core.take_fetches();
         effects.connected_since_ms = self.connected_since_ms;
-        effects.more = self.core.has_more() || self.changed_late || resubmit;
+        effects.more = self.core.has_more() || self.must_retry_reads || resubmit;
         effects
     }
 
-    fn step(&mut self, now_ms: u64, input: Input, effects: &mut Effects) {
+    /// Handles one input. Client proposals are only collected in `proposals`.
+    fn handle_input(&mut self, now_ms: u64, input: Input, proposals: &mut StepProposals, effects: &mut Effects) {
         match input {
-            Input::Tick => {
-                self.connected_since_ms = self.connected_since(now_ms);
-                self.supervise_transfer(now_ms);
-                // Until the log restarts after a snapshot, which takes one sync, Raft must not campaign: it would read
-                // discarded entries. raft-rs also panics if a sole voter campaigns with unsynced entries.
-                let unsynced = !self.raft_status.leading && self.raft_status.sole && self.durable < self.submitted;
-                if !self.accepted.is_pending() && !unsynced {
-                    self.handle_leader_exit(now_ms);
-                    self.core.tick();
-                }
+            Input::Tick => self.tick(now_ms),
+            Input::Message(message) => self.handle_message(now_ms, message, proposals, effects),
+            Input::Propose(batch) if proposals.local.is_empty() => proposals.local = batch,
+            Input::Propose(batch) => proposals.local.extend(batch),
+            Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
+                proposals.local.extend(commands.into_iter().map(|data| Proposal::new(RequestToken::NONE, data)));
             }
             Input::ProposeAsLeader(commands) => {
                 if self.core.raft_status().leading && !commands.is_empty() {
@@ -418,13 +413,13 @@ impl<Io: LogIo> Driver<Io> {
             Input::Read(tokens) => self.reads.add(now_ms, tokens),
             Input::LeaseQueries(queries) => self.lease_queries.add(now_ms, queries),
             Input::LeaseResponses(responses) => self.route_lease_responses(now_ms, responses, effects),
-            Input::Persisted(persisted) => self.persisted(&persisted),
+            Input::Persisted(persisted) => self.handle_persisted(&persisted),
             Input::Applied(index) => {
                 assert!(index >= self.applied, "the applied index never decreases");
                 self.applied = index;
                 self.report_applied();
             }
-            Input::Reconfigured { index, effect } => self.reconfigured(now_ms, index, effect, effects),
+            Input::Reconfigured { index, effect } => self.handle_reconfigured(now_ms, index, effect, effects),
             Input::TransferLeader(to) => {
                 self.transfer.cancel();
                 self.core.transfer_leader(to);
@@ -437,7 +432,7 @@ impl<Io: LogIo> Driver<Io> {
                 self.core.unreachable(member);
             }
             Input::ConnectionRefused(member) => {
-                self.links.missed(member, now_ms);
+                self.links.connection_refused(member, now_ms);
                 self.proposals.isolation.connection_refused(member);
             }
             Input::Unsent(message) => {
@@ -451,14 +446,36 @@ impl<Io: LogIo> Driver<Io> {
                 self.core.offer_snapshot(to, None);
                 self.core.snapshot_sent(to, ok);
             }
-            Input::Propose(_) | Input::Message(_) | Input::SnapshotStaged(_) => {
-                unreachable!("the driver handles these events itself")
+            Input::SnapshotStaged(message) => effects.snapshot = self.offer_staged_snapshot(message),
+        }
+    }
+
+    fn tick(&mut self, now_ms: u64) {
+        self.connected_since_ms = self.connected_since(now_ms);
+        self.supervise_transfer(now_ms);
+
+        // Until the log restarts after a snapshot, which takes one sync, Raft must not campaign: it would read
+        // discarded entries. raft-rs also panics if a sole voter campaigns with unsynced entries.
+        let sole_voter_is_syncing = !self.raft_status.leading && self.raft_status.sole && self.steps.is_syncing();
+        if !self.snapshot_install.is_pending() && !sole_voter_is_syncing {
+            self.handle_leader_exit(now_ms);
+            self.core.tick();
+        }
+    }
+
+    /// Passes deferred appends to Raft for as long as apply keeps up.
+    fn resume_deferred_appends(&mut self) {
+        while !self.deferred_appends.is_empty() && !self.is_behind() {
+            let Some(message) = self.deferred_appends.pop() else { break };
+            // The leader may have changed while the message was deferred.
+            if self.core.admit(&message).is_ok() && !self.snapshot_install.is_pending() {
+                self.core.step(message);
             }
         }
     }
 
     /// Handles a peer message, passing Raft messages to Raft.
-    fn message(&mut self, now_ms: u64, message: Message, proposals: &mut StepProposals, effects: &mut Effects) {
+    fn handle_message(&mut self, now_ms: u64, message: Message, proposals: &mut StepProposals, effects: &mut Effects) {
         if let Err(reason) = self.core.admit(&message) {
             effects.invalid_messages.push((message.from, reason));
             return;
@@ -466,6 +483,7 @@ impl<Io: LogIo> Driver<Io> {
         if matches!(message.kind, MessageKind::RecoverRequest | MessageKind::RecoverResponse | MessageKind::Recovered) {
             return self.handle_recovery(now_ms, &message, effects);
         }
+
         if self.core.has_member(message.from) {
             self.links.record_contact(message.from, now_ms);
             self.followers.record_contact(message.from, now_ms);
@@ -476,8 +494,10 @@ impl<Io: LogIo> Driver<Io> {
         }
 
         match message.kind {
-            MessageKind::Append if !self.backlog.is_empty() || self.is_behind() => self.backlog.put(message),
-            MessageKind::Propose => proposals.theirs.push(message),
+            MessageKind::Append if !self.deferred_appends.is_empty() || self.is_behind() => {
+                self.deferred_appends.put(message)
+            }
+            MessageKind::Propose => proposals.forwarded.push(message),
             MessageKind::ProposeRejected => {
                 let term = self.core.raft_status().term;
                 self.proposals.handle_returned(now_ms, message, term, &mut effects.rejected);
@@ -497,10 +517,10 @@ impl<Io: LogIo> Driver<Io> {
             // Raft sees a snapshot only once it is staged, and then no messages until the log restarts after it. Peers
             // resend them.
             MessageKind::Snapshot => {}
-            _ if self.accepted.is_pending() => {}
+            _ if self.snapshot_install.is_pending() => {}
             MessageKind::HeartbeatResponse => {
                 let from = message.from;
-                self.space.reported(&message);
+                self.space.record_report(&message);
                 self.core.step(message);
                 self.resend_timeout_now(from, effects);
             }
@@ -557,11 +577,14 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
+    fn other_voters(&self) -> impl Iterator<Item = MemberId> {
+        self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member)
+    }
+
     fn connected_since(&self, now_ms: u64) -> Option<u64> {
         let status = self.core.raft_status();
         if status.leading {
-            let voters = self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member);
-            return self.links.quorum_since_ms(voters, now_ms);
+            return self.links.quorum_since_ms(self.other_voters(), now_ms);
         }
         self.links.since_ms(status.leader?, now_ms)
     }
@@ -577,22 +600,17 @@ impl<Io: LogIo> Driver<Io> {
 
     /// Returns whether this follower has too much left to apply.
     fn is_behind(&self) -> bool {
-        let now = self.core.raft_status();
-        !now.leading
-            && (now.commit.0.saturating_sub(self.applied.0) > MAX_UNAPPLIED
-                || (now.commit > self.applied && self.core.memory_bytes() > MAX_UNAPPLIED_BYTES))
+        let status = self.core.raft_status();
+        let unapplied = status.commit.0.saturating_sub(self.applied.0);
+        let uses_too_much_memory = unapplied > 0 && self.core.memory_bytes() > MAX_UNAPPLIED_BYTES;
+        !status.leading && (unapplied > MAX_UNAPPLIED || uses_too_much_memory)
     }
 
-    fn persisted(&mut self, persisted: &Persisted) {
-        assert!(
-            persisted.ready() > self.durable && persisted.ready() <= self.submitted,
-            "steps become durable in order"
-        );
-        self.durable = persisted.ready();
-        // Steps that had nothing to write are durable when all before them are.
-        let number = if self.durable == self.submitted { self.taken } else { self.durable };
-        self.core.persisted(number);
-        if let Some(index) = self.accepted.persisted(self.durable) {
+    fn handle_persisted(&mut self, persisted: &Persisted) {
+        let completed = self.steps.record_sync(persisted.ready());
+        self.core.persisted(completed);
+
+        if let Some(index) = self.snapshot_install.persisted(self.steps.durable) {
             // Report the snapshot's index as applied, so that Raft never reads discarded entries. If this member
             // becomes leader, its new entries wait for the install.
             self.reported_applied = index;
@@ -601,33 +619,38 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     /// Offers a staged snapshot to Raft, which ignores it if it has already committed or stored that index.
-    fn staged(&mut self, message: Message) -> Option<SnapshotDecision> {
+    fn offer_staged_snapshot(&mut self, message: Message) -> Option<SnapshotDecision> {
         let snapshot = message.snapshot.clone()?;
-        let first = !self.accepted.is_in_progress(self.applied) && !self.core.has_accepted_snapshot();
-        if first && message.kind == MessageKind::Snapshot && self.core.admit(&message).is_ok() {
+        let can_install = !self.snapshot_install.is_in_progress(self.applied) && !self.core.has_accepted_snapshot();
+        if can_install && message.kind == MessageKind::Snapshot && self.core.admit(&message).is_ok() {
             self.core.step(message);
         }
-        let taken = first && self.core.has_accepted_snapshot();
-        Some(if taken { SnapshotDecision::Accepted(snapshot) } else { SnapshotDecision::Ignored(snapshot) })
+
+        let is_accepted = can_install && self.core.has_accepted_snapshot();
+        Some(if is_accepted { SnapshotDecision::Accepted(snapshot) } else { SnapshotDecision::Ignored(snapshot) })
     }
 
     /// Records the Raft status in `effects`. Returns whether previously dropped reads should be retried.
     fn record_status(&mut self, effects: &mut Effects) -> bool {
-        let now = self.core.raft_status();
-        let before = std::mem::replace(&mut self.raft_status, now);
-        if now.leading && (!before.leading || before.term != now.term) {
+        let status = self.core.raft_status();
+        let previous = std::mem::replace(&mut self.raft_status, status);
+        if status.leading && (!previous.leading || previous.term != status.term) {
             // At election, the leader's first entry is the last in its log, and this step's proposals come after it.
             // Any index in its own term is recent enough for reads.
             self.term_begins = self.core.last_index();
-            self.space.elected();
+            self.space.forget_reports();
         }
-        effects.raft_status = now;
+        effects.raft_status = status;
+
         // A learner that has applied further may already have responded to a client, as may a voter added by an entry
         // not yet applied here. So a sole voter reads locally only if it has no peers at all.
-        let alone = now.sole && self.core.peers().next().is_none();
+        let alone = status.sole && self.core.peers().next().is_none();
         effects.local_reads_from =
-            (now.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum))).then_some(self.term_begins);
-        now.leader != before.leader || now.term != before.term || now.term_committed != before.term_committed
+            (status.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum))).then_some(self.term_begins);
+
+        status.leader != previous.leader
+            || status.term != previous.term
+            || status.term_committed != previous.term_committed
     }
 
     /// Returns whether this member leads and has applied all entries of earlier terms. Only then may it expire leases,

@@ -23,7 +23,7 @@ struct LinkActivity {
 #[derive(Debug)]
 pub(crate) struct Links {
     /// A longer silence counts as a disconnection.
-    break_ms: u64,
+    disconnect_after_ms: u64,
     /// A live leader sends a message within this time.
     max_silence_ms: u64,
     activity: BTreeMap<MemberId, LinkActivity>,
@@ -35,7 +35,7 @@ impl Links {
     pub(crate) fn new(election_ms: u64, heartbeat_ms: u64) -> Self {
         // Half an interval more, for a heartbeat that is late.
         let max_silence_ms = heartbeat_ms + heartbeat_ms / 2;
-        Self { break_ms: election_ms, max_silence_ms, activity: BTreeMap::new(), missed: None }
+        Self { disconnect_after_ms: election_ms, max_silence_ms, activity: BTreeMap::new(), missed: None }
     }
 
     /// A connection to the member closed, or dropped messages.
@@ -52,7 +52,7 @@ impl Links {
     }
 
     /// Records that nothing is listening at the member's address.
-    pub(crate) fn missed(&mut self, member: MemberId, now_ms: u64) {
+    pub(crate) fn connection_refused(&mut self, member: MemberId, now_ms: u64) {
         self.disconnected(member);
         if self.missed.is_none_or(|(missed, _)| missed != member) {
             self.missed = Some((member, now_ms));
@@ -72,7 +72,7 @@ impl Links {
             last_ms: now_ms,
             disconnected: false,
         });
-        if now_ms > activity.last_ms + self.break_ms {
+        if now_ms > activity.last_ms + self.disconnect_after_ms {
             activity.since_ms = now_ms;
         }
         activity.last_ms = now_ms;
@@ -82,7 +82,7 @@ impl Links {
     /// Returns since when the member has been connected, or `None` if it has sent nothing recently.
     pub(crate) fn since_ms(&self, member: MemberId, now_ms: u64) -> Option<u64> {
         let activity = self.activity.get(&member)?;
-        (now_ms <= activity.last_ms + self.break_ms).then_some(activity.since_ms)
+        (now_ms <= activity.last_ms + self.disconnect_after_ms).then_some(activity.since_ms)
     }
 
     /// Since when a quorum of the voters, this one included, has been connected. `others`: the other voters.
@@ -135,13 +135,13 @@ mod tests {
         let (leader, other) = (MemberId(2), MemberId(3));
         links.record_contact(leader, 10);
         assert!(!links.is_down(leader, 900), "no connection was attempted");
-        links.missed(leader, 1_000);
-        links.missed(leader, 1_100);
+        links.connection_refused(leader, 1_000);
+        links.connection_refused(leader, 1_100);
         assert!(!links.is_down(leader, 1_150), "a heartbeat may be late");
         assert!(!links.is_down(other, 1_151), "it is another one");
         assert!(links.is_down(leader, 1_151));
         assert!(!links.is_down(leader, 1_152), "once is enough");
-        links.missed(leader, 2_000);
+        links.connection_refused(leader, 2_000);
         links.record_contact(leader, 2_100);
         assert!(!links.is_down(leader, 9_000), "a message arrived from it");
     }

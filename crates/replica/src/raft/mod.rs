@@ -29,7 +29,7 @@
 //! - No peer message can stop this member (`core::admit`, `tests::invalid_messages`).
 //! - Raft's membership equals the state's. Apply computes and stores it, and Raft must reach the same result before its
 //!   applied index passes the entry. Changes run one at a time, and not before the term's first commit (`conf_changes`).
-//! - A member reveals a membership change only once its commit is durable (`driver::withheld`).
+//! - A member reveals a membership change only once its commit is durable (`driver::deferred_commits`).
 //!
 //! References: Ongaro's thesis, sections 3 (Raft), 6.4 (ReadIndex), 9.6 (PreVote) and 10.2.1 (parallel writes); raft-rs
 //! 0.7.0 for the `Ready` contract.

@@ -68,7 +68,7 @@ impl Outstanding {
 
     /// Proposals without a token are housekeeping, which has its own retries.
     pub(crate) fn add(&mut self, now_ms: u64, term: Term, mut proposal: Proposal) {
-        if proposal.token != RequestToken(0) {
+        if proposal.token != RequestToken::NONE {
             // If it comes back, its delay began with this attempt.
             proposal.mark_delayed(now_ms);
             self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
@@ -78,10 +78,13 @@ impl Outstanding {
     /// Takes back a proposal that the leader of `term` did not take, unless it has been resubmitted or given up since.
     pub(crate) fn withdraw(&mut self, data: Bytes, term: Term) -> Option<Proposal> {
         let token = self.token_of(&data)?;
-        if token == RequestToken(0) {
+        if token == RequestToken::NONE {
             return Some(Proposal::new(token, data));
         }
-        self.submitted.extract_if(token..=token, |_, one| one.term == term).next().map(|(_, one)| one.proposal)
+        self.submitted
+            .extract_if(token..=token, |_, attempt| attempt.term == term)
+            .next()
+            .map(|(_, attempt)| attempt.proposal)
     }
 
     /// Takes all committed entries, in order. Returns the proposals that can no longer commit.
@@ -98,20 +101,22 @@ impl Outstanding {
                 self.submitted.remove(&token);
             }
         }
+
+        // Once a later term has committed, the remaining proposals of earlier terms are lost.
         let term = entries.last().map_or(self.committed_term, |last| last.term);
         let mut lost = Vec::new();
         if term > self.committed_term && !mutants::is(Mutant::LostProposalWaits) {
             self.committed_term = term;
             let grace_ends_ms = now_ms + self.timeout_ms / 4;
-            self.submitted.retain(|_, one| {
-                if one.term >= term {
+            self.submitted.retain(|_, attempt| {
+                if attempt.term >= term {
                     return true;
                 }
-                if conf_changes::is_change(&one.proposal.data) {
-                    one.deadline_ms = one.deadline_ms.min(grace_ends_ms);
+                if conf_changes::is_change(&attempt.proposal.data) {
+                    attempt.deadline_ms = attempt.deadline_ms.min(grace_ends_ms);
                     return true;
                 }
-                lost.extend((now_ms < one.deadline_ms).then(|| one.proposal.clone()));
+                lost.extend((now_ms < attempt.deadline_ms).then(|| attempt.proposal.clone()));
                 false
             });
         }
@@ -119,8 +124,8 @@ impl Outstanding {
     }
 
     /// Raft accepted a snapshot whose last entry has this term.
-    pub(crate) fn snapshot(&mut self, term: Term, failed: &mut Vec<(RequestToken, Error)>) {
-        let covered = self.submitted.extract_if(.., |_, one| one.term <= term);
+    pub(crate) fn fail_covered_by_snapshot(&mut self, term: Term, failed: &mut Vec<(RequestToken, Error)>) {
+        let covered = self.submitted.extract_if(.., |_, attempt| attempt.term <= term);
         failed.extend(covered.map(|(token, _)| (token, Error::TimeoutDueToConnectionLost)));
     }
 
@@ -128,8 +133,8 @@ impl Outstanding {
     pub(crate) fn expire(&mut self, now_ms: u64, failed: &mut Vec<(RequestToken, Error)>) {
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
-            let expired = self.submitted.extract_if(.., |_, one| now_ms >= one.deadline_ms);
-            let changes = expired.filter(|(_, one)| one.term < self.committed_term);
+            let expired = self.submitted.extract_if(.., |_, attempt| now_ms >= attempt.deadline_ms);
+            let changes = expired.filter(|(_, attempt)| attempt.term < self.committed_term);
             failed.extend(changes.map(|(token, _)| (token, Error::TimeoutDueToLeaderFail)));
         }
     }

@@ -31,7 +31,7 @@ use crate::log::{EntryKind, LogEntry};
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Delay before retrying with the same leader after a rejection, since a failing transfer lasts an election timeout.
 /// Equals the default heartbeat interval.
-const HOLD_MS: u64 = 100;
+const BACKOFF_MS: u64 = 100;
 
 #[derive(Debug)]
 struct Parked {
@@ -43,16 +43,17 @@ struct Parked {
 #[derive(Debug)]
 pub(crate) struct Proposals {
     member: MemberId,
-    boot: u64,
+    /// How often this member has started. The leader uses it to drop messages from an earlier process.
+    boot_count: u64,
     timeout_ms: u64,
     parked: VecDeque<Parked>,
     parked_bytes: usize,
     /// In the last step, proposals had to wait for more than a batch.
     was_delayed: bool,
     /// The term whose leader rejected proposals, and the time until which none are sent to it.
-    held: Option<(Term, u64)>,
+    backoff: Option<(Term, u64)>,
     /// Number of the last proposal message sent in this boot.
-    number: u64,
+    last_number: u64,
     /// Numbers of the messages that were rejected or unsent.
     returned: ReplayWindow,
     intake: Intake,
@@ -79,13 +80,13 @@ impl Proposals {
     pub(crate) fn new(member: MemberId, boot: u64, boot_count: u64, timeout_ms: u64, election_ms: u64) -> Self {
         Self {
             member,
-            boot: boot_count,
+            boot_count,
             timeout_ms,
             parked: VecDeque::new(),
             parked_bytes: 0,
             was_delayed: false,
-            held: None,
-            number: 0,
+            backoff: None,
+            last_number: 0,
             returned: ReplayWindow::default(),
             intake: Intake::default(),
             outstanding: Outstanding::new(member, boot, timeout_ms),
@@ -100,7 +101,7 @@ impl Proposals {
 
     /// Returns the parked proposals followed by `fresh`, or parks `fresh` if none can be proposed now. Every proposal
     /// passes through here before each attempt.
-    pub(crate) fn ready(
+    pub(crate) fn take_ready(
         &mut self,
         now_ms: u64,
         route: Route,
@@ -110,10 +111,10 @@ impl Proposals {
     ) -> Vec<Proposal> {
         // A silent leader gets no retry: only its next message shows whether this member was cut off.
         let has_contact = !self.isolation.is_out_of_contact(now_ms);
-        self.held.take_if(|(held, until_ms)| *held != term || (now_ms >= *until_ms && has_contact));
+        self.backoff.take_if(|(rejected_in, until_ms)| *rejected_in != term || (now_ms >= *until_ms && has_contact));
         self.expire_parked(now_ms, rejected);
 
-        let is_delayed = matches!(route, Route::None) || self.held.is_some();
+        let is_delayed = matches!(route, Route::None) || self.backoff.is_some();
         if is_delayed {
             fresh.iter_mut().for_each(|proposal| proposal.mark_delayed(now_ms));
             if !self.was_delayed {
@@ -144,7 +145,8 @@ impl Proposals {
         if !proposal.is_wanted() {
             return Some(Error::Canceled);
         }
-        self.isolation.may_be_overtaken(proposal.queued_ms.or(proposal.delayed_since_ms)?).then_some(Error::NoLeader)
+        let waiting_since_ms = proposal.queued_ms.or(proposal.delayed_since_ms)?;
+        self.isolation.may_be_overtaken(waiting_since_ms).then_some(Error::NoLeader)
     }
 
     /// Rejects the proposals that have been parked for the whole request timeout.
@@ -167,9 +169,9 @@ impl Proposals {
             return false;
         }
 
-        let any = !lost.is_empty();
+        let any_lost = !lost.is_empty();
         self.park(now_ms, lost, rejected);
-        any
+        any_lost
     }
 
     pub(crate) fn are_parked(&self) -> bool {
@@ -207,7 +209,7 @@ impl Proposals {
                 send.push(self.message(to, term, std::mem::take(&mut entries)));
             }
             bytes += data.len();
-            entries.push(unplaced(data));
+            entries.push(entry_without_index(data));
         }
         if !entries.is_empty() {
             send.push(self.message(to, term, entries));
@@ -215,8 +217,8 @@ impl Proposals {
     }
 
     fn message(&mut self, to: MemberId, term: Term, entries: Vec<LogEntry>) -> Message {
-        self.number += 1;
-        let forward = Forward { boot: self.boot, number: self.number };
+        self.last_number += 1;
+        let forward = Forward { boot: self.boot_count, number: self.last_number };
         let message = Message::new(MessageKind::Propose, self.member, to, term);
         Message { entries, ..message }.with(Extension::Forward(forward))
     }
@@ -239,17 +241,19 @@ impl Proposals {
     /// the leader was overloaded (`reject`). Ignores duplicates.
     pub(crate) fn handle_returned(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
         let Some(Forward { boot, number }) = message.forward() else { return };
-        if boot != self.boot || number > self.number || !self.returned.mark(number) {
+        if boot != self.boot_count || number > self.last_number || !self.returned.mark(number) {
             return;
         }
-        let ours = |entry: LogEntry| self.outstanding.withdraw(entry.data, message.term);
-        let proposals: Vec<_> = message.entries.into_iter().filter_map(ours).collect();
+
+        let withdraw = |entry: LogEntry| self.outstanding.withdraw(entry.data, message.term);
+        let proposals: Vec<_> = message.entries.into_iter().filter_map(withdraw).collect();
         if message.reject {
-            rejected.extend(proposals.into_iter().map(|one| (one.token, Error::RequestTooManyRequests)));
+            rejected.extend(proposals.into_iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
             return;
         }
+
         if message.term == term {
-            self.held = Some((term, now_ms + HOLD_MS));
+            self.backoff = Some((term, now_ms + BACKOFF_MS));
         }
         self.park(now_ms, proposals, rejected);
     }
@@ -266,6 +270,6 @@ pub(crate) fn rejection(message: Message, overloaded: bool) -> Message {
 }
 
 /// Wraps a proposal as an entry without index or term.
-fn unplaced(data: Bytes) -> LogEntry {
+fn entry_without_index(data: Bytes) -> LogEntry {
     LogEntry { index: LogIndex(0), term: Term(0), kind: EntryKind::Normal, data }
 }

@@ -56,8 +56,16 @@ pub struct Reads {
 
 impl Reads {
     pub fn new(member: MemberId, boot: u64, timeout_ms: u64, fresh_ms: u64) -> Self {
-        let (waiting, rounds, fresh_ms) = (VecDeque::new(), VecDeque::new(), fresh_ms.max(RETRY_MS));
-        Self { member, boot, timeout_ms, last_sequence: 0, fresh_ms, waiting, rounds, len: 0 }
+        Self {
+            member,
+            boot,
+            timeout_ms,
+            fresh_ms: fresh_ms.max(RETRY_MS),
+            last_sequence: 0,
+            waiting: VecDeque::new(),
+            rounds: VecDeque::new(),
+            len: 0,
+        }
     }
 
     pub fn add(&mut self, now_ms: u64, tokens: Vec<RequestToken>) {
@@ -77,14 +85,16 @@ impl Reads {
         self.len
     }
 
-    /// Returns the context for a new round, if one should start now. `again` abandons all rounds because they may
+    /// Returns the context for a new round, if one should start now. `restart` abandons all rounds because they may
     /// have been dropped (a new leader, or its first commit).
-    pub fn begin(&mut self, now_ms: u64, again: bool, expired: &mut Vec<RequestToken>) -> Option<Vec<u8>> {
-        if !again && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {
+    pub fn begin(&mut self, now_ms: u64, restart: bool, expired: &mut Vec<RequestToken>) -> Option<Vec<u8>> {
+        if !restart && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {
             return None;
         }
+
+        // Forget the rounds and reads that have timed out.
         self.last_sequence -= u64::from(!self.rounds.is_empty() && mutants::is(Mutant::RoundNamedAgain));
-        self.rounds.retain(|round| !again && now_ms < round.started_ms + self.timeout_ms);
+        self.rounds.retain(|round| !restart && now_ms < round.started_ms + self.timeout_ms);
         while let Some(group) = self.waiting.front_mut()
             && now_ms >= group.since_ms + self.timeout_ms
         {
@@ -95,10 +105,11 @@ impl Reads {
         if self.waiting.is_empty() {
             return None;
         }
+
         self.last_sequence += 1;
         let sequence = self.last_sequence;
         self.rounds.push_back(Round { sequence, started_ms: now_ms });
-        Some(self.context(sequence))
+        Some(encode_context(self.member, self.boot, sequence).to_vec())
     }
 
     /// Completes the round with `context` and returns its reads, to be served once `index` is applied. Returns `None`
@@ -109,9 +120,14 @@ impl Reads {
         context: &Bytes,
         index: LogIndex,
     ) -> Option<(LogIndex, Vec<RequestToken>)> {
-        let at = self.rounds.iter().position(|round| context[..] == encode(self.member, self.boot, round.sequence))?;
-        let round = self.rounds.drain(..=at).next_back()?;
-        let (is_fresh, mut tokens) = (now_ms < round.started_ms + self.fresh_ms, Vec::new());
+        let position = self
+            .rounds
+            .iter()
+            .position(|round| context[..] == encode_context(self.member, self.boot, round.sequence))?;
+        let round = self.rounds.drain(..=position).next_back()?;
+
+        let is_fresh = now_ms < round.started_ms + self.fresh_ms;
+        let mut tokens = Vec::new();
         for group in self.waiting.iter_mut().take_while(|group| group.first_round <= round.sequence) {
             if is_fresh && tokens.is_empty() {
                 // The common case needs no allocation.
@@ -120,18 +136,15 @@ impl Reads {
                 tokens.extend(group.tokens.extract_if(.., |token| is_fresh || !token.is_lease_query()));
             }
         }
+
         self.waiting.retain(|group| !group.tokens.is_empty());
         self.len -= tokens.len();
         (!tokens.is_empty()).then_some((index, tokens))
     }
-
-    fn context(&self, sequence: u64) -> Vec<u8> {
-        encode(self.member, self.boot, sequence).to_vec()
-    }
 }
 
 /// Encodes a context that is unique across members and boots, since a leader keeps all rounds in one table.
-fn encode(member: MemberId, boot: u64, sequence: u64) -> [u8; 24] {
+fn encode_context(member: MemberId, boot: u64, sequence: u64) -> [u8; 24] {
     let mut out = [0; 24];
     out[..8].copy_from_slice(&member.0.to_be_bytes());
     out[8..16].copy_from_slice(&boot.to_be_bytes());

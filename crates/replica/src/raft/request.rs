@@ -17,6 +17,9 @@ pub const MAX_IN_FLIGHT: usize = 5_000;
 pub const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 
 impl RequestToken {
+    /// The token of a proposal that no request waits for.
+    pub const NONE: Self = Self(0);
+
     #[inline]
     pub fn new(generation: u64, slot: u16, runtime: u8) -> Self {
         Self(generation << 24 | u64::from(slot) << 8 | u64::from(runtime))

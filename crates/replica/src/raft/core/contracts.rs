@@ -7,7 +7,7 @@
 //! | Only asynchronous reads and snapshots may be temporarily unavailable | `storage::tests` |
 //! | At start, `first_index - 1 <= applied <= commit <= last_index` | `reconcile::fit`, [`Core::assert_started`] |
 //! | A `Ready`'s entries and snapshot are readable before it is advanced | [`Core::assert_stored`] |
-//! | Raft is not stepped between `ready` and `advance_append_async` | [`Core::take`] makes both calls |
+//! | Raft is not stepped between `ready` and `advance_append_async` | [`Core::take_output`] makes both calls |
 //! | `Ready`s are reported durable in order | assertion in `Driver::persisted` |
 //! | Votes and acknowledgements are sent only after their sync | assertion in `Held::release` |
 //! | Every committed entry is applied once, in order | [`Core::track_committed`] |

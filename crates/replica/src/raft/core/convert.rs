@@ -1,5 +1,7 @@
 //! Converts between raft-rs's protobuf types and Conclave's without copying entry data. Peers exchange Conclave's
 //! messages, so protobuf 2 never parses a peer's bytes.
+//!
+//! A function named `*_in` converts a value that goes into raft-rs, and `*_out` one that comes out of it.
 
 use conclave_state::{
     members::Configuration,
@@ -9,6 +11,7 @@ use conclave_storage::types::{ClusterId, LogIndex, MemberId, Revision, Term};
 use protobuf::Message as _;
 use raft::eraftpb;
 
+use super::error::RaftStartError;
 use crate::{
     log::{EntryKind, HardState, LogEntry},
     raft::message::{Message, MessageKind},
@@ -108,7 +111,9 @@ pub(super) fn message_in(message: Message) -> Option<eraftpb::Message> {
 pub(super) fn message_out(mut message: eraftpb::Message) -> Option<Message> {
     let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.get_msg_type())?;
     let snapshot = (kind == MessageKind::Snapshot).then(|| snapshot_meta_out(message.get_snapshot()));
-    let (from, to, term) = (MemberId(message.from), MemberId(message.to), Term(message.term));
+    let from = MemberId(message.from);
+    let to = MemberId(message.to);
+    let term = Term(message.term);
     Some(Message {
         log_term: Term(message.log_term),
         index: LogIndex(message.index),
@@ -178,11 +183,11 @@ pub(super) fn first_conf_state(voters: &[MemberId]) -> Vec<u8> {
     Configuration::of_voters(voters).encode().to_vec()
 }
 
-pub(super) fn conf_state(bytes: &[u8]) -> Result<eraftpb::ConfState, String> {
+pub(super) fn conf_state(bytes: &[u8]) -> Result<eraftpb::ConfState, RaftStartError> {
     let mut state = eraftpb::ConfState::default();
-    state.merge_from_bytes(bytes).map_err(|error| format!("cannot decode the stored Raft configuration: {error}"))?;
+    state.merge_from_bytes(bytes).map_err(|error| RaftStartError::UnreadableConfiguration(error.to_string()))?;
     if state.voters.is_empty() {
-        return Err("the stored Raft configuration has no voter".to_owned());
+        return Err(RaftStartError::NoVoter);
     }
     Ok(state)
 }

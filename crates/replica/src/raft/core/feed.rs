@@ -82,19 +82,19 @@ pub(super) struct Feed {
     /// First indexes of the batches being read.
     reading: BTreeSet<u64>,
     /// For each follower, the first index of the last batch sent.
-    sent: BTreeMap<u64, u64>,
+    last_sent: BTreeMap<u64, u64>,
     /// For each follower with a full window, its match index and the ticks since that changed.
-    waits: BTreeMap<u64, (u64, usize)>,
+    stalls: BTreeMap<u64, (u64, usize)>,
 }
 
 impl Feed {
     pub(super) fn new(batch_entries: u64) -> Self {
-        Self { batch_entries, reading: BTreeSet::new(), sent: BTreeMap::new(), waits: BTreeMap::new() }
+        Self { batch_entries, reading: BTreeSet::new(), last_sent: BTreeMap::new(), stalls: BTreeMap::new() }
     }
 
     /// Returns whether another batch may be sent.
     fn has_capacity(&self, id: u64, progress: &Progress) -> bool {
-        let last = self.sent.get(&id).copied().filter(|last| *last < progress.next_idx);
+        let last = self.last_sent.get(&id).copied().filter(|last| *last < progress.next_idx);
         // While probing, Raft itself sends one message at a time.
         progress.state != ProgressState::Replicate || last.is_none_or(|last| progress.matched + 1 >= last)
     }
@@ -103,12 +103,13 @@ impl Feed {
     /// acknowledgement.
     fn tick_stalled(&mut self, id: u64, progress: &Progress, timeout: usize) -> bool {
         if self.has_capacity(id, progress) {
-            self.waits.remove(&id);
+            self.stalls.remove(&id);
             return false;
         }
-        let (matched, ticks) = self.waits.entry(id).or_insert((progress.matched, 0));
+        let (matched, ticks) = self.stalls.entry(id).or_insert((progress.matched, 0));
         if *matched != progress.matched {
-            (*matched, *ticks) = (progress.matched, 0);
+            *matched = progress.matched;
+            *ticks = 0;
         }
         *ticks += 1;
         *ticks >= timeout
@@ -118,48 +119,54 @@ impl Feed {
 impl<Io: LogIo> Core<Io> {
     /// Returns the disk reads to start now.
     pub(crate) fn take_fetches(&mut self) -> Vec<Fetch> {
-        let request = self.raw.mut_store().take_requested();
+        let requested = self.raw.mut_store().take_requested();
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
-            self.feed.sent.clear();
-            self.feed.waits.clear();
+            self.feed.last_sent.clear();
+            self.feed.stalls.clear();
             self.raw.mut_store().keep_fetched(|_| false);
             return Vec::new();
         }
-        if request.is_empty() {
+        if requested.is_empty() {
             return Vec::new();
         }
+
+        // Start a read for each requested index at which a follower has room for another batch.
         let term = Term(raft.term);
         let followers: Vec<_> = raft.prs().iter().filter(|(id, _)| **id != raft.id).collect();
-        let at = |from: u64| followers.iter().filter(move |(_, progress)| progress.next_idx == from);
-        let (mut fetches, mut later) = (Vec::new(), Vec::new());
-        let in_memory = raft.store().in_memory_from();
-        for from in request.into_iter().filter(|from| *from < in_memory && !self.feed.reading.contains(from)) {
-            if at(from).any(|(id, progress)| self.feed.has_capacity(**id, progress)) {
-                let to = in_memory.min(from + self.feed.batch_entries);
+        let followers_at = |from: u64| followers.iter().filter(move |(_, progress)| progress.next_idx == from);
+        let mut fetches = Vec::new();
+        let mut postponed = Vec::new();
+        let in_memory_from = raft.store().in_memory_from();
+        for from in requested.into_iter().filter(|from| *from < in_memory_from && !self.feed.reading.contains(from)) {
+            if followers_at(from).any(|(id, progress)| self.feed.has_capacity(**id, progress)) {
+                let to = in_memory_from.min(from + self.feed.batch_entries);
                 fetches.push(Fetch { from: LogIndex(from), to: LogIndex(to), term });
-            } else if at(from).next().is_some() {
-                later.push(from);
+            } else if followers_at(from).next().is_some() {
+                postponed.push(from);
             }
         }
+
+        // Forget removed members, and batches that no follower needs any more.
         let waited_for: BTreeSet<_> = followers.iter().map(|(_, progress)| progress.next_idx).collect();
         let members: BTreeSet<_> = followers.iter().map(|(id, _)| **id).collect();
         self.feed.reading.extend(fetches.iter().map(|fetch| fetch.from.0));
-        self.feed.sent.retain(|id, _| members.contains(id));
-        self.feed.waits.retain(|id, _| members.contains(id));
+        self.feed.last_sent.retain(|id, _| members.contains(id));
+        self.feed.stalls.retain(|id, _| members.contains(id));
         let store = self.raw.mut_store();
         store.keep_fetched(|from| waited_for.contains(&from));
-        later.into_iter().for_each(|from| store.request_entries(from));
+        postponed.into_iter().for_each(|from| store.request_entries(from));
         fetches
     }
 
     /// Probes stalled followers. See "Lost batches" in the module documentation.
     pub(super) fn probe_stalled_followers(&mut self) {
         let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader || self.feed.sent.is_empty() {
+        if raft.state != StateRole::Leader || self.feed.last_sent.is_empty() {
             return;
         }
-        let (feed, timeout) = (&mut self.feed, raft.election_timeout());
+        let feed = &mut self.feed;
+        let timeout = raft.election_timeout();
         let followers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         let stalled = followers.filter(|(id, progress)| feed.tick_stalled(**id, progress, timeout));
         let stalled: Vec<u64> = stalled.map(|(id, _)| *id).collect();
@@ -173,12 +180,15 @@ impl<Io: LogIo> Core<Io> {
         if raft.state != StateRole::Leader || raft.term != fetch.term.0 {
             return;
         }
+
         let from = fetch.from.0;
-        let waits = |(id, progress): (&u64, &Progress)| (*id != raft.id && progress.next_idx == from).then_some(*id);
-        let waiting: Vec<u64> = raft.prs().iter().filter_map(waits).collect();
+        let id_if_waiting =
+            |(id, progress): (&u64, &Progress)| (*id != raft.id && progress.next_idx == from).then_some(*id);
+        let waiting: Vec<u64> = raft.prs().iter().filter_map(id_if_waiting).collect();
         if waiting.is_empty() {
             return;
         }
+
         if !entries.is_empty() {
             let entries = entries.into_iter().map(entry_in).collect();
             self.raw.mut_store().put_fetched(from, entries);
@@ -188,7 +198,7 @@ impl<Io: LogIo> Core<Io> {
             raft.send_append(id);
             let next = raft.prs().get(id).map_or(0, |progress| progress.next_idx);
             if next > from {
-                self.feed.sent.insert(id, from);
+                self.feed.last_sent.insert(id, from);
                 if next <= raft.raft_log.last_index() {
                     // Not a duplicate: this requests the next batch, or sends it from memory.
                     raft.send_append(id);

@@ -17,7 +17,7 @@ use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 use protobuf::Message as _;
 use raft::{StateRole, eraftpb};
 
-use super::Core;
+use super::{Core, error::InvalidChange};
 use crate::raft::quorum_check::{MemberProgress, Survey};
 
 /// Percentage of the leader's log that a learner needs for promotion, as in etcd.
@@ -26,12 +26,14 @@ const READY_PERCENT: u128 = 90;
 /// Returns the configuration change that the command requests, if any.
 pub(crate) fn requested_change(command: &Kind) -> Option<Change> {
     match command {
-        Kind::MemberAdd(r) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(r.id))),
-        Kind::MemberAdd(r) => Some(Change::Learner(MemberId(r.id))),
-        Kind::MemberJoin(r) if r.voter => Some(Change::Voter(MemberId(r.id))),
-        Kind::MemberRemove(r) => Some(Change::Remove(MemberId(r.id))),
-        Kind::MemberPromote(r) => Some(Change::Voter(MemberId(r.id))),
-        Kind::MemberReplace(r) => Some(Change::Replace { old: MemberId(r.old), new: MemberId(r.new) }),
+        Kind::MemberAdd(request) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(request.id))),
+        Kind::MemberAdd(request) => Some(Change::Learner(MemberId(request.id))),
+        Kind::MemberJoin(request) if request.voter => Some(Change::Voter(MemberId(request.id))),
+        Kind::MemberRemove(request) => Some(Change::Remove(MemberId(request.id))),
+        Kind::MemberPromote(request) => Some(Change::Voter(MemberId(request.id))),
+        Kind::MemberReplace(request) => {
+            Some(Change::Replace { old: MemberId(request.old), new: MemberId(request.new) })
+        }
         _ => None,
     }
 }
@@ -41,9 +43,9 @@ pub(crate) fn requested_change(command: &Kind) -> Option<Change> {
 ///
 /// # Errors
 /// Fails if the bytes are not a `ConfChangeV2`.
-pub fn unwrap_change(data: &[u8]) -> Result<Option<Bytes>, String> {
+pub fn unwrap_change(data: &[u8]) -> Result<Option<Bytes>, InvalidChange> {
     let mut change = eraftpb::ConfChangeV2::default();
-    change.merge_from_bytes(data).map_err(|error| error.to_string())?;
+    change.merge_from_bytes(data).map_err(|error| InvalidChange(error.to_string()))?;
     if change.changes.is_empty() {
         return Ok(None);
     }
@@ -79,7 +81,7 @@ fn accepts_early() -> bool {
 }
 
 /// Encodes a configuration in the canonical stored form.
-fn stored(state: &eraftpb::ConfState) -> Bytes {
+fn encode_for_storage(state: &eraftpb::ConfState) -> Bytes {
     let bytes = state.write_to_bytes().expect("a message without required fields encodes");
     Configuration::decode(&bytes).expect("Raft produces a valid encoding").encode()
 }
@@ -108,6 +110,7 @@ impl<Io: LogIo> Core<Io> {
         let bytes = wrapped.write_to_bytes().expect("a message without required fields encodes");
         let mut entry = eraftpb::Entry { data: bytes.into(), ..eraftpb::Entry::default() };
         entry.set_entry_type(eraftpb::EntryType::EntryConfChangeV2);
+
         let mut message = eraftpb::Message::default();
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
         message.from = self.raw.raft.id;
@@ -129,6 +132,7 @@ impl<Io: LogIo> Core<Io> {
             .raw
             .apply_conf_change(&to_raft(change))
             .expect("Raft and the state machine accept the same configuration changes");
+
         let mut candidate = None;
         if leading && !self.raw.raft.promotable() {
             // raft-rs would keep leading, and panic when it looks up its own progress.
@@ -136,8 +140,8 @@ impl<Io: LogIo> Core<Io> {
             self.raw.raft.become_follower(term, raft::INVALID_ID);
             candidate = successor.filter(|successor| state.voters.contains(&successor.0));
         }
-        self.draw();
-        (stored(&state), candidate)
+        self.reseed_election_timeout();
+        (encode_for_storage(&state), candidate)
     }
 
     /// Returns each member's progress, or `None` if this member is not the leader.
@@ -178,8 +182,12 @@ impl<Io: LogIo> Core<Io> {
     /// it would stall (`docs/decisions/membership.md`).
     pub(crate) fn is_ready(&self, member: MemberId) -> Option<bool> {
         let raft = &self.raw.raft;
-        let (theirs, ours) = (raft.prs().get(member.0)?.matched, raft.prs().get(raft.id)?.matched);
-        Some(u128::from(theirs) * 100 >= u128::from(ours) * READY_PERCENT && !self.installing.contains(&member))
+        let member_matched = raft.prs().get(member.0)?.matched;
+        let leader_matched = raft.prs().get(raft.id)?.matched;
+        Some(
+            u128::from(member_matched) * 100 >= u128::from(leader_matched) * READY_PERCENT
+                && !self.installing.contains(&member),
+        )
     }
 }
 
@@ -187,8 +195,8 @@ impl<Io: LogIo> Core<Io> {
 pub(crate) fn with_readiness(mut entry: entry::Entry, ready: impl Fn(MemberId) -> Option<bool>) -> entry::Entry {
     let not_ready = |id: u64| ready(MemberId(id)) == Some(false);
     match entry.command.as_mut().and_then(|command| command.kind.as_mut()) {
-        Some(Kind::MemberPromote(r)) => r.not_ready = not_ready(r.id),
-        Some(Kind::MemberReplace(r)) => r.not_ready = not_ready(r.new),
+        Some(Kind::MemberPromote(request)) => request.not_ready = not_ready(request.id),
+        Some(Kind::MemberReplace(request)) => request.not_ready = not_ready(request.new),
         _ => {}
     }
     entry
@@ -240,7 +248,11 @@ mod tests {
                 ours = after;
                 taken += 1;
                 joint += u64::from(ours.is_joint());
-                assert_eq!(stored(&tracker.conf().to_conf_state()), ours.encode(), "seed {seed}: {change:?}");
+                assert_eq!(
+                    encode_for_storage(&tracker.conf().to_conf_state()),
+                    ours.encode(),
+                    "seed {seed}: {change:?}"
+                );
             }
         }
         assert!(taken > 5_000 && joint > 100, "{taken} changes, {joint} of them joint");

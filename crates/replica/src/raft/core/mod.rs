@@ -1,6 +1,6 @@
 //! Wraps raft-rs in Conclave's own types. Only this file names `RawNode`, and no raft-rs type leaves this module.
 //!
-//! [`Core::take`] and [`Core::persisted`] encapsulate the call order that raft-rs requires: take a `Ready`, make its
+//! [`Core::take_output`] and [`Core::persisted`] encapsulate the call order that raft-rs requires: take a `Ready`, make its
 //! entries readable, call `advance_append_async`, and report its number once it is durable.
 //!
 //! raft-rs draws election timeouts from the thread's random generator. Each such value is replaced with one from a
@@ -11,6 +11,7 @@
 mod admit;
 mod contracts;
 mod convert;
+mod error;
 mod feed;
 mod membership;
 mod storage;
@@ -37,6 +38,7 @@ pub(crate) use self::{
     membership::{requested_change, with_readiness},
 };
 pub use self::{
+    error::{InvalidChange, RaftStartError},
     feed::{FeedConfig, Fetch},
     membership::unwrap_change,
 };
@@ -46,7 +48,7 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 /// Maximum in-flight append messages per follower, for at most 64 MiB in total.
 const MAX_INFLIGHT_MESSAGES: usize = 64;
 /// Uncommitted bytes at which a leader rejects proposals. A last resort: it exceeds the in-flight limits of all members
-/// combined (see `waiters`).
+/// combined (see `request`).
 const MAX_UNCOMMITTED_BYTES: u64 = 512 << 20;
 /// Maximum bytes of committed entries returned per step, to keep steps short.
 const MAX_COMMITTED_BYTES: u64 = 8 << 20;
@@ -93,15 +95,18 @@ pub struct RaftStatus {
 /// One step's output. Entries are readable by raft already; nothing of it is durable.
 #[derive(Debug, Default)]
 pub(crate) struct StepOutput {
+    /// Identifies the step in [`Core::persisted`].
     pub(crate) number: u64,
     pub(crate) entries: Vec<LogEntry>,
     pub(crate) hard_state: Option<HardState>,
     /// The term, vote or entries changed. Otherwise the hard state only updates the commit index.
     pub(crate) must_sync: bool,
+    /// Messages of a leader, which need not wait for this step's sync.
     pub(crate) send: Vec<Message>,
     /// Messages of a follower or candidate, which must not be sent until this step is durable.
     pub(crate) held: Vec<Message>,
     pub(crate) committed: Vec<LogEntry>,
+    /// The context and read index of each ReadIndex round that ended.
     pub(crate) reads: Vec<(Bytes, LogIndex)>,
     /// A snapshot that Raft accepted. The entries start after it.
     pub(crate) snapshot: Option<SnapshotMeta>,
@@ -110,7 +115,8 @@ pub(crate) struct StepOutput {
 pub(crate) struct Core<Io: LogIo> {
     raw: RawNode<Storage<Io>>,
     rng: ChaCha8Rng,
-    drawn_for: (u64, StateRole),
+    /// The term and role for which the election timeout was last drawn from `rng`.
+    timeout_drawn_for: (u64, StateRole),
     /// The leader is known to be gone, and this member has not campaigned since.
     campaign_early: bool,
     feed: Feed,
@@ -130,7 +136,7 @@ pub fn first_conf_state(voters: &[MemberId]) -> Vec<u8> {
 }
 
 impl<Io: LogIo> Core<Io> {
-    pub(crate) fn new(config: CoreConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, String> {
+    pub(crate) fn new(config: CoreConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, RaftStartError> {
         let conf_state = convert::conf_state(&start.conf_state)?;
         let state = raft::RaftState::new(convert::hard_state_in(&start.hard_state), conf_state);
         let raft_config = raft::Config {
@@ -151,16 +157,18 @@ impl<Io: LogIo> Core<Io> {
             max_committed_size_per_ready: MAX_COMMITTED_BYTES,
             ..raft::Config::default()
         };
+
         // Discard raft-rs's slog output. The leader, term and commit index are in `RaftStatus` and are logged where they
         // change.
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&raft_config, Storage::new(reader, state, config.feed.keep_bytes), &logger)
-            .map_err(|error| format!("cannot start Raft: {error}"))?;
+            .map_err(|error| RaftStartError::Rejected(error.to_string()))?;
+
         let mut core = Self {
             raw,
             rng: ChaCha8Rng::seed_from_u64(config.seed),
-            // An impossible pair, so that the first `draw` takes effect.
-            drawn_for: (u64::MAX, StateRole::Leader),
+            // An impossible pair, so that the first `reseed_election_timeout` takes effect.
+            timeout_drawn_for: (u64::MAX, StateRole::Leader),
             campaign_early: false,
             installing: BTreeSet::new(),
             emitted: start.applied.0,
@@ -169,25 +177,27 @@ impl<Io: LogIo> Core<Io> {
             feed: Feed::new(config.feed.batch_entries),
         };
         core.assert_started();
-        core.draw();
+        core.reseed_election_timeout();
         Ok(core)
     }
 
     /// Redraws the election timeout if Raft reset its timer, which always changes the term or role.
-    fn draw(&mut self) {
-        let now = (self.raw.raft.term, self.raw.raft.state);
-        if now != self.drawn_for {
-            self.drawn_for = now;
+    fn reseed_election_timeout(&mut self) {
+        let term_and_role = (self.raw.raft.term, self.raw.raft.state);
+        if term_and_role != self.timeout_drawn_for {
+            self.timeout_drawn_for = term_and_role;
             let raft = &mut self.raw.raft;
-            let min = raft.election_timeout();
-            let mut rest = self.rng.random_range(0..min);
+            let base_ticks = raft.election_timeout();
+            let mut extra_ticks = self.rng.random_range(0..base_ticks);
+
             // If the first election after losing the leader splits the vote, retry without waiting a full timeout.
             if self.campaign_early && raft.state == StateRole::Candidate {
-                (raft.election_elapsed, rest) = (min, min / 5 + rest / 4 + 1);
+                raft.election_elapsed = base_ticks;
+                extra_ticks = base_ticks / 5 + extra_ticks / 4 + 1;
             }
             // The pre-vote phase does not count as that first election.
             self.campaign_early &= raft.state == StateRole::PreCandidate;
-            raft.set_randomized_election_timeout(campaigns_at(min, rest, min));
+            raft.set_randomized_election_timeout(election_timeout_after(base_ticks, extra_ticks, base_ticks));
         }
     }
 
@@ -199,7 +209,7 @@ impl<Io: LogIo> Core<Io> {
             self.raw.raft.election_elapsed += 1;
         }
         self.clear_silent_leader();
-        self.draw();
+        self.reseed_election_timeout();
         self.probe_stalled_followers();
     }
 
@@ -223,12 +233,12 @@ impl<Io: LogIo> Core<Io> {
             return;
         }
         self.campaign_early = true;
-        let min = raft.election_timeout();
-        raft.election_elapsed = raft.election_elapsed.max(min);
+        let base_ticks = raft.election_timeout();
+        raft.election_elapsed = raft.election_elapsed.max(base_ticks);
         // All followers get here at about the same time, so randomize to avoid a split vote. A quarter of a timeout is
         // 25 ticks by default, and an election takes one or two.
-        let rest = self.rng.random_range(1..=(min / 4).max(2));
-        let ticks = campaigns_at(raft.election_elapsed, rest, min);
+        let extra_ticks = self.rng.random_range(1..=(base_ticks / 4).max(2));
+        let ticks = election_timeout_after(raft.election_elapsed, extra_ticks, base_ticks);
         raft.set_randomized_election_timeout(ticks);
     }
 
@@ -243,7 +253,7 @@ impl<Io: LogIo> Core<Io> {
     pub(crate) fn campaign(&mut self) {
         // The only possible error is a dropped proposal, which does not apply here.
         let _ = self.raw.campaign();
-        self.draw();
+        self.reseed_election_timeout();
     }
 
     /// Checks whether a peer message may be processed.
@@ -252,7 +262,7 @@ impl<Io: LogIo> Core<Io> {
     /// Returns the reason for rejecting it.
     pub(crate) fn admit(&self, message: &Message) -> Result<(), &'static str> {
         let raft = &self.raw.raft;
-        let info = admit::RaftContext {
+        let context = admit::RaftContext {
             local_id: MemberId(raft.id),
             term: Term(raft.term),
             leader: convert::member(raft.leader_id),
@@ -261,7 +271,7 @@ impl<Io: LogIo> Core<Io> {
             known: self.has_member(message.from),
             rounds: raft.pending_read_count(),
         };
-        admit::rejection_reason(info, message).map_or(Ok(()), Err)
+        admit::rejection_reason(context, message).map_or(Ok(()), Err)
     }
 
     /// Processes a message accepted by [`Core::admit`].
@@ -270,6 +280,7 @@ impl<Io: LogIo> Core<Io> {
             // The leader repeats the request after each heartbeat.
             return;
         }
+
         // The leader assumes entries that this member lost, such as a batch above the sync watermark at a power
         // failure. raft-rs would panic on that commit index, so keep only the liveness signal. The leader resends the
         // entries after the next handshake reports the log's end.
@@ -282,16 +293,17 @@ impl<Io: LogIo> Core<Io> {
         if message.is_of_follower() {
             self.set_installing(message.from, message.extension.as_deref() == Some(&Extension::Installing));
         }
-        let sent = self.raw.raft.msgs.len();
+
+        let round_start = self.raw.raft.msgs.len();
         let is_read = message.kind == MessageKind::ReadIndex;
         // Raft rejects messages from former members, which need no response.
         if let Some(message) = convert::message_in(message) {
             let _ = self.raw.step(message);
         }
         if is_read {
-            self.drop_learner_heartbeats(sent);
+            self.drop_learner_heartbeats(round_start);
         }
-        self.draw();
+        self.reseed_election_timeout();
     }
 
     /// Handles a peer's report of its last index. If this leader expected more, the peer's disk lost the rest.
@@ -303,14 +315,14 @@ impl<Io: LogIo> Core<Io> {
     /// snapshot. Like any probe, a wrong one is rejected.
     pub(crate) fn peer_resumes(&mut self, member: MemberId, last: LogIndex) {
         let raft = &mut self.raw.raft;
-        let ours = raft.raft_log.last_index();
+        let own_last = raft.raft_log.last_index();
         if raft.state != StateRole::Leader || member.0 == raft.id {
             return;
         }
         let Some(progress) = raft.mut_prs().get_mut(member.0) else { return };
         if progress.matched < last.0 {
             progress.become_probe();
-            progress.next_idx = last.0.min(ours) + 1;
+            progress.next_idx = last.0.min(own_last) + 1;
             raft.send_append(member.0);
         }
     }
@@ -335,6 +347,7 @@ impl<Io: LogIo> Core<Io> {
         if progress.matched < missing.0 {
             return;
         }
+
         progress.matched = 0;
         if progress.state != raft::ProgressState::Snapshot {
             progress.become_probe();
@@ -348,7 +361,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.report_unreachable(member.0);
     }
 
-    /// Returns whether Raft accepted a snapshot that [`Core::take`] has not yet returned.
+    /// Returns whether Raft accepted a snapshot that [`Core::take_output`] has not yet returned.
     pub(crate) fn has_accepted_snapshot(&self) -> bool {
         self.raw.snap().is_some()
     }
@@ -386,25 +399,25 @@ impl<Io: LogIo> Core<Io> {
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
         message.from = self.raw.raft.id;
         message.set_entries(entries.into());
-        let taken = self.raw.raft.step(message).is_ok();
-        self.draw();
-        taken
+        let is_accepted = self.raw.raft.step(message).is_ok();
+        self.reseed_election_timeout();
+        is_accepted
     }
 
     pub(crate) fn read_index(&mut self, context: Vec<u8>) {
-        let sent = self.raw.raft.msgs.len();
+        let round_start = self.raw.raft.msgs.len();
         self.raw.read_index(context);
-        self.drop_learner_heartbeats(sent);
+        self.drop_learner_heartbeats(round_start);
     }
 
     /// Drops a ReadIndex round's heartbeats to learners, whose responses do not count. The round's messages start at
-    /// position `sent`.
-    fn drop_learner_heartbeats(&mut self, sent: usize) {
+    /// position `round_start`.
+    fn drop_learner_heartbeats(&mut self, round_start: usize) {
         let raft = &mut self.raw.raft;
         if raft.prs().conf().learners().is_empty() {
             return;
         }
-        let mut round = raft.msgs.split_off(sent);
+        let mut round = raft.msgs.split_off(round_start);
         let learners = raft.prs().conf().learners();
         round.retain(|message| {
             message.get_msg_type() != eraftpb::MessageType::MsgHeartbeat || !learners.contains(&message.to)
@@ -417,7 +430,7 @@ impl<Io: LogIo> Core<Io> {
         // A follower would forward the request, but only the leader may start a transfer.
         if self.raw.raft.state == StateRole::Leader {
             self.raw.transfer_leader(to.0);
-            self.draw();
+            self.reseed_election_timeout();
         }
     }
 
@@ -429,7 +442,8 @@ impl<Io: LogIo> Core<Io> {
     /// Returns whether `member` is the transferee and has caught up.
     pub(crate) fn awaits_takeover_by(&self, member: MemberId) -> bool {
         let raft = &self.raw.raft;
-        let matched = || raft.prs().get(member.0).is_some_and(|them| them.matched == raft.raft_log.last_index());
+        let matched =
+            || raft.prs().get(member.0).is_some_and(|progress| progress.matched == raft.raft_log.last_index());
         raft.state == StateRole::Leader && raft.lead_transferee == Some(member.0) && matched()
     }
 
@@ -505,7 +519,7 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Returns Raft's pending work, if any.
-    pub(crate) fn take(&mut self) -> Option<StepOutput> {
+    pub(crate) fn take_output(&mut self) -> Option<StepOutput> {
         if !self.raw.has_ready() {
             return None;
         }
@@ -515,7 +529,8 @@ impl<Io: LogIo> Core<Io> {
         if let Some(snapshot) = &snapshot {
             self.raw.mut_store().restart_after(snapshot.index, snapshot.term);
         }
-        let taken = StepOutput {
+
+        let output = StepOutput {
             number: ready.number(),
             hard_state: ready.hs().map(convert::hard_state_out),
             must_sync: ready.must_sync(),
@@ -530,25 +545,26 @@ impl<Io: LogIo> Core<Io> {
                 .collect(),
             snapshot,
         };
+
         self.raw.mut_store().append(entries);
         self.assert_stored();
-        self.track_committed(&taken);
+        self.track_committed(&output);
         self.raw.advance_append_async(ready);
-        Some(taken)
+        Some(output)
     }
 }
 
 /// Drops each empty append that precedes another append to the same member, since the later one also carries the commit
 /// index.
 fn without_superseded(mut messages: Vec<Message>) -> Vec<Message> {
-    let mut later = Vec::new();
+    let mut has_later_append = Vec::new();
     let mut kept = Vec::with_capacity(messages.len());
     while let Some(message) = messages.pop() {
         if message.kind == MessageKind::Append {
-            if message.entries.is_empty() && later.contains(&message.to) {
+            if message.entries.is_empty() && has_later_append.contains(&message.to) {
                 continue;
             }
-            later.push(message.to);
+            has_later_append.push(message.to);
         }
         kept.push(message);
     }
@@ -556,10 +572,10 @@ fn without_superseded(mut messages: Vec<Message>) -> Vec<Message> {
     kept
 }
 
-/// Returns the election timeout that expires `rest` ticks after `elapsed`. Capped below twice the minimum timeout, at
+/// Returns the election timeout that expires `extra_ticks` ticks after `elapsed`. Capped below twice the minimum timeout, at
 /// which raft-rs panics.
-fn campaigns_at(elapsed: usize, rest: usize, min: usize) -> usize {
-    (elapsed + rest).min(2 * min - 1)
+fn election_timeout_after(elapsed: usize, extra_ticks: usize, base_ticks: usize) -> usize {
+    (elapsed + extra_ticks).min(2 * base_ticks - 1)
 }
 
 #[cfg(test)]
@@ -569,8 +585,8 @@ mod tests {
     /// A follower must not panic if it loses its leader after 195 of 200 ticks (simulator seed 10057).
     #[test]
     fn the_election_timeout_stays_within_raft_bounds() {
-        for (elapsed, rest, expected) in [(100, 1, 101), (100, 25, 125), (195, 25, 199), (250, 2, 199)] {
-            assert_eq!(campaigns_at(elapsed, rest, 100), expected);
+        for (elapsed, extra_ticks, expected) in [(100, 1, 101), (100, 25, 125), (195, 25, 199), (250, 2, 199)] {
+            assert_eq!(election_timeout_after(elapsed, extra_ticks, 100), expected);
         }
     }
 }

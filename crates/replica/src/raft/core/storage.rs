@@ -136,8 +136,10 @@ impl<Io: LogIo> Storage<Io> {
 
     /// Evicts persisted and applied entries while more than `keep_bytes` or [`KEEP_ENTRIES`] are in memory.
     pub(super) fn forget(&mut self, persisted: u64, applied: u64) {
-        let safe = persisted.min(applied);
-        while (self.recent_bytes > self.keep_bytes || self.recent.len() > KEEP_ENTRIES) && self.recent_first <= safe {
+        let evictable_through = persisted.min(applied);
+        while (self.recent_bytes > self.keep_bytes || self.recent.len() > KEEP_ENTRIES)
+            && self.recent_first <= evictable_through
+        {
             let Some(entry) = self.recent.pop_front() else { break };
             self.recent_bytes -= entry.data.len();
             self.recent_first += 1;
@@ -155,7 +157,7 @@ impl<Io: LogIo> Storage<Io> {
     }
 }
 
-fn other(error: ReadError) -> raft::Error {
+fn to_raft_error(error: ReadError) -> raft::Error {
     raft::Error::Store(match error {
         ReadError::Truncated => StorageError::Compacted,
         ReadError::Unavailable => StorageError::Unavailable,
@@ -192,27 +194,30 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             self.requested.borrow_mut().insert(low);
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
+
         // Only `max_size` may shorten the result. Before it campaigns, raft-rs searches one unlimited read for
         // unapplied configuration changes, and takes a short result as complete.
         let boundary = self.recent_first.clamp(low, high);
-        let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(other)?;
-        let mut taken: Vec<_> = read.into_iter().map(entry_in).collect();
-        if (taken.len() as u64) < boundary - low
+        let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(to_raft_error)?;
+        let mut entries: Vec<_> = read.into_iter().map(entry_in).collect();
+        if (entries.len() as u64) < boundary - low
             || ([Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < boundary)
         {
-            return Ok(taken);
+            return Ok(entries);
         }
-        let mut bytes: u64 = taken.iter().map(|entry| entry.data.len() as u64).sum();
-        taken.reserve(usize::try_from(high - boundary).unwrap_or_default());
+
+        // Continue with the entries in memory.
+        let mut bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
+        entries.reserve(usize::try_from(high - boundary).unwrap_or_default());
         for index in boundary..high {
             let entry = self.in_memory(index).ok_or(raft::Error::Store(StorageError::Unavailable))?;
             bytes += entry.data.len() as u64;
-            if bytes > max_bytes && !taken.is_empty() {
+            if bytes > max_bytes && !entries.is_empty() {
                 break;
             }
-            taken.push(entry.clone());
+            entries.push(entry.clone());
         }
-        Ok(taken)
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -220,8 +225,8 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             return Ok(entry.term);
         }
         if index <= self.last_snapshot.0 && self.last_snapshot.0 > 0 {
-            let (behind, term) = self.last_snapshot;
-            return if index == behind { Ok(term) } else { Err(raft::Error::Store(StorageError::Compacted)) };
+            let (snapshot_index, term) = self.last_snapshot;
+            return if index == snapshot_index { Ok(term) } else { Err(raft::Error::Store(StorageError::Compacted)) };
         }
         if index >= self.recent_first {
             return Err(raft::Error::Store(StorageError::Unavailable));
@@ -244,8 +249,8 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
         let first = self.reader.first_index().0;
         // A snapshot is useless if the log after it has been truncated.
-        let good = |meta: &&SnapshotMeta| meta.index.0 >= request_index && meta.index.0 + 1 >= first;
-        if let Some(snapshot) = self.snapshots.get(&to).filter(good).and_then(snapshot_in) {
+        let is_usable = |meta: &&SnapshotMeta| meta.index.0 >= request_index && meta.index.0 + 1 >= first;
+        if let Some(snapshot) = self.snapshots.get(&to).filter(is_usable).and_then(snapshot_in) {
             return Ok(snapshot);
         }
         self.snapshot_requests.borrow_mut().insert(to);

@@ -30,12 +30,12 @@ impl DiskSpace {
         Self { low: false, others: BTreeMap::new(), election_ms, reports_due_ms: None }
     }
 
-    pub(super) fn elected(&mut self) {
+    pub(super) fn forget_reports(&mut self) {
         self.others.clear();
         self.reports_due_ms = None;
     }
 
-    pub(super) fn report<'a>(&self, outgoing: impl Iterator<Item = &'a mut Message>) {
+    pub(super) fn mark_heartbeat_responses<'a>(&self, outgoing: impl Iterator<Item = &'a mut Message>) {
         if self.low {
             outgoing
                 .filter(|message| message.kind == MessageKind::HeartbeatResponse)
@@ -43,10 +43,11 @@ impl DiskSpace {
         }
     }
 
-    pub(super) fn reported(&mut self, response: &Message) {
+    pub(super) fn record_report(&mut self, response: &Message) {
         self.others.insert(response.from, response.reject);
     }
 
+    /// Returns `None` if the member has not reported to this leader.
     pub(super) fn is_low(&self, member: MemberId) -> Option<bool> {
         self.others.get(&member).copied()
     }
@@ -63,14 +64,18 @@ impl<Io: LogIo> Driver<Io> {
         if !self.raft_status.leading {
             return None;
         }
-        let due = now_ms >= *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
+
+        let reports_are_due = now_ms >= *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
         let reports: Vec<_> =
             self.other_voters().map(|voter| self.space.is_low(voter)).chain([Some(self.space.low)]).collect();
         let needed = if mutants::is(Mutant::OneFullDiskStopsAll) { reports.len() } else { reports.len() / 2 + 1 };
         if usize::from(!self.space.low) + self.other_voters_with_space(now_ms) >= needed {
             return Some(true);
         }
-        (reports.contains(&Some(true)) && (due || !reports.contains(&None))).then_some(false)
+
+        let any_is_low = reports.contains(&Some(true));
+        let all_have_reported = !reports.contains(&None);
+        (any_is_low && (reports_are_due || all_have_reported)).then_some(false)
     }
 
     pub(super) fn other_voters_with_space(&self, now_ms: u64) -> usize {
@@ -79,9 +84,5 @@ impl<Io: LogIo> Driver<Io> {
             self.space.is_low(*voter) == Some(false) && self.links.since_ms(*voter, now_ms).is_some()
         };
         self.other_voters().filter(has_space).count()
-    }
-
-    fn other_voters(&self) -> impl Iterator<Item = MemberId> {
-        self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member)
     }
 }

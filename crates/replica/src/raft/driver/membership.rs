@@ -21,27 +21,36 @@ impl<Io: LogIo> Driver<Io> {
     /// Reports the applied index to Raft, stopping before any membership change whose outcome is pending. Raft could
     /// otherwise campaign or accept another change under a stale configuration.
     pub(super) fn report_applied(&mut self) {
-        let first = self.reconfiguring.front();
-        let index = first.map_or(self.applied, |first| self.applied.min(LogIndex(first.0 - 1)));
-        if index > self.reported_applied && index >= self.accepted.up_to() {
+        let pending_change = self.applying_changes.front();
+        let index =
+            pending_change.map_or(self.applied, |pending_change| self.applied.min(LogIndex(pending_change.0 - 1)));
+        if index > self.reported_applied && index >= self.snapshot_install.up_to() {
             self.reported_applied = index;
             self.core.applied(index);
         }
     }
 
-    pub(super) fn reconfigured(&mut self, now_ms: u64, index: LogIndex, effect: Reconfigured, effects: &mut Effects) {
-        if self.reconfiguring.front() != Some(&index) {
+    /// Gives Raft the outcome of the membership change at `index`.
+    pub(super) fn handle_reconfigured(
+        &mut self,
+        now_ms: u64,
+        index: LogIndex,
+        effect: Reconfigured,
+        effects: &mut Effects,
+    ) {
+        if self.applying_changes.front() != Some(&index) {
             // A snapshot accepted since then brought a later membership.
-            assert!(index <= self.accepted.up_to(), "each membership change gets one result, in order");
+            assert!(index <= self.snapshot_install.up_to(), "each membership change gets one result, in order");
             return;
         }
-        self.reconfiguring.pop_front();
+
+        self.applying_changes.pop_front();
         if let Some(change) = effect.change {
             let term = self.core.raft_status().term;
-            let (links, changed) = (&self.links, &effect.conf_state);
+            let links = &self.links;
             let is_alive = |member| links.is_alive(member, now_ms);
             let (conf_state, successor) = self.core.reconfigure(change, is_alive);
-            assert_eq!(conf_state, *changed, "raft and the state have the same membership");
+            assert_eq!(conf_state, effect.conf_state, "raft and the state have the same membership");
             if let Some(successor) = successor {
                 effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, successor, term));
             }
@@ -50,29 +59,31 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     /// Proposes the next membership change if Raft can accept one.
-    pub(super) fn change(&mut self, now_ms: u64, effects: &mut Effects) {
-        if self.changes.is_empty() {
+    pub(super) fn propose_next_change(&mut self, now_ms: u64, effects: &mut Effects) {
+        if self.queued_changes.is_empty() {
             return;
         }
         if !self.core.raft_status().leading {
-            let waiting = self.changes.drain();
+            let waiting = self.queued_changes.drain();
             self.proposals.park(now_ms, waiting, &mut effects.rejected);
             return;
         }
-        while (self.reconfiguring.is_empty() || mutants::is(Mutant::TwoChanges)) && self.core.may_change() {
-            let Some(proposal) = self.changes.next(now_ms, &mut effects.rejected) else { return };
+
+        while (self.applying_changes.is_empty() || mutants::is(Mutant::TwoChanges)) && self.core.may_change() {
+            let Some(proposal) = self.queued_changes.next(now_ms, &mut effects.rejected) else { return };
             let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");
             let entry = core::with_readiness(entry, |member| self.core.is_ready(member));
             let request = entry.command.as_ref().and_then(|command| core::requested_change(command.kind.as_ref()?));
             let change = request.expect("only membership changes are queued here");
-            if self.loses_us(change) && self.transfer_leadership(now_ms) {
+
+            if self.removes_this_member(change) && self.transfer_leadership(now_ms) {
                 // The next leader removes this member. If the transfer fails, this is retried.
                 return;
             }
             if !self.core.propose_change(change, Bytes::from(entry.encode_to_vec())) {
                 return;
             }
-            self.changes.pop_accepted();
+            self.queued_changes.pop_accepted();
             self.proposals.outstanding.add(now_ms, self.core.raft_status().term, proposal);
         }
     }
@@ -88,7 +99,7 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    fn loses_us(&self, change: Change) -> bool {
+    fn removes_this_member(&self, change: Change) -> bool {
         match change {
             Change::Remove(member) | Change::Replace { old: member, .. } => member == self.member,
             Change::Voter(_) | Change::Learner(_) | Change::Leave => false,

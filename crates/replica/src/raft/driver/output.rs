@@ -14,7 +14,7 @@ use conclave_storage::{
 
 use super::{ConfirmedReads, Driver, Effects, Held, Persist};
 use crate::{
-    log::{EntryKind, HardState, LogBatch},
+    log::{EntryKind, LogBatch},
     raft::{
         core::StepOutput,
         message::{Extension, Message, MessageKind},
@@ -25,27 +25,99 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct TermSyncBarrier {
     term: Term,
-    number: u64,
+    step: u64,
 }
 
 impl TermSyncBarrier {
-    /// Takes the messages of step `number` that must wait for the term to be persisted. Steps up to `durable` are
-    /// synced.
-    fn withhold(
-        &mut self,
-        number: u64,
-        hard_state: Option<&HardState>,
-        durable: u64,
-        send: &mut Vec<Message>,
-    ) -> Vec<Message> {
-        if let Some(hard_state) = hard_state.filter(|hard_state| hard_state.term > self.term) {
-            *self = Self { term: hard_state.term, number };
+    /// Moves the barrier to this step if it starts a new term.
+    fn observe(&mut self, ready: &StepOutput) {
+        if let Some(hard_state) = &ready.hard_state
+            && hard_state.term > self.term
+        {
+            *self = Self { term: hard_state.term, step: ready.number };
         }
-        if durable >= self.number { Vec::new() } else { std::mem::take(send) }
     }
 }
 
 impl<Io: LogIo> Driver<Io> {
+    /// Turns the output of one Raft step into effects.
+    pub(super) fn handle_ready(&mut self, now_ms: u64, mut ready: StepOutput, effects: &mut Effects) {
+        self.steps.latest = ready.number;
+        self.add_health_reports(&mut ready);
+        let send_after_sync = self.route_messages(&mut ready, &mut effects.send);
+        self.confirm_reads(now_ms, ready.reads, effects);
+
+        // A membership change is applied only once its commit index is durable.
+        let mut commits_change = false;
+        for change in ready.committed.iter().filter(|entry| entry.kind != EntryKind::Normal) {
+            self.applying_changes.push_back(change.index);
+            commits_change = true;
+        }
+        self.deferred_commits.add(ready.committed, commits_change.then_some(ready.number));
+
+        // A snapshot replaces the entries that it covers, so they will never be applied here.
+        if let Some(snapshot) = &ready.snapshot {
+            self.snapshot_install.begin(ready.number, snapshot.clone());
+            self.applying_changes.retain(|index| *index > snapshot.index);
+            self.deferred_commits.restart_after(snapshot.index);
+            self.proposals.outstanding.fail_covered_by_snapshot(snapshot.term, &mut effects.rejected);
+        }
+
+        self.lazy_hard_state = ready.hard_state.or(self.lazy_hard_state.take());
+        if ready.must_sync || !send_after_sync.is_empty() || commits_change {
+            self.steps.submitted = ready.number;
+            self.batcher.submitted(now_ms, ready.entries.last().map(|entry| entry.index));
+            let batch = LogBatch {
+                ready: ready.number,
+                reset: ready.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
+                entries: ready.entries,
+                hard_state: self.lazy_hard_state.take(),
+                keep_commit: commits_change,
+            };
+            effects.persist = Some(Persist { batch, held: Held { step: ready.number, messages: send_after_sync } });
+        } else if !self.steps.is_syncing() {
+            // The step writes nothing and follows no pending write, so it is complete.
+            self.core.persisted(ready.number);
+        }
+    }
+
+    /// Tells the leader, in the responses to it, if this member is low on disk space or is installing a snapshot.
+    fn add_health_reports(&self, ready: &mut StepOutput) {
+        self.space.mark_heartbeat_responses(ready.send.iter_mut().chain(&mut ready.held));
+
+        if ready.snapshot.is_some() || self.snapshot_install.is_in_progress(self.applied) {
+            for response in ready.send.iter_mut().chain(&mut ready.held).filter(|message| message.is_of_follower()) {
+                response.extension = Some(Box::new(Extension::Installing));
+            }
+        }
+    }
+
+    /// Moves the step's messages to `send_now`, except those that must wait for its sync. Returns those.
+    fn route_messages(&mut self, ready: &mut StepOutput, send_now: &mut Vec<Message>) -> Vec<Message> {
+        // A leader's messages need only its term to be durable.
+        self.term_barrier.observe(ready);
+        if self.steps.durable >= self.term_barrier.step {
+            send_now.append(&mut ready.send);
+        }
+
+        let mut send_after_sync = std::mem::take(&mut ready.held);
+        if mutants::is(Mutant::VoteBeforePersist) {
+            send_now.extend(send_after_sync.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
+        }
+        if !ready.must_sync {
+            // The term, vote and log are unchanged, so messages that acknowledge none of them need not wait. A follower
+            // with a slow disk thus still answers heartbeats. The other messages wait only for earlier steps.
+            send_now.extend(send_after_sync.extract_if(.., |message| !message.promises()));
+            if !self.steps.is_syncing() {
+                send_now.append(&mut send_after_sync);
+            }
+        }
+
+        send_after_sync.append(&mut ready.send);
+        send_after_sync
+    }
+
+    /// Releases the reads and recovery requests that waited for these ReadIndex rounds.
     fn confirm_reads(&mut self, now_ms: u64, rounds: Vec<(Bytes, LogIndex)>, effects: &mut Effects) {
         for (context, index) in rounds {
             if let Some((index, mut tokens)) = self.reads.confirmed(now_ms, &context, index) {
@@ -62,70 +134,6 @@ impl<Io: LogIo> Driver<Io> {
                     None => effects.reads = Some(ConfirmedReads { index, tokens }),
                 }
             }
-        }
-    }
-
-    pub(super) fn handle_ready(&mut self, now_ms: u64, mut ready: StepOutput, effects: &mut Effects) {
-        self.taken = ready.number;
-        self.space.report(ready.send.iter_mut().chain(&mut ready.held));
-
-        // A membership change is applied only once its commit index is durable.
-        let changes = ready.committed.iter().filter(|entry| entry.kind != EntryKind::Normal);
-        let before = self.reconfiguring.len();
-        self.reconfiguring.extend(changes.map(|entry| entry.index));
-        let keep_commit = self.reconfiguring.len() > before;
-        self.deferred_commits.add(ready.committed, keep_commit.then_some(ready.number));
-
-        if ready.snapshot.is_some() || self.accepted.is_in_progress(self.applied) {
-            let responses = ready.send.iter_mut().chain(&mut ready.held).filter(|message| message.is_of_follower());
-            responses.for_each(|response| response.extension = Some(Box::new(Extension::Installing)));
-        }
-        let awaiting_term =
-            self.term_barrier.withhold(ready.number, ready.hard_state.as_ref(), self.durable, &mut ready.send);
-        effects.send.append(&mut ready.send);
-        self.confirm_reads(now_ms, ready.reads, effects);
-
-        if let Some(snapshot) = &ready.snapshot {
-            self.accepted.begin(ready.number, snapshot.clone());
-            self.reconfiguring.retain(|index| *index > snapshot.index);
-            self.deferred_commits.restart_after(snapshot.index);
-            self.proposals.outstanding.snapshot(snapshot.term, &mut effects.rejected);
-        }
-
-        let mut send_after_sync = ready.held;
-        if mutants::is(Mutant::VoteBeforePersist) {
-            effects
-                .send
-                .extend(send_after_sync.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
-        }
-        if !ready.must_sync {
-            // The term, vote and log are unchanged, so messages that acknowledge none of them need not wait. A follower
-            // with a slow disk thus still answers heartbeats.
-            let (promises, others): (Vec<_>, Vec<_>) = send_after_sync.into_iter().partition(Message::promises);
-            effects.send.extend(others);
-            send_after_sync = promises;
-            if self.durable == self.submitted {
-                effects.send.append(&mut send_after_sync);
-            }
-        }
-        send_after_sync.extend(awaiting_term);
-
-        self.lazy_hard_state = ready.hard_state.or(self.lazy_hard_state.take());
-        if ready.must_sync || !send_after_sync.is_empty() || keep_commit {
-            self.submitted = ready.number;
-            self.batcher.submitted(now_ms, ready.entries.last().map(|entry| entry.index));
-            effects.persist = Some(Persist {
-                batch: LogBatch {
-                    ready: ready.number,
-                    reset: ready.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
-                    entries: ready.entries,
-                    hard_state: self.lazy_hard_state.take(),
-                    keep_commit,
-                },
-                held: Held { number: ready.number, messages: send_after_sync },
-            });
-        } else if self.durable == self.submitted {
-            self.core.persisted(ready.number);
         }
     }
 }

@@ -24,17 +24,19 @@ impl<Io: LogIo> Driver<Io> {
             self.proposals.lead(term);
         }
 
+        // While a batch is in flight, proposals wait briefly so that they share the next one.
         let transferring = self.core.transferring();
-        self.batcher.add(proposals.theirs);
-        let at = Progress { leading, syncing: self.durable < self.submitted, applied: self.applied };
-        let batch_deadline = if sole { None } else { self.batcher.until_ms(now_ms, &at) };
+        self.batcher.add(proposals.forwarded);
+        let progress = Progress { leading, syncing: self.steps.is_syncing(), applied: self.applied };
+        let batch_deadline = if sole { None } else { self.batcher.until_ms(now_ms, &progress) };
         let is_batching = batch_deadline.is_some();
 
-        let mut theirs = Vec::new();
+        // A proposal is never forwarded twice. One that this member cannot append goes back to its sender.
+        let mut forwarded = Vec::new();
         let due = if leading && is_batching { Vec::new() } else { self.batcher.take() };
         for message in due {
             match self.proposals.decide_forwarded(&message, leading.then_some(term)) {
-                ForwardAction::Take if !transferring => theirs.push(message),
+                ForwardAction::Take if !transferring => forwarded.push(message),
                 ForwardAction::Take | ForwardAction::Reject => effects.send.push(rejection(message, false)),
                 ForwardAction::Drop => {}
             }
@@ -46,41 +48,45 @@ impl<Io: LogIo> Driver<Io> {
             Some(_) if leading => Route::Local,
             Some(leader) => Route::To(leader, term),
         };
-        let ours = self.proposals.ready(now_ms, route, term, proposals.ours, &mut effects.rejected);
+        let local = self.proposals.take_ready(now_ms, route, term, proposals.local, &mut effects.rejected);
         effects.next_step_ms = batch_deadline.filter(|_| self.proposals.are_parked() || !self.batcher.is_empty());
         match route {
-            Route::Local => self.append(now_ms, theirs, ours, effects),
-            Route::To(leader, term) => self.proposals.forward(now_ms, leader, term, ours, &mut effects.send),
+            Route::Local => self.append(now_ms, forwarded, local, effects),
+            Route::To(leader, term) => self.proposals.forward(now_ms, leader, term, local, &mut effects.send),
             Route::None | Route::NextBatch => {
-                assert!(ours.is_empty(), "all proposals are parked while there is no route to a leader")
+                assert!(local.is_empty(), "all proposals are parked while there is no route to a leader")
             }
         }
     }
 
-    fn append(&mut self, now_ms: u64, mut theirs: Vec<Message>, mut ours: Vec<Proposal>, effects: &mut Effects) {
-        for proposal in ours.extract_if(.., |proposal| conf_changes::is_change(&proposal.data)) {
-            self.changes.add(now_ms, proposal, &mut effects.rejected);
+    /// Appends proposals to this leader's log.
+    fn append(&mut self, now_ms: u64, mut forwarded: Vec<Message>, mut local: Vec<Proposal>, effects: &mut Effects) {
+        // Membership changes have their own queue, because Raft takes only one at a time.
+        for proposal in local.extract_if(.., |proposal| conf_changes::is_change(&proposal.data)) {
+            self.queued_changes.add(now_ms, proposal, &mut effects.rejected);
         }
-        for message in &mut theirs {
+        for message in &mut forwarded {
             for entry in message.entries.extract_if(.., |entry| conf_changes::is_change(&entry.data)) {
                 // No local request waits for it. The proposer responds when it applies the entry.
-                let proposal = Proposal::new(RequestToken(0), entry.data);
-                self.changes.add(now_ms, proposal, &mut effects.rejected);
+                let proposal = Proposal::new(RequestToken::NONE, entry.data);
+                self.queued_changes.add(now_ms, proposal, &mut effects.rejected);
             }
         }
-        theirs.retain(|message| !message.entries.is_empty());
-        if theirs.is_empty() && ours.is_empty() {
+        forwarded.retain(|message| !message.entries.is_empty());
+        if forwarded.is_empty() && local.is_empty() {
             return;
         }
-        let forwarded = theirs.iter().flat_map(|message| &message.entries).map(|entry| entry.data.clone());
-        if !self.core.propose(forwarded.chain(ours.iter().map(|proposal| proposal.data.clone()))) {
+
+        let forwarded_commands = forwarded.iter().flat_map(|message| &message.entries).map(|entry| entry.data.clone());
+        let local_commands = local.iter().map(|proposal| proposal.data.clone());
+        if !self.core.propose(forwarded_commands.chain(local_commands)) {
             // Too much is uncommitted. Nothing was appended, so a definite rejection is safe.
-            effects.rejected.extend(ours.iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
-            effects.send.extend(theirs.into_iter().map(|message| rejection(message, true)));
+            effects.rejected.extend(local.iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
+            effects.send.extend(forwarded.into_iter().map(|message| rejection(message, true)));
         } else if !self.raft_status.sole {
             // No other leader can overwrite the entries of a sole voter.
             let term = self.core.raft_status().term;
-            ours.into_iter().for_each(|proposal| self.proposals.outstanding.add(now_ms, term, proposal));
+            local.into_iter().for_each(|proposal| self.proposals.outstanding.add(now_ms, term, proposal));
         }
     }
 }

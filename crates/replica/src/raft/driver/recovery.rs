@@ -48,11 +48,12 @@ pub(super) struct RecoveryRequests {
 
 /// The status of a recovery request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
+enum RequestStatus {
     /// A round must be started with the given token.
-    Begin,
+    NeedsRound,
     /// The round is in progress.
-    Waits,
+    Confirming,
+    /// Leadership is confirmed, and the member must reach this index.
     Target(LogIndex),
 }
 
@@ -68,19 +69,20 @@ impl RecoveryRequests {
         (from, nonce): (MemberId, u64),
         (term, last): (Term, LogIndex),
         token: RequestToken,
-    ) -> Found {
+    ) -> RequestStatus {
         if term != self.term {
             // Results from an earlier term are invalid in this one.
             self.term = term;
             self.requests.clear();
         }
+
         match self.requests.get(&from).filter(|request| request.nonce == nonce) {
-            Some(RecoveryRequest { target, round: None, .. }) => Found::Target(*target),
-            Some(RecoveryRequest { round: Some((_, until_ms)), .. }) if now_ms < *until_ms => Found::Waits,
+            Some(RecoveryRequest { target, round: None, .. }) => RequestStatus::Target(*target),
+            Some(RecoveryRequest { round: Some((_, until_ms)), .. }) if now_ms < *until_ms => RequestStatus::Confirming,
             _ => {
                 let round = Some((token, now_ms + self.timeout_ms));
                 self.requests.insert(from, RecoveryRequest { nonce, target: last, round });
-                Found::Begin
+                RequestStatus::NeedsRound
             }
         }
     }
@@ -93,7 +95,7 @@ impl RecoveryRequests {
         }
         for request in self.requests.values_mut() {
             let Some((token, _)) = request.round else { continue };
-            if let Some(index) = tokens.iter().position(|one| *one == token) {
+            if let Some(index) = tokens.iter().position(|confirmed| *confirmed == token) {
                 tokens.remove(index);
                 if term == self.term {
                     request.round = None;
@@ -112,30 +114,11 @@ impl<Io: LogIo> Driver<Io> {
     /// Handles a message from a recovering or just recovered member. These bypass Raft and do not make the sender
     /// eligible to lead.
     pub(super) fn handle_recovery(&mut self, now_ms: u64, message: &Message, effects: &mut Effects) {
-        let status = self.core.raft_status();
         match (message.kind, message.recover()) {
             (MessageKind::RecoverRequest, Some(recover)) => {
-                let (from, mut found) = (message.from, None);
-                if status.leading && message.term > status.term {
-                    // The member has a later term and would not trust this leader, so step down.
-                    self.core.defer_to(from, message.term);
-                } else if status.leading {
-                    let token = self.next_query_token();
-                    let nonce = (from, recover.nonce);
-                    let request =
-                        self.recoveries.handle_request(now_ms, nonce, (status.term, self.core.last_index()), token);
-                    match request {
-                        Found::Begin => self.reads.add(now_ms, vec![token]),
-                        Found::Target(min_index) if min_index > message.index => {
-                            effects.recoveries.push(RecoveryTarget { to: from, min_index });
-                        }
-                        Found::Waits | Found::Target(_) => {}
-                    }
-                    found = Some(request);
-                }
-                let (recover, index) = response(recover, found);
-                let reply = Message::new(MessageKind::RecoverResponse, self.member, from, self.core.raft_status().term);
-                effects.send.push(Message { index, ..reply }.with(Extension::Recover(recover)));
+                let (state, index) = self.answer_recovery_request(now_ms, message, recover.nonce, effects);
+                let reply = Message::new(MessageKind::RecoverResponse, self.member, message.from, self.core.term());
+                effects.send.push(Message { index, ..reply }.with(Extension::Recover(Recover { state, ..recover })));
             }
             (MessageKind::Recovered, _) => {
                 self.recoveries.finish(message.from);
@@ -145,16 +128,42 @@ impl<Io: LogIo> Driver<Io> {
             _ => {}
         }
     }
-}
 
-/// Builds the response to a recovery request.
-fn response(recover: Recover, found: Option<Found>) -> (Recover, LogIndex) {
-    let (state, index) = match found {
-        None => (RecoverState::Follows, LogIndex(0)),
-        Some(Found::Begin | Found::Waits) => (RecoverState::Confirms, LogIndex(0)),
-        Some(Found::Target(index)) => (RecoverState::Target, index),
-    };
-    (Recover { state, ..recover }, index)
+    /// Returns the state to report to the recovering member, and its target index, which is 0 until it is confirmed.
+    fn answer_recovery_request(
+        &mut self,
+        now_ms: u64,
+        request: &Message,
+        nonce: u64,
+        effects: &mut Effects,
+    ) -> (RecoverState, LogIndex) {
+        let status = self.core.raft_status();
+        if !status.leading {
+            return (RecoverState::Follows, LogIndex(0));
+        }
+        if request.term > status.term {
+            // The member has a later term and would not trust this leader, so step down.
+            self.core.defer_to(request.from, request.term);
+            return (RecoverState::Follows, LogIndex(0));
+        }
+
+        let token = self.next_query_token();
+        let log_end = (status.term, self.core.last_index());
+        match self.recoveries.handle_request(now_ms, (request.from, nonce), log_end, token) {
+            RequestStatus::NeedsRound => {
+                self.reads.add(now_ms, vec![token]);
+                (RecoverState::Confirms, LogIndex(0))
+            }
+            RequestStatus::Confirming => (RecoverState::Confirms, LogIndex(0)),
+            RequestStatus::Target(min_index) => {
+                // The member needs a snapshot only if its own state is older than the target.
+                if min_index > request.index {
+                    effects.recoveries.push(RecoveryTarget { to: request.from, min_index });
+                }
+                (RecoverState::Target, min_index)
+            }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -169,26 +178,26 @@ mod tests {
         let send = |recoveries: &mut RecoveryRequests, now_ms, nonce, term, last, token| {
             recoveries.handle_request(now_ms, (M, nonce), (Term(term), LogIndex(last)), RequestToken(token))
         };
-        assert_eq!(send(&mut recoveries, 0, 1, 5, 100, 1), Found::Begin);
-        assert_eq!(send(&mut recoveries, 999, 1, 5, 120, 2), Found::Waits);
+        assert_eq!(send(&mut recoveries, 0, 1, 5, 100, 1), RequestStatus::NeedsRound);
+        assert_eq!(send(&mut recoveries, 999, 1, 5, 120, 2), RequestStatus::Confirming);
         let mut tokens = vec![RequestToken(9), RequestToken(2)];
         recoveries.confirmed(Term(5), &mut tokens);
         assert_eq!(tokens.len(), 2, "not of a round of ours");
-        assert_eq!(send(&mut recoveries, 1_000, 1, 5, 130, 3), Found::Begin, "the first round was lost");
+        assert_eq!(send(&mut recoveries, 1_000, 1, 5, 130, 3), RequestStatus::NeedsRound, "the first round was lost");
         tokens = vec![RequestToken(3), RequestToken(9)];
         recoveries.confirmed(Term(5), &mut tokens);
         assert_eq!(tokens, [RequestToken(9)]);
-        assert_eq!(send(&mut recoveries, 5_000, 1, 5, 200, 4), Found::Target(LogIndex(130)));
-        assert_eq!(send(&mut recoveries, 5_000, 2, 5, 200, 5), Found::Begin, "another life asks");
-        assert_eq!(send(&mut recoveries, 5_000, 2, 6, 210, 6), Found::Begin, "another leadership");
+        assert_eq!(send(&mut recoveries, 5_000, 1, 5, 200, 4), RequestStatus::Target(LogIndex(130)));
+        assert_eq!(send(&mut recoveries, 5_000, 2, 5, 200, 5), RequestStatus::NeedsRound, "another life asks");
+        assert_eq!(send(&mut recoveries, 5_000, 2, 6, 210, 6), RequestStatus::NeedsRound, "another leadership");
         tokens = vec![RequestToken(5)];
         recoveries.confirmed(Term(6), &mut tokens);
         assert_eq!(
             send(&mut recoveries, 5_001, 2, 6, 220, 7),
-            Found::Waits,
+            RequestStatus::Confirming,
             "a round of the earlier one proves nothing"
         );
         recoveries.finish(M);
-        assert_eq!(send(&mut recoveries, 5_002, 2, 6, 230, 8), Found::Begin);
+        assert_eq!(send(&mut recoveries, 5_002, 2, 6, 230, 8), RequestStatus::NeedsRound);
     }
 }

@@ -50,11 +50,12 @@ impl<Io: LogIo> Driver<Io> {
         let replayed = self.applied >= last
             || self.core.term_at(self.applied) > last_term
             || mutants::is(Mutant::ServesBeforeReplay);
-        let installing = self.accepted.is_in_progress(self.applied);
+        let installing = self.snapshot_install.is_in_progress(self.applied);
         if replayed && !installing && self.core.has_member(self.member) {
             self.replay_target = None;
             return Replay::Done;
         }
+
         let just_started = now_ms < *target.started_ms.get_or_insert(now_ms) + target.election_ms;
         let advancing = just_started || self.raft_status.sole || self.applied < self.raft_status.commit;
         if advancing && !replayed && !installing { Replay::Running } else { Replay::NeedsLeader }

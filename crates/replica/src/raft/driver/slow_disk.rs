@@ -11,14 +11,15 @@ use conclave_storage::{fs::LogIo, types::LogIndex};
 use super::Driver;
 
 /// A write is late if it exceeds both this multiple of its commit time and a heartbeat interval.
-const LATE: u64 = 4;
-/// Election timeouts for which writes must be continuously late. `RETRY_ELECTIONS` is the number between transfer attempts.
+const LATE_FACTOR: u64 = 4;
+/// Election timeouts for which writes must be continuously late.
 const TOLERATED_ELECTIONS: u64 = 2;
+/// Election timeouts between transfer attempts.
 const RETRY_ELECTIONS: u64 = 10;
 
 /// The leader's log progress.
 #[derive(Clone, Copy, Debug)]
-struct Writes {
+struct LogProgress {
     /// A step number, like `durable`.
     submitted: u64,
     durable: u64,
@@ -26,9 +27,10 @@ struct Writes {
     commit: LogIndex,
 }
 
+/// A write whose local sync is timed against its commit by the followers.
 #[derive(Debug)]
-struct Race {
-    of: Writes,
+struct TimedWrite {
+    at_start: LogProgress,
     started_ms: u64,
     /// How long the followers took to commit.
     commit_ms: Option<u64>,
@@ -38,40 +40,50 @@ struct Race {
 pub(super) struct SlowDisk {
     heartbeat_ms: u64,
     election_ms: u64,
-    race: Option<Race>,
+    timed_write: Option<TimedWrite>,
     /// Total duration of consecutive late writes.
-    lost_ms: u64,
-    next_ms: u64,
+    late_ms: u64,
+    next_attempt_ms: u64,
 }
 
 impl SlowDisk {
     pub(super) fn new(heartbeat_ms: u64, election_ms: u64) -> Self {
-        Self { heartbeat_ms, election_ms, race: None, lost_ms: 0, next_ms: 0 }
+        Self { heartbeat_ms, election_ms, timed_write: None, late_ms: 0, next_attempt_ms: 0 }
     }
 
     /// Returns whether leadership should be transferred. Call after each step, with `None` if this member is not the
     /// leader.
-    fn should_transfer(&mut self, now_ms: u64, writes: Option<Writes>) -> bool {
-        let Some(now) = writes else {
-            (self.race, self.lost_ms) = (None, 0);
+    fn should_transfer(&mut self, now_ms: u64, writes: Option<LogProgress>) -> bool {
+        let Some(progress) = writes else {
+            self.timed_write = None;
+            self.late_ms = 0;
             return false;
         };
-        let mut losing_ms = 0;
-        if let Some(race) = &mut self.race {
-            let elapsed_ms = now_ms - race.started_ms;
-            race.commit_ms = race.commit_ms.or((now.commit >= race.of.last).then_some(elapsed_ms));
-            let is_late = race.commit_ms.is_some_and(|commit_ms| elapsed_ms > self.heartbeat_ms.max(LATE * commit_ms));
-            losing_ms = if is_late { self.lost_ms + elapsed_ms } else { 0 };
-            if now.durable >= race.of.submitted {
-                (self.race, self.lost_ms) = (None, losing_ms);
+
+        // A write that is still in progress counts too, or a disk that hangs would never be noticed.
+        let mut late_ms = 0;
+        if let Some(timed_write) = &mut self.timed_write {
+            let elapsed_ms = now_ms - timed_write.started_ms;
+            timed_write.commit_ms =
+                timed_write.commit_ms.or((progress.commit >= timed_write.at_start.last).then_some(elapsed_ms));
+            let is_late = timed_write
+                .commit_ms
+                .is_some_and(|commit_ms| elapsed_ms > self.heartbeat_ms.max(LATE_FACTOR * commit_ms));
+            late_ms = if is_late { self.late_ms + elapsed_ms } else { 0 };
+            if progress.durable >= timed_write.at_start.submitted {
+                self.timed_write = None;
+                self.late_ms = late_ms;
             }
         }
-        if self.race.is_none() && now.durable < now.submitted {
-            self.race = Some(Race { of: now, started_ms: now_ms, commit_ms: None });
+
+        // One write is timed at a time.
+        if self.timed_write.is_none() && progress.durable < progress.submitted {
+            self.timed_write = Some(TimedWrite { at_start: progress, started_ms: now_ms, commit_ms: None });
         }
-        let is_due = losing_ms >= TOLERATED_ELECTIONS * self.election_ms && now_ms >= self.next_ms;
+
+        let is_due = late_ms >= TOLERATED_ELECTIONS * self.election_ms && now_ms >= self.next_attempt_ms;
         if is_due {
-            self.next_ms = now_ms + RETRY_ELECTIONS * self.election_ms;
+            self.next_attempt_ms = now_ms + RETRY_ELECTIONS * self.election_ms;
         }
         is_due
     }
@@ -79,10 +91,13 @@ impl SlowDisk {
 
 impl<Io: LogIo> Driver<Io> {
     pub(super) fn is_too_slow(&mut self, now_ms: u64) -> bool {
-        let (submitted, durable, commit) = (self.submitted, self.durable, self.raft_status.commit);
-        let writes =
-            self.raft_status.leading.then(|| Writes { submitted, durable, last: self.core.last_index(), commit });
-        self.disk.should_transfer(now_ms, writes)
+        let writes = self.raft_status.leading.then(|| LogProgress {
+            submitted: self.steps.submitted,
+            durable: self.steps.durable,
+            last: self.core.last_index(),
+            commit: self.raft_status.commit,
+        });
+        self.slow_disk.should_transfer(now_ms, writes)
     }
 }
 
@@ -93,20 +108,23 @@ mod tests {
     /// Returns the times of transfer attempts within 15 seconds. Local write times cycle through `own`, and each commit
     /// takes `others`.
     fn offers(own: &[u64], others: u64) -> Vec<u64> {
-        let (mut disk, mut offered) = (SlowDisk::new(100, 1_000), Vec::new());
-        let (mut number, mut start_revision) = (1, 0);
+        let mut disk = SlowDisk::new(100, 1_000);
+        let mut offered = Vec::new();
+        let mut number = 1;
+        let mut started_ms = 0;
         for now in (0..15_000).step_by(10) {
             let own = own[number as usize % own.len()];
-            let done = |ms| number - u64::from(now < start_revision + ms);
-            let at = Writes {
+            let done = |ms| number - u64::from(now < started_ms + ms);
+            let at = LogProgress {
                 submitted: number,
                 durable: done(own),
                 last: LogIndex(number),
                 commit: LogIndex(done(others)),
             };
             offered.extend(disk.should_transfer(now, Some(at)).then_some(now));
-            if now >= start_revision + own.max(others) {
-                (number, start_revision) = (number + 1, now + 10);
+            if now >= started_ms + own.max(others) {
+                number = number + 1;
+                started_ms = now + 10;
             }
         }
         offered

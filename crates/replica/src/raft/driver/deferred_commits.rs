@@ -15,30 +15,30 @@ use crate::log::LogEntry;
 
 /// Withheld entries, each batch with the step that must be durable first.
 #[derive(Debug, Default)]
-pub(super) struct Withheld(VecDeque<(u64, Vec<LogEntry>)>);
+pub(super) struct DeferredCommits(VecDeque<(u64, Vec<LogEntry>)>);
 
-impl Withheld {
-    /// Queues entries. If they include a change, `until` is the step that must be durable first. Later entries wait
+impl DeferredCommits {
+    /// Queues entries. If they include a change, `required_step` is the step that must be durable first. Later entries wait
     /// with it.
-    pub(super) fn add(&mut self, entries: Vec<LogEntry>, until: Option<u64>) {
+    pub(super) fn add(&mut self, entries: Vec<LogEntry>, required_step: Option<u64>) {
         if !entries.is_empty() {
-            let until = until.or(self.0.back().map(|(until, _)| *until)).unwrap_or(0);
-            self.0.push_back((until, entries));
+            let required_step = required_step.or(self.0.back().map(|(required_step, _)| *required_step)).unwrap_or(0);
+            self.0.push_back((required_step, entries));
         }
     }
 
     /// Returns the entries that may be applied once steps up to `durable` are synced.
     pub(super) fn release(&mut self, durable: u64) -> Vec<LogEntry> {
-        let mut free = Vec::new();
-        while self.0.front().is_some_and(|(until, _)| *until <= durable) {
+        let mut released = Vec::new();
+        while self.0.front().is_some_and(|(required_step, _)| *required_step <= durable) {
             let Some((_, entries)) = self.0.pop_front() else { break };
-            if free.is_empty() {
-                free = entries;
+            if released.is_empty() {
+                released = entries;
             } else {
-                free.extend(entries);
+                released.extend(entries);
             }
         }
-        free
+        released
     }
 
     /// Drops the entries covered by a snapshot at `index`.
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn entries_after_a_withheld_change_are_also_withheld() {
-        let mut withheld = Withheld::default();
+        let mut withheld = DeferredCommits::default();
         withheld.add(entries(1..3), None);
         assert_eq!(withheld.release(0), entries(1..3), "nothing is durable, and nothing has to be");
         withheld.add(entries(3..5), Some(7));
