@@ -106,7 +106,7 @@ impl Inbound {
         self.write.send(&out).await?;
         match decision.admitted {
             Ok((admitted, purpose, last)) => {
-                shell.transport.offers(admitted.member(), last);
+                shell.transport.peer_log_ends_at(admitted.member(), last);
                 if decision.moved {
                     shell.moved.notify_one();
                 }

@@ -121,7 +121,7 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         };
         let Err(error) = outcome else { continue };
         if error.is_connection_refused() {
-            shell.transport.missed(target.member);
+            shell.transport.connection_refused(target.member);
         }
         // The gate has already judged a reply that it could read.
         if !matches!(error, DialError::Rejected(_) | DialError::RejectedByPeer(_)) {
@@ -283,7 +283,7 @@ async fn handshake(
         HandshakeFailure::Disk(error) => DialError::Disk(error),
     })?;
     shell.accepted(admitted.member());
-    shell.transport.offers(admitted.member(), last);
+    shell.transport.peer_log_ends_at(admitted.member(), last);
     Ok(admitted)
 }
 

@@ -101,7 +101,8 @@ pub(super) fn start(
     let timing =
         Timing { election: config.election_timeout, read: config.raft_read_timeout, write: config.raft_write_timeout };
     let members = prepared.members().iter().map(Member::address).collect();
-    let config = PeersConfig { identity: local, role: prepared.role(), members, named: prepared.named(), timing, tls };
+    let config =
+        PeersConfig { identity: local, role: prepared.role(), members, named: prepared.members_at_join(), timing, tls };
     let known = prepared.known_peers()?;
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
 }
@@ -272,7 +273,7 @@ pub(super) async fn join(
             }
             Ok((theirs, JoinResponse::Expected { member, join_grant })) => {
                 check_initial_cluster(config, &join_grant.members)?;
-                opening = opening.found(theirs, member)?;
+                opening = opening.initialize(theirs, member)?;
                 continue;
             }
             Ok((_, JoinResponse::AlreadyClaimed(member))) => return Err(causes::already_claimed(member)),

@@ -114,8 +114,8 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
 
 fn mode(mode: &config::Mode) -> Mode {
     match mode {
-        config::Mode::New => Mode::Found,
-        config::Mode::Bootstrap => Mode::FoundThis,
+        config::Mode::New => Mode::New,
+        config::Mode::Bootstrap => Mode::Bootstrap,
         config::Mode::Existing | config::Mode::Join(_) => Mode::Join,
         config::Mode::Resume { cluster, member } => Mode::Resume {
             cluster: cluster.map(ClusterId),

@@ -81,7 +81,7 @@ impl World {
             JoinResponse::Expected { member, .. } => {
                 assert_eq!(member, machine.id, "each machine has addresses of its own");
                 let opening = machine.joining.take().expect("it sent a join request");
-                self.opened(index, opening.found(self.cluster, member));
+                self.opened(index, opening.initialize(self.cluster, member));
             }
             JoinResponse::AlreadyClaimed(member) => self.is_rejected(index, member),
             JoinResponse::Unknown(_) => {

@@ -58,7 +58,7 @@ impl PeerLinks {
         let mut member_list = transport.member_list();
         member_list.mark_changed();
         let known = member_list.borrow().clone();
-        let gate = Gate::new(local, prepared.role(), known, prepared.named(), prepared.known_peers()?);
+        let gate = Gate::new(local, prepared.role(), known, prepared.members_at_join(), prepared.known_peers()?);
         Ok(Self { gate, transport, member_list, connections: BTreeMap::new(), admissions: BTreeMap::new() })
     }
 
@@ -191,7 +191,7 @@ impl World {
     fn connection_refused(&mut self, (from, to): Link) {
         self.disconnect((from, to));
         if let Some(links) = &self.machines[Self::index_of(from)].peer_links {
-            links.transport.missed(to);
+            links.transport.connection_refused(to);
             self.wake(Self::index_of(from));
         }
     }
@@ -266,7 +266,7 @@ impl World {
 
     fn offers(&mut self, index: usize, member: MemberId, last: LogIndex) {
         if let Some(links) = &self.machines[index].peer_links {
-            links.transport.offers(member, last);
+            links.transport.peer_log_ends_at(member, last);
             self.wake(index);
         }
     }

@@ -3,7 +3,10 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use conclave_node::snapshot::sessions::{Incoming, Outgoing, TransferProgress};
+use conclave_node::snapshot::{
+    endpoint::Incoming,
+    sessions::{Outgoing, TransferProgress},
+};
 use conclave_state::snapshot::{ToReceiver, ToSender};
 use conclave_storage::types::MemberId;
 use rand::RngExt;

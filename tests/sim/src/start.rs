@@ -65,7 +65,7 @@ impl World {
         let forgetful = FeedConfig { keep_bytes: 0, batch_entries: 4 };
         let is_replica = self.checker.committed().table().members.get(&machine.id).is_some_and(|own| own.read_replica);
         NodeConfig {
-            mode: if joins { Mode::Join } else { Mode::Found },
+            mode: if joins { Mode::Join } else { Mode::New },
             initial: Ok(initial.collect()),
             log_segment_bytes: SEGMENT_BYTES,
             max_request_bytes: SEGMENT_BYTES as usize / 2,

@@ -1,32 +1,21 @@
 //! Builds log entries from commands.
 
-use std::{sync::LazyLock, time::Instant};
-
 use bytes::Bytes;
 use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
     error::Error,
     mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
-    state::{self, Properties, Recipients},
+    state::{self, Properties},
 };
 use conclave_storage::types::{MAX_ENTRY_BYTES, Term};
 use conclave_wire::conclave::raft::v1 as entry;
 
-use crate::runtime::shared::Identity;
+use crate::runtime::identity::Identity;
 
 /// The largest entry that members at feature level 1 accept from their leader.
 pub(crate) const LEVEL_1_ENTRY_BYTES: usize = 32 << 20;
 /// Maximum bytes that the sequence number adds to an entry after it was measured.
 const SEQUENCE_BYTES: usize = 16;
-
-impl Identity {
-    /// The clients of this process, whose responses may hold `max_bytes` of key-values.
-    pub(crate) fn recipients(self, max_bytes: usize) -> Recipients {
-        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-        let now_ms = || u64::try_from(START.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Recipients::Local { member: self.member, boot: self.boot, max_bytes, now_ms }
-    }
-}
 
 /// Checks that every member can store and decode an entry of `size` bytes, and selects the newest behaviour that all of
 /// them support. `is_at_level` is called only for the entries that depend on it.

@@ -40,7 +40,11 @@ use conclave_storage::{
     types::LeaseId,
 };
 
-use crate::{ProposalResult, metrics::work, runtime::queue::Queue, stages::raft::Event};
+use crate::{
+    ProposalResult,
+    metrics::work,
+    runtime::{event::Event, queue::Queue},
+};
 
 /// Maximum waiting handlers per runtime. More than twice the proposal limit, because reads wait too.
 const SLOTS: usize = 1 << 14;
@@ -111,10 +115,10 @@ impl InFlight {
     }
 
     pub(crate) fn free(&self, urgency: Urgency) -> Load {
-        let more = if urgency == Urgency::Urgent { RESERVE } else { Load::default() };
+        let reserve = if urgency == Urgency::Urgent { RESERVE } else { Load::default() };
         Load {
-            writes: self.max.saturating_add(more.writes).saturating_sub(self.proposals()),
-            bytes: (MAX_IN_FLIGHT_BYTES + more.bytes).saturating_sub(self.bytes.load(Relaxed)),
+            writes: self.max.saturating_add(reserve.writes).saturating_sub(self.proposals()),
+            bytes: (MAX_IN_FLIGHT_BYTES + reserve.bytes).saturating_sub(self.bytes.load(Relaxed)),
         }
     }
 
@@ -138,7 +142,7 @@ impl InFlight {
 }
 
 #[derive(Debug)]
-enum Wait {
+enum SlotState {
     Free,
     /// Its handler waits.
     Waiting(Option<Waker>),
@@ -150,7 +154,7 @@ enum Wait {
 #[derive(Debug)]
 struct Slot {
     generation: u64,
-    wait: Wait,
+    state: SlotState,
     kind: Kind,
     bytes: u32,
     deadline_ms: u64,
@@ -301,11 +305,12 @@ impl Mailbox {
 impl Slot {
     /// Returns whether the slot is still waiting for a result.
     fn is_open(&self) -> bool {
-        matches!(self.wait, Wait::Waiting(_) | Wait::Abandoned)
+        matches!(self.state, SlotState::Waiting(_) | SlotState::Abandoned)
     }
 }
 
 impl WaiterTable {
+    /// Takes a free slot for a request. Returns `None` if there is none for its urgency.
     fn open(
         &mut self,
         runtime: u8,
@@ -320,22 +325,23 @@ impl WaiterTable {
         let slot = match self.free.pop() {
             Some(slot) => slot,
             None if self.slots.len() < SLOTS => {
-                let wait = Wait::Free;
+                let state = SlotState::Free;
                 let call = CallState::default();
-                self.slots.push(Slot { generation: 0, wait, kind, bytes: 0, deadline_ms, call, turn: None });
+                self.slots.push(Slot { generation: 0, state, kind, bytes: 0, deadline_ms, call, turn: None });
                 u16::try_from(self.slots.len() - 1).expect("SLOTS fits 16 bits")
             }
             None => return None,
         };
         let entry = &mut self.slots[usize::from(slot)];
         entry.generation += 1;
-        entry.wait = Wait::Waiting(None);
+        entry.state = SlotState::Waiting(None);
         entry.kind = kind;
         entry.bytes = u32::try_from(size).unwrap_or(u32::MAX);
         entry.deadline_ms = deadline_ms;
         Some(RequestToken::new(entry.generation, slot, runtime))
     }
 
+    /// Only the first queued request wakes the task, which then takes all of them.
     fn wake_dispatcher(&self) {
         if self.proposals.len() + self.reads.len() + self.lease_queries.len() == 1
             && let Some(dispatcher) = &self.dispatcher
@@ -349,13 +355,13 @@ impl WaiterTable {
     }
 
     fn close(&mut self, slot: usize) {
-        self.slots[slot].wait = Wait::Free;
+        self.slots[slot].state = SlotState::Free;
         self.free.push(u16::try_from(slot).expect("SLOTS fits 16 bits"));
     }
 
     /// Stores a result in its slot. A late or duplicate result is ignored, because the slot is closed or has another
     /// generation.
-    fn settle(&mut self, token: RequestToken, outcome: Outcome, freed: &mut (usize, usize)) -> Option<Waker> {
+    fn settle(&mut self, token: RequestToken, outcome: Outcome, freed: &mut Load) -> Option<Waker> {
         let slot = self.slots.get_mut(token.slot())?;
         if slot.generation != token.generation() || !slot.is_open() {
             return None;
@@ -363,11 +369,11 @@ impl WaiterTable {
         if slot.kind == Kind::Proposal {
             slot.call.set(token, Interest::Ended);
             self.ended_turns.extend(slot.turn.take());
-            freed.0 += 1;
-            freed.1 += slot.bytes as usize;
+            freed.writes += 1;
+            freed.bytes += slot.bytes as usize;
         }
-        match std::mem::replace(&mut slot.wait, Wait::Ready(outcome)) {
-            Wait::Waiting(waker) => waker,
+        match std::mem::replace(&mut slot.state, SlotState::Ready(outcome)) {
+            SlotState::Waiting(waker) => waker,
             _ => {
                 self.close(token.slot());
                 None
@@ -376,7 +382,7 @@ impl WaiterTable {
     }
 
     fn fail(&mut self, slots: &[usize], error: Error, in_flight: &InFlight) -> Vec<Waker> {
-        let mut freed = (0, 0);
+        let mut freed = Load::default();
         let mut wakers = Vec::with_capacity(slots.len());
         for &slot in slots {
             let entry = &self.slots[slot];
@@ -384,7 +390,7 @@ impl WaiterTable {
             let outcome = entry.kind.failed(error);
             wakers.extend(self.settle(token, outcome, &mut freed));
         }
-        in_flight.release(freed.0, freed.1);
+        in_flight.release(freed.writes, freed.bytes);
         wakers
     }
 }
@@ -405,7 +411,7 @@ impl Waiting {
 
     /// Stops waiting for the result without withdrawing the proposal.
     pub(crate) fn detach(self) {
-        self.if_unanswered(|slot| slot.wait = Wait::Abandoned);
+        self.if_unanswered(|slot| slot.state = SlotState::Abandoned);
     }
 
     fn if_unanswered(&self, change: impl FnOnce(&mut Slot)) {
@@ -424,20 +430,20 @@ impl Future for Waiting {
         let slot = self.token.slot();
         let entry = &mut waiters.slots[slot];
         assert_eq!(entry.generation, self.token.generation(), "a slot is not reused while its handler waits");
-        match std::mem::replace(&mut entry.wait, Wait::Free) {
-            Wait::Ready(outcome) => {
+        match std::mem::replace(&mut entry.state, SlotState::Free) {
+            SlotState::Ready(outcome) => {
                 waiters.close(slot);
                 if let Outcome::Response(Ok(result)) = &outcome {
                     work::add(result.apply_time);
                 }
                 Poll::Ready(outcome)
             }
-            Wait::Waiting(Some(waker)) if waker.will_wake(cx.waker()) => {
-                entry.wait = Wait::Waiting(Some(waker));
+            SlotState::Waiting(Some(waker)) if waker.will_wake(cx.waker()) => {
+                entry.state = SlotState::Waiting(Some(waker));
                 Poll::Pending
             }
             _ => {
-                entry.wait = Wait::Waiting(Some(cx.waker().clone()));
+                entry.state = SlotState::Waiting(Some(cx.waker().clone()));
                 Poll::Pending
             }
         }
@@ -452,13 +458,13 @@ impl Drop for Waiting {
         if entry.generation != self.token.generation() {
             return;
         }
-        match entry.wait {
-            Wait::Waiting(_) => {
-                entry.wait = Wait::Abandoned;
+        match entry.state {
+            SlotState::Waiting(_) => {
+                entry.state = SlotState::Abandoned;
                 entry.call.set(self.token, Interest::Ended);
             }
-            Wait::Ready(_) => waiters.close(slot),
-            Wait::Free | Wait::Abandoned => {}
+            SlotState::Ready(_) => waiters.close(slot),
+            SlotState::Free | SlotState::Abandoned => {}
         }
     }
 }
@@ -491,28 +497,33 @@ impl Dispatcher {
         std::mem::swap(&mut outcomes.outcomes, &mut self.outcomes);
     }
 
+    /// Wakes the handlers that have a result, and passes new requests to Raft. Returns `false` if Raft has stopped.
     fn settle_and_send(&mut self, cx: &Context<'_>) -> bool {
         let mut waiters = lock(&self.mailbox.waiters);
         if !waiters.dispatcher.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
             waiters.dispatcher = Some(cx.waker().clone());
         }
-        let mut freed = (0, 0);
+
+        let mut freed = Load::default();
         for (token, outcome) in self.outcomes.drain(..) {
             self.wakers.extend(waiters.settle(token, outcome, &mut freed));
         }
-        self.mailbox.in_flight.release(freed.0, freed.1);
+        self.mailbox.in_flight.release(freed.writes, freed.bytes);
+
         if self.mailbox.sweep.swap(false, Relaxed) {
             let now_ms = (self.now_ms)();
-            let late = |slot: &Slot| slot.is_open() && slot.deadline_ms <= now_ms;
-            let slots: Vec<_> = (0..waiters.slots.len()).filter(|slot| late(&waiters.slots[*slot])).collect();
+            let is_overdue = |slot: &Slot| slot.is_open() && slot.deadline_ms <= now_ms;
+            let slots: Vec<_> = (0..waiters.slots.len()).filter(|slot| is_overdue(&waiters.slots[*slot])).collect();
             self.wakers.extend(waiters.fail(&slots, Error::Timeout, &self.mailbox.in_flight));
         }
+
         let proposals = std::mem::take(&mut waiters.proposals);
         let reads = std::mem::take(&mut waiters.reads);
         let queries = std::mem::take(&mut waiters.lease_queries);
         let ended_turns = std::mem::take(&mut waiters.ended_turns);
         drop(waiters);
         self.wakers.drain(..).for_each(Waker::wake);
+
         let events = [
             (!proposals.is_empty()).then_some(Event::Propose(proposals)),
             (!reads.is_empty()).then_some(Event::Read(reads)),
@@ -520,7 +531,7 @@ impl Dispatcher {
             (!ended_turns.is_empty()).then_some(Event::TurnsEnded(ended_turns)),
         ];
         events.iter().all(Option::is_none)
-            || self.raft.run_attended(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
+            || self.raft.with_inline_steps(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
     }
 }
 

@@ -66,8 +66,7 @@ use crate::{
         backup::{Backup, BackupFormat},
         space::Space,
     },
-    runtime::{queue::Queue, shared::Shared, stats::Stats, thread::stop_process},
-    stages::raft::Event,
+    runtime::{event::Event, queue::Queue, shared::Shared, stats::Stats, thread::stop_process},
 };
 
 /// Shorter than `etcdctl`'s five-second timeout.
@@ -204,11 +203,14 @@ impl Handle {
                 Error::NotCapable
             });
         }
+
+        // The level also decides how idempotent requests are hashed, and how large an entry may be.
         if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64)
             && !self.is_at_level(state::SHA256_LEVEL)
         {
             Box::pin(self.wait_for_first_level()).await;
         }
+
         self.check_quota(cost).await?;
         self.propose_unchecked(call_ended, caller, command, idempotency).await
     }
@@ -244,8 +246,8 @@ impl Handle {
     /// sees it.
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {
         let Some(alarm) = self.space_alarm(cost) else { return Ok(()) };
-        if let Some(raising) = self.submit_alarm(alarm) {
-            raising.await;
+        if let Some(pending_alarm) = self.submit_alarm(alarm) {
+            pending_alarm.await;
         }
         Err(Error::NoSpace)
     }
@@ -313,6 +315,7 @@ impl Handle {
         {
             return Err(Error::RequestTooManyRequests);
         }
+
         let mut entry = shared.entry(shared.term(), idempotency, command);
         let mut size = entry.encoded_len();
         if size > self.limits.max_request_bytes + HEADER_BYTES {
@@ -352,13 +355,13 @@ impl Handle {
     /// `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
     pub async fn linearizable(&self) -> Result<Arc<ReadView>, Error> {
         if !self.shared.reads_are_local() {
-            self.round().await?;
+            self.confirm_read_index().await?;
         }
         Ok(self.read_view())
     }
 
     /// One shared ReadIndex round.
-    async fn round(&self) -> Result<(), Error> {
+    async fn confirm_read_index(&self) -> Result<(), Error> {
         if self.shared.is_stopping() {
             return Err(Error::Stopped);
         }
@@ -401,7 +404,7 @@ impl Handle {
         // Read the first entry separately. The caller already has it and must make progress however large it is.
         let mut entries = read(first, (first <= last).then(|| first.next())?)?;
         entries.extend(read(first.next(), last.next())?);
-        self.shared.shipped(first);
+        self.shared.record_backup_read(first);
         Some(entries)
     }
 
@@ -502,6 +505,7 @@ impl Handle {
                 tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
             }
         }
+
         let engine = self.engine.clone();
         // A flush blocks on the disk and must not stall this runtime.
         let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
@@ -520,7 +524,8 @@ impl Handle {
     /// The size as the quota counts it. etcd's status fields and metrics report this one, because tools compare them with the quota.
     #[must_use]
     pub fn logical_size(&self) -> Size {
-        let (physical, logical) = (self.size(), self.engine.logical_bytes());
+        let physical = self.size();
+        let logical = self.engine.logical_bytes();
         let in_use = u128::from(logical) * u128::from(physical.in_use) / u128::from(physical.on_disk.max(1));
         Size { on_disk: logical, in_use: u64::try_from(in_use).unwrap_or(logical) }
     }
@@ -599,6 +604,7 @@ impl Handle {
         if to == status.member {
             return Ok(());
         }
+
         let started_ms = self.shared.now_ms();
         loop {
             let (response, response_rx) = oneshot::channel();

@@ -12,7 +12,7 @@ use conclave_replica::raft::{call::Interest, message::LeaseOp};
 use conclave_state::{
     error::Error,
     state,
-    znode::{self, Attached, Changes, Identity, Op, Order, Reply, SessionId, Tree, WriteOutcome},
+    znode::{self, Attached, Identity, Op, Order, Reply, SessionId, Tree, WriteOutcome},
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::raft::v1::{
@@ -25,11 +25,7 @@ use super::{
 };
 use crate::ProposalResult;
 
-/// Receives each new view of the tree together with the changes that led to it.
-pub trait Subscriber: Send + Sync {
-    /// Called by the apply stage after every batch, before its proposals and reads are answered. Must not block.
-    fn applied(&self, tree: Arc<Tree>, changes: Changes);
-}
+pub use crate::runtime::znode_subscriber::Subscriber;
 
 /// The result of a submitted write. After an error its outcome is unknown.
 #[derive(Debug)]

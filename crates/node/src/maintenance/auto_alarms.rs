@@ -16,7 +16,7 @@ use conclave_storage::{
 use conclave_wire::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use prost::Message as _;
 
-use crate::{handle::Handle, runtime::shared::Shared, stages::raft::RaftThread};
+use crate::{handle::Handle, runtime::shared::Shared, stages::raft::RaftStage};
 
 /// How long an alarm that names a learner or read replica lasts. Only an administrator or a member of version 0.1 raises
 /// one. The delay lets the named member see it and verify its data.
@@ -47,7 +47,7 @@ impl Handle {
     }
 }
 
-impl<Io: LogIo> RaftThread<Io> {
+impl<Io: LogIo> RaftStage<Io> {
     /// Proposes at most one change. Proposing it again before it is applied is harmless.
     pub(crate) fn update_alarms(&mut self, now_ms: u64) -> Option<Input> {
         self.driver.set_low_on_space(self.shared.space.is_low());

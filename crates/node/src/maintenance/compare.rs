@@ -36,7 +36,10 @@ impl Digests {
 
     /// Adds an entry's digest. A gap or a missing digest resets the sums.
     pub(crate) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
-        let Some(digest) = digest.filter(|_| index == self.last.next()) else { return *self = Self::after(index) };
+        let Some(digest) = digest.filter(|_| index == self.last.next()) else {
+            *self = Self::after(index);
+            return;
+        };
         if self.sums.len() == MAX_SUMS {
             self.sums.pop_front();
         }
@@ -49,8 +52,9 @@ impl Digests {
     }
 
     fn sum(&self, after: LogIndex, last: LogIndex) -> Option<u64> {
-        let at = |index: LogIndex| self.sums.get(usize::try_from(index.0.checked_sub(self.first().0)?).ok()?).copied();
-        Some(at(last)?.wrapping_sub(at(after)?))
+        let running_sum =
+            |index: LogIndex| self.sums.get(usize::try_from(index.0.checked_sub(self.first().0)?).ok()?).copied();
+        Some(running_sum(last)?.wrapping_sub(running_sum(after)?))
     }
 
     /// Builds the response, or returns `None` if the range is not applied yet. The requester retries.
@@ -88,33 +92,44 @@ struct Round {
 #[derive(Debug)]
 pub(crate) struct DigestComparison {
     local_id: MemberId,
-    done: LogIndex,
+    compared_through: LogIndex,
     round: Option<Round>,
-    next_ms: u64,
+    next_request_ms: u64,
     last_contact_ms: BTreeMap<MemberId, u64>,
 }
 
 impl DigestComparison {
     pub(crate) fn new(local_id: MemberId) -> Self {
-        Self { local_id, done: LogIndex(0), round: None, next_ms: 0, last_contact_ms: BTreeMap::new() }
+        Self {
+            local_id,
+            compared_through: LogIndex(0),
+            round: None,
+            next_request_ms: 0,
+            last_contact_ms: BTreeMap::new(),
+        }
     }
 
     /// Returns the requests that are due. They are sent even for an empty range, because responses show which peers are
     /// healthy.
     pub(crate) fn due_requests(&mut self, now_ms: u64, term: Term, digests: &Digests, voters: &Voters) -> Vec<Message> {
-        if now_ms < self.next_ms {
+        if now_ms < self.next_request_ms {
             return Vec::new();
         }
-        self.next_ms = now_ms + REQUEST_INTERVAL_MS;
+        self.next_request_ms = now_ms + REQUEST_INTERVAL_MS;
         self.last_contact_ms.retain(|_, last_contact_ms| now_ms < *last_contact_ms + HEALTHY_WINDOW_MS);
-        let (local, after, last) = (self.local_id, self.done.max(digests.first()), digests.last);
+
+        // An unfinished round keeps its range, and its requests are repeated.
+        let local = self.local_id;
+        let after = self.compared_through.max(digests.first());
+        let last = digests.last;
         let begin = || Round { after, last, since_ms: now_ms, sums: [(local, digests.sum(after, last))].into() };
         let Round { after, last, .. } = *self.round.get_or_insert_with(begin);
-        let send = |to| Message { index: last, ..Message::new(MessageKind::CompareRequest, local, to, term) };
+
+        let request_to = |to| Message { index: last, ..Message::new(MessageKind::CompareRequest, local, to, term) };
         voters
             .iter()
             .filter(|to| *to != local)
-            .map(|to| send(to).with(Extension::DigestRange { after, sum: None }))
+            .map(|to| request_to(to).with(Extension::DigestRange { after, sum: None }))
             .collect()
     }
 
@@ -133,15 +148,16 @@ impl DigestComparison {
         let sum_of = |voter| *round.sums.get(&voter)?;
         let is_finished =
             voters.iter().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
-        let found = match voters.agreed(sum_of) {
+        let result = match voters.agreed(sum_of) {
             Some(sum) if Some(sum) == own => RoundResult::Same,
             Some(_) => RoundResult::Outvoted,
             None if !is_finished => return None,
             None if voters.iter().filter_map(sum_of).all(|sum| Some(sum) == own) => RoundResult::Unknown,
             None => RoundResult::Disputed,
         };
-        self.done = round.last;
-        self.round.take().map(|round| (round.after, round.last, found))
+
+        self.compared_through = round.last;
+        self.round.take().map(|round| (round.after, round.last, result))
     }
 
     /// Returns whether `peer` is another member that has responded lately. A damaged or diverged one does not respond.
@@ -176,7 +192,9 @@ mod tests {
 
     #[test]
     fn only_an_agreeing_majority_marks_a_member_as_diverged() {
-        let (with, behind, restarted) = (|seventh| digests(2, 12, seventh), || digests(0, 8, 1), || digests(8, 12, 1));
+        let with = |seventh| digests(2, 12, seventh);
+        let behind = || digests(0, 8, 1);
+        let restarted = || digests(8, 12, 1);
         assert_eq!(found([with(1), with(2)]), (Some(RoundResult::Same), None, true));
         assert_eq!(found([with(1), behind()]), (Some(RoundResult::Same), None, false));
         assert_eq!(found([with(2), with(2)]), (Some(RoundResult::Outvoted), None, true));

@@ -79,7 +79,8 @@ impl ReclaimWork {
     fn begin(&mut self, chunks: Vec<CompactionRange>, floor: Revision) {
         let revisions = u64::try_from(floor.0.saturating_sub(self.from.0)).unwrap_or(0);
         self.pause = self.throttle.pause(revisions, chunks.len());
-        (self.ranges, self.from) = (chunks, floor);
+        self.ranges = chunks;
+        self.from = floor;
     }
 
     /// Discards the pending work, which a full compaction covers.
@@ -132,7 +133,8 @@ mod tests {
         let engine = conclave_disk::open(dir.path(), &options).expect("a store");
         let mut batch = Batch::new(engine.view());
         for revision in 5..=3_000 {
-            let (revision, sub) = (Revision(revision), Sub(0));
+            let revision = Revision(revision);
+            let sub = Sub(0);
             batch.put(&Key::Log { revision, sub }, Bytes::from_static(b"a change"));
             batch.put(&Key::Idx { key: b"k\0".into(), revision, sub }, Bytes::new());
         }
@@ -148,23 +150,24 @@ mod tests {
             }
             count
         };
-        let mut sender = ReclaimWork::new(&engine, ReclaimThrottle { batch: 1, pause_ms: 3 });
-        assert_eq!((sender.from, sender.wait(Instant::now())), (Revision(5), None));
+        let mut work = ReclaimWork::new(&engine, ReclaimThrottle { batch: 1, pause_ms: 3 });
+        assert_eq!((work.from, work.wait(Instant::now())), (Revision(5), None));
         engine.drop_history(Revision(2_005));
-        sender.dropped(&engine, Revision(2_005));
+        work.dropped(&engine, Revision(2_005));
         // One chunk for each of three small families. 2,000 revisions at 3 ms each are spread over three pauses.
-        let (now, pause) = (Instant::now(), Duration::from_secs(2));
-        assert_eq!((sender.ranges.len(), sender.wait(now)), (3, Some(Duration::ZERO)));
-        sender.step(&engine, &Throttle::default(), now, false);
-        sender.step(&engine, &Throttle::default(), now + pause / 2, false);
-        assert_eq!((sender.ranges.len(), sender.wait(now + pause / 2)), (2, Some(pause / 2)));
+        let now = Instant::now();
+        let pause = Duration::from_secs(2);
+        assert_eq!((work.ranges.len(), work.wait(now)), (3, Some(Duration::ZERO)));
+        work.step(&engine, &Throttle::default(), now, false);
+        work.step(&engine, &Throttle::default(), now + pause / 2, false);
+        assert_eq!((work.ranges.len(), work.wait(now + pause / 2)), (2, Some(pause / 2)));
         assert_eq!(entries(), 2_996, "the index comes next");
         let slow = Throttle::new(ThrottleRates { background_bytes: 1, ..Default::default() }, Host::default());
-        sender.step(&engine, &slow, now + pause, false);
-        assert!(sender.wait(now + pause) > Some(100 * pause), "the background rate applies too");
-        assert_eq!((sender.ranges.len(), entries()), (1, 995));
+        work.step(&engine, &slow, now + pause, false);
+        assert!(work.wait(now + pause) > Some(100 * pause), "the background rate applies too");
+        assert_eq!((work.ranges.len(), entries()), (1, 995));
         // There is no pause when the space is needed.
-        sender.step(&engine, &Throttle::default(), now + pause, true);
-        assert_eq!(sender.wait(now + pause), None);
+        work.step(&engine, &Throttle::default(), now + pause, true);
+        assert_eq!(work.wait(now + pause), None);
     }
 }

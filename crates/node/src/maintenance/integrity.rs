@@ -5,13 +5,7 @@
 //! it ignores comparison requests, so that no other member counts it as healthy. A diverged member also stops serving.
 //! A corrupt one need not, because checksums prevent wrong results.
 
-use std::{
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use conclave_replica::raft::message::{Message, MessageKind};
 use conclave_state::{
@@ -21,15 +15,14 @@ use conclave_state::{
 use conclave_storage::{
     engine,
     fs::LogIo,
-    sync::lock,
     types::{LogIndex, MemberId},
 };
 
-use super::compare::{Digests, RoundResult};
+use super::compare::RoundResult;
 use crate::{
     handle::Handle,
     runtime::{readiness::Integrity, stats::Stats},
-    stages::raft::RaftThread,
+    stages::raft::RaftStage,
 };
 
 /// Data integrity options.
@@ -41,33 +34,6 @@ pub struct IntegrityOptions {
     pub heals: bool,
 }
 
-/// Integrity results shared between threads.
-pub(crate) struct Findings {
-    digests: Mutex<Digests>,
-    damage: Mutex<Option<String>>,
-    /// See [`Handle::may_discard_store`].
-    may_discard_store: AtomicBool,
-}
-
-impl Findings {
-    pub(crate) fn new(applied: LogIndex) -> Self {
-        Self {
-            digests: Mutex::new(Digests::after(applied)),
-            damage: Mutex::default(),
-            may_discard_store: AtomicBool::new(false),
-        }
-    }
-
-    pub(crate) fn digests(&self) -> MutexGuard<'_, Digests> {
-        lock(&self.digests)
-    }
-
-    /// Returns the damage found by the last scrub.
-    pub(crate) fn damage(&self) -> MutexGuard<'_, Option<String>> {
-        lock(&self.damage)
-    }
-}
-
 impl Handle {
     /// Returns whether this member has diverged, and the other voters can repair it now.
     #[must_use]
@@ -76,9 +42,9 @@ impl Handle {
     }
 }
 
-impl<Io: LogIo> RaftThread<Io> {
+impl<Io: LogIo> RaftStage<Io> {
     /// Handles a comparison message. Returns any other message unchanged.
-    pub(crate) fn unless_compared(&mut self, now_ms: u64, message: Message) -> Option<Message> {
+    pub(crate) fn intercept_comparison(&mut self, now_ms: u64, message: Message) -> Option<Message> {
         let findings = &self.shared.findings;
         match message.kind {
             MessageKind::CompareRequest if findings.damage().is_some() || self.shared.readiness.has_diverged() => {}

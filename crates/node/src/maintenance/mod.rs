@@ -9,6 +9,7 @@ mod auto_alarms;
 pub mod backup;
 pub(crate) mod compaction_hashes;
 pub(crate) mod compare;
+pub(crate) mod findings;
 pub mod history;
 pub mod integrity;
 pub(crate) mod scrub;

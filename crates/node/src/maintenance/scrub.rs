@@ -20,10 +20,10 @@ use conclave_storage::{engine::backend::Scrub, fs::LogIo, types::LogIndex};
 use crate::runtime::{shared::Shared, stats::Stats, thread::spawn_background};
 
 /// Maximum delay before the first scrub, so that members restarted daily still run one.
-const FIRST: Duration = Duration::from_secs(3_600);
+const MAX_FIRST_DELAY: Duration = Duration::from_secs(3_600);
 /// Consecutive identical errors, with pauses between, needed to report damage. This rules out races with files being
 /// created or deleted.
-const CONFIRMED: usize = 3;
+const CONFIRMATIONS: usize = 3;
 const PAUSE: Duration = Duration::from_millis(200);
 
 struct Scrubber<Io: LogIo> {
@@ -33,41 +33,48 @@ struct Scrubber<Io: LogIo> {
     end: mpsc::Receiver<Infallible>,
 }
 
-/// The thread, if there is one.
-pub(crate) struct ScrubThread(Option<(mpsc::SyncSender<Infallible>, JoinHandle<Option<Infallible>>)>);
+/// The member is stopping, so the scrub ends early.
+struct Stopping;
+
+/// A running scrub thread.
+pub(crate) struct ScrubThread {
+    /// Dropping this ends the thread's current pause.
+    alive: mpsc::SyncSender<Infallible>,
+    thread: JoinHandle<()>,
+}
 
 impl ScrubThread {
     /// Stops the thread and waits until it has released the store.
     pub(crate) fn stop(self) {
-        if let Some((alive, thread)) = self.0 {
-            drop(alive);
-            thread.join().expect("a thread that panics stops the process");
-        }
+        drop(self.alive);
+        self.thread.join().expect("a thread that panics stops the process");
     }
 }
 
-/// `seed` keeps members that start together from scrubbing together.
+/// Starts the thread, unless scrubbing is disabled. `seed` keeps members that start together from scrubbing together.
 pub(crate) fn start<Io: LogIo>(
     shared: Arc<Shared>,
     store: Option<Box<dyn Scrub>>,
     log: LogReader<Io>,
     interval: Duration,
     seed: u64,
-) -> std::io::Result<ScrubThread> {
-    let Some(store) = store.filter(|_| !interval.is_zero()) else { return Ok(ScrubThread(None)) };
+) -> std::io::Result<Option<ScrubThread>> {
+    let Some(store) = store.filter(|_| !interval.is_zero()) else { return Ok(None) };
     let (alive, end) = mpsc::sync_channel(0);
-    let first = interval.min(FIRST).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
-    let thread = spawn_background("scrub", move || Scrubber { shared, store, log, end }.run(first, interval))?;
-    Ok(ScrubThread(Some((alive, thread))))
+    let first_delay = interval.min(MAX_FIRST_DELAY).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
+    let scrubber = Scrubber { shared, store, log, end };
+    let thread = spawn_background("scrub", move || {
+        let Err(Stopping) = scrubber.run(first_delay, interval);
+    })?;
+    Ok(Some(ScrubThread { alive, thread }))
 }
 
-/// These methods return `None` when the member is stopping.
 impl<Io: LogIo> Scrubber<Io> {
-    fn run(self, first: Duration, interval: Duration) -> Option<Infallible> {
-        self.pause(first)?;
+    fn run(self, first_delay: Duration, interval: Duration) -> Result<Infallible, Stopping> {
+        self.pause(first_delay)?;
         loop {
             let started = Instant::now();
-            let damage = self.read_log()?.and(self.read_store()?).err();
+            let damage = self.find_log_damage()?.or(self.find_store_damage()?);
             match &damage {
                 None => {
                     tracing::info!(target: "conclave", took = ?started.elapsed(), "scrub found no corruption")
@@ -86,16 +93,18 @@ impl<Io: LogIo> Scrubber<Io> {
         }
     }
 
-    fn pause(&self, time: Duration) -> Option<()> {
-        (self.end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)).then_some(())
+    fn pause(&self, time: Duration) -> Result<(), Stopping> {
+        if self.end.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopping) }
     }
 
-    fn throttle(&self, bytes: usize) -> Option<()> {
+    fn throttle(&self, bytes: usize) -> Result<(), Stopping> {
         self.pause(self.shared.throttle.charge(WorkClass::Background, bytes as u64))
     }
 
-    fn read_log(&self) -> Option<Result<(), String>> {
-        let (mut next, end) = (LogIndex(0), self.shared.applied().next());
+    /// Reads all applied entries. Returns a description of the first damage.
+    fn find_log_damage(&self) -> Result<Option<String>, Stopping> {
+        let mut next = LogIndex(0);
+        let end = self.shared.applied().next();
         while next < end {
             next = match self.log.read(next, end, QUANTUM_BYTES) {
                 Ok(entries) => {
@@ -104,27 +113,29 @@ impl<Io: LogIo> Scrubber<Io> {
                 }
                 Err(ReadError::Truncated) => self.log.first_index(),
                 Err(ReadError::Unavailable) => end,
-                Err(damage) => return Some(Err(damage.to_string())),
+                Err(damage) => return Ok(Some(damage.to_string())),
             };
         }
-        Some(Ok(()))
+        Ok(None)
     }
 
-    fn read_store(&self) -> Option<Result<(), String>> {
-        let (mut scrub, mut met) = (self.store.restarted(), Vec::new());
+    /// Reads all files of the store. Returns a description of the first confirmed damage.
+    fn find_store_damage(&self) -> Result<Option<String>, Stopping> {
+        let mut scrub = self.store.restarted();
+        let mut repeated_errors = Vec::new();
         while !scrub.is_done() {
-            match scrub.step(&mut |bytes| self.throttle(bytes).is_some()) {
-                Ok(()) => met.clear(),
+            match scrub.step(&mut |bytes| self.throttle(bytes).is_ok()) {
+                Ok(()) => repeated_errors.clear(),
                 Err(damage) => {
-                    met.retain(|before| *before == damage);
-                    met.push(damage);
+                    repeated_errors.retain(|before| *before == damage);
+                    repeated_errors.push(damage);
                 }
             }
-            if met.len() == CONFIRMED {
-                return met.pop().map(Err);
+            if repeated_errors.len() == CONFIRMATIONS {
+                return Ok(repeated_errors.pop());
             }
             self.pause(PAUSE)?;
         }
-        Some(Ok(()))
+        Ok(None)
     }
 }

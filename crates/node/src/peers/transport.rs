@@ -38,11 +38,11 @@ use tokio::sync::{Notify, mpsc, watch};
 use super::membership::{MemberList, MemberListPublisher};
 use crate::{
     runtime::{
+        event::{Event, MAX_MESSAGES},
         queue::Queue,
         stats::{Stats, Traffic},
     },
     snapshot::pipe::{ReceiverEnd, SenderEnd, WAITING_PIPES, pipe},
-    stages::raft::{Event, MAX_MESSAGES},
 };
 
 /// Maximum messages queued in a lane. Raft has at most 64 appends in flight per follower and a few dozen control
@@ -80,11 +80,11 @@ impl Lane {
 pub struct Outbox {
     member: MemberId,
     pub traffic: Arc<Traffic>,
-    lanes: [Waiting; 2],
+    lanes: [LaneState; 2],
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct LaneState {
     queue: Mutex<LaneQueue>,
     arrived: Notify,
 }
@@ -107,13 +107,13 @@ impl LaneQueue {
 
 /// The messages that an operation dropped, and whether Raft must be notified.
 #[derive(Debug, Default)]
-struct Lost {
+struct Losses {
     messages: usize,
     notify: bool,
     proposals: Vec<Message>,
 }
 
-impl Lost {
+impl Losses {
     fn add(&mut self, message: Message) {
         self.messages += 1;
         if message.kind == MessageKind::Propose {
@@ -122,7 +122,7 @@ impl Lost {
     }
 }
 
-fn size(message: &Message) -> usize {
+fn queued_bytes(message: &Message) -> usize {
     MESSAGE_BYTES + message.entries.iter().map(|entry| MESSAGE_BYTES + entry.data.len()).sum::<usize>()
 }
 
@@ -136,7 +136,7 @@ impl Outbox {
         self.member
     }
 
-    fn lane(&self, lane: Lane) -> &Waiting {
+    fn lane(&self, lane: Lane) -> &LaneState {
         &self.lanes[lane as usize]
     }
 
@@ -157,18 +157,18 @@ impl Outbox {
     }
 
     /// Queues a message and reports any that were dropped.
-    fn put(&self, message: Message) -> Lost {
+    fn put(&self, message: Message) -> Losses {
         let lane = Lane::of(message.kind);
         let mut queue = self.queue(lane);
-        let size = size(&message);
-        let mut lost = Lost::default();
+        let size = queued_bytes(&message);
+        let mut lost = Losses::default();
         if !queue.open {
             lost.add(message);
         } else {
             let full = |queue: &LaneQueue| queue.messages.len() >= MAX_WAITING || queue.bytes >= MAX_WAITING_BYTES;
             while lane == Lane::Control && full(&queue) {
                 let oldest = queue.messages.pop_front().expect("a full queue is not empty");
-                queue.bytes -= super::transport::size(&oldest);
+                queue.bytes -= queued_bytes(&oldest);
                 lost.add(oldest);
             }
             if full(&queue) {
@@ -190,7 +190,7 @@ impl Outbox {
         let mut taken = 0;
         while taken < bytes {
             let Some(message) = queue.messages.pop_front() else { break };
-            taken += size(&message);
+            taken += queued_bytes(&message);
             into.push(message);
         }
         queue.bytes -= taken;
@@ -323,7 +323,7 @@ impl Transport {
             match outboxes.get(&message.to) {
                 Some(outbox) => {
                     let lost = outbox.put(message);
-                    self.lost(outbox, lost);
+                    self.report_losses(outbox, lost);
                 }
                 None => Stats::add(&self.0.stats.messages_dropped, 1),
             }
@@ -336,7 +336,7 @@ impl Transport {
             let mut queue = outbox.queue(lane);
             assert!(queue.open, "only an open lane is closed");
             queue.open = false;
-            let mut lost = Lost { notify: !std::mem::replace(&mut queue.loss_reported, true), ..Lost::default() };
+            let mut lost = Losses { notify: !std::mem::replace(&mut queue.loss_reported, true), ..Losses::default() };
             queue.clear().into_iter().for_each(|message| lost.add(message));
             lost
         };
@@ -345,10 +345,10 @@ impl Transport {
             outbox.traffic.set_connected(false);
         }
         Stats::add(&outbox.traffic.disconnects, 1);
-        self.lost(outbox, lost);
+        self.report_losses(outbox, lost);
     }
 
-    fn lost(&self, outbox: &Outbox, lost: Lost) {
+    fn report_losses(&self, outbox: &Outbox, lost: Losses) {
         if lost.messages > 0 {
             Stats::add(&self.0.stats.messages_dropped, lost.messages as u64);
             Stats::add(&outbox.traffic.send_failures, lost.messages as u64);
@@ -366,7 +366,7 @@ impl Transport {
         let all = messages.len();
         let taken = if self.0.running.load(Acquire) {
             let events = &self.0.events;
-            events.run_attended(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
+            events.with_inline_steps(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
         } else {
             0
         };
@@ -376,14 +376,14 @@ impl Transport {
     }
 
     /// Reports that no process is listening at the member's address.
-    pub fn missed(&self, member: MemberId) {
+    pub fn connection_refused(&self, member: MemberId) {
         if self.0.running.load(Acquire) {
-            self.0.events.offer(Event::Missed(member), MAX_MESSAGES);
+            self.0.events.offer(Event::ConnectionRefused(member), MAX_MESSAGES);
         }
     }
 
     /// Reports the last log index that a member advertised in its hello.
-    pub fn offers(&self, member: MemberId, last: LogIndex) {
+    pub fn peer_log_ends_at(&self, member: MemberId, last: LogIndex) {
         if self.0.running.load(Acquire) {
             self.0.events.offer(Event::PeerOffers { member, last }, MAX_MESSAGES);
         }
@@ -440,13 +440,13 @@ impl Transport {
     pub fn drain_events(&self) -> Vec<String> {
         let mut events = Vec::new();
         let _ = self.0.events.take(&mut events, Some(std::time::Duration::from_millis(5)));
-        let word = |event| match event {
+        let describe = |event| match event {
             Event::Message(message) => format!("{:?} {} from {}", message.kind, message.index, message.from),
             Event::Unreachable(member) => format!("{member} is unreachable"),
-            Event::Missed(member) => format!("{member} is missed"),
+            Event::ConnectionRefused(member) => format!("{member} is missed"),
             Event::PeerOffers { member, last } => format!("{member} offers {last}"),
             other => format!("{other:?}"),
         };
-        events.into_iter().map(word).collect()
+        events.into_iter().map(describe).collect()
     }
 }

@@ -11,7 +11,7 @@ use conclave_replica::{
     lease::lessor::Lessor,
     log::LogStore,
     raft::{
-        core::{Fetch, RaftStart},
+        core::{Fetch, RaftStart, RaftStartError},
         driver::{Driver, DriverConfig},
     },
     snapshot::staging::Staging,
@@ -30,9 +30,11 @@ use conclave_storage::{
 };
 
 use super::{
+    event::Event,
+    identity::Identity,
     queue::Queue,
     readiness::Integrity,
-    shared::{Identity, Shared, Sorted},
+    shared::{OutcomesByRuntime, Shared},
     thread::spawn,
 };
 use crate::{
@@ -40,19 +42,16 @@ use crate::{
     handle::{Handle, Limits, ReadLog},
     maintenance::{compare::DigestComparison, scrub, space::SpaceMonitor},
     peers::transport::Transport,
-    snapshot::{
-        sessions::{Outgoing, SnapshotEndpoint},
-        transfer,
-    },
+    snapshot::{endpoint::SnapshotEndpoint, sessions::Outgoing, transfer},
     stages::{
-        apply::ApplyThread,
+        apply::{ApplyItem, ApplyStage},
         catch_up::CatchUpReader,
-        log::{LogThread, TruncationIndex},
-        raft::{Clock, Event, RaftThread},
+        log::{LogStage, TruncationIndex},
+        raft::{RaftStage, Timers},
         reclaim::Reclaim,
-        watch::WatchThread,
+        watch::WatchStage,
     },
-    startup::NodeConfig,
+    startup::config::NodeConfig,
 };
 
 /// Maximum watch stream requests queued for the hub. Each stream has one or two. Beyond this, streams are rejected
@@ -61,11 +60,11 @@ const MAX_WATCH_INPUTS: usize = 65_536;
 /// Maximum bytes of changes queued for the watch hub. If the hub lags further, it reads them from the store.
 const MAX_PUBLISH_BYTES: usize = 32 << 20;
 /// Bytes of log entries returned to a backup at a time.
-const SHIPPED_BYTES: u64 = 2 << 20;
+const BACKUP_READ_BYTES: u64 = 2 << 20;
 /// How long a clean stop waits for in-flight proposals. Equals the default request timeout.
-const DRAIN: Duration = Duration::from_secs(7);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 /// The same wait in a cluster with other voters. They either respond quickly or not at all, and keep serving.
-const DRAIN_WITH_PEERS: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT_WITH_PEERS: Duration = Duration::from_secs(1);
 /// How long a stop waits for a leadership transfer. Raft aborts one after an election timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval during a clean stop, about the duration of a sync.
@@ -88,10 +87,10 @@ pub(crate) struct Parts<Io: LogIo> {
 /// A stage's `step` never waits for input. The server gives each stage a thread that waits and steps; the simulator
 /// steps them in an order of its choice ([`super::stepped::Stepped`]).
 pub struct Replica<Io: LogIo> {
-    pub(crate) raft: RaftThread<Io>,
-    pub(crate) log: LogThread<Io>,
-    pub(crate) apply: ApplyThread<Io>,
-    pub(crate) watch: WatchThread,
+    pub(crate) raft: RaftStage<Io>,
+    pub(crate) log: LogStage<Io>,
+    pub(crate) apply: ApplyStage<Io>,
+    pub(crate) watch: WatchStage,
     pub(crate) reclaim: Reclaim<Io>,
     pub(crate) catch_up_reader: CatchUpReader<Io>,
     pub(crate) snapshots: Arc<SnapshotEndpoint<Io>>,
@@ -119,8 +118,8 @@ pub(crate) struct Running {
     watch: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     space: JoinHandle<()>,
-    scrub: scrub::ScrubThread,
-    applies: Arc<Queue<crate::stages::apply::ApplyItem>>,
+    scrub: Option<scrub::ScrubThread>,
+    applies: Arc<Queue<ApplyItem>>,
     snapshot_sender: Arc<Queue<Outgoing>>,
     /// The threads that transfer snapshots hold only weak references.
     _snapshots: Arc<SnapshotEndpoint>,
@@ -138,6 +137,11 @@ fn driver_config(config: &NodeConfig, identity: Identity, proposal_timeout_ms: u
         elections: config.elections,
         seed: config.host.random(),
     }
+}
+
+fn housekeeping(config: &NodeConfig, identity: Identity) -> Housekeeping {
+    let publisher = Publisher::new(identity.member, config.name.clone(), config.client_urls.clone());
+    Housekeeping::new(identity.member, config.host.level, publisher, config.auto_compaction, config.downgrade_check_ms)
 }
 
 fn limits(config: &NodeConfig) -> Limits {
@@ -161,31 +165,31 @@ fn hub_options(config: &NodeConfig, identity: Identity) -> HubOptions {
 fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
     let config = &parts.config;
     let inbox = Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES.min(config.host.watch_buffer_bytes)));
-    let (lessor, bounds) = (Lessor::new(config.election_ms), (config.quota_bytes, config.max_writes));
+    let lessor = Lessor::new(config.election_ms);
+    let bounds = (config.quota_bytes, config.max_writes);
     let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
-    Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, bounds, tokens).with_host(
-        config.host.clone(),
-        config.throttle,
-        config.data_dir.clone(),
-    )
+    let shared = Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, bounds, tokens);
+    shared.with_host(config.host.clone(), config.throttle, config.data_dir.clone())
 }
 
 /// Builds the stages and connects them.
-pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, String> {
+pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftStartError> {
     let shared = Arc::new(shared(&parts));
     shared.load_storage_quota();
     let Parts { identity, start, state, engine, log, staging, transport, config } = parts;
-    let (limits, reader, host) = (limits(&config), log.reader(), &config.host);
+
+    let limits = limits(&config);
+    let reader = log.reader();
     let driver = Driver::new(driver_config(&config, identity, limits.proposal_timeout_ms), &start, reader.clone())?;
-    let publisher = Publisher::new(identity.member, config.name.clone(), config.client_urls.clone());
-    let housekeeping =
-        Housekeeping::new(identity.member, host.level, publisher, config.auto_compaction, config.downgrade_check_ms);
+
     let events = Arc::clone(transport.events());
-    let (applies, batches, fetches) = (Arc::new(Queue::new()), Arc::new(Queue::new()), Arc::new(Queue::new()));
+    let applies = Arc::new(Queue::new());
+    let batches = Arc::new(Queue::new());
+    let fetches = Arc::new(Queue::new());
     let truncate_below = Arc::new(TruncationIndex::default());
     transport.set_running();
 
-    let raft = RaftThread {
+    let raft = RaftStage {
         driver,
         turns: Default::default(),
         shared: Arc::clone(&shared),
@@ -194,15 +198,18 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
         apply: Arc::clone(&applies),
         transport: transport.clone(),
         snapshot_sender: Arc::new(Queue::new()),
-        housekeeping,
+        housekeeping: housekeeping(&config, identity),
         comparing: DigestComparison::new(identity.member),
         non_voter_alarm: None,
         heals: config.integrity.heals,
         catch_up_reader: Arc::clone(&fetches),
-        sorted: Sorted::default(),
-        clock: Clock::new(host.now(), start.applied, config.heartbeat_ms, config.election_ms),
+        by_runtime: OutcomesByRuntime::default(),
+        reported_applied: start.applied,
+        was_leading: false,
+        last_leader: None,
+        timers: Timers::new(config.host.now(), config.heartbeat_ms, config.election_ms),
     };
-    let log = LogThread {
+    let log = LogStage {
         store: log,
         batches,
         raft: Arc::clone(&events),
@@ -212,22 +219,21 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
         truncate_below: Arc::clone(&truncate_below),
         truncated_below: LogIndex(0),
     };
-    let (keep, throttle) = (config.keep_log, config.reclaim_throttle);
+    let NodeConfig { keep_log, reclaim_throttle, .. } = config;
+    let reclaim =
+        Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), truncate_below, keep_log, reclaim_throttle);
+    let throttle = Arc::clone(&shared.throttle);
+    let catch_up_reader = CatchUpReader { reader: reader.clone(), fetches, raft: Arc::clone(&events), throttle };
     Ok(Replica {
         raft,
         log,
         consistent_from: state.unfinished().unwrap_or_default(),
-        apply: ApplyThread::new(state, Arc::clone(&staging), Arc::clone(&shared), applies, config.slow_apply_ms),
-        watch: WatchThread::new(Arc::clone(&shared), hub_options(&config, identity)),
-        reclaim: Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), truncate_below, keep, throttle),
-        catch_up_reader: CatchUpReader {
-            reader: reader.clone(),
-            fetches,
-            raft: Arc::clone(&events),
-            throttle: Arc::clone(&shared.throttle),
-        },
+        apply: ApplyStage::new(state, Arc::clone(&staging), Arc::clone(&shared), applies, config.slow_apply_ms),
+        watch: WatchStage::new(Arc::clone(&shared), hub_options(&config, identity)),
+        reclaim,
+        catch_up_reader,
         snapshots: Arc::new(SnapshotEndpoint::new(staging, Arc::clone(&shared), events)),
-        read_log: Arc::new(move |from, to| reader.read(from, to, SHIPPED_BYTES)),
+        read_log: Arc::new(move |from, to| reader.read(from, to, BACKUP_READ_BYTES)),
         shared,
         engine,
         limits,
@@ -242,11 +248,14 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     if diverged_marker(&config.data_dir).exists() {
         shared.readiness.set_integrity(Integrity::Diverged);
     }
+
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
     let space = SpaceMonitor::measured(config.data_dir, ballast, Arc::clone(&shared.space));
-    let (reader, seed) = (catch_up_reader.reader.clone(), config.host.random());
+    let reader = catch_up_reader.reader.clone();
+    let seed = config.host.random();
     let throttle = Arc::clone(&shared.throttle);
     removal::set_throttle(move |bytes| throttle.pause(throttle.charge(WorkClass::Background, bytes)));
+
     // Never joined: it ends with its queue, and by then Raft needs no more entries.
     spawn("feeder", move || catch_up_reader.run())?;
     let running = Running {
@@ -269,6 +278,7 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
         limits: replica.limits,
         _snapshots: Arc::clone(&replica.snapshots),
     };
+
     running.wait_applied(replica.consistent_from);
     transfer::start(&replica.snapshots, &running.snapshot_sender, &running.transport)?;
     Ok(running)
@@ -294,12 +304,14 @@ impl Running {
         if !shared.leading() || shared.is_sole() {
             return;
         }
-        let (started, term) = (Instant::now(), shared.term());
+        let started = Instant::now();
+        let term = shared.term();
         self.events.push(Event::StepDown);
         // The new leader is known once its first message arrives.
         while started.elapsed() < TRANSFER_TIMEOUT && !(shared.term() > term && shared.has_leader()) {
             std::thread::park_timeout(DRAIN_POLL_INTERVAL);
         }
+
         let elapsed_ms = started.elapsed().as_millis();
         let handed_over = shared.term() > term && !shared.leading();
         tracing::info!(target: "conclave", handed_over, took_ms = elapsed_ms, "transferred leadership before stopping");
@@ -309,10 +321,11 @@ impl Running {
     pub(crate) fn stop(self) {
         self.shared.set_stopping();
         self.shared.throttle.stop();
-        let until = Instant::now() + if self.shared.is_sole() { DRAIN } else { DRAIN_WITH_PEERS };
+        let until = Instant::now() + if self.shared.is_sole() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_WITH_PEERS };
         while self.shared.in_flight.proposals() > 0 && Instant::now() < until {
             std::thread::park_timeout(DRAIN_POLL_INTERVAL);
         }
+
         // Stop the threads in pipeline order, so that each drains its input.
         self.events.close();
         join(self.raft);
@@ -329,7 +342,10 @@ impl Running {
         join(self.reclaim);
         self.shared.space.stop();
         join(self.space);
-        self.scrub.stop();
+        if let Some(scrub) = self.scrub {
+            scrub.stop();
+        }
+
         self.shared.fail_all(Error::Stopped);
         // Flush, so that the next start has nothing to replay.
         self.engine.flush();

@@ -5,7 +5,7 @@
 //! committed entries, and [`Queue::offer`] for messages.
 //!
 //! Waking a thread costs more latency and CPU than a Raft step. So while the consumer sleeps, a producer may run its
-//! step inline ([`Queue::run_attended`]). Only one thread steps at a time, and items are processed in order
+//! step inline ([`Queue::with_inline_steps`]). Only one thread steps at a time, and items are processed in order
 //! (`tests::schedules`). Under load the consumer stays awake as a pipeline stage.
 
 use std::{
@@ -16,7 +16,7 @@ use std::{
 use conclave_storage::sync::{Condvar, Mutex, MutexGuard};
 
 /// Maximum inline steps: one for the producer's items and one for their follow-ups. The consumer handles the rest.
-const STEPS: usize = 2;
+const MAX_INLINE_STEPS: usize = 2;
 
 #[derive(Debug)]
 struct Inner<T> {
@@ -58,29 +58,35 @@ impl<T> Queue<T> {
     }
 
     /// Enables inline steps. Once the consumer receives [`TakeResult::Closed`], no other thread holds `step`.
-    pub(crate) fn allow(&self, step: &Arc<impl Step<T> + 'static>) {
+    pub(crate) fn allow_inline_steps(&self, step: &Arc<impl Step<T> + 'static>) {
         let step: Weak<_> = Arc::downgrade(step);
         assert!(self.step.set(step).is_ok(), "a queue has one thread");
     }
 
-    /// Runs `hand_over`. If the consumer is asleep, items pushed meanwhile are processed on this thread instead of
+    /// Runs `produce`. If the consumer is asleep, items pushed meanwhile are processed on this thread instead of
     /// waking it.
-    pub(crate) fn run_attended<R>(&self, hand_over: impl FnOnce() -> R) -> R {
-        let Some(step) = self.try_claim_step() else { return hand_over() };
-        let outcome = hand_over();
-        let (mut inner, mut more) = (self.lock(), false);
-        for _ in 0..STEPS {
+    pub(crate) fn with_inline_steps<R>(&self, produce: impl FnOnce() -> R) -> R {
+        let Some(step) = self.try_claim_step() else { return produce() };
+        let outcome = produce();
+
+        let mut inner = self.lock();
+        let mut must_wake = false;
+        for _ in 0..MAX_INLINE_STEPS {
             if inner.items.is_empty() {
                 break;
             }
             let mut items = std::mem::take(&mut inner.items);
             drop(inner);
-            more = step.step(&mut items);
+            must_wake = step.step(&mut items);
             inner = self.lock();
         }
+
+        // Give the queue back to the consumer, which may also have timed out meanwhile.
         drop(step);
         inner.stepping_inline = false;
-        inner.sleeping &= !more && inner.items.is_empty();
+        if must_wake || !inner.items.is_empty() {
+            inner.sleeping = false;
+        }
         let wake = !inner.sleeping;
         drop(inner);
         if wake {
@@ -155,6 +161,7 @@ impl<T> Queue<T> {
                 None => self.arrived.wait_while(inner, idle).unwrap_or_else(PoisonError::into_inner),
             };
             inner.sleeping = false;
+            // A producer that is stepping inline holds earlier items, so it must finish first.
             inner =
                 self.arrived.wait_while(inner, |inner| inner.stepping_inline).unwrap_or_else(PoisonError::into_inner);
         }
@@ -172,7 +179,8 @@ impl<T> Queue<T> {
     /// Rejects further pushes. Queued items can still be taken.
     pub(crate) fn close(&self) {
         let mut inner = self.lock();
-        (inner.closed, inner.sleeping) = (true, false);
+        inner.closed = true;
+        inner.sleeping = false;
         drop(inner);
         self.arrived.notify_all();
     }

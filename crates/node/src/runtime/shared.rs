@@ -3,7 +3,7 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release, SeqCst},
@@ -37,103 +37,110 @@ use conclave_state::{
 };
 use conclave_storage::{
     sync::lock,
-    types::{ClusterId, LogIndex, MemberId, Revision, Term},
+    types::{LogIndex, MemberId, Term},
 };
 use conclave_wire::conclave::raft::v1::{Entry, command};
 use tokio::sync::{Notify, watch};
 
-use super::{queue::Queue, readiness::ReadinessGate, stats::Stats};
+use super::{
+    event::Event, identity::Identity, queue::Queue, readiness::ReadinessGate, reclaim_signals::ReclaimSignals,
+    stats::Stats, znode_subscriber::Subscriber,
+};
 use crate::{
     Status,
     handle::{
         encode,
         mailbox::{InFlight, Mailbox, Outcome},
         timeout_error::{LeaderTimes, timeout_error},
-        zookeeper::Subscriber,
     },
-    maintenance::{integrity::Findings, space::SpaceStatus},
+    maintenance::{compaction_hashes::CompactionHashes, findings::Findings, space::SpaceStatus},
     peers::{membership::MemberListPublisher, transport::Transport},
     snapshot::sessions::OpenSnapshots,
-    stages::raft::Event,
+    stages::prefetch::Prefetcher,
 };
 
 /// An unreachable index, which disables local reads.
-const CLOSED: u64 = u64::MAX;
+const NO_LOCAL_READS: u64 = u64::MAX;
 /// Marks an unset time.
 const NEVER: u64 = u64::MAX;
 
 /// How long the log is retained for an inactive backup, whose process may be restarting or whose object store may be
 /// down.
-const SHIPPED_MS: u64 = 600_000;
+const BACKUP_LOG_RETENTION_MS: u64 = 600_000;
 
-/// This member's identity for the current boot.
-#[derive(Clone, Copy, Debug)]
-pub struct Identity {
-    pub cluster: ClusterId,
-    pub member: MemberId,
-    /// Chosen at random on each start, so that request IDs from different boots are distinct.
-    pub boot: u64,
-}
-
+/// Everything that more than one stage or handle of a member uses.
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
-    pub(crate) published: Published,
-    pub(crate) inbox: Arc<Inbox>,
-    /// Set once the watch thread runs.
-    pub(crate) hub: OnceLock<Weak<Mutex<Hub>>>,
-    pub(crate) stats: Arc<Stats>,
-    pub(crate) lessor: Lessor,
-    pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
-    pub(crate) pending_queries: PendingLeaseQueries,
-    pub(crate) events: Arc<Queue<Event>>,
-    pub(crate) in_flight: Arc<InFlight>,
-    pub(crate) reclaim: ReclaimSignals,
-    pub(crate) prefetcher: Arc<crate::stages::prefetch::Prefetcher>,
-    pub(crate) compaction_hashes: Arc<crate::maintenance::compaction_hashes::CompactionHashes>,
-    pub(crate) snapshots: Arc<OpenSnapshots>,
-    pub(crate) space: Arc<SpaceStatus>,
-    pub(crate) throttle: Arc<Throttle>,
-    pub(crate) quota: Quota,
-    pub(crate) findings: Findings,
-    pub(crate) readiness: ReadinessGate,
-    pub(crate) member_list: Arc<MemberListPublisher>,
-    /// Clients' authentication tokens. Locked only while authentication is enabled.
-    tokens: Mutex<Tokens>,
-    /// Tokens from entries up to this index are ignored. They date from an earlier boot and may have expired.
-    tokens_above: LogIndex,
-    /// The oldest entry that a follower needs; 0 for none.
-    needed_from: AtomicU64,
-    /// Index and time of a backup's last log read.
-    shipped: Mutex<Option<(LogIndex, u64)>>,
     pub(crate) host: Host,
+    pub(crate) stats: Arc<Stats>,
     /// The directory for temporary files.
     pub(crate) temp_dir: PathBuf,
     started: Instant,
+    /// Written by the Raft stage at each tick: precise enough for deadlines of seconds, and free to read.
+    coarse_ms: AtomicU64,
+
+    // Inputs of the stages.
+    pub(crate) events: Arc<Queue<Event>>,
+    pub(crate) inbox: Arc<Inbox>,
+    /// Set once the watch thread runs.
+    pub(crate) hub: OnceLock<Weak<Mutex<Hub>>>,
+    pub(crate) reclaim: ReclaimSignals,
+    pub(crate) prefetcher: Arc<Prefetcher>,
+
+    // Requests that wait for a result.
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) pending_queries: PendingLeaseQueries,
     /// Confirmed reads whose index is not applied yet.
     read_waits: Mutex<Vec<ConfirmedReads>>,
+
+    // Published by the Raft stage.
     leader: AtomicU64,
     term: AtomicU64,
     leading: AtomicBool,
     voter: AtomicBool,
-    read_replica: AtomicBool,
     sole: AtomicBool,
-    /// See [`LeaderTimes`].
+    committed: AtomicU64,
+    /// Reads need no ReadIndex round once this index is applied.
+    local_reads_from: AtomicU64,
+    /// This and the next two fields are the [`LeaderTimes`].
     elected_ms: AtomicU64,
     lost_ms: AtomicU64,
     connected_since_ms: AtomicU64,
-    committed: AtomicU64,
-    applied: AtomicU64,
-    pub(crate) applied_more: Notify,
-    local_reads_from: AtomicU64,
-    stopping: AtomicBool,
-    /// Mirrors `drained`, which wakes the calls that must end. Every call reads this, so it avoids that channel's lock.
-    draining: AtomicBool,
-    drained: watch::Sender<bool>,
     /// On the leader, a recent copy of each member's progress.
     progress: Mutex<Option<Survey>>,
-    /// Written by the raft thread at each tick: precise enough for deadlines of seconds, and free to read.
-    coarse_ms: AtomicU64,
+
+    // Published by the apply stage.
+    pub(crate) published: Published,
+    applied: AtomicU64,
+    pub(crate) applied_more: Notify,
+    pub(crate) member_list: Arc<MemberListPublisher>,
+    read_replica: AtomicBool,
+    pub(crate) lessor: Lessor,
+    pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
+    pub(crate) compaction_hashes: Arc<CompactionHashes>,
+    /// Clients' authentication tokens. Locked only while authentication is enabled.
+    tokens: Mutex<Tokens>,
+    /// Tokens from entries up to this index are ignored. They date from an earlier boot and may have expired.
+    tokens_above: LogIndex,
+
+    // Disk space, and the readers that keep it from being reclaimed.
+    pub(crate) space: Arc<SpaceStatus>,
+    pub(crate) quota: Quota,
+    pub(crate) throttle: Arc<Throttle>,
+    pub(crate) snapshots: Arc<OpenSnapshots>,
+    /// The oldest entry that a follower needs; 0 for none.
+    needed_from: AtomicU64,
+    /// Index and time of a backup's last log read.
+    last_backup_read: Mutex<Option<(LogIndex, u64)>>,
+
+    // Whether clients are served.
+    pub(crate) findings: Findings,
+    pub(crate) readiness: ReadinessGate,
+    stopping: AtomicBool,
+    /// Mirrors `draining_channel`, which wakes the calls that must end. Every call reads this, so it avoids that channel's lock.
+    draining: AtomicBool,
+    draining_channel: watch::Sender<bool>,
 }
 
 impl Shared {
@@ -172,7 +179,7 @@ impl Shared {
             tokens: Mutex::new(tokens),
             tokens_above,
             needed_from: AtomicU64::new(0),
-            shipped: Mutex::default(),
+            last_backup_read: Mutex::default(),
             host: Host::default(),
             temp_dir: PathBuf::new(),
             started: Instant::now(),
@@ -191,10 +198,10 @@ impl Shared {
             committed: AtomicU64::new(applied.0),
             applied: AtomicU64::new(applied.0),
             applied_more: Notify::new(),
-            local_reads_from: AtomicU64::new(CLOSED),
+            local_reads_from: AtomicU64::new(NO_LOCAL_READS),
             stopping: AtomicBool::new(false),
             draining: AtomicBool::new(false),
-            drained: watch::Sender::new(false),
+            draining_channel: watch::Sender::new(false),
             progress: Mutex::default(),
             coarse_ms: AtomicU64::new(0),
         }
@@ -208,7 +215,7 @@ impl Shared {
 
     /// A timestamped entry that this member proposes. It has no request token yet.
     pub(crate) fn entry(&self, term: Term, idempotency: Bytes, command: command::Kind) -> Entry {
-        let mut entry = encode::entry(self.identity, RequestToken(0), term, idempotency, command);
+        let mut entry = encode::entry(self.identity, RequestToken::NONE, term, idempotency, command);
         entry.header.get_or_insert_default().wall_clock_ms = self.host.wall_clock_ms();
         entry
     }
@@ -247,7 +254,7 @@ impl Shared {
 
     /// Publishes the Raft status. The Raft thread calls this before sending the step's messages.
     pub(crate) fn publish_raft_status(&self, status: RaftStatus, local_reads_from: Option<LogIndex>) {
-        self.local_reads_from.store(local_reads_from.map_or(CLOSED, |index| index.0), SeqCst);
+        self.local_reads_from.store(local_reads_from.map_or(NO_LOCAL_READS, |index| index.0), SeqCst);
         self.leading.store(status.leading, Release);
         self.voter.store(status.voter, Relaxed);
         self.sole.store(status.sole, Relaxed);
@@ -345,14 +352,16 @@ impl Shared {
     }
 
     /// Records that a backup read the log at `from`. For a while it retains the log like a follower.
-    pub(crate) fn shipped(&self, from: LogIndex) {
-        *lock(&self.shipped) = Some((from, self.now_ms()));
+    pub(crate) fn record_backup_read(&self, from: LogIndex) {
+        *lock(&self.last_backup_read) = Some((from, self.now_ms()));
     }
 
+    /// Returns the oldest log entry that a follower or a backup still needs.
     pub(crate) fn needed_from(&self) -> Option<LogIndex> {
         let follower = Some(LogIndex(self.needed_from.load(Relaxed))).filter(|index| index.0 > 0);
-        let shipped = *lock(&self.shipped);
-        let backup = shipped.filter(|(_, ms)| self.now_ms() < ms + SHIPPED_MS).map(|(from, _)| from);
+        let last_backup_read = *lock(&self.last_backup_read);
+        let backup =
+            last_backup_read.filter(|(_, ms)| self.now_ms() < ms + BACKUP_LOG_RETENTION_MS).map(|(from, _)| from);
         follower.into_iter().chain(backup).min()
     }
 
@@ -371,11 +380,11 @@ impl Shared {
 
     pub(crate) fn set_draining(&self, draining: bool) {
         self.draining.store(draining, Relaxed);
-        self.drained.send_replace(draining);
+        self.draining_channel.send_replace(draining);
     }
 
     pub(crate) fn draining(&self) -> watch::Receiver<bool> {
-        self.drained.subscribe()
+        self.draining_channel.subscribe()
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -396,31 +405,37 @@ impl Shared {
     }
 
     /// Delivers results with one wake-up per runtime. Confirmed rounds of lease queries complete those queries, whose
-    /// responses go to the Raft thread. `sorted` is scratch space.
-    pub(crate) fn deliver(&self, outcomes: impl IntoIterator<Item = (RequestToken, Outcome)>, sorted: &mut Sorted) {
-        let mut rounds = Vec::new();
+    /// responses go to the Raft thread. `by_runtime` is scratch space.
+    pub(crate) fn deliver(
+        &self,
+        outcomes: impl IntoIterator<Item = (RequestToken, Outcome)>,
+        by_runtime: &mut OutcomesByRuntime,
+    ) {
+        let mut lease_queries = Vec::new();
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
         for (token, outcome) in outcomes {
             let runtime = token.runtime();
             if token.is_lease_query() {
-                rounds.push(token);
+                lease_queries.push(token);
                 continue;
             }
             // No request is waiting, as for a housekeeping proposal.
-            if token.0 == 0 || runtime >= mailboxes.len() {
+            if token == RequestToken::NONE || runtime >= mailboxes.len() {
                 continue;
             }
-            if sorted.0.len() <= runtime {
-                sorted.0.resize_with(runtime + 1, Vec::new);
+            if by_runtime.0.len() <= runtime {
+                by_runtime.0.resize_with(runtime + 1, Vec::new);
             }
-            sorted.0[runtime].push((token, outcome));
+            by_runtime.0[runtime].push((token, outcome));
         }
-        for (mailbox, outcomes) in mailboxes.iter().zip(&mut sorted.0) {
+
+        for (mailbox, outcomes) in mailboxes.iter().zip(&mut by_runtime.0) {
             mailbox.deliver(outcomes);
         }
         drop(mailboxes);
-        if !rounds.is_empty() {
-            self.send_lease_responses(self.pending_queries.confirmed(&self.lessor, self.now_ms(), rounds));
+
+        if !lease_queries.is_empty() {
+            self.send_lease_responses(self.pending_queries.confirmed(&self.lessor, self.now_ms(), lease_queries));
         }
     }
 
@@ -432,6 +447,7 @@ impl Shared {
         }
     }
 
+    /// Times out the requests that are past their deadline.
     pub(crate) fn sweep(&self) {
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
         mailboxes.iter().for_each(|mailbox| mailbox.sweep());
@@ -447,7 +463,7 @@ impl Shared {
     }
 
     /// Releases confirmed reads now, or once their index is applied. Called by the Raft thread.
-    pub(crate) fn confirm_reads(&self, reads: ConfirmedReads, sorted: &mut Sorted) {
+    pub(crate) fn confirm_reads(&self, reads: ConfirmedReads, by_runtime: &mut OutcomesByRuntime) {
         Stats::add(&self.stats.reads_confirmed, reads.tokens.len() as u64);
         {
             let mut waits = self.read_waits();
@@ -457,7 +473,7 @@ impl Shared {
                 return;
             }
         }
-        self.deliver(reads.tokens.into_iter().map(|token| (token, Outcome::Read(Ok(())))), sorted);
+        self.deliver(reads.tokens.into_iter().map(|token| (token, Outcome::Read(Ok(())))), by_runtime);
     }
 
     /// Advances the applied index and releases waiting reads. The apply thread calls this after publishing the view.
@@ -466,11 +482,11 @@ impl Shared {
         self.applied_more.notify_one();
         let mut waits = self.read_waits();
         waits.retain_mut(|reads| {
-            let waits = reads.index > index;
-            if !waits {
+            let must_wait = reads.index > index;
+            if !must_wait {
                 ready.extend(reads.tokens.drain(..).map(|token| (token, Outcome::Read(Ok(())))));
             }
-            waits
+            must_wait
         });
     }
 }
@@ -481,77 +497,4 @@ fn is_read_replica(published: &Published, id: MemberId) -> bool {
 
 /// Outcomes by runtime; kept by each delivering thread for reuse.
 #[derive(Debug, Default)]
-pub(crate) struct Sorted(Vec<Vec<(RequestToken, Outcome)>>);
-
-/// Signals that wake the reclaim thread early.
-#[derive(Debug, Default)]
-pub(crate) struct ReclaimSignals {
-    state: Mutex<ReclaimSignal>,
-    changed: Condvar,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ReclaimSignal {
-    /// The newest compaction that was applied.
-    pub(crate) compacted: Option<Revision>,
-    /// Number of full compactions requested. `done` counts the completed requests.
-    pub(crate) requested: u64,
-    pub(crate) done: u64,
-    pub(crate) stop: bool,
-}
-
-impl ReclaimSignals {
-    fn lock(&self) -> MutexGuard<'_, ReclaimSignal> {
-        lock(&self.state)
-    }
-
-    pub(crate) fn read(&self) -> ReclaimSignal {
-        *self.lock()
-    }
-
-    pub(crate) fn compacted(&self, revision: Revision) {
-        self.lock().compacted = Some(revision);
-        self.changed.notify_one();
-    }
-
-    /// Requests a full compaction. Returns a number for [`ReclaimSignals::is_done`].
-    pub(crate) fn request_full_compaction(&self) -> u64 {
-        let mut signal = self.lock();
-        signal.requested += 1;
-        self.changed.notify_one();
-        signal.requested
-    }
-
-    /// Returns whether a requested full compaction is unfinished. If none is, requests one if `is_useful` says so.
-    pub(crate) fn ensure_full_compaction(&self, is_useful: impl FnOnce() -> bool) -> bool {
-        let mut signal = self.lock();
-        if signal.done == signal.requested && is_useful() {
-            signal.requested += 1;
-            self.changed.notify_one();
-        }
-        signal.done < signal.requested
-    }
-
-    /// Returns whether a full compaction has satisfied the request with this number.
-    pub(crate) fn is_done(&self, requested: u64) -> bool {
-        self.lock().done >= requested
-    }
-
-    /// Marks the requests up to `requested` as complete. Called by the reclaim thread.
-    pub(crate) fn finish_full_compaction(&self, requested: u64) {
-        self.lock().done = requested;
-    }
-
-    pub(crate) fn stop(&self) {
-        self.lock().stop = true;
-        self.changed.notify_one();
-    }
-
-    /// Waits for a compaction, a request, a stop or the timeout.
-    pub(crate) fn wait(&self, timeout: std::time::Duration, known: Option<Revision>, requested: u64) -> ReclaimSignal {
-        let idle =
-            |signal: &mut ReclaimSignal| !signal.stop && signal.compacted == known && signal.requested == requested;
-        let waited = self.changed.wait_timeout_while(self.lock(), timeout, idle);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
-    }
-}
+pub(crate) struct OutcomesByRuntime(Vec<Vec<(RequestToken, Outcome)>>);

@@ -13,15 +13,7 @@ use conclave_state::watch::HubStats;
 use conclave_storage::{sync::lock, types::MemberId};
 
 /// Upper bounds of the buckets, in microseconds: etcd's for its sync and commit histograms, 1 ms doubled 13 times.
-pub const BUCKETS_US: [u64; 14] = {
-    let mut bounds = [1_000; 14];
-    let mut index = 1;
-    while index < bounds.len() {
-        bounds[index] = bounds[index - 1] * 2;
-        index += 1;
-    }
-    bounds
-};
+pub const BUCKETS_US: [u64; 14] = doubling_from(1_000);
 
 /// A histogram of durations, with etcd's buckets.
 #[derive(Debug, Default)]
@@ -92,15 +84,17 @@ pub struct Stats {
 }
 
 /// Upper bounds of the buckets of round trips, in microseconds: etcd's, 0.1 ms doubled 15 times.
-pub const ROUND_TRIPS_US: [u64; 16] = {
-    let mut bounds = [100; 16];
+pub const ROUND_TRIPS_US: [u64; 16] = doubling_from(100);
+
+const fn doubling_from<const N: usize>(first: u64) -> [u64; N] {
+    let mut bounds = [first; N];
     let mut index = 1;
-    while index < bounds.len() {
+    while index < N {
         bounds[index] = bounds[index - 1] * 2;
         index += 1;
     }
     bounds
-};
+}
 
 /// Network statistics for one peer. Fields are counters unless their name or comment describes a gauge.
 #[derive(Debug, Default)]

@@ -10,12 +10,12 @@ use conclave_state::state::State;
 use conclave_storage::{failure::Failure, fs::LogIo, types::MemberId};
 use tokio::sync::oneshot;
 
-use super::member::Replica;
+use super::{event::Event, member::Replica};
 use crate::{
     handle::Handle,
     maintenance::space::Space,
-    snapshot::sessions::{Outgoing, SnapshotEndpoint},
-    stages::{apply::ApplyItem, raft::Event},
+    snapshot::{endpoint::SnapshotEndpoint, sessions::Outgoing},
+    stages::apply::ApplyItem,
 };
 
 /// The number of items that wait for each stage.

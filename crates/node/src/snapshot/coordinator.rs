@@ -12,9 +12,9 @@ use conclave_storage::{
 };
 
 use super::sessions::{OpenSnapshots, Outgoing};
-use crate::stages::{
-    apply::ApplyItem,
-    raft::{Event, RaftThread},
+use crate::{
+    runtime::event::Event,
+    stages::{apply::ApplyItem, raft::RaftStage},
 };
 
 /// The snapshot actions requested by one driver step.
@@ -68,7 +68,7 @@ impl SnapshotActions {
     }
 }
 
-impl<Io: LogIo> RaftThread<Io> {
+impl<Io: LogIo> RaftStage<Io> {
     /// Executes the snapshot actions. Must run before all other effects: see [`SnapshotActions::install`].
     pub(crate) fn execute_snapshot_actions(&mut self, now_ms: u64, effects: &mut Effects) {
         let shared = &self.shared;
@@ -79,6 +79,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         let actions =
             SnapshotActions::of(effects, &shared.snapshots, shared.identity.cluster, &shared.published, now_ms);
+
         if let Some(snapshot) = actions.install {
             tracing::info!(target: "conclave", index = snapshot.index.0, "installing snapshot");
             self.apply.push(ApplyItem::Install(snapshot));
@@ -106,7 +107,8 @@ impl<Io: LogIo> RaftThread<Io> {
 
     /// Closes stalled transfers and reports the needed entries to the reclaim thread. Called periodically.
     pub(crate) fn poll_snapshots(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
-        let (status, followers) = (self.driver.raft_status(), self.driver.followers(now_ms));
+        let status = self.driver.raft_status();
+        let followers = self.driver.followers(now_ms);
         let shared = &self.shared;
         let mut closed = shared.snapshots.close_stalled(&status, &followers, now_ms);
         // Pinned history takes space, so a slow replica could otherwise drive the leader into NOSPACE.

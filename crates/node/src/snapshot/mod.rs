@@ -7,6 +7,7 @@
 //! - The Raft stage handles only a snapshot's metadata (`coordinator`). Other threads read and write the data.
 
 mod coordinator;
+pub mod endpoint;
 pub mod pipe;
 mod priority;
 pub mod sessions;

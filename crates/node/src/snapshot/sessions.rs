@@ -1,4 +1,4 @@
-//! Manages the snapshots open for followers, and receives incoming ones.
+//! Manages the snapshots open for followers.
 //!
 //! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
 //! [`STALL_MS`] without progress, or when this member loses leadership.
@@ -16,7 +16,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     sync::{
         Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -24,35 +23,23 @@ use std::{
     time::Duration,
 };
 
-use conclave_replica::{
-    raft::{
-        core::RaftStatus,
-        driver::RecoveryTarget,
-        message::{Message, MessageKind},
-    },
-    snapshot::staging::{Session, Staging, StagingFailed},
-    throttle::WorkClass,
+use conclave_replica::raft::{
+    core::RaftStatus,
+    driver::RecoveryTarget,
+    message::{Message, MessageKind},
 };
 use conclave_state::{
     mvcc::Published,
-    snapshot::{CHUNK_BYTES, Rejection, Sender, SnapshotMeta, SnapshotWriter, ToReceiver, ToSender, TransferState},
+    snapshot::{CHUNK_BYTES, Sender, SnapshotMeta, SnapshotWriter, ToReceiver, ToSender, TransferState},
     state::Point,
 };
 use conclave_storage::{
     engine::View,
-    fs::{LogIo, RealIo},
     sync::lock,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use super::{
-    pipe::{ReceiverEnd, SenderEnd},
-    priority::Priority,
-};
-use crate::{
-    runtime::{queue::Queue, shared::Shared},
-    stages::raft::Event,
-};
+use super::priority::Priority;
 
 /// A follower waits while this many transfers are ahead of it. Each consumes disk and network bandwidth, and a
 /// five-member cluster tolerates two lagging followers.
@@ -66,22 +53,15 @@ const MAX_READERS: usize = 2;
 /// Maximum concurrent backups: one scheduled and one manual. Each pins history and reads the whole store.
 const MAX_BACKUPS: usize = 2;
 /// A snapshot is closed after this long without an accepted chunk. Long enough for a follower to restart and resume.
-const STALL_MS: u64 = 60_000;
+pub(super) const STALL_MS: u64 = 60_000;
 /// Time for a newly opened snapshot to reach Raft. Until then, Raft may repeat its request.
 const OFFER_MS: u64 = 1_000;
-
-/// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
-/// pin.
-const RECEIVE_TIMEOUT: Duration = Duration::from_millis(STALL_MS);
-
-/// Delay before another snapshot for a follower that had no space. Each attempt fills its disk.
-const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The registry of open snapshots. The lock is held only for lookups.
 pub struct OpenSnapshots {
     inner: Mutex<Inner>,
     /// Set when the pinned log is so long that it may be truncated before the snapshot arrives, wasting the transfer.
-    pressed: AtomicBool,
+    urgent: AtomicBool,
     chunk_bytes: usize,
 }
 
@@ -93,7 +73,7 @@ impl Default for OpenSnapshots {
 
 #[derive(Default)]
 struct Inner {
-    open: BTreeMap<MemberId, Open>,
+    open: BTreeMap<MemberId, OpenSnapshot>,
     /// Followers that have received a snapshot but not yet the log after it. Contains only members.
     delivered: BTreeMap<MemberId, Delivered>,
     /// The commit index at the last poll.
@@ -116,7 +96,7 @@ pub struct Outgoing {
     pub to: MemberId,
     /// This member's term as leader.
     pub term: Term,
-    sender: Sender,
+    pub(super) sender: Sender,
     _pin: Arc<Pin>,
     number: u64,
 }
@@ -146,28 +126,28 @@ impl Outgoing {
 /// A follower's progress after it received a snapshot.
 struct Delivered {
     /// The follower has everything up to here.
-    has: LogIndex,
+    matched: LogIndex,
     /// Time of the delivery, or when the follower was last seen alive.
     last_contact_ms: u64,
 }
 
-struct Open {
+struct OpenSnapshot {
     meta: SnapshotMeta,
     priority: Priority,
     /// The history after this revision is pinned.
     compacted: Revision,
-    moved_ms: u64,
+    progress_ms: u64,
     /// Distinguishes it from an earlier one for the same follower.
     number: u64,
     /// Present until Raft sends the snapshot.
-    idle: Option<(Sender, Arc<Pin>)>,
+    unsent: Option<(Sender, Arc<Pin>)>,
 }
 
 impl OpenSnapshots {
     /// Overrides `snapshot::CHUNK_BYTES`, for the simulator. Receivers must use the same size.
     #[must_use]
     pub fn in_chunks_of(chunk_bytes: usize) -> Self {
-        Self { inner: Mutex::default(), pressed: AtomicBool::new(false), chunk_bytes }
+        Self { inner: Mutex::default(), urgent: AtomicBool::new(false), chunk_bytes }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -180,7 +160,7 @@ impl OpenSnapshots {
     /// A snapshot that was never sent is replaced. Raft cannot use it once the log after it has been truncated.
     pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<SnapshotMeta> {
         let mut inner = self.lock();
-        if inner.open.get(&to).is_some_and(|open| open.idle.is_some() && now_ms >= open.moved_ms + OFFER_MS) {
+        if inner.open.get(&to).is_some_and(|open| open.unsent.is_some() && now_ms >= open.progress_ms + OFFER_MS) {
             inner.open.remove(&to);
         }
         inner.pins.retain(|(_, pin)| pin.strong_count() > 0);
@@ -200,8 +180,14 @@ impl OpenSnapshots {
         inner.pins.push((to, Arc::downgrade(&pin)));
         inner.opened += 1;
         let number = inner.opened;
-        let open =
-            Open { meta: meta.clone(), priority, compacted, moved_ms: now_ms, number, idle: Some((sender, pin)) };
+        let open = OpenSnapshot {
+            meta: meta.clone(),
+            priority,
+            compacted,
+            progress_ms: now_ms,
+            number,
+            unsent: Some((sender, pin)),
+        };
         inner.open.insert(to, open);
         Some(meta)
     }
@@ -213,10 +199,10 @@ impl OpenSnapshots {
 
     /// Records that a chunk is sent. Returns the pause that leaves the bandwidth to a transfer of a higher priority.
     pub(crate) fn chunk_sent(&self, outgoing: &Outgoing, now_ms: u64) -> Duration {
-        self.moved(outgoing, now_ms);
+        self.record_progress(outgoing, now_ms);
         let inner = self.lock();
         let yields = inner.open.get(&outgoing.to).is_some_and(|own| {
-            inner.open.values().any(|other| other.priority > own.priority && now_ms < other.moved_ms + YIELD_MS)
+            inner.open.values().any(|other| other.priority > own.priority && now_ms < other.progress_ms + YIELD_MS)
         });
         if yields { Duration::from_millis(YIELD_MS) } else { Duration::ZERO }
     }
@@ -234,10 +220,10 @@ impl OpenSnapshots {
         now_ms: u64,
     ) -> (Option<Outgoing>, bool) {
         let mut closed = false;
-        let due = {
+        let must_send = {
             let mut inner = self.lock();
             match inner.open.get(&recovery.to) {
-                Some(open) if open.meta.index >= recovery.min_index => open.idle.is_some(),
+                Some(open) if open.meta.index >= recovery.min_index => open.unsent.is_some(),
                 // Keep any old snapshot until a recent enough state exists.
                 _ if published.load().applied < recovery.min_index => false,
                 Some(_) => {
@@ -248,15 +234,16 @@ impl OpenSnapshots {
                 None => true,
             }
         };
-        if !due {
+
+        if !must_send {
             return (None, closed);
         }
         let _ = self.open(recovery.to, cluster, published, now_ms);
         let mut inner = self.lock();
         let Some(open) = inner.open.get_mut(&recovery.to) else { return (None, closed) };
-        let idle = open.idle.take();
+        let unsent = open.unsent.take();
         let outgoing =
-            idle.map(|(sender, pin)| Outgoing { to: recovery.to, term, sender, _pin: pin, number: open.number });
+            unsent.map(|(sender, pin)| Outgoing { to: recovery.to, term, sender, _pin: pin, number: open.number });
         (outgoing, closed)
     }
 
@@ -278,27 +265,27 @@ impl OpenSnapshots {
     #[must_use]
     pub fn send(&self, message: &Message) -> Option<Outgoing> {
         let mut inner = self.lock();
-        let named = |open: &&mut Open| Some(&open.meta) == message.snapshot.as_ref();
+        let named = |open: &&mut OpenSnapshot| Some(&open.meta) == message.snapshot.as_ref();
         let open = inner.open.get_mut(&message.to).filter(named)?;
-        let (sender, pin) = open.idle.take()?;
+        let (sender, pin) = open.unsent.take()?;
         Some(Outgoing { to: message.to, term: message.term, sender, _pin: pin, number: open.number })
     }
 
     /// Records progress. Returns `false` if the snapshot has been closed.
-    fn moved(&self, outgoing: &Outgoing, now_ms: u64) -> bool {
+    fn record_progress(&self, outgoing: &Outgoing, now_ms: u64) -> bool {
         let mut inner = self.lock();
         let same = inner.open.get_mut(&outgoing.to).filter(|open| open.number == outgoing.number);
-        same.map(|open| open.moved_ms = now_ms).is_some()
+        same.map(|open| open.progress_ms = now_ms).is_some()
     }
 
     /// Handles a response from the follower.
     #[must_use]
     pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender, now_ms: u64) -> TransferProgress {
         match outgoing.sender.handle_response(response) {
-            TransferState::InProgress if self.moved(outgoing, now_ms) => TransferProgress::InProgress,
+            TransferState::InProgress if self.record_progress(outgoing, now_ms) => TransferProgress::InProgress,
             TransferState::InProgress => TransferProgress::Closed,
-            over if self.close(outgoing, over == TransferState::Done, now_ms) => {
-                TransferProgress::Finished(over == TransferState::Done)
+            end_state if self.close(outgoing, end_state == TransferState::Done, now_ms) => {
+                TransferProgress::Finished(end_state == TransferState::Done)
             }
             _ => TransferProgress::Closed,
         }
@@ -315,7 +302,7 @@ impl OpenSnapshots {
         let mut inner = self.lock();
         let same = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
         if same && delivered {
-            let delivered = Delivered { has: outgoing.meta().index, last_contact_ms: now_ms };
+            let delivered = Delivered { matched: outgoing.meta().index, last_contact_ms: now_ms };
             inner.delivered.insert(outgoing.to, delivered);
         }
         same && inner.open.remove(&outgoing.to).is_some()
@@ -329,15 +316,18 @@ impl OpenSnapshots {
     #[must_use]
     pub fn close_stalled(&self, status: &RaftStatus, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
         let mut inner = self.lock();
-        let (leading, level) = (status.leading, std::mem::replace(&mut inner.committed, status.commit));
+        let leading = status.leading;
+        let previous_commit = std::mem::replace(&mut inner.committed, status.commit);
         inner.delivered.retain(|member, delivered| {
             if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
-                *delivered = Delivered { has: delivered.has.max(*matched), last_contact_ms: now_ms };
+                *delivered = Delivered { matched: delivered.matched.max(*matched), last_contact_ms: now_ms };
             }
-            leading && delivered.has < level && now_ms < delivered.last_contact_ms + STALL_MS
+            leading && delivered.matched < previous_commit && now_ms < delivered.last_contact_ms + STALL_MS
         });
+
         inner.close_where(|open| {
-            !leading || now_ms >= open.moved_ms + if open.idle.is_some() { IDLE_MS } else { STALL_MS }
+            let timeout_ms = if open.unsent.is_some() { IDLE_MS } else { STALL_MS };
+            !leading || now_ms >= open.progress_ms + timeout_ms
         })
     }
 
@@ -357,19 +347,19 @@ impl OpenSnapshots {
     }
 
     /// Sets whether the pinned log is near its limit. Called periodically by the reclaim thread.
-    pub(crate) fn press(&self, pressed: bool) {
-        self.pressed.store(pressed, Relaxed);
+    pub(crate) fn set_urgent(&self, urgent: bool) {
+        self.urgent.store(urgent, Relaxed);
     }
 
-    fn is_pressed(&self) -> bool {
-        self.pressed.load(Relaxed)
+    pub(super) fn is_urgent(&self) -> bool {
+        self.urgent.load(Relaxed)
     }
 
     /// Returns the lowest index after which the log is pinned.
     #[must_use]
     pub fn lowest(&self) -> Option<LogIndex> {
         let inner = self.lock();
-        let delivered = inner.delivered.values().map(|delivered| delivered.has);
+        let delivered = inner.delivered.values().map(|delivered| delivered.matched);
         inner.live().map(|pin| pin.index).chain(delivered).min()
     }
 }
@@ -381,169 +371,16 @@ impl Inner {
 
     /// Returns the holders of the slots that `to` could use, or nothing if one is free.
     fn ahead_of(&self, to: MemberId, priority: Priority, now_ms: u64) -> Vec<MemberId> {
-        let holds_slot = |open: &Open| open.priority >= priority && now_ms < open.moved_ms + IDLE_MS;
+        let holds_slot = |open: &OpenSnapshot| open.priority >= priority && now_ms < open.progress_ms + IDLE_MS;
         let holders = self.open.iter().filter(|(member, open)| **member != to && holds_slot(open));
         let holders: Vec<_> = holders.map(|(member, _)| *member).collect();
         if holders.len() < SLOTS { Vec::new() } else { holders }
     }
 
-    fn close_where(&mut self, condition: impl Fn(&Open) -> bool) -> Vec<MemberId> {
+    fn close_where(&mut self, condition: impl Fn(&OpenSnapshot) -> bool) -> Vec<MemberId> {
         let closed: Vec<_> = self.open.iter().filter(|(_, open)| condition(open)).map(|(to, _)| *to).collect();
         self.open.retain(|to, _| !closed.contains(to));
         closed
-    }
-}
-
-/// The entry point for outgoing and incoming snapshot connections.
-pub struct SnapshotEndpoint<I: LogIo = RealIo> {
-    staging: Arc<Mutex<Staging<I>>>,
-    shared: Arc<Shared>,
-    events: Arc<Queue<Event>>,
-}
-
-impl<I: LogIo> fmt::Debug for SnapshotEndpoint<I> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SnapshotEndpoint").finish_non_exhaustive()
-    }
-}
-
-impl<I: LogIo> SnapshotEndpoint<I> {
-    pub(crate) fn new(staging: Arc<Mutex<Staging<I>>>, shared: Arc<Shared>, events: Arc<Queue<Event>>) -> Self {
-        Self { staging, shared, events }
-    }
-
-    /// Sends a snapshot over one connection. Returns `true` if the transfer is over, or `false` if the connection broke
-    /// and the caller should reconnect.
-    pub fn send(&self, outgoing: &mut Outgoing, pipe: &mut SenderEnd) -> bool {
-        let snapshots = &self.shared.snapshots;
-        if !pipe.send(outgoing.begin()) {
-            return !snapshots.is_open(outgoing);
-        }
-        while let Some(response) = pipe.receive(RECEIVE_TIMEOUT) {
-            if response == ToSender::Rejected(Rejection::NoSpace) {
-                self.shared.throttle.pause(NO_SPACE_BACKOFF);
-            }
-            if self.handle_response(outgoing, response) != TransferProgress::InProgress {
-                return true;
-            }
-            while let Some((chunk, delay)) = self.next_chunk(outgoing) {
-                if !pipe.send(chunk) {
-                    return !snapshots.is_open(outgoing);
-                }
-                self.shared.throttle.pause(delay);
-            }
-        }
-        !snapshots.is_open(outgoing)
-    }
-
-    /// Returns the next chunk and the delay to observe after it, or `None` until the next response.
-    ///
-    /// The throttle is bypassed when the log after the snapshot is close to being truncated.
-    pub fn next_chunk(&self, outgoing: &mut Outgoing) -> Option<(ToReceiver, Duration)> {
-        let chunk = outgoing.sender.next_chunk()?;
-        let cost = if self.shared.snapshots.is_pressed() { 0 } else { chunk.bytes.len() as u64 };
-        let throttled = self.shared.throttle.charge(WorkClass::Recovery, cost);
-        let yielded = self.shared.snapshots.chunk_sent(outgoing, self.shared.now_ms());
-        Some((ToReceiver::Chunk(chunk), throttled.max(yielded)))
-    }
-
-    /// Handles a response of the follower, and notifies Raft when the transfer ends.
-    pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender) -> TransferProgress {
-        let progress = self.shared.snapshots.handle_response(outgoing, response, self.shared.now_ms());
-        if let TransferProgress::Finished(ok) = progress {
-            self.events.push(Event::SnapshotSent { to: outgoing.to, ok });
-        }
-        progress
-    }
-
-    #[must_use]
-    pub fn is_open(&self, outgoing: &Outgoing) -> bool {
-        self.shared.snapshots.is_open(outgoing)
-    }
-
-    /// Receives a snapshot until the connection ends or no more data is needed.
-    ///
-    /// # Errors
-    /// Any error is fatal to the member.
-    pub fn take(&self, pipe: &mut ReceiverEnd) -> Result<(), StagingFailed> {
-        let from = pipe.member();
-        receive(pipe, |incoming, frame| self.handle_frame(from, incoming, frame), || self.shared.is_stopping())
-    }
-
-    /// Handles a frame as [`Incoming::take`] does, and notifies Raft once the snapshot is staged.
-    ///
-    /// # Errors
-    /// The member has to stop.
-    pub fn handle_frame(
-        &self,
-        from: MemberId,
-        incoming: &mut Incoming,
-        frame: ToReceiver,
-    ) -> Result<Option<ToSender>, StagingFailed> {
-        let begin =
-            |staging: &mut Staging<I>, meta: &SnapshotMeta, term| staging.begin(meta, term, self.shared.applied());
-        let response = incoming.take(&mut lock(&self.staging), frame, begin)?;
-        if response == Some(ToSender::Staged)
-            && let Some((meta, term)) = incoming.snapshot()
-        {
-            self.events.push(Event::SnapshotStaged(snapshot_message(from, self.shared.identity.member, term, &meta)));
-        }
-        Ok(response)
-    }
-}
-
-/// Responds to the frames of one connection until it ends, or until the snapshot is staged or rejected.
-pub(crate) fn receive(
-    pipe: &mut ReceiverEnd,
-    handle_frame: impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed>,
-    stopping: impl Fn() -> bool,
-) -> Result<(), StagingFailed> {
-    let mut incoming = Incoming::default();
-    while !stopping() {
-        let Some(frame) = pipe.receive(RECEIVE_TIMEOUT) else { break };
-        match handle_frame(&mut incoming, frame)? {
-            Some(response) if pipe.send(response) && matches!(response, ToSender::Have(_)) => {}
-            _ => break,
-        }
-    }
-    Ok(())
-}
-
-/// The state of one incoming snapshot connection.
-#[derive(Default)]
-pub struct Incoming {
-    started: Option<(Session, Term, SnapshotMeta)>,
-}
-
-impl Incoming {
-    /// Handles a frame and returns the response. `begin` decides whether to accept the snapshot.
-    ///
-    /// Returns `None` for an out-of-order frame, after which the connection is unusable. On [`ToSender::Staged`], the
-    /// caller must act on [`Incoming::snapshot`] before responding.
-    ///
-    /// # Errors
-    /// Any error is fatal to the member.
-    pub fn take<I: LogIo>(
-        &mut self,
-        staging: &mut Staging<I>,
-        frame: ToReceiver,
-        begin: impl FnOnce(&mut Staging<I>, &SnapshotMeta, Term) -> Result<(Session, ToSender), StagingFailed>,
-    ) -> Result<Option<ToSender>, StagingFailed> {
-        Ok(match (frame, &self.started) {
-            (ToReceiver::Begin { meta, term }, None) => {
-                let (session, response) = begin(staging, &meta, term)?;
-                self.started = Some((session, term, meta));
-                Some(response)
-            }
-            (ToReceiver::Chunk(chunk), Some((session, ..))) => Some(staging.chunk(session, &chunk)?),
-            (ToReceiver::Begin { .. }, Some(_)) | (ToReceiver::Chunk(_), None) => None,
-        })
-    }
-
-    /// Returns the incoming snapshot's metadata and the sending leader's term.
-    #[must_use]
-    pub fn snapshot(&self) -> Option<(SnapshotMeta, Term)> {
-        self.started.as_ref().map(|(_, term, meta)| (meta.clone(), *term))
     }
 }
 

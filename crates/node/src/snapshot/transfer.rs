@@ -11,20 +11,17 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use super::{
-    pipe::ReceiverEnd,
-    sessions::{Outgoing, SnapshotEndpoint},
-};
+use super::{endpoint::SnapshotEndpoint, pipe::ReceiverEnd, sessions::Outgoing};
 use crate::{
     peers::transport::Transport,
     runtime::{
-        queue::Queue,
+        queue::{Queue, TakeResult},
         thread::{spawn, stop_process},
     },
 };
 
 /// Delay before reconnecting, about the time a follower needs to restart.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum incoming connections. There is one staging slot, but a reconnect or a newer leader adds a second connection,
 /// and a third may overlap while those close.
 const MAX_INCOMING: usize = 3;
@@ -36,13 +33,22 @@ pub(crate) fn start(
     outgoing: &Arc<Queue<Outgoing>>,
     transport: &Transport,
 ) -> io::Result<()> {
-    let (sender_endpoint, queue, out) = (Arc::downgrade(endpoint), Arc::clone(outgoing), transport.clone());
+    start_sending(Arc::downgrade(endpoint), Arc::clone(outgoing), transport.clone())?;
+    start_receiving(Arc::downgrade(endpoint), transport)
+}
+
+fn start_sending(
+    endpoint: Weak<SnapshotEndpoint>,
+    queue: Arc<Queue<Outgoing>>,
+    transport: Transport,
+) -> io::Result<()> {
     spawn("archives-out", move || {
-        let mut all = Vec::new();
+        let mut queued = Vec::new();
         // Without a timeout, this returns no items only at shutdown.
-        while queue.take(&mut all, None) == crate::runtime::queue::TakeResult::Some {
-            for outgoing in all.drain(..) {
-                let (endpoint, transport) = (Weak::clone(&sender_endpoint), out.clone());
+        while queue.take(&mut queued, None) == TakeResult::Some {
+            for outgoing in queued.drain(..) {
+                let endpoint = Weak::clone(&endpoint);
+                let transport = transport.clone();
                 let sender_thread = spawn("archive-out", move || {
                     if let Some(endpoint) = endpoint.upgrade() {
                         send_snapshot(&endpoint, outgoing, &transport);
@@ -54,8 +60,12 @@ pub(crate) fn start(
             }
         }
     })?;
+    Ok(())
+}
+
+fn start_receiving(endpoint: Weak<SnapshotEndpoint>, transport: &Transport) -> io::Result<()> {
     let Some(mut incoming) = transport.accepted_pipes() else { return Ok(()) };
-    let (endpoint, slots) = (Arc::downgrade(endpoint), Arc::new(Semaphore::new(MAX_INCOMING)));
+    let slots = Arc::new(Semaphore::new(MAX_INCOMING));
     spawn("archives-in", move || {
         while let Some(pipe) = incoming.blocking_recv() {
             let Some(endpoint) = endpoint.upgrade() else { continue };
@@ -85,12 +95,12 @@ fn send_snapshot(endpoint: &SnapshotEndpoint, mut outgoing: Outgoing, transport:
         {
             return;
         }
-        std::thread::park_timeout(PAUSE);
+        std::thread::park_timeout(RECONNECT_DELAY);
     }
 }
 
 fn receive_snapshot(endpoint: &SnapshotEndpoint, mut pipe: ReceiverEnd) {
-    if let Err(failed) = endpoint.take(&mut pipe) {
+    if let Err(failed) = endpoint.receive(&mut pipe) {
         stop_process(failed);
     }
 }

@@ -36,14 +36,15 @@ use conclave_storage::{
 };
 use conclave_wire::conclave::raft::v1::command::Kind;
 
-use super::{raft::Event, znode_feed::ZnodeFeed};
+use super::znode_feed::ZnodeFeed;
 use crate::{
     ProposalResult,
     handle::{cost, mailbox::Outcome},
     maintenance::compaction_hashes,
     runtime::{
+        event::Event,
         queue::{Queue, Step, TakeResult},
-        shared::{Shared, Sorted},
+        shared::{OutcomesByRuntime, Shared},
         stats::Stats,
         thread::{run_as, stop_process},
     },
@@ -73,7 +74,7 @@ struct Installation {
     started: Instant,
 }
 
-pub(crate) struct ApplyThread<Io: LogIo> {
+pub(crate) struct ApplyStage<Io: LogIo> {
     pub(crate) state: State,
     installing: Option<Installation>,
     staging: Arc<Mutex<Staging<Io>>>,
@@ -83,22 +84,24 @@ pub(crate) struct ApplyThread<Io: LogIo> {
     slow_ms: u64,
     /// Reused between batches.
     outcomes: Vec<(RequestToken, Outcome)>,
+    /// For each entry of the current batch, its metrics label.
     operations: Vec<usize>,
+    /// For each entry of the current batch, its relative share of the time.
     weights: Vec<u32>,
-    sorted: Sorted,
+    by_runtime: OutcomesByRuntime,
     znodes: ZnodeFeed,
     /// The term in which this member leads, if its leases start only with the first committed entry.
     deferred_promotion: Option<Term>,
 }
 
-impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
+impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyStage<Io>> {
     fn step(&self, items: &mut Vec<ApplyItem>) -> bool {
         run_as("apply", || lock(self).drain(items));
         false
     }
 }
 
-impl<Io: LogIo> ApplyThread<Io> {
+impl<Io: LogIo> ApplyStage<Io> {
     pub(crate) fn new(
         state: State,
         staging: Arc<Mutex<Staging<Io>>>,
@@ -106,7 +109,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         items: Arc<Queue<ApplyItem>>,
         slow_ms: u64,
     ) -> Self {
-        let thread = Self {
+        let stage = Self {
             state,
             installing: None,
             staging,
@@ -116,12 +119,12 @@ impl<Io: LogIo> ApplyThread<Io> {
             outcomes: Vec::new(),
             operations: Vec::new(),
             weights: Vec::new(),
-            sorted: Sorted::default(),
+            by_runtime: OutcomesByRuntime::default(),
             znodes: ZnodeFeed::default(),
             deferred_promotion: None,
         };
-        thread.count_leases();
-        thread
+        stage.count_leases();
+        stage
     }
 
     fn count_leases(&self) {
@@ -131,8 +134,9 @@ impl<Io: LogIo> ApplyThread<Io> {
     /// Runs until the queue is closed and empty. The queue is bounded by Raft's limit on uncommitted entries, and at
     /// start-up by the log above the flushed applied index.
     pub(crate) fn run(self) {
-        let (queue, apply) = (Arc::clone(&self.items), Arc::new(Mutex::new(self)));
-        queue.allow(&apply);
+        let queue = Arc::clone(&self.items);
+        let apply = Arc::new(Mutex::new(self));
+        queue.allow_inline_steps(&apply);
         let mut items = Vec::new();
         while queue.take(&mut items, None) != TakeResult::Closed {
             lock(&apply).drain(&mut items);
@@ -192,7 +196,8 @@ impl<Io: LogIo> ApplyThread<Io> {
                 ApplyItem::Install(snapshot_meta) => {
                     self.apply(&mut batch)?;
                     let install = Install::new(&mut lock(&self.staging), &snapshot_meta);
-                    let (before, started) = (self.state.read_view().position, self.shared.host.now());
+                    let before = self.state.read_view().position;
+                    let started = self.shared.host.now();
                     self.shared.stats.applied.installing.store(1, Relaxed);
                     self.installing = Some(Installation { install, snapshot: snapshot_meta, before, started });
                 }
@@ -202,6 +207,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.apply(&mut batch)
     }
 
+    /// Starts the lease timers, which run only on the leader.
     fn promote(&self, term: Term) {
         self.shared.lessor.promote(term, &self.state.read_view(), self.shared.now_ms());
     }
@@ -213,6 +219,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.shared.stats.leases.load(Relaxed) > 0 && version::cluster(view).cluster.is_none()
     }
 
+    /// Applies the batch and leaves it empty.
     fn apply(&mut self, batch: &mut Batch) -> Result<(), Failure> {
         let Some(last) = batch.entries.last() else { return Ok(()) };
         self.shared.prefetcher.wait_for(last.index);
@@ -226,6 +233,8 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.weights.extend(entries.iter().map(cost::weight));
         self.state.set_watched(self.shared.inbox.is_watched());
         let started = self.shared.host.now();
+
+        // A compaction is always first in its batch. HashKV needs the view from just before it.
         let is_hashed = is_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
         let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
         let applied = self.state.apply(entries)?;
@@ -233,82 +242,95 @@ impl<Io: LogIo> ApplyThread<Io> {
             recorder.record(revision);
         }
         let elapsed = self.shared.host.now() - started;
+
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.applied(&applied);
         }
-        if elapsed > Duration::from_millis(self.slow_ms) {
-            Stats::add(&self.shared.stats.slow_applies, 1);
-            let expected_duration = format!("{}ms", self.slow_ms);
-            tracing::warn!(target: "conclave", took = ?elapsed, expected_duration, entries = count, "apply request took too long");
-        }
-        self.shared.stats.applies.record(elapsed);
-        self.shared.stats.applied.record(&self.operations, &applied, elapsed);
-        Stats::add(&self.shared.stats.applied_entries, count as u64);
+        self.record_stats(count, &applied, elapsed);
         let mut digests = self.shared.findings.digests();
-        applied.iter().for_each(|one| digests.add(one.index, one.digest));
+        applied.iter().for_each(|result| digests.add(result.index, result.digest));
         drop(digests);
-        self.notify(applied, elapsed);
+
+        self.publish_results(applied, elapsed);
         Ok(())
+    }
+
+    fn record_stats(&self, entries: usize, applied: &[Applied], elapsed: Duration) {
+        let stats = &self.shared.stats;
+        if elapsed > Duration::from_millis(self.slow_ms) {
+            Stats::add(&stats.slow_applies, 1);
+            let expected_duration = format!("{}ms", self.slow_ms);
+            tracing::warn!(target: "conclave", took = ?elapsed, expected_duration, entries, "apply request took too long");
+        }
+        stats.applies.record(elapsed);
+        stats.applied.record(&self.operations, applied, elapsed);
+        Stats::add(&stats.applied_entries, entries as u64);
     }
 
     /// Completes an installation, if one has begun.
     pub(crate) fn finish_install(&mut self) -> Result<(), Failure> {
         let Some(installation) = self.installing.take() else { return Ok(()) };
         installation.install.finish(&mut lock(&self.staging), &mut self.state)?;
-        self.installed(installation);
+        self.publish_snapshot(installation);
         Ok(())
     }
 
     /// Publishes an installed snapshot in the same order as a batch: view, watchers, waiters. This member's proposals
     /// that the snapshot covers get no response and time out.
-    fn installed(&mut self, Installation { snapshot, before, started, .. }: Installation) {
-        let now = self.state.read_view().position;
-        if now.revision > before.revision {
+    fn publish_snapshot(&mut self, Installation { snapshot, before, started, .. }: Installation) {
+        let after = self.state.read_view().position;
+        if after.revision > before.revision {
             // The skipped revisions produced no events. Watchers read them from the new change log, or get a compaction
             // error.
-            self.shared.inbox.publish(now.revision, watch::Published::TooMany);
+            self.shared.inbox.publish(after.revision, watch::Published::TooMany);
         }
-        if now.compacted > before.compacted {
-            self.shared.reclaim.compacted(now.compacted);
+        if after.compacted > before.compacted {
+            self.shared.reclaim.compacted(after.compacted);
         }
+
         self.shared.stats.applied.installing.store(0, Relaxed);
         Stats::add(&self.shared.stats.snapshots_installed, 1);
         let elapsed_ms = (self.shared.host.now() - started).as_millis();
-        let (index, revision) = (snapshot.index.0, now.revision.0);
+        let index = snapshot.index.0;
+        let revision = after.revision.0;
         tracing::info!(target: "conclave", index, revision, took_ms = elapsed_ms, "installed snapshot");
+
+        // Anything in the state may have changed.
         self.shared.publish_members();
         self.shared.load_storage_quota();
         self.count_leases();
         self.shared.findings.digests().add(snapshot.index, None);
         self.znodes.changes.incomplete = true;
-        self.notify(Vec::new(), Duration::ZERO);
+        self.publish_results(Vec::new(), Duration::ZERO);
     }
 
-    fn notify(&mut self, applied: Vec<Applied>, elapsed: Duration) {
+    /// Carries out steps 2 to 6 of the module documentation.
+    fn publish_results(&mut self, applied: Vec<Applied>, elapsed: Duration) {
         let mut leases = Vec::new();
         let term = self.shared.term();
         let mut members_changed = false;
-        let is_lone = applied.len() == 1;
+        let is_only_entry = applied.len() == 1;
         // The first entries of a batch may have been skipped as already applied.
         let weights = &self.weights[self.weights.len() - applied.len()..];
         let time_per_weight = elapsed / weights.iter().copied().fold(0, u32::saturating_add).max(1);
-        for (one, weight) in applied.into_iter().zip(weights) {
-            let effects = one.effects;
+
+        for (result, weight) in applied.into_iter().zip(weights) {
+            let effects = result.effects;
             members_changed |= effects.members_changed;
             if effects.storage_quota_changed {
                 self.shared.load_storage_quota();
             }
             if let Some(effect) = effects.reconfigured {
-                self.shared.events.push(Event::Reconfigured { index: one.index, effect });
+                self.shared.events.push(Event::Reconfigured { index: result.index, effect });
             }
             match effects.events {
                 Events::None => {}
                 Events::Changes(changes)
-                    if is_lone && super::watch::deliver_now(&self.shared, one.revision, &changes) => {}
+                    if is_only_entry && super::watch::deliver_now(&self.shared, result.revision, &changes) => {}
                 Events::Changes(changes) => {
-                    self.shared.inbox.publish(one.revision, watch::Published::Changes(changes));
+                    self.shared.inbox.publish(result.revision, watch::Published::Changes(changes));
                 }
-                Events::TooMany => self.shared.inbox.publish(one.revision, watch::Published::TooMany),
+                Events::TooMany => self.shared.inbox.publish(result.revision, watch::Published::TooMany),
             }
             leases.extend(effects.leases);
             if let Some(changes) = effects.znodes {
@@ -320,13 +342,15 @@ impl<Io: LogIo> ApplyThread<Io> {
             if let Some(revision) = effects.compacted {
                 self.shared.reclaim.compacted(revision);
             }
+
+            // Only the process that proposed the entry has a request that waits for it.
             let identity = self.shared.identity;
-            let Some(request) = one.request else { continue };
+            let Some(request) = result.request else { continue };
             let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
             if request.member == identity.member.0 && same_boot && request.sequence != 0 {
                 let apply_time = time_per_weight * *weight;
                 let response =
-                    one.reply.map(|reply| ProposalResult { reply, revision: one.revision, term, apply_time });
+                    result.reply.map(|reply| ProposalResult { reply, revision: result.revision, term, apply_time });
                 self.outcomes.push((RequestToken(request.sequence), Outcome::Response(response)));
             }
         }
@@ -339,9 +363,9 @@ impl<Io: LogIo> ApplyThread<Io> {
 
         let (index, _) = self.state.applied();
         self.shared.set_applied(index, &mut self.outcomes);
-        self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);
+        self.shared.deliver(self.outcomes.drain(..), &mut self.by_runtime);
         if more_expired {
-            self.shared.events.run_attended(|| self.shared.events.push(Event::MoreRanOut));
+            self.shared.events.with_inline_steps(|| self.shared.events.push(Event::MoreLeasesExpired));
         }
     }
 
@@ -365,6 +389,7 @@ impl<Io: LogIo> ApplyThread<Io> {
     }
 }
 
+/// Entries that will be written to the store together.
 #[derive(Debug, Default)]
 struct Batch {
     entries: Vec<Committed>,
@@ -401,7 +426,7 @@ pub fn decode(log_entry: LogEntry) -> Committed {
     let unreadable = |error: String| -> ! { super::poison::stop_at(index, term, &format!("is not readable: {error}")) };
     let data = match kind {
         EntryKind::Normal => (!data.is_empty()).then_some(data),
-        EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error)),
+        EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error.to_string())),
         EntryKind::ConfChange => unreadable("unsupported entry type".to_owned()),
     };
     let entry = data

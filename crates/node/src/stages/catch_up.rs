@@ -13,8 +13,8 @@ use conclave_replica::{
 };
 use conclave_storage::fs::LogIo;
 
-use super::raft::Event;
 use crate::runtime::{
+    event::Event,
     queue::{Queue, TakeResult},
     thread::stop_process,
 };

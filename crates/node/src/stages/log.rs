@@ -18,10 +18,11 @@ use conclave_replica::{
 };
 use conclave_storage::{fs::LogIo, types::LogIndex};
 
-use super::{apply::ApplyItem, raft::Event};
+use super::apply::ApplyItem;
 use crate::{
     peers::transport::Transport,
     runtime::{
+        event::Event,
         queue::{Queue, TakeResult},
         shared::Shared,
         stats::Stats,
@@ -31,7 +32,7 @@ use crate::{
 
 /// Idle time after which the last batch gets its own sync watermark. Until then its loss would look like an interrupted
 /// write.
-const IDLE: Duration = Duration::from_millis(100);
+const WATERMARK_DELAY: Duration = Duration::from_millis(100);
 
 /// The index below which the log may be truncated. Set by the reclaim thread, and never decreases.
 #[derive(Debug, Default)]
@@ -41,12 +42,13 @@ impl TruncationIndex {
     pub(crate) fn set(&self, index: LogIndex) {
         self.0.fetch_max(index.0, Relaxed);
     }
+
     fn get(&self) -> LogIndex {
         LogIndex(self.0.load(Relaxed))
     }
 }
 
-pub(crate) struct LogThread<Io: LogIo> {
+pub(crate) struct LogStage<Io: LogIo> {
     pub(crate) store: LogStore<Io>,
     pub(crate) batches: Arc<Queue<Persist>>,
     pub(crate) raft: Arc<Queue<Event>>,
@@ -58,7 +60,7 @@ pub(crate) struct LogThread<Io: LogIo> {
     pub(crate) truncated_below: LogIndex,
 }
 
-impl<Io: LogIo> LogThread<Io> {
+impl<Io: LogIo> LogStage<Io> {
     /// Runs until the queue is closed and its batches are durable, then writes the sync watermark.
     pub(crate) fn run(mut self) {
         if let Err(failed) = self.work() {
@@ -76,7 +78,7 @@ impl<Io: LogIo> LogThread<Io> {
 
     /// How long to wait for a batch before stepping without one.
     fn idle_timeout(&self) -> Duration {
-        if self.store.needs_watermark() { IDLE } else { Duration::from_secs(1) }
+        if self.store.needs_watermark() { WATERMARK_DELAY } else { Duration::from_secs(1) }
     }
 
     /// Syncs the batches, or writes the sync watermark if there are none. Then truncates the log if that is due.
@@ -95,31 +97,34 @@ impl<Io: LogIo> LogThread<Io> {
 
     fn persist(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
         let mut batches = waiting.drain(..);
-        let mut all = batches.next().expect("only called with something to write");
+        let mut merged = batches.next().expect("only called with something to write");
         for later in batches {
-            all.batch.merge(later.batch);
-            all.held.merge(later.held);
+            merged.batch.merge(later.batch);
+            merged.held.merge(later.held);
         }
-        let bytes: usize = all.batch.entries.iter().map(|entry| entry.data.len()).sum();
+
+        let bytes: usize = merged.batch.entries.iter().map(|entry| entry.data.len()).sum();
         let started = self.shared.host.now();
-        let persisted: Persisted = self.store.persist(&all.batch)?;
+        let persisted: Persisted = self.store.persist(&merged.batch)?;
         self.shared.stats.log_syncs.record(self.shared.host.now() - started);
-        Stats::add(&self.shared.stats.log_entries, all.batch.entries.len() as u64);
+        Stats::add(&self.shared.stats.log_entries, merged.batch.entries.len() as u64);
         Stats::add(&self.shared.stats.log_bytes, bytes as u64);
+
         self.transport.set_last(persisted.last_index());
-        let released = all.held.release(&persisted);
+        let released = merged.held.release(&persisted);
         // Notify Raft before sending. Otherwise a response could arrive first, and raft-rs panics if a candidate wins
         // with an unpersisted log. The push fails only once the Raft thread has exited.
         let report = || {
-            self.raft.run_attended(|| {
+            self.raft.with_inline_steps(|| {
                 self.raft.push(Event::Persisted(persisted));
                 self.transport.send(released);
             });
         };
+
         // Apply on this thread only if no peer or client is waiting for the log, since applying may be slow. During a
         // mass lease expiry, the next client would always find this thread busy.
         if self.shared.is_sole() && self.batches.is_empty() && !self.shared.lessor.has_backlog() {
-            self.apply.run_attended(report)
+            self.apply.with_inline_steps(report)
         } else {
             report()
         }

@@ -2,7 +2,7 @@
 //!
 //! It blocks only on its queue, until the next tick. Disk, apply and peers have their own threads, so they never delay
 //! a heartbeat. The queue holds batches of proposals and reads (bounded by the mailbox slots), one report per sync, and
-//! up to [`MAX_MESSAGES`] messages.
+//! up to `MAX_MESSAGES` messages.
 //!
 //! While it sleeps, the producer of a proposal, message or sync report runs the step inline (`queue`).
 
@@ -13,18 +13,17 @@ use std::{
 
 use conclave_replica::{
     housekeeping::proposer::Housekeeping,
-    lease::{lessor::Lessor, pending_queries::AddressedResponse},
-    log::{LogEntry, Persisted},
+    lease::lessor::Lessor,
     raft::{
         core::Fetch,
-        driver::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
+        driver::{Driver, Effects, Input, Persist, Proposal, Replay, TICK_MS},
         leader_clock,
-        message::{LeaseQuery, Message, MessageKind},
+        message::{Message, MessageKind},
         request::RequestToken,
         turns::Turns,
     },
 };
-use conclave_state::{alarm::Alarm, error::Error, snapshot::SnapshotMeta, state::Reconfigured};
+use conclave_state::{alarm::Alarm, error::Error};
 use conclave_storage::{
     fs::LogIo,
     sync::lock,
@@ -40,17 +39,14 @@ use crate::{
     maintenance::compare::DigestComparison,
     peers::transport::Transport,
     runtime::{
+        event::Event,
         queue::{Queue, Step, TakeResult},
-        shared::{Shared, Sorted},
+        shared::{OutcomesByRuntime, Shared},
         stats::Stats,
         thread::run_as,
     },
     snapshot::sessions::Outgoing,
 };
-
-/// Maximum queued peer messages. Further ones are dropped, and Raft resends them. With 1 MiB messages, the peers'
-/// windows limit the queue well before this.
-pub(crate) const MAX_MESSAGES: usize = 4_096;
 
 /// Maximum ticks replayed after a pause, such as a suspended or starved process. They are also capped at a quarter of
 /// an election timeout, so that messages still in sockets are seen before the pause triggers an election.
@@ -69,49 +65,8 @@ const IDLE_POLL_INTERVAL_MS: u64 = 250;
 /// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
 const SWEEP_MS: u64 = 500;
 
-/// An event that wakes the Raft thread.
-#[derive(Debug)]
-pub(crate) enum Event {
-    Propose(Vec<Proposal>),
-    /// These expensive writes have an outcome.
-    TurnsEnded(Vec<RequestToken>),
-    Read(Vec<RequestToken>),
-    Persisted(Persisted),
-    Message(Message),
-    LeaseQueries(Vec<LeaseQuery>),
-    LeaseResponses(Vec<AddressedResponse>),
-    /// Leases were revoked, and more have expired.
-    MoreRanOut,
-    /// Requests a leadership transfer. The channel reports whether it started.
-    TransferLeader(MemberId, oneshot::Sender<Result<(), Error>>),
-    StepDown,
-    Unreachable(MemberId),
-    Missed(MemberId),
-    Unsent(Message),
-    SnapshotStaged(Message),
-    SnapshotOffered {
-        to: MemberId,
-        snapshot: SnapshotMeta,
-    },
-    SnapshotSent {
-        to: MemberId,
-        ok: bool,
-    },
-    PeerOffers {
-        member: MemberId,
-        last: LogIndex,
-    },
-    Fetched {
-        fetch: Fetch,
-        entries: Vec<LogEntry>,
-    },
-    Reconfigured {
-        index: LogIndex,
-        effect: Reconfigured,
-    },
-}
-
-pub(crate) struct RaftThread<Io: LogIo> {
+/// The Raft stage, with the queues of the stages that it feeds.
+pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) driver: Driver<Io>,
     pub(crate) turns: Turns,
     pub(crate) shared: Arc<Shared>,
@@ -129,16 +84,21 @@ pub(crate) struct RaftThread<Io: LogIo> {
     pub(crate) heals: bool,
     /// Reads old entries for followers.
     pub(crate) catch_up_reader: Arc<Queue<Fetch>>,
-    pub(crate) sorted: Sorted,
-    pub(crate) clock: Clock,
+    pub(crate) by_runtime: OutcomesByRuntime,
+    pub(crate) timers: Timers,
+    /// The applied index that the driver was last given.
+    pub(crate) reported_applied: LogIndex,
+    /// The leadership after the previous step, to detect changes.
+    pub(crate) was_leading: bool,
+    pub(crate) last_leader: Option<MemberId>,
 }
 
 /// When the periodic work is due.
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub(crate) struct Timers {
     next_tick: Instant,
     /// When the thread wakes next without an event.
-    wakes: Instant,
+    wakes_at: Instant,
     rest: Rest,
     /// The thread sleeps through the ticks before this time.
     rests_until: Option<Instant>,
@@ -149,16 +109,13 @@ pub(crate) struct Clock {
     /// When this leader last sent heartbeats.
     last_heartbeat_ms: Option<u64>,
     max_ticks: u64,
-    applied: LogIndex,
-    was_leading: bool,
-    leader: Option<MemberId>,
 }
 
-impl Clock {
-    pub(crate) fn new(now: Instant, applied: LogIndex, heartbeat_ms: u64, election_ms: u64) -> Self {
+impl Timers {
+    pub(crate) fn new(now: Instant, heartbeat_ms: u64, election_ms: u64) -> Self {
         Self {
             next_tick: now + Duration::from_millis(TICK_MS),
-            wakes: now,
+            wakes_at: now,
             rest: Rest::new(heartbeat_ms, election_ms),
             rests_until: None,
             last_poll_ms: None,
@@ -167,14 +124,11 @@ impl Clock {
             heartbeat_ms,
             last_heartbeat_ms: None,
             max_ticks: (election_ms / TICK_MS / 4).clamp(1, MAX_TICKS),
-            applied,
-            was_leading: false,
-            leader: None,
         }
     }
 
-    /// Ticks that are due.
-    fn ticks(&mut self, now: Instant) -> u64 {
+    /// Returns the number of ticks that are due. Those beyond `max_ticks` are skipped.
+    fn take_due_ticks(&mut self, now: Instant) -> u64 {
         let tick = Duration::from_millis(TICK_MS);
         let mut ticks = 0;
         while self.next_tick <= now && ticks < self.max_ticks {
@@ -188,22 +142,24 @@ impl Clock {
     }
 }
 
-impl<Io: LogIo> Step<Event> for Mutex<RaftThread<Io>> {
+impl<Io: LogIo> Step<Event> for Mutex<RaftStage<Io>> {
     fn step(&self, events: &mut Vec<Event>) -> bool {
         run_as("raft", || {
             let mut raft = lock(self);
-            let again = raft.step(events, false);
-            again.is_some_and(|again| again < raft.clock.wakes)
+            let next_step = raft.step(events, false);
+            next_step.is_some_and(|next_step| next_step < raft.timers.wakes_at)
         })
     }
 }
 
-impl<Io: LogIo> RaftThread<Io> {
+impl<Io: LogIo> RaftStage<Io> {
     /// Runs until the queue is closed and empty.
     pub(crate) fn run(self) {
-        let (queue, raft) = (Arc::clone(&self.events), Arc::new(Mutex::new(self)));
-        queue.allow(&raft);
-        let (mut events, mut wait) = (Vec::new(), Duration::ZERO);
+        let queue = Arc::clone(&self.events);
+        let raft = Arc::new(Mutex::new(self));
+        queue.allow_inline_steps(&raft);
+        let mut events = Vec::new();
+        let mut wait = Duration::ZERO;
         while queue.take(&mut events, Some(wait)) != TakeResult::Closed {
             let mut raft = lock(&raft);
             let until_next_step = raft.step_with_timers(&mut events);
@@ -212,80 +168,83 @@ impl<Io: LogIo> RaftThread<Io> {
         lock(&raft).log.close();
     }
 
-    /// Returns how long the thread may sleep beyond its next tick.
+    /// Lets an idle member skip wake-ups (see `rest`). Returns how long the thread may sleep beyond its next tick.
     fn begin_rest(&mut self) -> Duration {
-        let clock = &mut self.clock;
-        clock.rests_until = None;
-        let until_ms = clock.rest.until_ms(self.shared.now_ms(), &self.shared, clock.last_heartbeat_ms);
-        let Some(until_ms) = until_ms.filter(|_| clock.wakes == clock.next_tick) else { return Duration::ZERO };
+        let timers = &mut self.timers;
+        timers.rests_until = None;
+        let until_ms = timers.rest.until_ms(self.shared.now_ms(), &self.shared, timers.last_heartbeat_ms);
+        let Some(until_ms) = until_ms.filter(|_| timers.wakes_at == timers.next_tick) else { return Duration::ZERO };
 
         // End on a tick. Times in milliseconds are rounded down, which must not select the tick before.
-        let spare_ms = self.shared.instant(until_ms + 1).saturating_duration_since(clock.next_tick).as_millis() as u64;
+        let spare_ms = self.shared.instant(until_ms + 1).saturating_duration_since(timers.next_tick).as_millis() as u64;
         let rest = Duration::from_millis(spare_ms - spare_ms % TICK_MS);
-        clock.wakes += rest;
-        clock.rests_until = Some(clock.wakes);
+        timers.wakes_at += rest;
+        timers.rests_until = Some(timers.wakes_at);
         rest
     }
 
     /// Adds the ticks that the thread has slept through. Returns whether the events end its rest.
     fn catch_up_on_rest(&mut self, now_ms: u64, events: &[Event], inputs: &mut Vec<Input>) -> bool {
-        let clock = &mut self.clock;
-        events.iter().for_each(|event| clock.rest.observe(now_ms, event));
-        let Some(until) = clock.rests_until else { return false };
+        let timers = &mut self.timers;
+        events.iter().for_each(|event| timers.rest.observe(now_ms, event));
+        let Some(until) = timers.rests_until else { return false };
 
         let slept_until = until.min(self.shared.host.now());
-        while clock.next_tick < slept_until {
-            clock.next_tick += Duration::from_millis(TICK_MS);
+        while timers.next_tick < slept_until {
+            timers.next_tick += Duration::from_millis(TICK_MS);
             inputs.push(Input::Tick);
         }
         self.shared.set_coarse_ms(now_ms);
-        !clock.rest.is_idle(now_ms)
+        !timers.rest.is_idle(now_ms)
     }
 
     /// Handles the events and all due timers. Returns the time until the next step is due even without events.
     pub(crate) fn step_with_timers(&mut self, events: &mut Vec<Event>) -> Duration {
-        let again = self.step(events, true);
-        let clock = &mut self.clock;
-        clock.wakes = again.map_or(clock.next_tick, |again| again.min(clock.next_tick));
-        clock.wakes.saturating_duration_since(self.shared.host.now())
+        let next_step = self.step(events, true);
+        let timers = &mut self.timers;
+        timers.wakes_at = next_step.map_or(timers.next_tick, |next_step| next_step.min(timers.next_tick));
+        timers.wakes_at.saturating_duration_since(self.shared.host.now())
     }
 
-    /// Drives Raft once, and returns when to step again without events. `periodic` includes timer work, which may read
+    /// Drives Raft once, and returns when to step again without events. `with_timers` includes timer work, which may read
     /// the store and so runs only on the Raft thread itself.
-    fn step(&mut self, events: &mut Vec<Event>, periodic: bool) -> Option<Instant> {
+    fn step(&mut self, events: &mut Vec<Event>, with_timers: bool) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
         let mut inputs = Vec::with_capacity(events.len() + 3);
         let ends_rest = self.catch_up_on_rest(now_ms, events, &mut inputs);
-        let more_ran_out = events.iter().any(|event| matches!(event, Event::MoreRanOut));
+        let more_leases_expired = events.iter().any(|event| matches!(event, Event::MoreLeasesExpired));
         for event in events.drain(..) {
-            inputs.extend(self.input(now_ms, event));
+            inputs.extend(self.translate_event(now_ms, event));
         }
-        if more_ran_out {
+
+        // Add the inputs that this member produces itself.
+        if more_leases_expired {
             self.propose_lease_commands(&mut inputs, |lessor, term| {
                 lessor.ends(term, &self.shared.throttle, now_ms).into_iter().collect()
             });
         }
-        if periodic {
-            self.periodic(now_ms, &mut inputs);
+        if with_timers {
+            self.run_timers(now_ms, &mut inputs);
         }
         inputs.extend(self.release_writes());
         let applied = self.shared.applied();
-        if applied > self.clock.applied {
-            self.clock.applied = applied;
+        if applied > self.reported_applied {
+            self.reported_applied = applied;
             inputs.push(Input::Applied(applied));
         }
+
         let mut effects = self.driver.drive(now_ms, inputs);
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
         }
-        let again_ms = if effects.more || ends_rest { Some(now_ms) } else { effects.next_step_ms };
+        let next_step_ms = if effects.more || ends_rest { Some(now_ms) } else { effects.next_step_ms };
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
-        again_ms.map(|ms| self.shared.instant(ms))
+        next_step_ms.map(|ms| self.shared.instant(ms))
     }
 
     /// Converts an event to driver input, if it has any.
-    fn input(&mut self, now_ms: u64, event: Event) -> Option<Input> {
+    fn translate_event(&mut self, now_ms: u64, event: Event) -> Option<Input> {
         Some(match event {
             Event::Propose(mut proposals) => {
                 self.turns.hold_expensive(now_ms, &mut proposals);
@@ -298,16 +257,16 @@ impl<Io: LogIo> RaftThread<Io> {
             Event::Read(tokens) => Input::Read(tokens),
             Event::Persisted(persisted) => Input::Persisted(persisted),
             Event::Message(message) => {
-                let message = self.unless_compared(now_ms, message)?;
+                let message = self.intercept_comparison(now_ms, message)?;
                 Input::Message(leader_clock::stamp(message, || self.shared.host.wall_clock_ms()))
             }
             Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
-            Event::LeaseResponses(reported) => Input::LeaseResponses(reported),
-            Event::MoreRanOut => return None,
-            Event::TransferLeader(to, response) => return self.may_transfer(now_ms, to, response),
+            Event::LeaseResponses(responses) => Input::LeaseResponses(responses),
+            Event::MoreLeasesExpired => return None,
+            Event::TransferLeader(to, response) => return self.request_transfer(now_ms, to, response),
             Event::StepDown => Input::StepDown,
             Event::Unreachable(member) => Input::Unreachable(member),
-            Event::Missed(member) => Input::ConnectionRefused(member),
+            Event::ConnectionRefused(member) => Input::ConnectionRefused(member),
             Event::Unsent(message) => Input::Unsent(message),
             Event::SnapshotStaged(message) => Input::SnapshotStaged(message),
             Event::SnapshotOffered { to, snapshot } => Input::SnapshotOffered { to, snapshot },
@@ -318,33 +277,42 @@ impl<Io: LogIo> RaftThread<Io> {
         })
     }
 
-    fn may_transfer(&self, now_ms: u64, to: MemberId, response: oneshot::Sender<Result<(), Error>>) -> Option<Input> {
+    fn request_transfer(
+        &self,
+        now_ms: u64,
+        to: MemberId,
+        response: oneshot::Sender<Result<(), Error>>,
+    ) -> Option<Input> {
         let survey = self.driver.progress(now_ms).ok_or(Error::NotLeader);
-        let may = survey.and_then(|survey| survey.may_lead(to));
-        let started = may.is_ok().then_some(Input::TransferLeader(to));
+        let permission = survey.and_then(|survey| survey.may_lead(to));
+        let input = permission.is_ok().then_some(Input::TransferLeader(to));
         // The transfer proceeds even if the requester is gone.
-        let _ = response.send(may);
-        started
+        let _ = response.send(permission);
+        input
     }
 
-    fn periodic(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
-        let ticks = self.clock.ticks(self.shared.host.now());
-        if ticks == 0 && self.clock.rests_until.is_none() {
+    /// Adds the due ticks, and does the periodic work that is due.
+    fn run_timers(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+        let ticks = self.timers.take_due_ticks(self.shared.host.now());
+        if ticks == 0 && self.timers.rests_until.is_none() {
             return;
         }
+
         inputs.extend((0..ticks).map(|_| Input::Tick));
         self.shared.set_coarse_ms(now_ms);
         self.propose_lease_commands(inputs, |lessor, term| lessor.due(term, &self.shared.throttle, now_ms));
-        let interval_ms = if self.clock.rests_until.is_some() { IDLE_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
-        if self.clock.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
-            self.clock.last_poll_ms = Some(now_ms);
+
+        let interval_ms = if self.timers.rests_until.is_some() { IDLE_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
+        if self.timers.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
+            self.timers.last_poll_ms = Some(now_ms);
             self.poll_integrity(now_ms);
-            self.own_proposals(now_ms, inputs);
+            self.propose_housekeeping(now_ms, inputs);
             inputs.extend(self.update_alarms(now_ms));
             self.poll_snapshots(now_ms, inputs);
         }
-        if now_ms >= self.clock.next_sweep_ms {
-            self.clock.next_sweep_ms = now_ms + SWEEP_MS;
+
+        if now_ms >= self.timers.next_sweep_ms {
+            self.timers.next_sweep_ms = now_ms + SWEEP_MS;
             self.turns.set_round_trip_us(self.shared.stats.nearest_peer_us());
             self.expire_writes(now_ms);
             self.shared.sweep();
@@ -362,6 +330,7 @@ impl<Io: LogIo> RaftThread<Io> {
         if due.is_empty() {
             return;
         }
+
         for command in &due {
             if let Kind::LeaseExpire(expired) = command {
                 Stats::add(&self.shared.stats.leases_expired, expired.leases.len() as u64);
@@ -372,21 +341,20 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     /// Adds the due housekeeping proposals.
-    fn own_proposals(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+    fn propose_housekeeping(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let term = self.driver.raft_status().term;
         let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
         let published = &self.shared.published;
         let leading = self.driver.raft_status().leading;
-        let decided = self.housekeeping.of_leader(now_ms, published, leading);
-        if !decided.is_empty() {
-            inputs.push(Input::ProposeAsLeader(decided.into_iter().map(encode).collect()));
+        let leader_commands = self.housekeeping.of_leader(now_ms, published, leading);
+        if !leader_commands.is_empty() {
+            inputs.push(Input::ProposeAsLeader(leader_commands.into_iter().map(encode).collect()));
         }
-        if self.driver.raft_status().leader.is_some()
-            && self.shared.readiness.get().replay != conclave_replica::raft::driver::Replay::Running
-        {
+
+        if self.driver.raft_status().leader.is_some() && self.shared.readiness.get().replay != Replay::Running {
             let commands = self.housekeeping.of_member(now_ms, published);
             let proposals: Vec<_> =
-                commands.into_iter().map(|command| Proposal::new(RequestToken(0), encode(command))).collect();
+                commands.into_iter().map(|command| Proposal::new(RequestToken::NONE, encode(command))).collect();
             if !proposals.is_empty() {
                 inputs.push(Input::Propose(proposals));
             }
@@ -395,18 +363,16 @@ impl<Io: LogIo> RaftThread<Io> {
 
     /// Executes the effects in the order that `drive` requires.
     fn execute(&mut self, now_ms: u64, mut effects: Effects) {
-        self.follow_leadership(now_ms, &effects);
+        self.publish_leadership(now_ms, &effects);
         let shared = &self.shared;
-        shared.send_lease_responses(shared.pending_queries.step(
-            &shared.lessor,
-            now_ms,
-            shared.applied(),
-            &mut effects,
-        ));
+        let lease_responses = shared.pending_queries.step(&shared.lessor, now_ms, shared.applied(), &mut effects);
+        shared.send_lease_responses(lease_responses);
         if effects.too_slow {
             Stats::add(&self.shared.stats.slow_disk_transfers, 1);
             tracing::warn!(target: "conclave", "transferring leadership because this member's disk is much slower than its peers'");
         }
+
+        // Pass work to the peers and the other stages.
         self.track_heartbeats(now_ms, &effects.send);
         self.transport.send(effects.send);
         if let Some(persist) = effects.persist {
@@ -419,8 +385,10 @@ impl<Io: LogIo> RaftThread<Io> {
         if !effects.committed.is_empty() {
             self.apply.push(ApplyItem::Entries(effects.committed));
         }
+
+        // Answer the requests that need no log entry.
         if let Some(reads) = effects.reads {
-            self.shared.confirm_reads(reads, &mut self.sorted);
+            self.shared.confirm_reads(reads, &mut self.by_runtime);
         }
         if !effects.expired_reads.is_empty() {
             Stats::add(&self.shared.stats.slow_reads, 1);
@@ -429,28 +397,31 @@ impl<Io: LogIo> RaftThread<Io> {
         if !effects.rejected.is_empty() {
             Stats::add(&self.shared.stats.proposals_failed, effects.rejected.len() as u64);
             let outcomes = effects.rejected.into_iter().map(|(token, error)| (token, Outcome::Response(Err(error))));
-            self.shared.deliver(outcomes, &mut self.sorted);
+            self.shared.deliver(outcomes, &mut self.by_runtime);
         }
         if !effects.lease_responses.is_empty() {
             let outcomes = effects.lease_responses.into_iter().map(|(token, lease)| (token, Outcome::Lease(Ok(lease))));
-            self.shared.deliver(outcomes, &mut self.sorted);
+            self.shared.deliver(outcomes, &mut self.by_runtime);
         }
+
         if let Some((from, reason)) = effects.invalid_messages.first() {
             Stats::add(&self.shared.stats.messages_rejected, effects.invalid_messages.len() as u64);
-            if now_ms >= self.clock.next_rejected_log_ms {
-                self.clock.next_rejected_log_ms = now_ms + REJECTED_LOG_MS;
+            if now_ms >= self.timers.next_rejected_log_ms {
+                self.timers.next_rejected_log_ms = now_ms + REJECTED_LOG_MS;
                 tracing::warn!(target: "conclave", from = %format_args!("{:x}", from.0), reason, "rejected a Raft message");
             }
         }
     }
 
-    fn follow_leadership(&mut self, now_ms: u64, effects: &Effects) {
+    /// Tells the handles and the apply stage who leads.
+    fn publish_leadership(&mut self, now_ms: u64, effects: &Effects) {
         let status = effects.raft_status;
         self.shared.publish_raft_status(status, effects.local_reads_from);
         self.shared.set_connected_since(effects.connected_since_ms);
         self.shared.readiness.set_replay(effects.replay);
-        if status.leader != self.clock.leader {
-            self.clock.leader = status.leader;
+
+        if status.leader != self.last_leader {
+            self.last_leader = status.leader;
             self.shared.leader_changed(now_ms, status.leader.is_some());
             if let Some(leader) = status.leader {
                 Stats::add(&self.shared.stats.leader_changes, 1);
@@ -459,8 +430,9 @@ impl<Io: LogIo> RaftThread<Io> {
                 tracing::warn!(target: "conclave", term = status.term.0, "no leader");
             }
         }
-        if status.leading != self.clock.was_leading {
-            self.clock.was_leading = status.leading;
+
+        if status.leading != self.was_leading {
+            self.was_leading = status.leading;
             // Queued before the new term's committed entries, which arrive in a later step.
             let item = if status.leading { ApplyItem::Promoted(status.term) } else { ApplyItem::Demoted };
             self.apply.push(item);
@@ -468,11 +440,11 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     fn track_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
-        if !self.clock.was_leading {
-            self.clock.last_heartbeat_ms = None;
+        if !self.was_leading {
+            self.timers.last_heartbeat_ms = None;
         } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {
-            let since_ms = now_ms - self.clock.last_heartbeat_ms.replace(now_ms).unwrap_or(now_ms);
-            if since_ms > LATE_HEARTBEATS * self.clock.heartbeat_ms {
+            let since_ms = now_ms - self.timers.last_heartbeat_ms.replace(now_ms).unwrap_or(now_ms);
+            if since_ms > LATE_HEARTBEATS * self.timers.heartbeat_ms {
                 Stats::add(&self.shared.stats.late_heartbeats, 1);
                 tracing::warn!(target: "conclave", since_ms, "this leader sent heartbeats late; it is overloaded");
             }

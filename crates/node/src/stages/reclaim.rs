@@ -47,7 +47,7 @@ const KEEP_ENTRIES: u64 = 5_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before flushing after a compaction, so that nearby compactions share a flush. As in etcd, space must be freed
 /// within a minute.
-const AFTER_COMPACTION: Duration = Duration::from_secs(2);
+const COMPACTION_FLUSH_DELAY: Duration = Duration::from_secs(2);
 
 /// A release of large values that has not advanced for this long, as without a leader, no longer delays other work.
 const RELEASE_STALL: Duration = Duration::from_secs(5);
@@ -129,43 +129,58 @@ impl<Io: LogIo> Reclaim<Io> {
 
     /// Drops the history and the log that the previous process flushed but did not get to drop.
     pub(crate) fn resume(&mut self) {
-        self.after_flush();
+        self.drop_flushed_data();
     }
 
     /// Flushes if that is due, and does one bounded part of the remaining work.
     pub(crate) fn step(&mut self) {
-        let (signal, now) = (self.shared.reclaim.read(), self.shared.host.now());
+        let signal = self.shared.reclaim.read();
+        let now = self.shared.host.now();
         self.rewrite.requested = signal.requested;
         if signal.compacted != self.compacted {
             self.compacted = signal.compacted;
             self.rewrite.compacted = true;
             self.pending_since.get_or_insert(now);
         }
-        let (flushed, _) = State::persisted(&self.engine);
+
         let releasing = self.is_releasing(now);
-        let compaction_due = !releasing && self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
-        let low = self.shared.space.is_low();
-        // Flush once when space becomes low. That allows log truncation, and reduces the space that a later flush
-        // needs.
-        let became_low = !std::mem::replace(&mut self.was_low_on_space, low) && low;
-        let many_end = self.shared.lessor.many_expire_soon(self.shared.now_ms());
-        let needs_space = !std::mem::replace(&mut self.mass_expiry_was_due, many_end) && many_end && !low;
-        let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
-        let log_is_long = self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES;
-        if compaction_due || became_low || needs_space || log_is_long || unflushed >= self.keep.flush_entries {
+        if self.poll_flush_due(now, releasing) {
             self.pending_since = None;
             let started = self.shared.host.now();
             self.engine.flush();
             self.shared.stats.flushes.record(self.shared.host.now() - started);
         }
+
         let hurry = self.was_low_on_space || self.shared.quota.is_tight();
         self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
-        self.after_flush();
+        self.drop_flushed_data();
         if !releasing || self.rewrite.in_progress.is_some() {
             self.step_rewrite();
         }
         self.shared.quota.set_measured(self.engine.logical_bytes());
+    }
+
+    /// Returns whether to flush now. Low space and a coming mass expiry each cause one flush, when they begin.
+    fn poll_flush_due(&mut self, now: Instant, releasing: bool) -> bool {
+        let compaction_due =
+            !releasing && self.pending_since.is_some_and(|since| now - since >= COMPACTION_FLUSH_DELAY);
+
+        // A flush allows log truncation, and reduces the space that a later flush needs.
+        let is_low_on_space = self.shared.space.is_low();
+        let space_became_low = is_low_on_space && !self.was_low_on_space;
+        self.was_low_on_space = is_low_on_space;
+
+        let mass_expiry_is_due = self.shared.lessor.many_expire_soon(self.shared.now_ms());
+        let needs_empty_memtables = mass_expiry_is_due && !self.mass_expiry_was_due && !is_low_on_space;
+        self.mass_expiry_was_due = mass_expiry_is_due;
+
+        let (flushed, _) = State::persisted(&self.engine);
+        let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
+        let log_is_long =
+            self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES || unflushed >= self.keep.flush_entries;
+
+        compaction_due || space_became_low || needs_empty_memtables || log_is_long
     }
 
     /// Returns whether the large values of a compaction are still being deleted. Rewriting files now would miss them.
@@ -215,7 +230,7 @@ impl<Io: LogIo> Reclaim<Io> {
         self.rewrite.compacted = false;
         // Delete obsolete history files first, so that the chunks need not read them.
         self.engine.flush();
-        self.after_flush();
+        self.drop_flushed_data();
 
         let quota = &self.shared.quota;
         self.rewrite.in_progress = Some(if is_full {
@@ -227,20 +242,22 @@ impl<Io: LogIo> Reclaim<Io> {
         });
     }
 
-    fn after_flush(&mut self) {
+    /// Drops the history and the log that the last flush made unnecessary, except what snapshots and followers need.
+    fn drop_flushed_data(&mut self) {
         let keep = if self.was_low_on_space { self.keep.on_a_full_disk() } else { self.keep };
         let snapshots = &self.shared.snapshots;
-        let rest = |floor| self.history.dropped(&self.engine, floor);
+        let rewrite_remainder = |floor| self.history.dropped(&self.engine, floor);
         let floor = |compacted| {
             self.shared.compaction_hashes.compute_all();
             // The rewrite is planned once per floor, so it must see all deletes of large values.
-            let waits = !self.was_low_on_space && self.engine.persisted(MetaKey::Releasing).is_some();
-            if waits { Revision::NEVER } else { snapshots.floor(compacted) }
+            let is_releasing = !self.was_low_on_space && self.engine.persisted(MetaKey::Releasing).is_some();
+            if is_releasing { Revision::NEVER } else { snapshots.floor(compacted) }
         };
-        let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rest);
+        let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rewrite_remainder);
+
         let needed = NeededEntries { follower: self.shared.needed_from(), snapshot: snapshots.lowest() };
         let bytes_from = |index| self.reader.bytes_from(index);
-        snapshots.press(keep.is_near_limit(flushed, needed.snapshot, bytes_from));
+        snapshots.set_urgent(keep.is_near_limit(flushed, needed.snapshot, bytes_from));
         self.truncate_below.set(keep.from(flushed, needed, bytes_from));
     }
 }
@@ -257,7 +274,7 @@ fn drop_history(
     engine: &Engine,
     floor: &dyn Fn(Revision) -> Revision,
     dropped: &mut Revision,
-    rest: impl FnOnce(Revision),
+    rewrite_remainder: impl FnOnce(Revision),
 ) -> LogIndex {
     let (flushed, compacted) = State::persisted(engine);
     let now = || Point::of_view(&engine.view()).map_or((flushed, compacted), |now| (now.index, now.compacted));
@@ -265,7 +282,7 @@ fn drop_history(
     if floor > *dropped {
         *dropped = floor;
         engine.drop_history(floor);
-        rest(floor);
+        rewrite_remainder(floor);
     }
     if mutants::is(Mutant::LogGoesEarly) { now().0 } else { flushed }
 }
@@ -314,24 +331,26 @@ impl KeepLog {
         snapshot_index: Option<LogIndex>,
         bytes_from: impl Fn(LogIndex) -> u64,
     ) -> bool {
-        let behind =
+        let retained_bytes =
             |snapshot_index: LogIndex| bytes_from(snapshot_index.next()).saturating_sub(bytes_from(flushed.next()));
-        snapshot_index.is_some_and(|snapshot_index| behind(snapshot_index) > self.bytes / 2)
+        snapshot_index.is_some_and(|snapshot_index| retained_bytes(snapshot_index) > self.bytes / 2)
     }
 
     /// Returns the index below which the log may be truncated. `bytes_from` must decrease as the index rises.
     #[must_use]
     pub fn from(&self, flushed: LogIndex, needed: NeededEntries, bytes_from: impl Fn(LogIndex) -> u64) -> LogIndex {
-        let back = |entries: u64| LogIndex(flushed.0.saturating_sub(entries));
-        let follower = needed.follower.map(|index| index.max(back(self.follower_entries)));
+        let before_flushed = |entries: u64| LogIndex(flushed.0.saturating_sub(entries));
+        let follower = needed.follower.map(|index| index.max(before_flushed(self.follower_entries)));
         let snapshot_index = needed.snapshot.map(LogIndex::next);
-        let wanted = [follower, snapshot_index].into_iter().flatten().fold(back(self.entries), LogIndex::min);
-        let above = bytes_from(flushed.next());
+        let wanted = [follower, snapshot_index].into_iter().flatten().fold(before_flushed(self.entries), LogIndex::min);
+
+        let unflushed_bytes = bytes_from(flushed.next());
         // The lowest index from which the bytes fit.
-        let (mut low, mut high) = (wanted.0, flushed.next().0);
+        let mut low = wanted.0;
+        let mut high = flushed.next().0;
         while low < high {
             let middle = low + (high - low) / 2;
-            if bytes_from(LogIndex(middle)).saturating_sub(above) <= self.bytes {
+            if bytes_from(LogIndex(middle)).saturating_sub(unflushed_bytes) <= self.bytes {
                 high = middle;
             } else {
                 low = middle + 1;

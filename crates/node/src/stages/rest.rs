@@ -7,8 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use conclave_replica::raft::message::MessageKind;
 
-use super::raft::Event;
-use crate::runtime::shared::Shared;
+use crate::runtime::{event::Event, shared::Shared};
 
 const MAX_REST_MS: u64 = 100;
 /// A member is idle once it has handled only periodic messages for this long.

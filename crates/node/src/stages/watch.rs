@@ -18,12 +18,12 @@ use crate::runtime::shared::Shared;
 /// Maximum interval between checks of the header term and of progress deadlines.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-pub(crate) struct WatchThread {
+pub(crate) struct WatchStage {
     shared: Arc<Shared>,
     hub: Arc<Mutex<Hub>>,
 }
 
-impl WatchThread {
+impl WatchStage {
     pub(crate) fn new(shared: Arc<Shared>, options: HubOptions) -> Self {
         let hub = Hub::new(options, &shared.published.load_full());
         shared.stats.watching.get_or_init(|| hub.stats());
@@ -47,7 +47,8 @@ impl WatchThread {
 
     /// Returns whether another step is due at once.
     pub(crate) fn step(&mut self) -> bool {
-        let (shared, mut hub) = (&self.shared, lock(&self.hub));
+        let shared = &self.shared;
+        let mut hub = lock(&self.hub);
         hub.set_term(shared.term());
         hub.step(&shared.inbox, &|| shared.published.load_full(), shared.now_ms())
     }

@@ -6,13 +6,13 @@ use conclave_replica::raft::driver::{Input, Proposal};
 use conclave_state::error::Error;
 use conclave_storage::fs::LogIo;
 
-use super::raft::RaftThread;
+use super::raft::RaftStage;
 use crate::{handle::mailbox::Outcome, runtime::stats::Stats};
 
 /// A write that has waited this long fails while its outcome is still certain. Requests time out two elections later.
 const MAX_WAIT_MS: u64 = 5_000;
 
-impl<Io: LogIo> RaftThread<Io> {
+impl<Io: LogIo> RaftStage<Io> {
     /// Returns the writes whose turn has come.
     pub(super) fn release_writes(&mut self) -> Option<Input> {
         if self.turns.waiting() == 0 {
@@ -37,6 +37,6 @@ impl<Io: LogIo> RaftThread<Io> {
             let error = if proposal.is_wanted() { overdue } else { Error::Canceled };
             (proposal.token, Outcome::Response(Err(error)))
         };
-        shared.deliver(expired.into_iter().map(fail), &mut self.sorted);
+        shared.deliver(expired.into_iter().map(fail), &mut self.by_runtime);
     }
 }

@@ -38,9 +38,9 @@ impl<V: Volume> Prepared<V> {
             _ if has_data => StartRole::Established,
             _ if !self.needs_handshake() || self.config.join_grant.is_some() => StartRole::Joining,
             // A restored member is an initial member with either `--initial-cluster-state`.
-            Mode::Found | Mode::Join if self.identity().origin.is_some() => StartRole::Restored,
-            Mode::Found | Mode::Join => StartRole::Initial,
-            Mode::FoundThis | Mode::Resume { .. } => StartRole::StrictInitial,
+            Mode::New | Mode::Join if self.identity().origin.is_some() => StartRole::Restored,
+            Mode::New | Mode::Join => StartRole::Initial,
+            Mode::Bootstrap | Mode::Resume { .. } => StartRole::StrictInitial,
         }
     }
 

@@ -4,14 +4,17 @@ use std::path::PathBuf;
 
 use conclave_replica::{
     log,
+    raft::core::RaftStartError,
     snapshot::{install::InstallFailed, staging::StagingFailed},
     startup::reconcile::Mismatch,
 };
-use conclave_storage::{engine, failure};
+use conclave_storage::{
+    engine,
+    failure::{self, Failure},
+};
 use rustix::io::Errno;
 
 use crate::datadir::DataDirError;
-use conclave_storage::failure::Failure;
 
 /// Why a member cannot start. The messages include a remedy.
 #[derive(Debug, thiserror::Error)]
@@ -50,8 +53,10 @@ pub enum StartError {
     Install(#[from] InstallFailed),
     #[error("{0} (recovery from the other members is possible but was not attempted)")]
     Recovering(String),
-    #[error("{0}")]
-    Raft(String),
+    #[error(transparent)]
+    Raft(#[from] RaftStartError),
+    #[error("cannot start a thread: {0}")]
+    Thread(std::io::Error),
 }
 
 /// Exit code for a data directory that is empty, belongs to another member, or has lost acknowledged data (`EX_CONFIG`
@@ -69,7 +74,7 @@ impl From<StartError> for Failure {
 
 impl StartError {
     /// Returns the exit code and cause that a running member uses for the same disk error.
-    fn of_disk(&self) -> Option<(i32, &'static str)> {
+    fn disk_error_exit(&self) -> Option<(i32, &'static str)> {
         let source = match self {
             Self::DataDir(DataDirError::Failed { source, .. }) => source,
             Self::Log(log::OpenError::Failed(failed)) => &failed.source,
@@ -119,7 +124,8 @@ impl StartError {
             | Self::Staging(_)
             | Self::Install(_)
             | Self::Recovering(_)
-            | Self::Raft(_) => self.of_disk().unwrap_or((1, "start-failed")),
+            | Self::Raft(_)
+            | Self::Thread(_) => self.disk_error_exit().unwrap_or((1, "start-failed")),
         }
     }
 }

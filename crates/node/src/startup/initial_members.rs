@@ -19,7 +19,7 @@ impl InitialMembers {
     /// # Errors
     /// Fails if `name` does not occur exactly once, or if two members have the same URLs.
     pub fn of(initial: &[InitialMember], name: &str, token: &str, origin: &Origin) -> Result<Self, StartError> {
-        first_of(initial, name, token, Some(origin), members::member_id)
+        derive_members(initial, name, token, Some(origin), members::member_id)
     }
 
     #[must_use]
@@ -33,10 +33,10 @@ impl InitialMembers {
 /// themselves.
 pub(crate) fn first_members(config: &NodeConfig, origin: Option<&Origin>) -> Result<InitialMembers, StartError> {
     let initial = config.initial.as_ref().map_err(|error| StartError::Initial(error.clone()))?;
-    first_of(initial, &config.name, &config.token, origin, config.host.member_id)
+    derive_members(initial, &config.name, &config.token, origin, config.host.member_id)
 }
 
-fn first_of(
+fn derive_members(
     initial: &[InitialMember],
     name: &str,
     token: &str,
@@ -48,9 +48,12 @@ fn first_of(
     let (Some(this), None) = (named.next(), named.next()) else {
         return Err(StartError::NotInitial(name.to_owned()));
     };
+
     let id = |member: &InitialMember| member_id(&member.peer_urls, &token);
     let member = |member: &InitialMember| Member::initial(id(member), member.peer_urls.clone());
     let all: Vec<_> = initial.iter().map(member).collect();
+
+    // An ID is a hash of the peer URLs, so equal IDs mean equal URLs.
     let mut ids: Vec<_> = all.iter().map(|member| member.id).collect();
     ids.sort_unstable();
     ids.dedup();

@@ -11,6 +11,7 @@
 //!   (`join`).
 
 pub mod bootstrap;
+pub(crate) mod config;
 pub mod error;
 pub mod initial_members;
 pub mod join;
@@ -21,29 +22,22 @@ pub mod volume;
 
 use std::{
     collections::BTreeMap,
-    path::PathBuf,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
 use conclave_replica::{
-    host::Host,
-    housekeeping::compactor::AutoCompaction,
-    log::{LogOptions, LogStore, Recovered},
-    raft::{core, driver::Elections, request::MAX_IN_FLIGHT},
+    log::{LogStore, Recovered},
+    raft::core,
     snapshot::{install::Install, staging::Staging},
     startup::reconcile::{self, StatePosition},
-    throttle::ThrottleRates,
 };
 use conclave_state::{
     members::{self, Member},
-    memory::Budget,
     state::State,
     version,
-    watch::MaxWatchers,
 };
 use conclave_storage::{
-    engine::{Engine, EngineOptions, backend::Opener},
+    engine::{Engine, backend::Opener},
     fs::LogIo,
     mutants::{self, Mutant},
     types::{ClusterId, LogIndex, MemberId},
@@ -58,136 +52,17 @@ use self::{
 };
 use crate::{
     Status,
-    datadir::{DataDir, Identity as Stored, KnownPeers, Opened, saved_members},
+    datadir::{DataDir, Identity as StoredIdentity, KnownPeers, Opened, saved_members},
     handle::Handle,
-    maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
     peers::{membership::MemberList, transport::Transport},
     runtime::{
+        identity::Identity,
         member::{self, Parts, Replica, Running},
-        shared::Identity,
         stats::Stats,
     },
-    stages::reclaim::KeepLog,
 };
 
-/// An initial member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMember {
-    pub name: String,
-    pub peer_urls: Vec<String>,
-}
-
-/// The expected contents of the data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Any member. An empty directory is bootstrapped.
-    Found,
-    /// Only the configured initial member. An empty directory is bootstrapped.
-    FoundThis,
-    /// Any member. With an empty directory, the member joins an existing cluster ([`Opening::claim`]).
-    Join,
-    /// A member that has run before, with these IDs if given.
-    Resume {
-        cluster: Option<ClusterId>,
-        member: Option<MemberId>,
-        /// Advice to include in the error if there is no such member.
-        missing_hint: &'static str,
-    },
-}
-
-/// A member's configuration. Times are in milliseconds, and sizes in bytes.
-#[derive(Clone, Debug)]
-pub struct NodeConfig {
-    pub data_dir: PathBuf,
-    /// Where to create a new member's Raft log, if outside its data directory.
-    pub log_dir: Option<PathBuf>,
-    /// Disables log syncs, so a power failure may lose acknowledged writes.
-    pub unsafe_no_sync: bool,
-    pub name: String,
-    /// The advertised client URLs.
-    pub client_urls: Vec<String>,
-    pub mode: Mode,
-    /// The initial members, among which `name` identifies this one. Used at the first start, and an error is reported
-    /// only then.
-    pub initial: Result<Vec<InitialMember>, String>,
-    pub token: String,
-    /// The membership received when joining. See [`Opening::record_admission`].
-    pub join_grant: Option<JoinGrant>,
-    /// How long the only initial member listens for former peers before its first start.
-    pub bootstrap_delay: Duration,
-    pub host: Host,
-    pub engine: EngineOptions,
-    pub log_segment_bytes: u64,
-    /// Whether to reserve disk space with a ballast file.
-    pub hold_ballast: bool,
-    pub keep_log: KeepLog,
-    pub reclaim_throttle: ReclaimThrottle,
-    pub throttle: ThrottleRates,
-    pub integrity: IntegrityOptions,
-    pub watch_progress_interval_ms: u64,
-    pub max_watchers: MaxWatchers,
-    /// The memory budget of all clients.
-    pub memory: Budget,
-    pub heartbeat_ms: u64,
-    pub election_ms: u64,
-    pub max_request_bytes: usize,
-    /// Limit on the key-values in the responses to one batch of writes.
-    pub max_reply_bytes: usize,
-    /// Maximum client writes in flight.
-    pub max_writes: usize,
-    /// The storage quota, or `None` for no limit.
-    pub quota_bytes: Option<u64>,
-    pub auto_compaction: Option<AutoCompaction>,
-    /// How often the leader checks whether a downgrade is complete. 0 disables the check.
-    pub downgrade_check_ms: u64,
-    pub elections: Elections,
-    /// A batch that takes longer to apply logs a warning.
-    pub slow_apply_ms: u64,
-    /// How long an unused simple token stays valid.
-    pub token_ttl_ms: u64,
-}
-
-impl NodeConfig {
-    /// A cluster of one, with etcd's defaults.
-    #[must_use]
-    pub fn sole(data_dir: PathBuf, name: &str, peer_url: &str, client_url: &str, engine: EngineOptions) -> Self {
-        let this = InitialMember { name: name.to_owned(), peer_urls: vec![peer_url.to_owned()] };
-        Self {
-            data_dir,
-            log_dir: None,
-            unsafe_no_sync: false,
-            name: name.to_owned(),
-            client_urls: vec![client_url.to_owned()],
-            mode: Mode::Found,
-            initial: Ok(vec![this]),
-            token: "etcd-cluster".to_owned(),
-            join_grant: None,
-            bootstrap_delay: self::bootstrap::BOOTSTRAP_DELAY,
-            host: Host::default(),
-            engine,
-            log_segment_bytes: LogOptions::SEGMENT_BYTES,
-            hold_ballast: false,
-            keep_log: KeepLog::DEFAULT,
-            reclaim_throttle: ReclaimThrottle::DEFAULT,
-            throttle: ThrottleRates::default(),
-            integrity: IntegrityOptions { scrub: Duration::ZERO, heals: false },
-            watch_progress_interval_ms: 600_000,
-            max_watchers: MaxWatchers::DEFAULT,
-            memory: Budget::unlimited(),
-            heartbeat_ms: 100,
-            election_ms: 1_000,
-            max_request_bytes: 1_572_864,
-            max_reply_bytes: 1 << 30,
-            max_writes: MAX_IN_FLIGHT,
-            quota_bytes: None,
-            auto_compaction: None,
-            downgrade_check_ms: 5_000,
-            elections: Elections { early: true, pre_vote: true },
-            slow_apply_ms: 100,
-            token_ttl_ms: 300_000,
-        }
-    }
-}
+pub use self::config::{InitialMember, Mode, NodeConfig};
 
 /// A running member. Dropping it without [`Node::stop`] leaves its threads running until the process exits. That is
 /// equivalent to a crash and loses nothing acknowledged.
@@ -205,12 +80,12 @@ pub struct Prepared<V: Volume = LocalVolume> {
     engine: Engine,
     pub(super) state: State,
     pub(super) staging: Arc<Mutex<Staging<V::Io>>>,
-    pub(super) found: Found<V::Io>,
+    pub(super) condition: DataCondition<V::Io>,
     pub(super) transport: Transport,
 }
 
 /// The condition of the data found on disk.
-pub(super) enum Found<Io: LogIo> {
+pub(super) enum DataCondition<Io: LogIo> {
     Intact(Box<ConsistentLog<Io>>),
     /// The member must first recover from its peers ([`Prepared::recover`]).
     NeedsRecovery(Box<DamagedMember>),
@@ -237,19 +112,19 @@ impl<V: Volume> Opening<V> {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub fn new(config: NodeConfig, temp_dir: Mounted<V>) -> Result<Self, StartError> {
-        match (&temp_dir, &config.mode) {
-            (Mounted::Member(dir), _) => expected(&config, dir.identity())?,
+    pub fn new(config: NodeConfig, mounted: Mounted<V>) -> Result<Self, StartError> {
+        match (&mounted, &config.mode) {
+            (Mounted::Member(dir), _) => check_identity(&config, dir.identity())?,
             (Mounted::Empty(_), Mode::Join) => {}
             (Mounted::Empty(_), &Mode::Resume { missing_hint, .. }) => {
                 return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", missing_hint });
             }
-            (Mounted::Empty(_), Mode::Found | Mode::FoundThis) => {
+            (Mounted::Empty(_), Mode::New | Mode::Bootstrap) => {
                 let first = first_members(&config, None)?;
-                return Self { config, dir: temp_dir }.found(first.cluster(), first.this);
+                return Self { config, dir: mounted }.initialize(first.cluster(), first.this);
             }
         }
-        Ok(Self { config, dir: temp_dir })
+        Ok(Self { config, dir: mounted })
     }
 
     /// Wraps a data directory that the caller has already locked.
@@ -265,7 +140,7 @@ impl<V: Volume> Opening<V> {
             _ if self.config.mode != Mode::Join => None,
             Mounted::Empty(_) => Some(Claim::Unknown),
             Mounted::Member(dir) => {
-                let Stored { cluster, member, incarnation, initialised, ref origin, .. } = *dir.identity();
+                let StoredIdentity { cluster, member, incarnation, initialised, ref origin, .. } = *dir.identity();
                 // A restored member does not join. It starts together with the other restored members.
                 (!initialised && origin.is_none()).then_some(Claim::Known { cluster, member, incarnation })
             }
@@ -276,9 +151,9 @@ impl<V: Volume> Opening<V> {
     ///
     /// # Errors
     /// Fails if its files cannot be written.
-    pub fn found(self, cluster: ClusterId, member: MemberId) -> Result<Self, StartError> {
+    pub fn initialize(self, cluster: ClusterId, member: MemberId) -> Result<Self, StartError> {
         let Mounted::Empty(fresh) = self.dir else { return Ok(self) };
-        let dir = V::create(fresh, Stored::new(cluster, member, self.config.host.random()))?;
+        let dir = V::create(fresh, StoredIdentity::new(cluster, member, self.config.host.random()))?;
         Ok(Self { dir: Mounted::Member(dir), ..self })
     }
 
@@ -294,26 +169,30 @@ impl<V: Volume> Opening<V> {
     /// # Errors
     /// See [`StartError`].
     pub fn prepare(self) -> Result<Prepared<V>, StartError> {
-        let Self { config, dir: temp_dir } = self;
-        let Mounted::Member(dir) = temp_dir else {
+        let Self { config, dir: mounted } = self;
+        let Mounted::Member(dir) = mounted else {
             let missing_hint = "This member has not requested to join a cluster";
             return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", missing_hint });
         };
+
         dir.release_ballast_if_full();
         let engine = recovery::open_state(&config, &dir)?;
         let mut state = State::open(engine.clone());
         check_level(&config, &state)?;
         let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster, engine.clone())?
             .in_chunks_of(config.host.snapshot_chunk_bytes);
-        let found = match take_up(&config, &dir, &mut state, &mut staging) {
-            Ok(consistent) => Found::Intact(Box::new(consistent)),
-            Err(error) => Found::NeedsRecovery(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?)),
+        let condition = match open_log(&config, &dir, &mut state, &mut staging) {
+            Ok(consistent) => DataCondition::Intact(Box::new(consistent)),
+            Err(error) => {
+                DataCondition::NeedsRecovery(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?))
+            }
         };
+
         let view = engine.view();
         // A recovering member reports an empty log, since it may have lost any entry.
-        let (last, known) = match &found {
-            Found::Intact(consistent) => (consistent.recovered.last, consistent.first.as_ref()),
-            Found::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
+        let (last, known) = match &condition {
+            DataCondition::Intact(consistent) => (consistent.recovered.last, consistent.first.as_ref()),
+            DataCondition::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
         };
         let member_list = match known {
             Some(all) => MemberList::from(members::Members::from(all.clone())),
@@ -321,23 +200,23 @@ impl<V: Volume> Opening<V> {
         };
         let transport = Transport::new(last, member_list);
         let staging = Arc::new(Mutex::new(staging));
-        Ok(Prepared { config, dir, engine, state, staging, found, transport })
+        Ok(Prepared { config, dir, engine, state, staging, condition, transport })
     }
 }
 
 impl<V: Volume> Prepared<V> {
     /// Returns the identity stored on disk.
     #[must_use]
-    pub fn identity(&self) -> &Stored {
+    pub fn identity(&self) -> &StoredIdentity {
         self.dir.identity()
     }
 
     /// All members, this one among them.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        match &self.found {
-            Found::NeedsRecovery(damaged) => damaged.members.clone(),
-            Found::Intact(consistent) => {
+        match &self.condition {
+            DataCondition::NeedsRecovery(damaged) => damaged.members.clone(),
+            DataCondition::Intact(consistent) => {
                 consistent.first.clone().unwrap_or_else(|| members::all(&self.engine.view()).into_list())
             }
         }
@@ -347,7 +226,7 @@ impl<V: Volume> Prepared<V> {
     /// the same ID may have voted or acknowledged entries.
     #[must_use]
     pub fn needs_handshake(&self) -> bool {
-        let Stored { member, initialised, .. } = *self.dir.identity();
+        let StoredIdentity { member, initialised, .. } = *self.dir.identity();
         !initialised
             && self.config.join_grant.as_ref().is_none_or(|grant| grant.is_initial(member))
             && self.members().len() > 1
@@ -355,7 +234,7 @@ impl<V: Volume> Prepared<V> {
 
     /// Returns the members listed in the join response, which is newer than this member's table.
     #[must_use]
-    pub fn named(&self) -> BTreeMap<MemberId, Vec<String>> {
+    pub fn members_at_join(&self) -> BTreeMap<MemberId, Vec<String>> {
         self.config.join_grant.as_ref().map(|grant| grant.members.iter().cloned().collect()).unwrap_or_default()
     }
 
@@ -377,9 +256,9 @@ impl<V: Volume> Prepared<V> {
     /// The result of opening the log, or `None` if the member has to recover first.
     #[must_use]
     pub fn opened_log(&self) -> Option<&Recovered> {
-        match &self.found {
-            Found::Intact(consistent) => Some(&consistent.recovered),
-            Found::NeedsRecovery(_) => None,
+        match &self.condition {
+            DataCondition::Intact(consistent) => Some(&consistent.recovered),
+            DataCondition::NeedsRecovery(_) => None,
         }
     }
 
@@ -389,17 +268,21 @@ impl<V: Volume> Prepared<V> {
     /// See [`StartError`].
     pub fn assemble(self) -> Result<(Replica<V::Io>, V), StartError> {
         let members = self.members();
-        let Self { config, mut dir, engine, mut state, staging, found, transport } = self;
-        let ConsistentLog { log, recovered, first, healed } = match found {
-            Found::Intact(consistent) => *consistent,
-            Found::NeedsRecovery(damaged) => return Err(StartError::Recovering(damaged.recovery.reason().to_owned())),
+        let Self { config, mut dir, engine, mut state, staging, condition, transport } = self;
+        let ConsistentLog { log, recovered, first, healed } = match condition {
+            DataCondition::Intact(consistent) => *consistent,
+            DataCondition::NeedsRecovery(damaged) => {
+                return Err(StartError::Recovering(damaged.recovery.reason().to_owned()));
+            }
         };
+
         if let Some(all) = first {
             let voters: Vec<_> = all.iter().map(|member| member.id).collect();
             state.bootstrap(&all, core::first_conf_state(&voters));
         }
         dir.mark_initialised()?;
         dir.remove_quarantined_store()?;
+
         let stored = dir.identity();
         let reader = log.reader();
         let start = reconcile::fit(&recovered, |index| reader.term(index), state_position(&state))?;
@@ -418,10 +301,11 @@ impl<V: Volume> Prepared<V> {
             last = recovered.last.0,
             "starting Raft node"
         );
+
         // Recovery may have replaced the member list.
         transport.member_lists().publish(&state.read_view().view);
         let parts = Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config };
-        let replica = member::assemble(parts).map_err(StartError::Raft)?;
+        let replica = member::assemble(parts)?;
         if healed {
             transport.send(recovery::recovered(&members, identity.member, &recovered));
         }
@@ -436,8 +320,7 @@ impl Prepared {
     /// See [`StartError`].
     pub fn start(self) -> Result<Node, StartError> {
         let (replica, dir) = self.assemble()?;
-        let running =
-            member::run(replica).map_err(|error| StartError::Raft(format!("cannot start a thread: {error}")))?;
+        let running = member::run(replica).map_err(StartError::Thread)?;
         Ok(Node { running, dir })
     }
 }
@@ -464,8 +347,8 @@ impl Node {
     /// # Errors
     /// See [`StartError`].
     pub fn open(config: NodeConfig, opener: &'static dyn Opener) -> Result<Opening, StartError> {
-        let temp_dir = open_dir(&config, opener)?;
-        let opening = Opening::new(config, temp_dir)?;
+        let mounted = open_dir(&config, opener)?;
+        let opening = Opening::new(config, mounted)?;
         if let Mounted::Member(LocalVolume { dir, .. }) = &opening.dir {
             warn_if_wal_dir_differs(&opening.config, dir);
             if let Some(mode) = dir.loose_permissions() {
@@ -518,7 +401,7 @@ impl Node {
 }
 
 /// Opens the log and installs any pending snapshot.
-pub(super) fn take_up<V: Volume>(
+pub(super) fn open_log<V: Volume>(
     config: &NodeConfig,
     dir: &V,
     state: &mut State,
@@ -530,8 +413,10 @@ pub(super) fn take_up<V: Volume>(
     if let Some(torn) = &recovered.torn {
         tracing::info!(target: "conclave", ?torn, "truncated incomplete write at end of Raft log");
     }
+
+    // A crash may have come after the log restarted for a snapshot, but before the store was replaced.
     if reconcile::install_due(&recovered, &state_position(state), staging.staged())
-        && !mutants::is(Mutant::StartSkipsSnapshot)
+        && !mutants::actual(Mutant::StartSkipsSnapshot)
     {
         let snapshot = staging.staged().expect("a snapshot that is due for installation is staged").clone();
         tracing::info!(target: "conclave", index = snapshot.index.0, "installing staged snapshot");
@@ -539,8 +424,9 @@ pub(super) fn take_up<V: Volume>(
         check_level(config, state)?;
     }
     staging.discard_applied(state.applied().0)?;
+
     let first = if reconcile::may_bootstrap(stored.initialised, &recovered, &state_position(state))? {
-        Some(begin_with(config, stored)?)
+        Some(bootstrap_members(config, stored)?)
     } else {
         let reader = log.reader();
         reconcile::fit(&recovered, |index| reader.term(index), state_position(state))?;
@@ -551,7 +437,7 @@ pub(super) fn take_up<V: Volume>(
 
 /// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
 /// this cluster's ID.
-pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> members::Members {
+pub(super) fn members_without_store(config: &NodeConfig, dir: &impl Volume) -> members::Members {
     let stored = dir.identity();
     let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
     saved_members(&dir.files_read_only(Area::Root), stored.cluster)
@@ -577,15 +463,16 @@ fn open_dir(config: &NodeConfig, opener: &'static dyn Opener) -> Result<Mounted<
 /// Warns if `--wal-dir` differs from the log's location. Start-up never moves a log.
 fn warn_if_wal_dir_differs(config: &NodeConfig, dir: &DataDir) {
     let Some(wanted) = &config.log_dir else { return };
-    let is = dir.log_dir().canonicalize().ok();
-    if is.is_some() && is != wanted.canonicalize().ok() {
-        let (is, wanted) = (is.unwrap_or_default(), wanted.display());
-        tracing::warn!(target: "conclave", is = %is.display(), %wanted, "ignoring --wal-dir; the log directory is fixed at the first start");
+    let actual = dir.log_dir().canonicalize().ok();
+    if actual.is_some() && actual != wanted.canonicalize().ok() {
+        let actual = actual.unwrap_or_default();
+        let wanted = wanted.display();
+        tracing::warn!(target: "conclave", is = %actual.display(), %wanted, "ignoring --wal-dir; the log directory is fixed at the first start");
     }
 }
 
 /// Returns the initial members for a first start. They appear in no log entry.
-fn begin_with(config: &NodeConfig, stored: &Stored) -> Result<Vec<Member>, StartError> {
+fn bootstrap_members(config: &NodeConfig, stored: &StoredIdentity) -> Result<Vec<Member>, StartError> {
     if let Some(grant) = &config.join_grant {
         return Ok(grant.initial_members.iter().map(|(id, urls)| Member::initial(*id, urls.clone())).collect());
     }
@@ -599,10 +486,10 @@ fn begin_with(config: &NodeConfig, stored: &Stored) -> Result<Vec<Member>, Start
 }
 
 /// Checks that the configured mode allows the stored identity.
-fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
+fn check_identity(config: &NodeConfig, found: &StoredIdentity) -> Result<(), StartError> {
     let (cluster, member) = match config.mode {
-        Mode::Found | Mode::Join => return Ok(()),
-        Mode::FoundThis => {
+        Mode::New | Mode::Join => return Ok(()),
+        Mode::Bootstrap => {
             let first = first_members(config, found.origin.as_ref())?;
             (Some(first.cluster()), Some(first.this))
         }

@@ -10,7 +10,7 @@ use conclave_storage::{
     types::{LogIndex, Term},
 };
 
-use super::{Found, Prepared, error::StartError, state_position};
+use super::{DataCondition, Prepared, error::StartError, state_position};
 use crate::datadir::DataDir;
 
 /// An opened, offline member.
@@ -32,15 +32,16 @@ impl Prepared {
     ///
     /// # Errors
     /// Fails if the log or state is damaged.
-    pub fn halt(self) -> Result<OfflineMember, StartError> {
-        let Self { dir, state, found, .. } = self;
-        match found {
-            Found::NeedsRecovery(damaged) => Err(StartError::Recovering(damaged.recovery.reason().to_owned())),
-            Found::Intact(consistent) => {
+    pub fn into_offline(self) -> Result<OfflineMember, StartError> {
+        let Self { dir, state, condition, .. } = self;
+        match condition {
+            DataCondition::NeedsRecovery(damaged) => Err(StartError::Recovering(damaged.recovery.reason().to_owned())),
+            DataCondition::Intact(consistent) => {
                 // Apply the same checks as start-up.
                 let reader = consistent.log.reader();
                 let start = reconcile::fit(&consistent.recovered, |index| reader.term(index), state_position(&state))?;
-                let (commit, term) = (start.hard_state.commit, start.hard_state.term);
+                let commit = start.hard_state.commit;
+                let term = start.hard_state.term;
                 let Recovered { last, last_term, .. } = consistent.recovered;
                 Ok(OfflineMember { dir: dir.dir, state, log: reader, last: (last, last_term), commit, term })
             }

@@ -62,18 +62,20 @@ use conclave_storage::{
 };
 
 use super::{
-    Found, NodeConfig, Prepared,
+    DataCondition, NodeConfig, Prepared,
     error::StartError,
     volume::{Area, Volume},
 };
 use crate::{
     peers::transport::Transport,
-    runtime::thread::{spawn, stop_process},
-    snapshot::{
-        pipe::ReceiverEnd,
-        sessions::{Incoming, receive},
+    runtime::{
+        event::Event,
+        thread::{spawn, stop_process},
     },
-    stages::raft::Event,
+    snapshot::{
+        endpoint::{Incoming, receive},
+        pipe::ReceiverEnd,
+    },
     startup,
 };
 
@@ -100,9 +102,9 @@ pub struct Recovery {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    Asks(Progress),
+    Asking(Progress),
     /// The log, and the state if necessary, are being replaced.
-    Installs(LogIndex),
+    Installing(LogIndex),
 }
 
 impl Recovery {
@@ -119,34 +121,34 @@ impl Recovery {
             members.iter().map(|member| format!("{:x}", member.0)).collect::<Vec<_>>().join(", ")
         };
         let phase = lock(&self.phase).clone();
-        let now = match phase {
-            Phase::Asks(Progress::NoPeers) => "no other member responds".to_owned(),
-            Phase::Asks(Progress::NoLeader { recovering, responded, of }) if recovering.is_empty() => {
+        let progress = match phase {
+            Phase::Asking(Progress::NoPeers) => "no other member responds".to_owned(),
+            Phase::Asking(Progress::NoLeader { recovering, responded, of }) if recovering.is_empty() => {
                 format!("{responded} of {of} other members respond, but none is the leader")
             }
-            Phase::Asks(Progress::NoLeader { recovering, responded, of }) => format!(
+            Phase::Asking(Progress::NoLeader { recovering, responded, of }) => format!(
                 "{responded} of {of} other members respond, none is the leader, and these are also recovering: {}. \
                  Recovery needs a majority of members with intact logs. Start the members that are down; if too many \
                  have lost their logs, restore their log directories, or restore a backup",
                 names(&recovering)
             ),
-            Phase::Asks(Progress::Confirming(leader)) => {
+            Phase::Asking(Progress::Confirming(leader)) => {
                 format!("waiting for member {:x} to confirm its leadership with a majority", leader.0)
             }
-            Phase::Asks(Progress::Awaiting { leader, index }) => {
+            Phase::Asking(Progress::Awaiting { leader, index }) => {
                 format!("waiting for a snapshot from member {:x} at index {index} or later", leader.0)
             }
-            Phase::Installs(index) => format!("installing the snapshot at index {index}"),
+            Phase::Installing(index) => format!("installing the snapshot at index {index}"),
         };
-        format!("the member is recovering: {now}")
+        format!("the member is recovering: {progress}")
     }
 
     /// Sets the phase and returns whether it changed.
     fn set(&self, phase: Phase) -> bool {
-        let mut now = lock(&self.phase);
-        let changes = *now != phase;
-        *now = phase;
-        changes
+        let mut current = lock(&self.phase);
+        let changed = *current != phase;
+        *current = phase;
+        changed
     }
 }
 
@@ -161,8 +163,8 @@ pub(crate) fn diagnose(
     state: &State,
     engine: &Engine,
 ) -> Result<DamagedMember, StartError> {
-    let stateless = matches!(error, StartError::Mismatch(Mismatch::StateLost));
-    let recoverable = stateless
+    let state_is_lost = matches!(error, StartError::Mismatch(Mismatch::StateLost));
+    let recoverable = state_is_lost
         || matches!(
             error,
             StartError::Log(OpenError::Corrupt(_))
@@ -172,14 +174,20 @@ pub(crate) fn diagnose(
     if !recoverable || !identity.initialised {
         return Err(error);
     }
-    let members = if state.conf_state().is_empty() { startup::remembered(config, dir) } else { table(engine) };
+
+    let members = if state.conf_state().is_empty() {
+        startup::members_without_store(config, dir)
+    } else {
+        stored_members(engine)
+    };
     let others: Vec<_> = members.iter().map(|member| member.id).filter(|id| *id != identity.member).collect();
     if !knows_another_voter(config, dir, &members) {
         return Err(error);
     }
+
     let damaged_log = DamagedLog::inspect(dir.files(Area::Log, config), identity.incarnation)?;
-    let surviving = SurvivingState::of(identity.member, others, damaged_log.hard_state, state, stateless)?;
-    let recovery = Recovery { reason: error.to_string(), phase: Mutex::new(Phase::Asks(Progress::NoPeers)) };
+    let surviving = SurvivingState::of(identity.member, others, damaged_log.hard_state, state, state_is_lost)?;
+    let recovery = Recovery { reason: error.to_string(), phase: Mutex::new(Phase::Asking(Progress::NoPeers)) };
     Ok(DamagedMember { surviving, members: members.into_list(), recovery: Arc::new(recovery) })
 }
 
@@ -190,24 +198,26 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
     if config.integrity.heals {
         if let Some(found) = dir.damage_report() {
             // If there is no majority without this member, a damaged store that opens is better than waiting forever.
-            let voters = startup::remembered(config, dir).voters();
+            let voters = startup::members_without_store(config, dir).voters();
             if !voters.has_quorum(|voter| voter != dir.identity().member) || !quarantine(config, dir, &found)? {
                 tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
             }
         }
         dir.reset_damage_report();
     }
+
     // Ignore errors here. The real open reports them.
     let inspected = dir.open_store_read_only(&config.engine).ok();
     let unlisted = inspected.as_ref().map_or(Ok(0), Engine::unlisted_tables);
     if let (Some(inspected), Ok(1..)) = (inspected, &unlisted) {
         protect_sole_copy(config, dir, &inspected)?;
     }
+
     let error = match unlisted.and_then(|_| open()) {
         Err(error @ engine::OpenError::Corrupt(_)) => error,
         opened => return Ok(opened?),
     };
-    let can_recover = startup::remembered(config, dir).voters().has_other_than(dir.identity().member);
+    let can_recover = startup::members_without_store(config, dir).voters().has_other_than(dir.identity().member);
     if can_recover && config.integrity.heals && quarantine(config, dir, &error.to_string())? {
         Ok(open()?)
     } else {
@@ -233,13 +243,15 @@ fn quarantine(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<boo
 /// deletes the newer tables. Only the log shows that it was truncated after that flush, so that those tables are the
 /// only copy.
 fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
-    let (identity, known) = (dir.identity(), table(engine));
-    let members = if known.is_empty() { startup::remembered(config, dir) } else { known.clone() };
+    let identity = dir.identity();
+    let known = stored_members(engine);
+    let members = if known.is_empty() { startup::members_without_store(config, dir) } else { known.clone() };
     // A log may also start after a snapshot. A member that received one has peers, regardless of its table.
-    let was_sent_one = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
-    if !identity.initialised || was_sent_one || knows_another_voter(config, dir, &members) {
+    let received_snapshot = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
+    if !identity.initialised || received_snapshot || knows_another_voter(config, dir, &members) {
         return Ok(());
     }
+
     let (applied, _) = State::persisted(engine);
     match log::inspect(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
         _ if known.is_empty() => Err(Mismatch::StateLost),
@@ -253,10 +265,10 @@ fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) ->
 fn knows_another_voter(config: &NodeConfig, dir: &impl Volume, members: &Members) -> bool {
     let own = dir.identity().member;
     members.voters().has_other_than(own)
-        || (members.has_other_than(own) && startup::remembered(config, dir).voters().has_other_than(own))
+        || (members.has_other_than(own) && startup::members_without_store(config, dir).voters().has_other_than(own))
 }
 
-fn table(engine: &Engine) -> Members {
+fn stored_members(engine: &Engine) -> Members {
     members::all(&engine.view())
 }
 
@@ -264,9 +276,9 @@ impl<V: Volume> Prepared<V> {
     /// Returns the recovery status, if the member must recover before starting.
     #[must_use]
     pub fn recovery(&self) -> Option<Arc<Recovery>> {
-        match &self.found {
-            Found::NeedsRecovery(damaged) => Some(Arc::clone(&damaged.recovery)),
-            Found::Intact(_) => None,
+        match &self.condition {
+            DataCondition::NeedsRecovery(damaged) => Some(Arc::clone(&damaged.recovery)),
+            DataCondition::Intact(_) => None,
         }
     }
 
@@ -276,16 +288,16 @@ impl<V: Volume> Prepared<V> {
     /// # Errors
     /// See [`StartError`].
     pub fn recover(mut self, stop: &AtomicBool) -> Result<Option<Self>, StartError> {
-        let Some(mut waiting) = self.begin_recovery() else { return Ok(Some(self)) };
-        let Some(begin) = waiting.run(stop) else { return Ok(None) };
-        self.finish_recovery(waiting, begin)?;
+        let Some(mut recovery_loop) = self.begin_recovery() else { return Ok(Some(self)) };
+        let Some(begin) = recovery_loop.run(stop) else { return Ok(None) };
+        self.finish_recovery(recovery_loop, begin)?;
         Ok(Some(self))
     }
 
     /// Starts to accept messages for a recovery. Returns `None` if the member needs none.
     #[must_use]
     pub fn begin_recovery(&self) -> Option<RecoveryLoop<V::Io>> {
-        let Found::NeedsRecovery(damaged) = &self.found else { return None };
+        let DataCondition::NeedsRecovery(damaged) = &self.condition else { return None };
         let recovery = Arc::clone(&damaged.recovery);
         tracing::error!(
             target: "conclave",
@@ -311,24 +323,24 @@ impl<V: Volume> Prepared<V> {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub fn finish_recovery(&mut self, waiting: RecoveryLoop<V::Io>, begin: Begin) -> Result<(), StartError> {
+    pub fn finish_recovery(&mut self, recovery_loop: RecoveryLoop<V::Io>, begin: Begin) -> Result<(), StartError> {
         self.transport.pause();
-        waiting.recovery.set(Phase::Installs(begin.base.0));
+        recovery_loop.recovery.set(Phase::Installing(begin.base.0));
         let options = self.dir.identity().log_options(self.config.log_segment_bytes);
         let quarantined = log::renew(self.dir.files(Area::Log, &self.config), options, begin.base, begin.term)?;
-        let mut consistent = startup::take_up(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
+        let mut consistent = startup::open_log(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
         self.transport.set_last(consistent.recovered.last);
         tracing::warn!(
             target: "conclave",
             index = begin.base.0.0,
             own_state = !begin.staged,
-            took_ms = waiting.elapsed_ms(),
+            took_ms = recovery_loop.elapsed_ms(),
             data_dir = %self.config.data_dir.display(),
             aside = quarantined.join(","),
             "the member has recovered; its quarantined log files (*.aside-*) can be removed"
         );
         consistent.healed = true;
-        self.found = Found::Intact(Box::new(consistent));
+        self.condition = DataCondition::Intact(Box::new(consistent));
         Ok(())
     }
 }
@@ -390,20 +402,23 @@ impl<Io: LogIo> RecoveryLoop<Io> {
             self.transport.send(send);
             recovering.progress(now_ms)
         };
-        if self.recovery.set(Phase::Asks(progress)) || self.host.now() - self.logged >= LOG_INTERVAL {
+
+        if self.recovery.set(Phase::Asking(progress)) || self.host.now() - self.logged >= LOG_INTERVAL {
             self.logged = self.host.now();
             tracing::warn!(target: "conclave", "{}", self.recovery.text());
         }
         self.begin()
     }
 
-    /// A handler for snapshot frames (see [`Incoming::take`]) that accepts only a snapshot which completes the recovery.
+    /// A handler for snapshot frames (see [`Incoming::handle_frame`]) that accepts only a snapshot which completes the recovery.
     pub fn frame_handler(
         &self,
     ) -> impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed> + Send + use<Io> {
-        let (staging, recovering, applied) = (Arc::clone(&self.staging), Arc::clone(&self.recovering), self.applied);
+        let staging = Arc::clone(&self.staging);
+        let recovering = Arc::clone(&self.recovering);
+        let applied = self.applied;
         move |incoming, frame| {
-            incoming.take(&mut lock(&staging), frame, |staging, meta, term| {
+            incoming.handle_frame(&mut lock(&staging), frame, |staging, meta, term| {
                 if lock(&recovering).wants(meta) {
                     staging.begin(meta, term, applied)
                 } else {
@@ -434,14 +449,15 @@ impl<Io: LogIo> RecoveryLoop<Io> {
             return;
         }
         self.incoming.fetch_add(1, Relaxed);
-        let (handle_frame, incoming) = (self.frame_handler(), Arc::clone(&self.incoming));
-        let sender_thread = spawn("archive-in", move || {
+        let handle_frame = self.frame_handler();
+        let incoming = Arc::clone(&self.incoming);
+        let receiver_thread = spawn("archive-in", move || {
             if let Err(failed) = receive(&mut pipe, handle_frame, || false) {
                 stop_process(failed);
             }
             incoming.fetch_sub(1, Relaxed);
         });
-        if let Err(error) = sender_thread {
+        if let Err(error) = receiver_thread {
             self.incoming.fetch_sub(1, Relaxed);
             tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
         }

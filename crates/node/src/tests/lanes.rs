@@ -14,7 +14,7 @@ use crate::{
         membership::MemberList,
         transport::{Lane, Transport},
     },
-    stages::raft::Event,
+    runtime::event::Event,
 };
 
 fn message(kind: MessageKind, number: u64) -> Message {

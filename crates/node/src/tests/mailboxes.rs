@@ -18,8 +18,10 @@ use conclave_storage::types::{Revision, Term};
 use crate::{
     ProposalResult,
     handle::mailbox::{Dispatcher, InFlight, Mailbox, Outcome, Urgency, Waiting},
-    runtime::queue::{Queue, TakeResult},
-    stages::raft::Event,
+    runtime::{
+        event::Event,
+        queue::{Queue, TakeResult},
+    },
 };
 
 #[derive(Default)]

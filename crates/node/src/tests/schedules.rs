@@ -14,8 +14,10 @@ use shuttle::{future, thread};
 use crate::{
     ProposalResult,
     handle::mailbox::{Dispatcher, InFlight, Mailbox, Outcome, Urgency},
-    runtime::queue::{Queue, Step, TakeResult},
-    stages::raft::Event,
+    runtime::{
+        event::Event,
+        queue::{Queue, Step, TakeResult},
+    },
 };
 
 const ORDERS: usize = 20_000;
@@ -89,13 +91,13 @@ fn items_run_once_and_in_order_on_any_thread() {
     static RAN_INLINE: AtomicBool = AtomicBool::new(false);
     let run = || {
         let (queue, done) = (Arc::new(Queue::new()), Arc::new(Done::default()));
-        queue.allow(&done);
+        queue.allow_inline_steps(&done);
         let pushers = [0, 10].map(|first| {
             let queue = Arc::clone(&queue);
             thread::spawn(move || {
-                queue.run_attended(|| queue.push(first));
+                queue.with_inline_steps(|| queue.push(first));
                 queue.push(first + 1);
-                queue.run_attended(|| queue.push(first + 2));
+                queue.with_inline_steps(|| queue.push(first + 2));
             })
         });
         let closer = thread::spawn({

@@ -225,13 +225,13 @@ fn resume_rejects_a_missing_or_different_member() {
     drop(Node::prepare(config(dir.path()), &RocksDb).unwrap());
     assert!(matches!(rejected(resume(None, None)), StartError::Nothing { found: "its member has never run", .. }));
 
-    let node = Node::start(NodeConfig { mode: Mode::FoundThis, ..config(dir.path()) }, &RocksDb).unwrap();
+    let node = Node::start(NodeConfig { mode: Mode::Bootstrap, ..config(dir.path()) }, &RocksDb).unwrap();
     let status = node.status();
     node.stop();
     for right in [
         resume(None, None),
         resume(Some(status.cluster), Some(status.member)),
-        NodeConfig { mode: Mode::FoundThis, ..config(dir.path()) },
+        NodeConfig { mode: Mode::Bootstrap, ..config(dir.path()) },
     ] {
         Node::start(right, &RocksDb).unwrap().stop();
     }
@@ -240,7 +240,7 @@ fn resume_rejects_a_missing_or_different_member() {
     assert!(matches!(wrong, StartError::Unexpected { description: "cluster", .. }));
     assert_eq!(wrong.exit(), (EXIT_IDENTITY, "identity-mismatch"));
     assert!(matches!(rejected(resume(None, Some(MemberId(1)))), StartError::Unexpected { description: "member", .. }));
-    let another = NodeConfig { mode: Mode::FoundThis, token: "another".to_owned(), ..config(dir.path()) };
+    let another = NodeConfig { mode: Mode::Bootstrap, token: "another".to_owned(), ..config(dir.path()) };
     assert!(matches!(rejected(another), StartError::Unexpected { .. }));
 }
 

@@ -30,8 +30,9 @@ use conclave_storage::{
 use crate::{
     peers::{membership::MemberList, transport::Transport},
     runtime::{
+        identity::Identity,
         queue::{Queue, TakeResult},
-        shared::{Identity, Shared, Sorted},
+        shared::{OutcomesByRuntime, Shared},
     },
 };
 
@@ -53,7 +54,7 @@ fn a_read_waits_until_its_index_is_applied() {
     let shared = shared();
     for index in [3, 5] {
         let reads = ConfirmedReads { index: LogIndex(index), tokens: vec![RequestToken(index)] };
-        shared.confirm_reads(reads, &mut Sorted::default());
+        shared.confirm_reads(reads, &mut OutcomesByRuntime::default());
     }
     let released = [2, 3, 4, 9, 10].map(|index| {
         let mut ready = Vec::new();

@@ -101,7 +101,7 @@ impl Recovery {
         }
         let config = NodeConfig::sole(path.to_owned(), "", "", "", EngineOptions::default());
         let mut offline =
-            Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.halt()?;
+            Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.into_offline()?;
         offline.state.set_watched(false);
         let commit = offline.commit;
         apply_to(&mut offline, commit)?;

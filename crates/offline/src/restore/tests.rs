@@ -297,19 +297,19 @@ fn a_restored_directory_opens_in_every_start_mode() {
         ..NodeConfig::sole(restore.data_dir.clone(), "m1", URL, "http://10.0.0.1:2379", EngineOptions::default())
     };
     let resume = |cluster| Mode::Resume { cluster, member: None, missing_hint: "" };
-    for mode in [Mode::Found, Mode::FoundThis, Mode::Join, resume(None), resume(Some(restored.cluster))] {
+    for mode in [Mode::New, Mode::Bootstrap, Mode::Join, resume(None), resume(Some(restored.cluster))] {
         let opening = Node::open(config(mode, "t"), &RocksDb).unwrap();
         assert!(opening.claim().is_none(), "it has a cluster");
         let prepared = opening.prepare().unwrap();
         assert!(prepared.needs_handshake() && prepared.members().len() == 2);
     }
-    for mode in [Mode::FoundThis, resume(Some(OLD))] {
+    for mode in [Mode::Bootstrap, resume(Some(OLD))] {
         assert!(matches!(Node::open(config(mode, "another"), &RocksDb), Err(StartError::Unexpected { .. })));
     }
     // A restored log that is lost before the first start is not recreated.
     fs::remove_dir_all(bench.path("data/log")).unwrap();
     assert!(matches!(
-        Node::open(config(Mode::Found, "t"), &RocksDb),
+        Node::open(config(Mode::New, "t"), &RocksDb),
         Err(StartError::DataDir(DataDirError::Incomplete { .. }))
     ));
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use conclave_node::{
-    runtime::shared::Identity,
+    runtime::identity::Identity,
     snapshot::sessions::snapshot_message,
     stages::{apply::decode, reclaim::reclaim_history},
 };

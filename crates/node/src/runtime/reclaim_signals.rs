@@ -1,0 +1,84 @@
+//! Lets apply and the API wake the reclaim stage, and wait for its full compactions.
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use conclave_storage::{sync::lock, types::Revision};
+
+/// Signals that wake the reclaim thread early.
+#[derive(Debug, Default)]
+pub(crate) struct ReclaimSignals {
+    state: Mutex<ReclaimSignal>,
+    changed: Condvar,
+}
+
+/// The current values of the signals.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReclaimSignal {
+    /// The newest compaction that was applied.
+    pub(crate) compacted: Option<Revision>,
+    /// Number of full compactions requested. `done` counts the completed requests.
+    pub(crate) requested: u64,
+    pub(crate) done: u64,
+    pub(crate) stop: bool,
+}
+
+impl ReclaimSignals {
+    fn lock(&self) -> MutexGuard<'_, ReclaimSignal> {
+        lock(&self.state)
+    }
+
+    pub(crate) fn read(&self) -> ReclaimSignal {
+        *self.lock()
+    }
+
+    pub(crate) fn compacted(&self, revision: Revision) {
+        self.lock().compacted = Some(revision);
+        self.changed.notify_one();
+    }
+
+    /// Requests a full compaction. Returns a number for [`ReclaimSignals::is_done`].
+    pub(crate) fn request_full_compaction(&self) -> u64 {
+        let mut signal = self.lock();
+        signal.requested += 1;
+        self.changed.notify_one();
+        signal.requested
+    }
+
+    /// Returns whether a requested full compaction is unfinished. If none is, requests one if `is_useful` says so.
+    pub(crate) fn ensure_full_compaction(&self, is_useful: impl FnOnce() -> bool) -> bool {
+        let mut signal = self.lock();
+        if signal.done == signal.requested && is_useful() {
+            signal.requested += 1;
+            self.changed.notify_one();
+        }
+        signal.done < signal.requested
+    }
+
+    /// Returns whether a full compaction has satisfied the request with this number.
+    pub(crate) fn is_done(&self, requested: u64) -> bool {
+        self.lock().done >= requested
+    }
+
+    /// Marks the requests up to `requested` as complete. Called by the reclaim thread.
+    pub(crate) fn finish_full_compaction(&self, requested: u64) {
+        self.lock().done = requested;
+    }
+
+    pub(crate) fn stop(&self) {
+        self.lock().stop = true;
+        self.changed.notify_one();
+    }
+
+    /// Waits for a stop, the timeout, or a compaction or request other than the given ones, which the caller has seen.
+    pub(crate) fn wait(
+        &self,
+        timeout: std::time::Duration,
+        compacted: Option<Revision>,
+        requested: u64,
+    ) -> ReclaimSignal {
+        let idle =
+            |signal: &mut ReclaimSignal| !signal.stop && signal.compacted == compacted && signal.requested == requested;
+        let waited = self.changed.wait_timeout_while(self.lock(), timeout, idle);
+        *waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+}
