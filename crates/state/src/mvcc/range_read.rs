@@ -199,7 +199,8 @@ impl RangeRead {
         let query = &self.query;
         let mut interruption = Interruption::Effort;
         let next = source.revision.walk_part(source.read, &self.rest, query.fields(), effort, &mut |key, stored| {
-            if is_page && self.from_first_key.is_none() {
+            // A read that is pinned halfway becomes a page only after its first key.
+            if is_page && self.walked == 0 {
                 self.from_first_key = Some(query.range.at_or_above(Bytes::copy_from_slice(key)));
             }
             if query.admits(stored.create, stored.modified) {

@@ -207,6 +207,22 @@ fn a_paged_list_at_an_old_revision_looks_up_one_change_per_key() {
 }
 
 #[test]
+fn a_read_that_is_pinned_halfway_leaves_no_wrong_count() {
+    let (_, store, revision) = filled(10, 1);
+    let mut read = RangeRead::new(Query { limit: 500, ..Query::all(all_keys()) });
+    let mut sink = Visitor(|_: VersionRef<'_>| ControlFlow::Continue(()));
+    let view = store.engine.view();
+    assert_eq!(read.step(&view, store.at, &mut sink, &mut Effort::new(100)), Ok(Progress::Paused));
+
+    read.pin(revision);
+    let end = read.step(&view, store.at, &mut sink, &mut Effort::new(100_000));
+    assert_eq!(end, Ok(Progress::Done(Summary { count: KEYS.into(), more: true })));
+
+    let from_the_pause = Query { revision, limit: 500, ..Query::all(KeyRange::From(key(100))) };
+    assert_eq!(store.read(&from_the_pause).1.count, i64::from(KEYS - 100));
+}
+
+#[test]
 fn wrong_hints_change_no_result() {
     let (_, store, revision) = filled(10, 3);
     let query = Query { revision, ..Query::all(all_keys()) };
