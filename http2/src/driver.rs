@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
-    task::coop,
+    task::{coop, yield_now},
     time::{Instant, Sleep, sleep_until},
 };
 
@@ -29,6 +29,8 @@ use crate::{
 /// Limits on reads and stream polls before yielding to other connections.
 const READS_BEFORE_YIELD: usize = 4;
 const POLLS_BEFORE_YIELD: usize = 256;
+/// One poll can take a thousand times as long as another, so their time is limited too.
+const TIME_BEFORE_YIELD: Duration = Duration::from_millis(2);
 
 /// Maximum time that a PING acknowledgement waits to share a write with a pending response. gRPC clients ping after
 /// nearly every response to measure the link, and writes dominate a call's cost.
@@ -66,7 +68,7 @@ where
 {
     let receiver = Receiver::new(Connection::new(limits, call));
     let (last_received, idle_timer, pong) = (Instant::now(), Timer(None), Timer(None));
-    let mut inputs = ConnectionDriver {
+    let mut driver = ConnectionDriver {
         socket,
         receiver,
         unflushed: false,
@@ -78,17 +80,26 @@ where
     };
     let shutdown = pin!(shutdown);
     let mut shutdown = Some(shutdown);
-    let outcome = poll_fn(|cx| {
-        if shutdown.take_if(|shutdown| shutdown.as_mut().poll(cx).is_ready()).is_some() {
-            inputs.receiver.connection.part();
+
+    let outcome = loop {
+        let turn = poll_fn(|cx| {
+            if shutdown.take_if(|shutdown| shutdown.as_mut().poll(cx).is_ready()).is_some() {
+                driver.receiver.connection.part();
+            }
+            let turn = driver.poll_once(cx);
+            open.set(driver.receiver.connection.streams.count());
+            turn
+        });
+        match turn.await {
+            // A task that only wakes itself runs dozens of times before the runtime looks at other sockets.
+            Ok(TurnEnd::Yield) => yield_now().await,
+            Ok(TurnEnd::Closed) => break Ok(()),
+            Err(error) => break Err(error),
         }
-        let outcome = inputs.poll_once(cx);
-        open.set(inputs.receiver.connection.streams.count());
-        outcome
-    })
-    .await;
+    };
+
     let reason = if let Err(Error::GoAway(code, words)) = &outcome { Some((*code, *words)) } else { None };
-    let (out, mut socket) = (inputs.receiver.connection.end(reason), inputs.socket);
+    let (out, mut socket) = (driver.receiver.connection.end(reason), driver.socket);
     // Drain the socket: closing it with unread data sends a reset (RFC 1122, 4.2.2.13), which can discard our output.
     let close = async {
         socket.write_all(out.unwritten()).await?;
@@ -97,6 +108,12 @@ where
     };
     _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     outcome
+}
+
+enum TurnEnd {
+    /// The connection has used up its turn, and may have more to do.
+    Yield,
+    Closed,
 }
 
 struct ConnectionDriver<S, F, R: ResponseFuture> {
@@ -113,30 +130,47 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
-    fn poll_once(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+    fn poll_once(&mut self, cx: &mut Context<'_>) -> Poll<Result<TurnEnd>> {
         self.receiver.connection.streams.begin_poll();
         // Write first too, or calls that exhaust the runtime's budget on every turn would starve the output.
         _ = self.write(cx)?;
         if self.read(cx)?.is_ready() {
-            return Poll::Ready(Ok(()));
+            return Poll::Ready(Ok(TurnEnd::Closed));
         }
         self.keep_alive(cx)?;
-        // Once the output is full, write it before producing more.
-        let (mut polls, had_capacity) = (0..POLLS_BEFORE_YIELD, self.receiver.connection.out.remaining_capacity() > 0);
-        self.receiver.connection.run(|out| {
-            polls.next().is_some() && (out.remaining_capacity() > 0 || !had_capacity) && coop::has_budget_remaining()
-        });
+
+        let is_turn_over = self.poll_streams();
         let was_clogged = self.receiver.connection.out.is_backed_up();
         let written = self.write(cx)?.is_ready();
         let connection = &self.receiver.connection;
         if written && connection.has_shut_down() {
-            return Poll::Ready(Ok(()));
+            return Poll::Ready(Ok(TurnEnd::Closed));
         }
+        if is_turn_over {
+            return Poll::Ready(Ok(TurnEnd::Yield));
+        }
+
         if was_clogged && !connection.out.is_backed_up() {
             cx.waker().wake_by_ref();
         }
         connection.streams.end_poll(cx.waker(), connection.out.remaining_capacity() > 0);
         Poll::Pending
+    }
+
+    /// Polls the streams that are ready. Returns whether they have used up the connection's turn.
+    fn poll_streams(&mut self) -> bool {
+        let connection = &mut self.receiver.connection;
+        let had_capacity = connection.out.remaining_capacity() > 0;
+        let deadline = Instant::now() + TIME_BEFORE_YIELD;
+        let mut polls = 0;
+        let mut is_turn_over = false;
+        connection.run(|out| {
+            is_turn_over = polls == POLLS_BEFORE_YIELD || (polls > 0 && Instant::now() >= deadline);
+            polls += 1;
+            // Once the output is full, write it before producing more.
+            !is_turn_over && (out.remaining_capacity() > 0 || !had_capacity) && coop::has_budget_remaining()
+        });
+        is_turn_over
     }
 
     /// Ready when the client has closed its end.
