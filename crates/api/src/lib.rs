@@ -51,7 +51,7 @@ use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
 use conclave_wire::etcdserverpb as pb;
 use tokio::sync::{Semaphore, watch::Receiver};
 
-use self::traces::Traces;
+use self::{services::inline_reads::InlineReads, traces::Traces};
 
 pub use admission::{
     Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, KeyChange, KeyFeed, Operation, OperationKind,
@@ -125,6 +125,7 @@ pub struct Api {
     limits: Limits,
     readers: Arc<Readers>,
     memory: Budget,
+    inline_reads: InlineReads,
     /// Lets one large range at a time use a reader to measure its length.
     measuring: Semaphore,
     passwords: Arc<Passwords>,
@@ -182,6 +183,7 @@ impl Api {
             limits: common.limits,
             readers: common.readers,
             memory: common.memory,
+            inline_reads: InlineReads::default(),
             measuring: Semaphore::new(1),
             passwords: common.passwords,
             data_dir: common.data_dir,

@@ -21,7 +21,7 @@ use serde::Serialize;
 use super::{Admitted, JsonReply};
 use crate::{
     Api, Status,
-    services::range::ReadCost,
+    services::inline_reads::with_bounded_scans,
     wait_queue::watcher::{EventFilter, InternalWatcher},
 };
 
@@ -106,7 +106,7 @@ impl Admitted {
     ) -> Result<(T, Charge), Status> {
         {
             let mut meter = ReadMeter::new(&self.api.memory, INLINE_BYTES);
-            if let Some(Ok(result)) = ReadCost::Scan.at_once(view, |view| read(view, &mut meter))
+            if let Some(Ok(result)) = with_bounded_scans(view, |view| read(view, &mut meter))
                 && meter.may_continue()
             {
                 return Ok((result, meter.charge));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use conclave_state::{
     error::Error,
     memory::{Budget, Charge, Pool, UNCHARGED_BYTES},
-    mvcc::{Published, ReadView},
+    mvcc::{Effort, Published, ReadView},
     state::{self, Request, TxnRead},
 };
 use conclave_storage::types::Revision;
@@ -17,7 +17,7 @@ use conclave_wire::{
 };
 
 use super::{
-    range::ReadCost,
+    inline_reads::ReadCost,
     slices::{self, SLICE, Slice},
 };
 use crate::{
@@ -122,15 +122,12 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
     let encode = move |response| Encoded::from(codec::encode(&pb::TxnResponse { header, ..response }));
-    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, INLINE_TXN_BYTES);
-    match read_cost(&request, &view).at_once(&view, read) {
-        None | Some(Err(Error::TxnReplyTooLarge)) => {}
-        Some(response) => {
-            let reply = encode(response?);
-            let charge = (reply.len() > UNCHARGED_BYTES).then(|| api.memory.charge(Pool::Replies, reply.len()));
-            if let Ok(charge) = charge.transpose() {
-                return Ok(reply.with(charge));
-            }
+
+    if let Some(response) = read_inline(api, &view, &request)? {
+        let reply = encode(response);
+        let charge = (reply.len() > UNCHARGED_BYTES).then(|| api.memory.charge(Pool::Replies, reply.len()));
+        if let Ok(charge) = charge.transpose() {
+            return Ok(reply.with(charge));
         }
     }
 
@@ -164,7 +161,8 @@ impl LongTxn {
         encode: impl Fn(pb::TxnResponse) -> Encoded,
     ) -> Result<Slice<Self, Encoded>, BuildError> {
         self.charge.grow_to(self.allowance)?;
-        match self.read.step(published, view, request, SLICE) {
+        let mut effort = SLICE;
+        match self.read.step(published, view, request, &mut effort) {
             Ok(Some(response)) => {
                 let reply = encode(response);
                 codec::check_length(reply.len())?;
@@ -192,14 +190,22 @@ fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
     })
 }
 
-fn read_cost(request: &pb::TxnRequest, view: &ReadView) -> ReadCost {
-    // A compare over a range reads every key in it.
+/// Tries a read-only txn on the runtime. Returns `None` if it is too long or too large for that.
+fn read_inline(api: &Api, view: &ReadView, request: &pb::TxnRequest) -> Result<Option<pb::TxnResponse>, Error> {
+    // A compare over a range reads every key in it, and cannot pause.
     if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
-        return ReadCost::Long;
+        return Ok(None);
     }
-    let costs =
-        ranges(request).map(|range| state::query(range).map_or(ReadCost::Long, |query| ReadCost::of(&query, view)));
-    costs.max().unwrap_or(ReadCost::Lookup)
+
+    let queries = ranges(request).filter_map(|range| state::query(range).ok());
+    let cost = queries.map(|query| ReadCost::of(&query, view)).max().unwrap_or(ReadCost::Lookup);
+    let read = |view: &ReadView, effort: &mut Effort| {
+        TxnRead::start(view, request, INLINE_TXN_BYTES)?.step(api.handle.published(), view, request, effort)
+    };
+    match api.inline_reads.attempt(cost, view, read) {
+        None | Some(Err(Error::TxnReplyTooLarge)) => Ok(None),
+        Some(response) => response,
+    }
 }
 
 /// Responds once the compaction is applied, even if it is `physical`, for which etcd waits until the space is freed.

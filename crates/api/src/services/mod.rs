@@ -12,6 +12,7 @@ pub(crate) mod downgrade;
 pub(crate) mod election;
 pub(crate) mod fenced_lock;
 pub(crate) mod health;
+pub(crate) mod inline_reads;
 pub(crate) mod keep_alive;
 pub(crate) mod kv;
 pub(crate) mod lease;

@@ -13,6 +13,7 @@ use conclave_wire::etcdserverpb as pb;
 use prost::Message;
 
 use super::{
+    inline_reads::ReadCost,
     range_cursor::{Next, RangeCursor, ViewGuard},
     range_encoder::{self, RangeReply},
     slices::{self, SLICE, Slice},
@@ -27,16 +28,6 @@ use crate::{
     },
     policy::budget::BuildError,
 };
-
-/// The most that a count, or a list with a small limit, does on the runtime. More would delay its other calls.
-const INLINE: Effort = Effort::new(8192);
-
-/// Lists of up to this many keys are read on the runtime. At 0.2-0.3 µs per key, that costs less than two thread
-/// hand-offs. It is also twice kube-apiserver's page size.
-const INLINE_LIMIT: usize = 1000;
-
-/// Any other list starts on the runtime with this much, since most ranges are small.
-const TRIAL: Effort = Effort::new(128);
 
 /// The response to a unary call.
 pub(crate) enum Reply {
@@ -63,11 +54,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
 
-    let (cost, effort) = match ReadCost::of(&query, &view) {
-        ReadCost::Long => (ReadCost::Scan, TRIAL),
-        cost => (cost, INLINE),
-    };
-    let attempt = cost.at_once(&view, |view| {
+    let attempt = api.inline_reads.attempt(ReadCost::of(&query, &view), &view, |view, effort| {
         BufferedRange::new(&api.memory, &query, &header).step(api.handle.published(), view, effort)
     });
     let started = match attempt {
@@ -97,7 +84,8 @@ async fn read_long(
         let query = query.clone();
         slices::run(api, started, move |memory, paused| {
             let range = paused.map_or_else(|| BufferedRange::new(memory, &query, &header), |range| *range);
-            match range.step(&published, &view, SLICE) {
+            let mut effort = SLICE;
+            match range.step(&published, &view, &mut effort) {
                 Ok(Slice::Paused { state, held_bytes }) => Ok(Slice::Paused { state, held_bytes }),
                 Ok(Slice::Done(reply)) => Ok(Slice::Done(Some(reply))),
                 Err(BuildError::Memory(_)) if can_stream(&query) => Ok(Slice::Done(None)),
@@ -130,10 +118,10 @@ impl BufferedRange {
         mut self,
         published: &Published,
         view: &ReadView,
-        mut effort: Effort,
+        effort: &mut Effort,
     ) -> Result<Slice<Box<Self>, Encoded>, BuildError> {
         let progress = mvcc::read_past(published, view, self.read.query().revision, |view| {
-            self.read.step(&view.view, view.position, &mut self.reply, &mut effort)
+            self.read.step(&view.view, view.position, &mut self.reply, effort)
         })?;
         match progress {
             Progress::Paused => {
@@ -211,38 +199,6 @@ impl LargeRange {
             let Next::More(next) = next else { return Ok(()) };
             cursor = *next;
             out.flush().await;
-        }
-    }
-}
-
-/// The cost of a read, relative to handing it to a thread.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReadCost {
-    /// No more than the hand-off.
-    Lookup,
-    /// No more than the hand-off, unless the range has many recently deleted keys: skipping 100,000 takes 20 ms.
-    Scan,
-    Long,
-}
-
-impl ReadCost {
-    pub(crate) fn of(query: &Query, view: &ReadView) -> Self {
-        let current = query.revision.0 == 0 || query.revision == view.position.revision;
-        let few = query.count_only || (1..=INLINE_LIMIT).contains(&query.limit);
-        match &query.range {
-            KeyRange::One(_) => Self::Lookup,
-            // A past read may need lookups for every key.
-            _ if current && query.is_plain() && few => Self::Scan,
-            _ => Self::Long,
-        }
-    }
-
-    /// Reads on the runtime. None: it is long, or has turned out to be, and is left to a reader thread.
-    pub(crate) fn at_once<T>(self, view: &ReadView, read: impl FnOnce(&ReadView) -> T) -> Option<T> {
-        match self {
-            Self::Lookup => Some(read(view)),
-            Self::Scan => view.view.with_bounded_scans(|bounded| read(&ReadView { view: bounded, ..*view })),
-            Self::Long => None,
         }
     }
 }

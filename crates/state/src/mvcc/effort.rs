@@ -25,7 +25,9 @@ impl Effort {
         self.0 = self.0.saturating_sub(units);
     }
 
-    pub(super) fn covers(self, units: usize) -> bool {
+    /// Whether at least `units` remain.
+    #[must_use]
+    pub fn covers(self, units: usize) -> bool {
         self.0 >= units
     }
 

@@ -51,7 +51,8 @@ pub fn read_txn(
     r: &pb::TxnRequest,
     max_bytes: usize,
 ) -> Result<pb::TxnResponse, Error> {
-    let response = TxnRead::start(view, r, max_bytes)?.step(published, view, r, Effort::UNLIMITED)?;
+    let mut effort = Effort::UNLIMITED;
+    let response = TxnRead::start(view, r, max_bytes)?.step(published, view, r, &mut effort)?;
     Ok(response.expect("the effort is unlimited"))
 }
 
@@ -84,7 +85,7 @@ impl TxnRead {
         published: &Published,
         view: &ReadView,
         r: &pb::TxnRequest,
-        mut effort: Effort,
+        effort: &mut Effort,
     ) -> Result<Option<pb::TxnResponse>, Error> {
         let header = header(view.position.revision);
         while let Some(op) = branch(r, self.succeeded).get(self.responses.len()) {
@@ -96,7 +97,7 @@ impl TxnRead {
 
             let mut sink = Collector { budget: &mut self.budget, kvs: &mut kvs };
             let progress = mvcc::read_past(published, view, read.query().revision, |view| {
-                read.step(&view.view, view.position, &mut sink, &mut effort)
+                read.step(&view.view, view.position, &mut sink, effort)
             })?;
             match progress {
                 Progress::Paused => {

@@ -38,6 +38,8 @@ const NEWEST_KEY: &str =
 #[derive(Clone, Copy, Debug)]
 enum Heavy {
     GrpcReads,
+    /// Each page alone is short enough for the thread that serves the connection.
+    GrpcPages,
     GrpcWrites,
     JsonReads,
     ConsoleReads,
@@ -70,6 +72,11 @@ impl Flood<'_> {
         let put = Request::RequestPut(pb::PutRequest { key: "/written".into(), ..Default::default() });
         match heavy {
             Heavy::GrpcReads => self.grpc(vec![scan]).await,
+            Heavy::GrpcPages => {
+                let page =
+                    pb::RangeRequest { limit: 1_000, keys_only: true, sort_order: 0, sort_target: 0, ..newest_key() };
+                self.grpc(vec![Request::RequestRange(page); 4]).await
+            }
             Heavy::GrpcWrites => self.grpc(vec![put, scan]).await,
             Heavy::JsonReads => self.http(client, "POST", "/v3/kv/range", NEWEST_KEY).await,
             Heavy::ConsoleReads => self.http(client, "POST", "/ui/api/Range", NEWEST_KEY).await,
@@ -170,7 +177,7 @@ async fn in_parallel(send: impl AsyncFn() -> Result<Infallible>) -> Result<Infal
 async fn cross(heavy_clients: &[Heavy]) -> Result<()> {
     let member = Member::start(&["--reader-threads=1", "--api-threads=1", "--max-txn-ops=20000"]).await?;
     member.put_endpoints("/big", 20_000).await?;
-    member.put_endpoints("/small", 100).await?;
+    member.put_endpoints("/small", 200).await?;
     member.put_endpoints("many", 3_000).await?;
     for &heavy in heavy_clients {
         let flood = Flood { member: &member, completed: Cell::new(0) };
@@ -184,7 +191,7 @@ async fn cross(heavy_clients: &[Heavy]) -> Result<()> {
 
 #[tokio::test]
 async fn light_clients_overtake_a_flood_of_grpc_reads_or_writes() -> Result<()> {
-    cross(&[Heavy::GrpcReads, Heavy::GrpcWrites]).await
+    cross(&[Heavy::GrpcReads, Heavy::GrpcPages, Heavy::GrpcWrites]).await
 }
 
 #[tokio::test]

@@ -1,0 +1,87 @@
+//! Decides how much of a read runs on the thread that serves its connection.
+//!
+//! Handing a read to the pool costs more than a short read does. But the thread also serves other clients, including
+//! their renewals, so each read has a bounded effort there, and heavy ones get only a share of its time.
+
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+use conclave_state::mvcc::{Effort, KeyRange, Query, ReadView};
+
+/// The most that one read does on the runtime.
+const MAX_UNITS: usize = 2048;
+/// What every read may do there, since most ranges are small.
+const TRIAL_UNITS: usize = 128;
+
+/// The highest limit of a [`ReadCost::Scan`]: twice kube-apiserver's page size.
+const MAX_SCAN_LIMIT: usize = 1000;
+
+/// A scan is heavy if it exceeds both. Units alone overrate a count of few keys, and time alone includes preemptions.
+const HEAVY_UNITS: usize = 768;
+const HEAVY_TIME: Duration = Duration::from_micros(300);
+/// After a heavy scan, scans get only a trial for this many times as long as it took.
+const REST_FACTOR: u32 = 4;
+
+/// The expected cost of a read.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReadCost {
+    /// One key.
+    Lookup,
+    /// A count or a page of current keys.
+    Scan,
+    /// It grows with the range.
+    Unbounded,
+}
+
+impl ReadCost {
+    pub(crate) fn of(query: &Query, view: &ReadView) -> Self {
+        let is_current = query.revision.0 == 0 || query.revision == view.position.revision;
+        let returns_few = query.count_only || (1..=MAX_SCAN_LIMIT).contains(&query.limit);
+        match &query.range {
+            KeyRange::One(_) => Self::Lookup,
+            // A past read may need lookups for every key.
+            _ if is_current && query.is_plain() && returns_few => Self::Scan,
+            _ => Self::Unbounded,
+        }
+    }
+}
+
+/// The reads of one runtime.
+#[derive(Default)]
+pub(crate) struct InlineReads {
+    resting_until: Cell<Option<Instant>>,
+}
+
+impl InlineReads {
+    /// Calls `read` with the effort that it may spend now. Returns `None` as [`with_bounded_scans`] does.
+    pub(crate) fn attempt<T>(
+        &self,
+        cost: ReadCost,
+        view: &ReadView,
+        read: impl FnOnce(&ReadView, &mut Effort) -> T,
+    ) -> Option<T> {
+        let mut effort = Effort::new(MAX_UNITS);
+        if cost == ReadCost::Lookup {
+            return Some(read(view, &mut effort));
+        }
+
+        let started = Instant::now();
+        if cost == ReadCost::Unbounded || self.resting_until.get().is_some_and(|until| started < until) {
+            return with_bounded_scans(view, |view| read(view, &mut Effort::new(TRIAL_UNITS)));
+        }
+
+        let result = with_bounded_scans(view, |view| read(view, &mut effort));
+        let elapsed = started.elapsed();
+        if elapsed > HEAVY_TIME && !effort.covers(MAX_UNITS - HEAVY_UNITS) {
+            self.resting_until.set(Some(started + elapsed * (1 + REST_FACTOR)));
+        }
+        result
+    }
+}
+
+/// Returns `None` if a scan met many recently deleted keys. No effort counts them, and skipping 100,000 takes 20 ms.
+pub(crate) fn with_bounded_scans<T>(view: &ReadView, read: impl FnOnce(&ReadView) -> T) -> Option<T> {
+    view.view.with_bounded_scans(|bounded| read(&ReadView { view: bounded, ..*view }))
+}
