@@ -11,7 +11,7 @@ use super::{
     TrailerBuilder, format,
 };
 
-type Found = (Vec<Records>, Result<Option<SnapshotMeta>, InvalidSnapshot>);
+type CheckedSnapshot = (Vec<Records>, Result<Option<SnapshotMeta>, InvalidSnapshot>);
 
 /// The first byte selects the chunk size and whether to fix the checksums.
 pub fn snapshot(input: &[u8]) {
@@ -37,10 +37,9 @@ pub fn snapshot(input: &[u8]) {
 }
 
 /// Returns the records, and the metadata if the snapshot is complete.
-fn read(bytes: &[u8], chunk_size: usize) -> Found {
+fn read(bytes: &[u8], chunk_size: usize) -> CheckedSnapshot {
     let (mut checker, mut records) = (Checker::new(), Vec::new());
-    let checked =
-        bytes.chunks(chunk_size).try_for_each(|chunk_size| checker.push(chunk_size, &mut |block| records.push(block)));
+    let checked = bytes.chunks(chunk_size).try_for_each(|chunk| checker.push(chunk, &mut |block| records.push(block)));
     let meta = checker.meta().cloned().filter(|_| checker.is_complete());
     (records, checked.map(|()| meta))
 }

@@ -16,15 +16,15 @@ use conclave_wire::{
 
 use super::{
     Applied, Committed, Decision, Effects, LEVEL, Properties, Reply, Stop, authorize,
-    command::{self, Terms},
+    command::{self, EntryTerms},
     guard::check_idempotency_key,
     idempotency::{self, Fingerprint, Remembered, Slot, StoredResult},
     membership,
-    meta::{ResumePoint, Settled},
+    meta::{LastApplied, ResumePoint},
     properties,
     query::header,
     reply::{Recipients, ReplyBudget},
-    work::{Limits, Work, Writer},
+    work::{FinishedEntry, Limits, Work, Writer},
 };
 use crate::{
     alarm::ActiveAlarms,
@@ -42,11 +42,11 @@ pub type Observer = Box<dyn Fn(Option<(LogIndex, Term)>) + Send + Sync>;
 pub struct State {
     pub(super) engine: Engine,
     limits: Limits,
-    pub(super) settled: Settled,
+    pub(super) last_applied: LastApplied,
     /// The resume point of an entry that a crash left partially written. That entry is applied next.
     pub(super) resume_point: Option<ResumePoint>,
     /// The active alarms, cached to avoid a read per entry.
-    pub(super) raised: ActiveAlarms,
+    pub(super) alarms: ActiveAlarms,
     /// Whether authentication is enabled (cached).
     pub(super) guarded: bool,
     /// The prefixes that have a quota (cached).
@@ -67,13 +67,13 @@ impl State {
 
     pub(super) fn open_with(engine: Engine, limits: Limits) -> Self {
         let view = engine.view();
-        let settled = match view.get(&Key::Meta(MetaKey::Applied)) {
-            Some(value) => decode_settled(&value),
-            None => Settled::fresh(),
+        let last_applied = match view.get(&Key::Meta(MetaKey::Applied)) {
+            Some(value) => decode_last_applied(&value),
+            None => LastApplied::fresh(),
         };
         let resume_point = view.get(&Key::Meta(MetaKey::Resume)).map(|value| {
             ResumePoint::decode(&value)
-                .filter(|resume_point| resume_point.index == settled.applied.next())
+                .filter(|resume_point| resume_point.index == last_applied.index.next())
                 .unwrap_or_else(|| {
                     engine::fatal(
                         "reading the resume point",
@@ -81,18 +81,20 @@ impl State {
                     )
                 })
         });
-        let raised =
+
+        let alarms =
             if mutants::is(Mutant::AlarmForgotten) { ActiveAlarms::default() } else { ActiveAlarms::read(&view) };
         let guarded = auth::status(&view).enabled;
         let prefixes = Arc::new(Prefixes::read(&view));
-        let (applied, position) = (settled.applied, settled.position);
+        let applied = last_applied.index;
+        let position = last_applied.position;
         let published = Arc::new(ArcSwap::from_pointee(ReadView { applied, position, guarded, view }));
         Self {
             engine,
             limits,
-            settled,
+            last_applied,
             resume_point,
-            raised,
+            alarms,
             guarded,
             prefixes,
             published,
@@ -131,13 +133,13 @@ impl State {
 
     #[must_use]
     pub fn applied(&self) -> (LogIndex, Term) {
-        (self.settled.applied, self.settled.term)
+        (self.last_applied.index, self.last_applied.term)
     }
 
     /// Raft's membership as of the applied index: opaque bytes of raft's ConfState, kept in the same value as `applied`.
     #[must_use]
     pub fn conf_state(&self) -> &[u8] {
-        &self.settled.conf_state
+        &self.last_applied.conf_state
     }
 
     /// Returns the entry that a crash left partially written. The published view must not serve requests until it is
@@ -155,9 +157,10 @@ impl State {
 
     /// First start only: writes initial members and ConfState, and makes them durable.
     pub fn bootstrap(&mut self, initial: &[Member], conf_state: Vec<u8>) {
-        let fresh = self.settled == Settled::fresh() && self.resume_point.is_none();
+        let fresh = self.last_applied == LastApplied::fresh() && self.resume_point.is_none();
         assert!(fresh, "only a fresh store is bootstrapped");
-        self.settled.conf_state = conf_state.into();
+        self.last_applied.conf_state = conf_state.into();
+
         let mut writer = self.writer();
         for member in initial {
             members::put(&mut writer.batch, member);
@@ -165,6 +168,7 @@ impl State {
         let mut initial_members: Vec<_> = initial.iter().map(Member::address).collect();
         initial_members.sort_unstable();
         members::put_initial_members(&mut writer.batch, &initial_members);
+
         self.commit(&mut writer);
         self.engine.flush();
     }
@@ -177,24 +181,26 @@ impl State {
     /// On `Err`, the member must stop. The offending entry has not changed the store.
     pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
         let mut writer = self.writer();
-        let mut done = Vec::with_capacity(entries.len());
+        let mut results = Vec::with_capacity(entries.len());
         for committed in entries {
-            if committed.index <= self.settled.applied {
+            if committed.index <= self.last_applied.index {
                 continue;
             }
-            check_order(self.settled.applied, &committed)?;
+            check_order(self.last_applied.index, &committed)?;
             if writer.is_full() {
                 self.commit(&mut writer);
             }
+
             (self.observer)(Some((committed.index, committed.term)));
             let applied = self.apply_one(&mut writer, committed);
             (self.observer)(None);
-            done.push(applied?);
+            results.push(applied?);
         }
-        if !done.is_empty() {
+
+        if !results.is_empty() {
             self.commit(&mut writer);
         }
-        Ok(done)
+        Ok(results)
     }
 
     /// Creates a writer on the published view, which is current because there is only one writer. A new view would take
@@ -212,10 +218,10 @@ impl State {
     /// Writes the batch and publishes the view. This precedes all responses, so clients read their own writes.
     fn commit(&mut self, writer: &mut Writer) {
         self.backfill.step(&self.engine, &mut writer.batch);
-        writer.write(&self.settled);
+        writer.write(&self.last_applied);
         self.published.store(Arc::new(ReadView {
-            applied: self.settled.applied,
-            position: self.settled.position,
+            applied: self.last_applied.index,
+            position: self.last_applied.position,
             guarded: self.guarded,
             view: writer.view(),
         }));
@@ -223,9 +229,10 @@ impl State {
 
     fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
         let Committed { index, term, entry, membership } = committed;
-        let before = self.settled.position.revision;
-        let is_complete = self.resume_point.is_none();
-        let written_before = writer.digest();
+        let before = self.last_applied.position.revision;
+        // An entry that resumes after a crash repeats only some of its writes, so it gets no digest.
+        let starts_here = self.resume_point.is_none();
+        let digest_before = writer.digest();
         let mut applied = Applied {
             index,
             request: None,
@@ -236,48 +243,49 @@ impl State {
         };
 
         if let Some(entry) = entry {
-            let (header, command) = admit(index, entry)?;
+            let (header, command) = check_supported(index, entry)?;
             applied.request = header.request_id;
-            let terms = Terms { proposed: Term(header.proposer_term), committed: term };
+            let terms = EntryTerms { proposed: Term(header.proposer_term), committed: term };
             writer.level = header.required_level;
             writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
-            self.run(writer, &mut applied, &command, terms, &header, membership);
+            self.run_command(writer, &mut applied, &command, terms, &header, membership);
             // After the outcome was remembered: the limit is this member's own and must not reach the state.
             match writer.reply.take().map_or(Ok(0), ReplyBudget::finish) {
                 Ok(bytes) => writer.reply_bytes += bytes,
                 Err(error) => applied.reply = Err(error),
             }
         } else if membership {
-            let mut work = Work::begin(writer, &self.settled, index).of_raft(true);
+            // Raft's own empty change ends a joint configuration.
+            let mut work = Work::begin(writer, &self.last_applied, index).with_conf_change(true);
             membership::leave(&mut work);
             applied.effects = work.finish().effects;
         }
 
         if membership {
-            let settled = &self.settled.conf_state;
-            let effect = applied.effects.reconfigured.get_or_insert_with(|| membership::unchanged(settled));
-            self.settled.conf_state = effect.conf_state.clone();
+            let conf_state = &self.last_applied.conf_state;
+            let effect = applied.effects.reconfigured.get_or_insert_with(|| membership::unchanged(conf_state));
+            self.last_applied.conf_state = effect.conf_state.clone();
         }
-        self.settled.applied = index;
-        self.settled.term = term;
+        self.last_applied.index = index;
+        self.last_applied.term = term;
 
         // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
-        let written =
-            if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(written_before) };
-        let at = self.settled.position;
+        let written = if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(digest_before) };
+        let at = self.last_applied.position;
         let position = [index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
-        applied.digest = is_complete.then(|| crc32c::crc32c_append(written, position.as_flattened()));
+        applied.digest = starts_here.then(|| crc32c::crc32c_append(written, position.as_flattened()));
         Ok(applied)
     }
 
-    fn run(
+    /// Authorizes, deduplicates and applies an entry's command, and stores the result in `applied`.
+    fn run_command(
         &mut self,
         writer: &mut Writer,
         applied: &mut Applied,
         command: &entry::Command,
-        terms: Terms,
+        terms: EntryTerms,
         header: &entry::Header,
-        of_raft: bool,
+        is_conf_change: bool,
     ) {
         let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
         let idempotency_key = &header.idempotency_key;
@@ -300,7 +308,7 @@ impl State {
         let free_key = match (!idempotency_key.is_empty()).then(|| idempotency::find(&writer.batch, header)) {
             Some(Slot::Used(remembered)) => {
                 applied.revision = remembered.revision;
-                applied.reply = rebuild_response(writer, &self.settled, remembered, command, terms);
+                applied.reply = rebuild_response(writer, &self.last_applied, remembered, command, terms);
                 return;
             }
             Some(Slot::Free(key)) => Some(key),
@@ -308,42 +316,39 @@ impl State {
         };
 
         // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
-        if let Err(error) = properties::check_alarms(self.raised, kind) {
+        if let Err(error) = properties::check_alarms(self.alarms, kind) {
             assert!(resume_point.is_none(), "a partly written entry was admitted");
             applied.reply = Err(error);
             return;
         }
 
         let mut work = match resume_point {
-            Some(resume_point) => Work::resume(writer, &self.settled, resume_point),
-            None => Work::begin(writer, &self.settled, applied.index).of_raft(of_raft),
+            Some(resume_point) => Work::resume(writer, &self.last_applied, resume_point),
+            None => Work::begin(writer, &self.last_applied, applied.index).with_conf_change(is_conf_change),
         };
-        work.no_space = self.raised.no_space;
+        work.no_space = self.alarms.no_space;
         applied.reply = command::apply(&mut work, kind, terms);
         assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
-        let done = work.finish();
+        let FinishedEntry { position, effects, outcome } = work.finish();
 
         self.refresh_cached_tables(&writer.batch, kind);
         writer.prefixes = Arc::clone(&self.prefixes);
-        self.settled.position = done.position;
-        applied.revision = done.position.revision;
-        applied.effects = done.effects;
+        self.last_applied.position = position;
+        applied.revision = position.revision;
+        applied.effects = effects;
 
         if let Some(key) = free_key {
-            let remembered = Remembered {
-                index: applied.index,
-                revision: applied.revision,
-                fingerprint: Fingerprint::of(header, command),
-                result: applied.reply.as_ref().map(|_| StoredResult::Complete(done.outcome)).map_err(|error| *error),
-            };
-            self.settled.window.remember(&mut writer.batch, &key, &remembered, self.limits.window_keys);
+            let result = applied.reply.as_ref().map(|_| StoredResult::Complete(outcome)).map_err(|error| *error);
+            let fingerprint = Fingerprint::of(header, command);
+            let remembered = Remembered { index: applied.index, revision: applied.revision, fingerprint, result };
+            self.last_applied.window.remember(&mut writer.batch, &key, &remembered, self.limits.window_keys);
         }
     }
 
     /// Reads again whichever cached table the command may have changed.
     fn refresh_cached_tables(&mut self, read: &impl Read, kind: &Kind) {
         match kind {
-            Kind::Alarm(_) => self.raised = ActiveAlarms::read(read),
+            Kind::Alarm(_) => self.alarms = ActiveAlarms::read(read),
             Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.guarded = auth::status(read).enabled,
             Kind::QuotaSet(_) => self.prefixes = Arc::new(Prefixes::read(read)),
             _ => {}
@@ -363,17 +368,17 @@ fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &Kind) -> Dec
 /// Rebuilds the response to a request that was already applied. Changes nothing.
 fn rebuild_response(
     writer: &mut Writer,
-    settled: &Settled,
+    last_applied: &LastApplied,
     remembered: Remembered,
     command: &entry::Command,
-    terms: Terms,
+    terms: EntryTerms,
 ) -> Result<Reply, Error> {
     if !remembered.is_for(command) {
         return Err(Error::IdempotencyKeyReused);
     }
     match remembered.result? {
         StoredResult::Complete(outcome) => {
-            let mut work = Work::rebuild_response(writer, settled, remembered.index, remembered.revision, outcome);
+            let mut work = Work::rebuild_response(writer, last_applied, remembered.index, remembered.revision, outcome);
             let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
             command::apply(&mut work, kind, terms)
         }
@@ -393,7 +398,7 @@ fn check_order(applied: LogIndex, committed: &Committed) -> Result<(), Stop> {
 }
 
 /// Checks that this version supports the entry's feature level and command.
-fn admit(index: LogIndex, entry: entry::Entry) -> Result<(entry::Header, entry::Command), Stop> {
+fn check_supported(index: LogIndex, entry: entry::Entry) -> Result<(entry::Header, entry::Command), Stop> {
     let header = entry.header.unwrap_or_default();
     if header.required_level > LEVEL {
         return Err(Stop::Level { index, required: header.required_level });
@@ -409,13 +414,14 @@ impl State {
     /// below these.
     #[must_use]
     pub fn persisted(engine: &Engine) -> (LogIndex, Revision) {
-        let settled = engine.persisted(MetaKey::Applied).map_or_else(Settled::fresh, |value| decode_settled(&value));
-        (settled.applied, settled.position.compacted)
+        let last_applied =
+            engine.persisted(MetaKey::Applied).map_or_else(LastApplied::fresh, |value| decode_last_applied(&value));
+        (last_applied.index, last_applied.position.compacted)
     }
 }
 
-fn decode_settled(value: &Bytes) -> Settled {
-    Settled::decode(value).unwrap_or_else(|| {
+fn decode_last_applied(value: &Bytes) -> LastApplied {
+    LastApplied::decode(value).unwrap_or_else(|| {
         engine::fatal("reading the applied index", "the value is corrupt, or was written by a newer version")
     })
 }

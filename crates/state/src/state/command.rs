@@ -28,22 +28,22 @@ const REVOKE_STEP: usize = 1_000;
 
 /// An entry's terms, for commands that are valid only in the term in which they were proposed.
 #[derive(Clone, Copy)]
-pub(super) struct Terms {
+pub(super) struct EntryTerms {
     pub(super) proposed: Term,
     pub(super) committed: Term,
 }
 
-impl Terms {
+impl EntryTerms {
     /// Returns whether the entry committed in another term, which makes the proposing leader's knowledge stale.
-    fn are_two(self) -> bool {
+    fn differ(self) -> bool {
         self.proposed != self.committed
     }
 }
 
-pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Reply, Error> {
+pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Result<Reply, Error> {
     match kind {
         Kind::Put(r) => {
-            if work.is_first() {
+            if work.is_first_attempt() {
                 check_put(work.read(), r)?;
                 check_prefix_quotas(work, [r])?;
             }
@@ -62,7 +62,8 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         Kind::DeleteRange(r) => Ok(Reply::DeleteRange(delete_range(work, r))),
         Kind::Txn(r) => txn::apply(work, r, txn::Quotas::Enforced).map(Reply::Txn),
         Kind::EssentialTxn(r) => txn::apply(work, r, txn::Quotas::Ignored).map(Reply::Txn),
-        Kind::Compact(r) if r.automatic && terms.are_two() => Ok(Reply::Done),
+        // A leader's decision is void once another leader has taken over.
+        Kind::Compact(r) if r.automatic && terms.differ() => Ok(Reply::Done),
         Kind::Compact(r) => compact(work, Revision(r.revision)),
         Kind::ReleaseValues(_) => Ok(release_values(work)),
         Kind::LeaseGrant(r) | Kind::EssentialLeaseGrant(r) => lease_grant(work, r, terms),
@@ -81,7 +82,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         Kind::Alarm(r) => set_alarm(work, r),
         Kind::MemberVersion(r) => versions::member_version(work, r),
         Kind::Downgrade(r) => versions::downgrade(work, r),
-        Kind::ClusterVersion(_) | Kind::AgreedLevel(_) if terms.are_two() => Ok(Reply::Done),
+        Kind::ClusterVersion(_) | Kind::AgreedLevel(_) if terms.differ() => Ok(Reply::Done),
         Kind::ClusterVersion(r) => Ok(versions::cluster_version(work, r)),
         Kind::AgreedLevel(r) => Ok(versions::level(work, r)),
         Kind::Authenticate(r) => users::authenticate(work, r),
@@ -99,11 +100,11 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
     }
 }
 
-fn zookeeper(work: &mut Work<'_>, r: &entry::ZkCommand, terms: Terms) -> Result<Reply, Error> {
+fn zookeeper(work: &mut Work<'_>, r: &entry::ZkCommand, terms: EntryTerms) -> Result<Reply, Error> {
     if !work.begin_op() {
         return Ok(Reply::Done);
     }
-    let context = znode::Context { index: work.index(), in_own_term: !terms.are_two(), no_space: work.no_space };
+    let context = znode::Context { index: work.index(), in_own_term: !terms.differ(), no_space: work.no_space };
     let mut changes = Box::default();
     let reply = znode::apply(work, r, context, &mut changes)?;
     work.znodes = Some(changes);
@@ -116,7 +117,7 @@ fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
     let mut alarms = Vec::new();
     if work.begin_op() {
         let alarm = Alarm { kind: alarm::Kind(r.r#type), member: MemberId(r.member) };
-        let listed = if !r.raised {
+        let is_affected = if !r.raised {
             alarm::lower(work.batch(), alarm)
         } else if alarm.kind == alarm::Kind::NONE {
             false
@@ -125,7 +126,7 @@ fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
         } else {
             return Err(Error::RequestTooManyRequests);
         };
-        if listed {
+        if is_affected {
             alarms.push(pb::AlarmMember { member_id: r.member, alarm: r.r#type });
         }
     }
@@ -160,7 +161,7 @@ pub(super) fn check_prefix_quotas<'r>(
 fn put_numbered(work: &mut Work<'_>, r: &entry::PutNumbered) -> Result<Reply, Error> {
     let given = r.put.as_ref().ok_or(Error::EmptyKey)?;
     let numbered = pb::PutRequest { key: numbered(&given.key, work.next_revision()), ..given.clone() };
-    if work.is_first() {
+    if work.is_first_attempt() {
         check_put(work.read(), &numbered)?;
         check_prefix_quotas(work, [&numbered])?;
         // A client wrote this key directly. A retry gets another key once the revision has advanced.
@@ -220,7 +221,7 @@ pub(super) fn delete_range(work: &mut Work<'_>, r: &pb::DeleteRangeRequest) -> p
     let (deleted, prev_kvs) = if work.begin_op() {
         work.delete(&KeyRange::parse(&r.key, &r.range_end), r.prev_kv)
     } else {
-        (work.was_deleted(), Vec::new())
+        (work.recorded_delete_count(), Vec::new())
     };
     work.end_op();
     let deleted = i64::try_from(deleted).expect("fewer keys than an i64 can count");
@@ -251,7 +252,7 @@ fn release_values(work: &mut Work<'_>) -> Reply {
     Reply::Done
 }
 
-fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: Terms) -> Result<Reply, Error> {
+fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: EntryTerms) -> Result<Reply, Error> {
     let id = LeaseId(r.id);
     if work.begin_op() {
         if id == LeaseId::NONE {
@@ -263,6 +264,7 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: Terms) -> Resu
         if lease::get(work.read(), id).is_some() {
             return Err(Error::LeaseExist);
         }
+
         // The proposer already raised the TTL to the minimum for its election timeout. A zero TTL would expire before
         // it was granted.
         let grant = lease::Grant { ttl_ms: r.ttl_ms.max(1_000), index: work.index() };
@@ -294,18 +296,19 @@ fn lease_revoke(work: &mut Work<'_>, r: &entry::LeaseRevoke) -> Result<Reply, Er
 /// Applies only in the term in which it was proposed: a new leader extends the leases, and may have reported that to a
 /// client. Applies only to the grants that expired: a lease may have been revoked and granted again with the same ID
 /// before this entry.
-fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: Terms) -> Reply {
-    if terms.are_two() && !mutants::is(StaleExpiry) {
+fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) -> Reply {
+    if terms.differ() && !mutants::is(StaleExpiry) {
         return Reply::Done;
     }
+
     let mut ended = Vec::new();
     if work.begin_op() {
         let ids: Vec<_> = r.leases.iter().map(|end| LeaseId(end.id)).collect();
         let stored = lease::get_each_stored(work.read(), &ids);
-        let position = |(end, lease): &(&entry::LeaseEnd, Option<lease::StoredLease>)| {
+        let is_same_grant = |(end, lease): &(&entry::LeaseEnd, Option<lease::StoredLease>)| {
             lease.is_some_and(|lease| lease.grant.index.0 == end.granted_index || mutants::is(ExpiryOfAnother))
         };
-        ended.extend(r.leases.iter().zip(stored).filter(position).map(|(end, _)| LeaseId(end.id)));
+        ended.extend(r.leases.iter().zip(stored).filter(is_same_grant).map(|(end, _)| LeaseId(end.id)));
         ended.sort_unstable();
         ended.dedup();
         end_leases(work, &ended);
@@ -316,7 +319,8 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: Terms) -> Re
 
 /// Deletes the leases' keys in lease and key order, then the leases. `ids` must be sorted.
 fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
-    let (mut rest, mut from) = (ids, Vec::new());
+    let mut rest = ids;
+    let mut from = Vec::new();
     loop {
         let held = lease::held(work.read(), rest, &from, REVOKE_STEP);
         let is_last = held.len() < REVOKE_STEP;
@@ -329,6 +333,7 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
             break;
         }
     }
+
     for &id in ids {
         lease::remove(work.batch(), id);
         work.leases.push(LeaseEffect::Revoked { id });
@@ -337,8 +342,8 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
 
 /// Checkpoints the remaining time of leases, or resets it to the full TTL. Ignored in another term, and for another
 /// grant with the same ID.
-fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: Terms) -> Reply {
-    if terms.proposed != terms.committed {
+fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: EntryTerms) -> Reply {
+    if terms.differ() {
         return Reply::Done;
     }
     if work.begin_op() {
@@ -349,9 +354,11 @@ fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: Term
             if lease.grant.index.0 != remaining.granted_index {
                 continue;
             }
+
             let remaining_ms = (remaining.left_ms > 0).then_some(remaining.left_ms.min(lease.grant.ttl_ms));
             lease::put_checkpoint(work.batch(), id, lease::StoredLease { remaining_ms, ..lease });
-            let (checkpointed, term) = (remaining_ms.is_some(), terms.committed);
+            let checkpointed = remaining_ms.is_some();
+            let term = terms.committed;
             work.leases.push(LeaseEffect::Checkpointed { id, checkpointed, term, number: remaining.number });
         }
     }

@@ -33,7 +33,9 @@ const ABSENT: VersionRef<'static> =
 /// Evaluates the compares of the transaction, and of those nested in the branches that it takes, all on the state before
 /// it. Returns one result for each transaction that is entered, in that order.
 pub(super) fn path(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> Vec<bool> {
-    let (mut path, mut lookups, mut failed) = (Vec::with_capacity(1), 0, None);
+    let mut path = Vec::with_capacity(1);
+    let mut lookups = 0;
+    let mut failed = None;
     follow(txn, &mut path, &mut |compare| {
         if compare.range_end.is_empty() && failed.is_none() && lookups < MAX_LOOKUPS {
             lookups += 1;
@@ -99,6 +101,7 @@ fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
 fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*const Compare> {
     let mut compares = Vec::new();
     collect(txn, &mut compares);
+
     // The keys at which the range of a compare starts (true) or ends.
     let mut edges = Vec::with_capacity(2 * compares.len());
     for (id, compare) in compares.iter().enumerate() {

@@ -41,7 +41,7 @@ pub fn commands(mut input: &[u8]) {
     assert_eq!(all.into_iter().map(|done| (done.reply, done.revision)).collect::<Vec<_>>(), steps);
     assert_eq!(hash(&at_once.published()), hash(&one_by_one.published()));
     let opened = State::open(one_by_one.engine.clone());
-    assert_eq!(opened.settled, one_by_one.settled);
+    assert_eq!(opened.last_applied, one_by_one.last_applied);
 }
 
 fn fresh(limits: Limits) -> State {

@@ -137,7 +137,8 @@ fn written(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(txn)) = &op.request {
-            let (then, otherwise) = (written(&txn.success)?, written(&txn.failure)?);
+            let then = written(&txn.success)?;
+            let otherwise = written(&txn.failure)?;
             if then.puts.iter().any(|key| all.puts.contains(key) || all.deletes.contains(key)) {
                 return Err(Error::DuplicateKey);
             }

@@ -268,7 +268,8 @@ impl Remembered {
         let mut rest = value.clone();
         let version = rest.try_get_u8().ok()?;
         let mut number = || decode_varint(&mut rest).ok();
-        let (index, revision) = (LogIndex(number()?), Revision(i64::try_from(number()?).ok()?));
+        let index = LogIndex(number()?);
+        let revision = Revision(i64::try_from(number()?).ok()?);
         let fingerprint = Fingerprint::decode(version, &mut rest)?;
         let result = match rest.try_get_u8().ok()? {
             OUTCOME => Ok(StoredResult::Complete(Outcome::decode(&mut rest)?)),

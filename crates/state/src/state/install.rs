@@ -13,7 +13,7 @@ use conclave_storage::{
     types::{LogIndex, Revision, Term},
 };
 
-use super::{apply::State, meta::Settled};
+use super::{apply::State, meta::LastApplied};
 use crate::{
     alarm::ActiveAlarms,
     auth,
@@ -37,21 +37,22 @@ impl Point {
     /// Decodes the applied-index record from `meta`. Returns `None` if it is invalid.
     #[must_use]
     pub fn of_value(value: &Bytes) -> Option<Self> {
-        let settled = Settled::decode(value)?;
+        let last_applied = LastApplied::decode(value)?;
         Some(Self {
-            index: settled.applied,
-            term: settled.term,
-            revision: settled.position.revision,
-            compacted: settled.position.compacted,
-            conf_state: settled.conf_state,
+            index: last_applied.index,
+            term: last_applied.term,
+            revision: last_applied.position.revision,
+            compacted: last_applied.position.compacted,
+            conf_state: last_applied.conf_state,
         })
     }
 
     /// Encodes the applied-index record, with an empty idempotency window.
     #[must_use]
     pub fn into_value(self) -> Bytes {
-        let Self { index: applied, term, revision, compacted, conf_state } = self;
-        Settled { applied, term, position: Position { revision, compacted }, conf_state, ..Settled::fresh() }.encode()
+        let Self { index, term, revision, compacted, conf_state } = self;
+        LastApplied { index, term, position: Position { revision, compacted }, conf_state, ..LastApplied::fresh() }
+            .encode()
     }
 
     /// Returns a view's position, or `None` unless it shows the state after a complete entry.
@@ -117,20 +118,27 @@ impl State {
     /// # Panics
     /// Panics if `next` is another state, or if `index` is already applied: the state never moves backwards.
     pub fn install(&mut self, next: NextState, index: LogIndex, term: Term) -> Arc<ReadView> {
-        assert!(index > self.settled.applied, "an installed snapshot is newer than the current state");
+        assert!(index > self.last_applied.index, "an installed snapshot is newer than the current state");
         let NextState { applied, store } = next;
         let value = applied.expect("the snapshot was verified as complete before installation");
-        let settled = Settled::decode(&value).expect("the snapshot was validated before installation");
-        assert_eq!((settled.applied, settled.term), (index, term), "the snapshot matches the installation in progress");
+        let last_applied = LastApplied::decode(&value).expect("the snapshot was validated before installation");
+        assert_eq!(
+            (last_applied.index, last_applied.term),
+            (index, term),
+            "the snapshot matches the installation in progress"
+        );
+
         self.engine.replace(store);
         self.resume_point = None;
         self.backfill = Backfill::default();
-        self.settled = settled;
+        self.last_applied = last_applied;
+
         let view = self.engine.view();
-        self.raised = ActiveAlarms::read(&view);
+        self.alarms = ActiveAlarms::read(&view);
         self.guarded = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
         self.prefixes = Arc::new(Prefixes::read(&view));
-        let (applied, position) = (self.settled.applied, self.settled.position);
+        let applied = self.last_applied.index;
+        let position = self.last_applied.position;
         self.published.store(Arc::new(ReadView { applied, position, guarded: self.guarded, view }));
         self.read_view()
     }

@@ -27,7 +27,7 @@ use crate::{
 pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     if work.begin_op() {
         // Reject the command outside a conf change entry, where Raft would not see it.
-        if !work.is_raft() {
+        if !work.is_conf_change() {
             return Err(Error::NotCapable);
         }
         let members = members::all(work.read());
@@ -119,7 +119,8 @@ fn promote(members: &Members, r: &entry::MemberPromote) -> Result<Change, Error>
 }
 
 fn replace(members: &Members, r: &entry::MemberReplace) -> Result<Change, Error> {
-    let (old, new) = (find(members, r.old)?, find(members, r.new)?);
+    let old = find(members, r.old)?;
+    let new = find(members, r.new)?;
     if new.read_replica {
         return Err(Error::ReadReplicaCannotVote);
     }
@@ -137,7 +138,8 @@ fn apply_change(work: &mut Work<'_>, members: &Members, kind: &Kind, change: Cha
     work.members_changed = true;
     match (kind, change) {
         (Kind::MemberAdd(r), _) => {
-            let (id, peer_urls) = (MemberId(r.id), r.peer_urls.clone());
+            let id = MemberId(r.id);
+            let peer_urls = r.peer_urls.clone();
             let member = Member {
                 learner: r.learner,
                 read_replica: r.learner && r.read_replica,

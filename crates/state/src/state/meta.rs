@@ -18,19 +18,19 @@ const VERSION: u8 = 1;
 /// A version 1 value has varints for the applied index, term, revision, compacted revision + 1 (0 if never compacted),
 /// and the oldest and next age in the idempotency window. The rest is Raft's ConfState.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Settled {
-    pub(super) applied: LogIndex,
+pub(super) struct LastApplied {
+    pub(super) index: LogIndex,
     pub(super) term: Term,
     pub(super) position: Position,
     pub(super) window: Window,
     pub(super) conf_state: Bytes,
 }
 
-impl Settled {
+impl LastApplied {
     /// Returns the position of an empty store.
     pub(super) fn fresh() -> Self {
         Self {
-            applied: LogIndex(0),
+            index: LogIndex(0),
             term: Term(0),
             position: Position { revision: Revision::FIRST, compacted: Revision::NEVER },
             window: Window::default(),
@@ -43,7 +43,7 @@ impl Settled {
         out.put_u8(VERSION);
         let Position { revision, compacted } = self.position;
         for number in [
-            self.applied.0,
+            self.index.0,
             self.term.0,
             unsigned(revision.0),
             unsigned(compacted.0 + 1),
@@ -59,11 +59,13 @@ impl Settled {
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
         let mut rest = after_version(value)?;
         let mut number = || decode_varint(&mut rest).ok();
-        let (applied, term) = (LogIndex(number()?), Term(number()?));
-        let (revision, compacted) = (i64::try_from(number()?).ok()?, i64::try_from(number()?).ok()?);
+        let index = LogIndex(number()?);
+        let term = Term(number()?);
+        let revision = i64::try_from(number()?).ok()?;
+        let compacted = i64::try_from(number()?).ok()?;
         let position = Position { revision: Revision(revision), compacted: Revision(compacted - 1) };
         let window = Window { oldest: number()?, next: number()? };
-        (window.oldest <= window.next).then_some(Self { applied, term, position, window, conf_state: rest })
+        (window.oldest <= window.next).then_some(Self { index, term, position, window, conf_state: rest })
     }
 }
 
@@ -100,8 +102,10 @@ impl ResumePoint {
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
         let mut rest = after_version(value)?;
         let mut number = || decode_varint(&mut rest).ok();
-        let (index, revision) = (LogIndex(number()?), Revision(i64::try_from(number()?).ok()?));
-        let (sub, op) = (Sub(u32::try_from(number()?).ok()?), number()?);
+        let index = LogIndex(number()?);
+        let revision = Revision(i64::try_from(number()?).ok()?);
+        let sub = Sub(u32::try_from(number()?).ok()?);
+        let op = number()?;
         let outcome = Outcome::decode(&mut rest)?;
         rest.is_empty().then_some(Self { index, revision, sub, op, outcome })
     }

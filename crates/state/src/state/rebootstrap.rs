@@ -11,7 +11,7 @@ use conclave_storage::{
     types::{LeaseId, Revision},
 };
 
-use super::{apply::State, meta::Settled};
+use super::{apply::State, meta::LastApplied};
 use crate::{
     alarm::ActiveAlarms,
     lease,
@@ -98,7 +98,7 @@ impl State {
     /// # Panics
     /// Panics if the state is incomplete or the revision is too large ([`BootstrapParams::position`]).
     pub fn rebootstrap(&mut self, params: &BootstrapParams) {
-        let whole = self.resume_point.is_none() && self.settled.applied.0 > 0;
+        let whole = self.resume_point.is_none() && self.last_applied.index.0 > 0;
         assert!(whole, "a new cluster starts from a fully applied state");
         let mut initial_members: Vec<_> = params.members.iter().map(Member::address).collect();
         initial_members.sort_unstable();
@@ -112,9 +112,9 @@ impl State {
         }
         self.renew_leases();
         self.end_zookeeper_sessions();
-        let position = params.position(self.settled.position).expect("checked by the caller");
+        let position = params.position(self.last_applied.position).expect("checked by the caller");
         let conf_state = Configuration::of_voters(&voters).encode();
-        let settled = Settled { position, conf_state, ..self.settled.clone() };
+        let last_applied = LastApplied { position, conf_state, ..self.last_applied.clone() };
 
         let view = self.engine.view();
         let agreed = AgreedVersions { level: version::cluster(&view).level, ..AgreedVersions::FIRST };
@@ -126,15 +126,15 @@ impl State {
         members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
         znode::mark_restored(&mut batch, params.bump);
-        mvcc::release_values(&mut batch, self.settled.position.compacted, position.compacted, BATCH_RECORDS);
-        batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
+        mvcc::release_values(&mut batch, self.last_applied.position.compacted, position.compacted, BATCH_RECORDS);
+        batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         self.engine.write(batch);
         self.engine.flush();
-        self.settled = settled;
+        self.last_applied = last_applied;
         let view = self.engine.view();
-        self.raised = ActiveAlarms::read(&view);
+        self.alarms = ActiveAlarms::read(&view);
         self.published.store(Arc::new(ReadView {
-            applied: self.settled.applied,
+            applied: self.last_applied.index,
             position,
             guarded: self.guarded,
             view,

@@ -30,14 +30,18 @@ use crate::{
 /// Returns whether all operations are ranges, so that a view can serve the transaction without the log. A nested
 /// transaction always counts as a write.
 #[must_use]
-pub fn is_read_only(r: &pb::TxnRequest) -> bool {
-    r.success.iter().chain(&r.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
+pub fn is_read_only(request: &pb::TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
 /// Returns whether all operations are serializable ranges, so that the leader is not needed.
 #[must_use]
-pub fn is_serializable(r: &pb::TxnRequest) -> bool {
-    r.success.iter().chain(&r.failure).all(|op| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable))
+pub fn is_serializable(request: &pb::TxnRequest) -> bool {
+    request
+        .success
+        .iter()
+        .chain(&request.failure)
+        .all(|op| matches!(&op.request, Some(Request::RequestRange(request)) if request.serializable))
 }
 
 /// Executes a transaction that [`is_read_only`]. The branch not taken causes no errors, even if it reads compacted
@@ -48,11 +52,11 @@ pub fn is_serializable(r: &pb::TxnRequest) -> bool {
 pub fn read_txn(
     published: &Published,
     view: &ReadView,
-    r: &pb::TxnRequest,
+    request: &pb::TxnRequest,
     max_bytes: usize,
 ) -> Result<pb::TxnResponse, Error> {
     let mut effort = Effort::UNLIMITED;
-    let response = TxnRead::start(view, r, max_bytes)?.step(published, view, r, &mut effort)?;
+    let response = TxnRead::start(view, request, max_bytes)?.step(published, view, request, &mut effort)?;
     Ok(response.expect("the effort is unlimited"))
 }
 
@@ -67,9 +71,9 @@ pub struct TxnRead {
 
 impl TxnRead {
     /// Evaluates the compares, and checks the ranges of the branch that they select.
-    pub fn start(view: &ReadView, r: &pb::TxnRequest, max_bytes: usize) -> Result<Self, Error> {
-        let path = compare::path(&view.view, view.position, r);
-        check(&view.view, view.position, r, &path)?;
+    pub fn start(view: &ReadView, request: &pb::TxnRequest, max_bytes: usize) -> Result<Self, Error> {
+        let path = compare::path(&view.view, view.position, request);
+        check(&view.view, view.position, request, &path)?;
         Ok(Self { succeeded: path[0], budget: ReplyBudget::new(max_bytes), responses: Vec::new(), paused: None })
     }
 
@@ -84,11 +88,11 @@ impl TxnRead {
         &mut self,
         published: &Published,
         view: &ReadView,
-        r: &pb::TxnRequest,
+        request: &pb::TxnRequest,
         effort: &mut Effort,
     ) -> Result<Option<pb::TxnResponse>, Error> {
         let header = header(view.position.revision);
-        while let Some(op) = branch(r, self.succeeded).get(self.responses.len()) {
+        while let Some(op) = branch(request, self.succeeded).get(self.responses.len()) {
             let (mut read, mut kvs) = match (self.paused.take(), &op.request) {
                 (Some(paused), _) => paused,
                 (None, Some(Request::RequestRange(range))) => (RangeRead::new(query(range)?), Vec::new()),
@@ -122,16 +126,17 @@ pub(super) enum Quotas {
     Ignored,
 }
 
-pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest, quotas: Quotas) -> Result<pb::TxnResponse, Error> {
-    if work.is_first() {
-        work.outcome.path = compare::path(work.read(), work.at(), r);
-        let puts = check(work.read(), work.at(), r, &work.outcome.path)?;
+pub(super) fn apply(work: &mut Work<'_>, request: &pb::TxnRequest, quotas: Quotas) -> Result<pb::TxnResponse, Error> {
+    if work.is_first_attempt() {
+        work.outcome.path = compare::path(work.read(), work.at(), request);
+        let puts = check(work.read(), work.at(), request, &work.outcome.path)?;
         if quotas == Quotas::Enforced {
             command::check_prefix_quotas(work, puts)?;
         }
     }
+
     let path = work.outcome.path.clone();
-    let mut reply = run(work, r, &mut path.iter());
+    let mut reply = run(work, request, &mut path.iter());
     reply.header = header(work.at().revision);
     Ok(reply)
 }
@@ -143,12 +148,12 @@ fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> 
         .iter()
         .map(|op| {
             let response = match &op.request {
-                Some(Request::RequestRange(r)) => Some(Response::ResponseRange(range(work, r))),
-                Some(Request::RequestPut(r)) => Some(Response::ResponsePut(command::put(work, r))),
-                Some(Request::RequestDeleteRange(r)) => {
-                    Some(Response::ResponseDeleteRange(command::delete_range(work, r)))
+                Some(Request::RequestRange(request)) => Some(Response::ResponseRange(range(work, request))),
+                Some(Request::RequestPut(request)) => Some(Response::ResponsePut(command::put(work, request))),
+                Some(Request::RequestDeleteRange(request)) => {
+                    Some(Response::ResponseDeleteRange(command::delete_range(work, request)))
                 }
-                Some(Request::RequestTxn(r)) => Some(Response::ResponseTxn(run(work, r, path))),
+                Some(Request::RequestTxn(request)) => Some(Response::ResponseTxn(run(work, request, path))),
                 None => None,
             };
             pb::ResponseOp { response }
@@ -157,8 +162,8 @@ fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> 
     pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses }
 }
 
-fn range(work: &mut Work<'_>, r: &pb::RangeRequest) -> pb::RangeResponse {
-    let reply = if work.begin_op() { work.range(r) } else { None };
+fn range(work: &mut Work<'_>, request: &pb::RangeRequest) -> pb::RangeResponse {
+    let reply = if work.begin_op() { work.range(request) } else { None };
     work.end_op();
     reply.unwrap_or_else(|| pb::RangeResponse { header: header(work.at().revision), ..Default::default() })
 }
@@ -170,13 +175,13 @@ fn check<'a>(
     txn: &'a pb::TxnRequest,
     path: &'a [bool],
 ) -> Result<Vec<&'a pb::PutRequest>, Error> {
-    let (deletes, puts) = (Vec::new(), Vec::new());
-    let mut check = Check { read, at, path: path.iter(), deletes, deleted: Spans::default(), puts };
-    check.ops(txn)?;
-    Ok(check.puts)
+    let mut validation =
+        Validation { read, at, path: path.iter(), deletes: Vec::new(), deleted: Spans::default(), puts: Vec::new() };
+    validation.ops(txn)?;
+    Ok(validation.puts)
 }
 
-struct Check<'a, R> {
+struct Validation<'a, R> {
     read: &'a R,
     at: Position,
     path: Iter<'a, bool>,
@@ -186,15 +191,15 @@ struct Check<'a, R> {
     puts: Vec<&'a pb::PutRequest>,
 }
 
-impl<'a, R: Read> Check<'a, R> {
+impl<'a, R: Read> Validation<'a, R> {
     fn ops(&mut self, txn: &'a pb::TxnRequest) -> Result<(), Error> {
-        let held = *self.path.next().expect("each nested transaction has a response");
-        for op in branch(txn, held) {
+        let succeeded = *self.path.next().expect("each nested transaction has a response");
+        for op in branch(txn, succeeded) {
             match &op.request {
-                Some(Request::RequestRange(r)) => self.range(r)?,
-                Some(Request::RequestPut(r)) => self.put(r)?,
-                Some(Request::RequestDeleteRange(r)) => self.deletes.push(r),
-                Some(Request::RequestTxn(r)) => self.ops(r)?,
+                Some(Request::RequestRange(request)) => self.range(request)?,
+                Some(Request::RequestPut(request)) => self.put(request)?,
+                Some(Request::RequestDeleteRange(request)) => self.deletes.push(request),
+                Some(Request::RequestTxn(request)) => self.ops(request)?,
                 None => {}
             }
         }
@@ -203,28 +208,28 @@ impl<'a, R: Read> Check<'a, R> {
 
     /// Unlike in a standalone Range, etcd compares a negative revision with the compacted revision before treating it
     /// as the current one.
-    fn range(&self, r: &pb::RangeRequest) -> Result<(), Error> {
-        query(r)?;
-        if r.revision == 0 {
+    fn range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
+        query(request)?;
+        if request.revision == 0 {
             Ok(())
-        } else if r.revision > self.at.revision.0 {
+        } else if request.revision > self.at.revision.0 {
             Err(Error::FutureRev)
-        } else if r.revision < self.at.compacted.0 && !mutants::is(Mutant::CompactedIsRead) {
+        } else if request.revision < self.at.compacted.0 && !mutants::is(Mutant::CompactedIsRead) {
             Err(Error::Compacted)
         } else {
             Ok(())
         }
     }
 
-    fn put(&mut self, r: &'a pb::PutRequest) -> Result<(), Error> {
-        command::check_put(self.read, r)?;
-        self.puts.push(r);
-        if r.ignore_value || r.ignore_lease {
+    fn put(&mut self, request: &'a pb::PutRequest) -> Result<(), Error> {
+        command::check_put(self.read, request)?;
+        self.puts.push(request);
+        if request.ignore_value || request.ignore_lease {
             // An earlier delete in this txn may remove the key. etcd misses this and crashes on every member.
             for delete in self.deletes.drain(..) {
                 self.deleted.insert_open_range(&delete.key, &delete.range_end);
             }
-            if self.deleted.contains(&r.key) {
+            if self.deleted.contains(&request.key) {
                 return Err(Error::KeyNotFound);
             }
         }

@@ -36,7 +36,8 @@ pub(super) fn authenticate(work: &mut Work<'_>, r: &Authenticate) -> Result<Repl
     auth::may_authenticate(work.read(), &r.user, r.auth_revision)?;
     // A hash of any other length could never match a token.
     let hash = TokenHash::try_from(&r.token_hash[..]).map_err(|_| Error::AuthFailed)?;
-    let (revision, index) = (auth::status(work.read()).revision, work.index());
+    let revision = auth::status(work.read()).revision;
+    let index = work.index();
     work.issued = Some(Issued { hash, user: r.user.clone(), revision, index });
     Ok(Reply::Authenticated(index))
 }

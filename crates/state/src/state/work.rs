@@ -12,7 +12,7 @@ use conclave_wire::{etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::{
     Effects, Events, LeaseEffect, Reconfigured,
-    meta::{Outcome, ResumePoint, Settled},
+    meta::{LastApplied, Outcome, ResumePoint},
     reply::ReplyBudget,
     spans::Spans,
 };
@@ -106,14 +106,14 @@ impl Writer {
     }
 
     /// Writes the batch with the state's position, and starts a new batch.
-    pub(super) fn write(&mut self, settled: &Settled) {
+    pub(super) fn write(&mut self, last_applied: &LastApplied) {
         #[cfg(test)]
         self.die_on_request();
         self.digest = self.digest();
         if mutants::is(Mutant::AppliedOutsideBatch) {
             self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
         }
-        self.batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
+        self.batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         let full = std::mem::replace(&mut self.batch, Batch::new(self.view.clone()));
         self.engine.write(full);
         self.view = self.engine.view();
@@ -137,28 +137,32 @@ impl Writer {
 /// An entry being applied.
 ///
 /// An entry is a list of operations: a transaction's in execution order, or a single one for other commands. Operations
-/// before `from` are already done, either before a crash or, for a retry, by the original request. They write nothing,
+/// before `first_due_op` are already done, either before a crash or, for a retry, by the original request. They write nothing,
 /// and their responses carry no key-values.
 pub(super) struct Work<'w> {
     writer: &'w mut Writer,
     /// The position after the previous entry, which partial batches store.
-    settled: &'w Settled,
+    last_applied: &'w LastApplied,
     index: LogIndex,
     /// The revision that the first change makes.
     revision: Revision,
+    /// The next sub-revision, which is also the number of changes so far.
     sub: Sub,
+    /// The index of the current operation.
     op: u64,
-    from: u64,
-    deletes: usize,
+    first_due_op: u64,
+    /// The index of the next delete operation in `outcome.deleted`.
+    next_delete: usize,
     /// Ranges that this entry has emptied. Later deletes skip them instead of stepping over their tombstones again.
     emptied: Spans,
-    in_chunks: bool,
+    /// Whether the store has a part of this entry, and a resume point.
+    is_partly_written: bool,
     pub(super) outcome: Outcome,
     events: RevisionChanges,
     pub(super) leases: Vec<LeaseEffect>,
     pub(super) compacted: Option<Revision>,
     /// Whether this is a Raft conf change entry.
-    of_raft: bool,
+    is_conf_change: bool,
     pub(super) members_changed: bool,
     pub(super) storage_quota_changed: bool,
     pub(super) issued: Option<Issued>,
@@ -171,24 +175,24 @@ pub(super) struct Work<'w> {
 
 impl<'w> Work<'w> {
     /// An entry that is applied for the first time.
-    pub(super) fn begin(writer: &'w mut Writer, settled: &'w Settled, index: LogIndex) -> Self {
+    pub(super) fn begin(writer: &'w mut Writer, last_applied: &'w LastApplied, index: LogIndex) -> Self {
         let events = RevisionChanges::when_watched(writer.watched && writer.event_bytes < MAX_CALL_EVENT_BYTES);
         Self {
             writer,
-            settled,
+            last_applied,
             index,
-            revision: settled.position.revision.next(),
+            revision: last_applied.position.revision.next(),
             sub: Sub(0),
             op: 0,
-            from: 0,
-            deletes: 0,
+            first_due_op: 0,
+            next_delete: 0,
             emptied: Spans::default(),
-            in_chunks: false,
+            is_partly_written: false,
             outcome: Outcome::default(),
             events,
             leases: Vec::new(),
             compacted: None,
-            of_raft: false,
+            is_conf_change: false,
             members_changed: false,
             storage_quota_changed: false,
             issued: None,
@@ -200,46 +204,46 @@ impl<'w> Work<'w> {
     }
 
     /// Resumes an entry that a crash left partially written.
-    pub(super) fn resume(writer: &'w mut Writer, settled: &'w Settled, resume_point: ResumePoint) -> Self {
+    pub(super) fn resume(writer: &'w mut Writer, last_applied: &'w LastApplied, resume_point: ResumePoint) -> Self {
         assert_eq!(
             resume_point.revision,
-            settled.position.revision.next(),
+            last_applied.position.revision.next(),
             "an entry applied in chunks creates the next revision"
         );
         // Events from before the crash are no longer in memory.
         let events = RevisionChanges::when_watched(writer.watched && resume_point.sub.0 == 0);
         Self {
             sub: resume_point.sub,
-            from: resume_point.op,
-            in_chunks: true,
+            first_due_op: resume_point.op,
+            is_partly_written: true,
             outcome: resume_point.outcome,
             events,
-            ..Self::begin(writer, settled, resume_point.index)
+            ..Self::begin(writer, last_applied, resume_point.index)
         }
     }
 
     /// Rebuilds the response of a request already applied at `revision`, without executing it.
     pub(super) fn rebuild_response(
         writer: &'w mut Writer,
-        settled: &'w Settled,
+        last_applied: &'w LastApplied,
         index: LogIndex,
         revision: Revision,
         outcome: Outcome,
     ) -> Self {
-        Self { revision, sub: Sub(1), from: u64::MAX, outcome, ..Self::begin(writer, settled, index) }
+        Self { revision, sub: Sub(1), first_due_op: u64::MAX, outcome, ..Self::begin(writer, last_applied, index) }
     }
 
-    pub(super) fn of_raft(self, of_raft: bool) -> Self {
-        Self { of_raft, ..self }
+    pub(super) fn with_conf_change(self, is_conf_change: bool) -> Self {
+        Self { is_conf_change, ..self }
     }
 
-    pub(super) fn is_raft(&self) -> bool {
-        self.of_raft
+    pub(super) fn is_conf_change(&self) -> bool {
+        self.is_conf_change
     }
 
     /// Returns Raft's membership as of the previous entry.
     pub(super) fn conf_state(&self) -> &[u8] {
-        &self.settled.conf_state
+        &self.last_applied.conf_state
     }
 
     pub(super) fn index(&self) -> LogIndex {
@@ -265,18 +269,18 @@ impl<'w> Work<'w> {
 
     /// Returns the position that the next operation sees, including earlier operations' changes.
     pub(super) fn at(&self) -> Position {
-        let revision = if self.sub.0 > 0 { self.revision } else { self.settled.position.revision };
-        Position { revision, ..self.settled.position }
+        let revision = if self.sub.0 > 0 { self.revision } else { self.last_applied.position.revision };
+        Position { revision, ..self.last_applied.position }
     }
 
     /// Returns whether no part of this entry was applied before.
-    pub(super) fn is_first(&self) -> bool {
-        self.from == 0 && !self.in_chunks
+    pub(super) fn is_first_attempt(&self) -> bool {
+        self.first_due_op == 0 && !self.is_partly_written
     }
 
     /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
     pub(super) fn begin_op(&mut self) -> bool {
-        let due = self.op >= self.from;
+        let due = self.op >= self.first_due_op;
         if due && self.op > 0 {
             self.write_if_full();
         }
@@ -289,7 +293,7 @@ impl<'w> Work<'w> {
 
     /// Whether a key-value goes into the response; charges it if so.
     pub(super) fn reply_admits(&mut self, kv: &KeyValue) -> bool {
-        self.writer.reply.as_mut().is_some_and(|budget| budget.charge(size(kv)))
+        self.writer.reply.as_mut().is_some_and(|budget| budget.charge(kv_bytes(kv)))
     }
 
     /// Reads a range for the response. None: no client waits for it, or it is over its budget.
@@ -302,7 +306,7 @@ impl<'w> Work<'w> {
     /// Deletes the next large values that only history below `compacted` refers to.
     pub(super) fn release_values(&mut self, compacted: Revision) {
         let max = self.writer.limits.released_values;
-        mvcc::release_values(&mut self.writer.batch, self.settled.position.compacted, compacted, max);
+        mvcc::release_values(&mut self.writer.batch, self.last_applied.position.compacted, compacted, max);
     }
 
     /// Continues the revision. Replaced large values are read only for watchers, prefix quotas and `prev_kv`.
@@ -324,21 +328,25 @@ impl<'w> Work<'w> {
     pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId, prev_kv: bool) -> Option<KeyValue> {
         self.written.puts += 1;
         self.written.put_bytes += (key.len() + value.len()) as u64;
+
         let mut changes = self.changes(prev_kv);
         let before = changes.put(key, value, lease);
-        let (count, events) = (changes.count(), changes.take());
+        let count = changes.count();
+        let events = changes.take();
         self.record(count, events);
+
         self.emptied.remove(key);
         self.writer.prefixes.changed(
             &mut self.writer.batch,
             key,
-            before.as_ref().map(size),
+            before.as_ref().map(kv_bytes),
             Some(key.len() + value.len()),
         );
-        let old = before.as_ref().map_or(LeaseId::NONE, |before| LeaseId(before.lease));
-        if old != lease {
-            if old != LeaseId::NONE {
-                lease::detach(&mut self.writer.batch, old, key);
+
+        let old_lease = before.as_ref().map_or(LeaseId::NONE, |before| LeaseId(before.lease));
+        if old_lease != lease {
+            if old_lease != LeaseId::NONE {
+                lease::detach(&mut self.writer.batch, old_lease, key);
             }
             if lease != LeaseId::NONE {
                 lease::attach(&mut self.writer.batch, lease, key);
@@ -351,7 +359,8 @@ impl<'w> Work<'w> {
     /// `prev_kv` the deleted key-values that the response has a budget for.
     pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> (u64, Vec<KeyValue>) {
         let mut prev_kvs = Vec::new();
-        self.count_delete();
+        self.begin_delete_count();
+
         let mut step = self.delete_step(range, prev_kv);
         loop {
             let count = self.outcome.deleted.last_mut().expect("this delete is counted");
@@ -368,18 +377,20 @@ impl<'w> Work<'w> {
     }
 
     /// Returns the recorded count of the next delete, which was already executed.
-    pub(super) fn was_deleted(&mut self) -> u64 {
-        let deleted = self.outcome.deleted.get(self.deletes).copied().expect("each delete that was done was counted");
-        self.deletes += 1;
+    pub(super) fn recorded_delete_count(&mut self) -> u64 {
+        let deleted =
+            self.outcome.deleted.get(self.next_delete).copied().expect("each delete that was done was counted");
+        self.next_delete += 1;
         deleted
     }
 
-    fn count_delete(&mut self) {
-        if self.deletes == self.outcome.deleted.len() {
+    /// Adds a count for the current delete, unless it has one from before a crash.
+    fn begin_delete_count(&mut self) {
+        if self.next_delete == self.outcome.deleted.len() {
             self.outcome.deleted.push(0);
         }
-        self.deletes += 1;
-        assert_eq!(self.deletes, self.outcome.deleted.len(), "only the last delete can be half done");
+        self.next_delete += 1;
+        assert_eq!(self.next_delete, self.outcome.deleted.len(), "only the last delete can be half done");
     }
 
     /// Deletes one step's worth of keys from the range and detaches them from their leases.
@@ -387,8 +398,10 @@ impl<'w> Work<'w> {
         let emptied = std::mem::take(&mut self.emptied);
         let mut changes = self.changes(prev_kv);
         let step = changes.delete_parts(range, emptied.gaps(range));
-        let (count, events) = (changes.count(), changes.take());
+        let count = changes.count();
+        let events = changes.take();
         self.emptied = emptied;
+
         self.written.deletes += count.0 - self.sub.0;
         self.record(count, events);
         self.detach(&step.kvs);
@@ -396,16 +409,18 @@ impl<'w> Work<'w> {
     }
 
     /// Deletes leased keys, which must all exist.
-    pub(super) fn delete_leased(&mut self, held: &[(LeaseId, Bytes)]) {
-        let keys: Vec<_> = held.iter().map(|(_, key)| key).collect();
-        let mut rest = held;
+    pub(super) fn delete_leased(&mut self, leased: &[(LeaseId, Bytes)]) {
+        let keys: Vec<_> = leased.iter().map(|(_, key)| key).collect();
+        let mut rest = leased;
         while !rest.is_empty() {
             let mut changes = self.changes(false);
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
-            let (count, events) = (changes.count(), changes.take());
+            let count = changes.count();
+            let events = changes.take();
             self.written.deletes += count.0 - self.sub.0;
             self.record(count, events);
             self.detach(&kvs);
+
             for ((id, _), kv) in rest.iter().zip(&kvs) {
                 assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");
             }
@@ -417,7 +432,7 @@ impl<'w> Work<'w> {
     /// Removes deleted keys from their leases and quotas.
     fn detach(&mut self, deleted: &[KeyValue]) {
         for kv in deleted {
-            self.writer.prefixes.changed(&mut self.writer.batch, &kv.key, Some(size(kv)), None);
+            self.writer.prefixes.changed(&mut self.writer.batch, &kv.key, Some(kv_bytes(kv)), None);
         }
         for kv in deleted.iter().filter(|kv| kv.lease != 0) {
             lease::detach(&mut self.writer.batch, LeaseId(kv.lease), &kv.key);
@@ -432,27 +447,30 @@ impl<'w> Work<'w> {
         if !self.writer.is_full() {
             return;
         }
+
         let resume_point = ResumePoint {
             index: self.index,
-            revision: self.settled.position.revision.next(),
+            revision: self.last_applied.position.revision.next(),
             sub: self.sub,
             op: self.op,
             outcome: self.outcome.clone(),
         };
         self.writer.batch.put(&Key::Meta(MetaKey::Resume), resume_point.encode());
-        self.writer.write(self.settled);
-        self.in_chunks = true;
+        self.writer.write(self.last_applied);
+        self.is_partly_written = true;
     }
 
     /// Completes the entry and returns its effects and the new position.
-    pub(super) fn finish(self) -> Done {
-        if self.in_chunks {
+    pub(super) fn finish(self) -> FinishedEntry {
+        if self.is_partly_written {
             self.writer.batch.delete(&Key::Meta(MetaKey::Resume));
         }
         if let RevisionChanges::Held { bytes, .. } = self.events {
             self.writer.event_bytes += bytes;
         }
-        let position = Position { compacted: self.compacted.unwrap_or(self.settled.position.compacted), ..self.at() };
+
+        let position =
+            Position { compacted: self.compacted.unwrap_or(self.last_applied.position.compacted), ..self.at() };
         let effects = Effects {
             events: if self.sub.0 > 0 { self.events.into() } else { Events::None },
             leases: self.leases,
@@ -464,13 +482,13 @@ impl<'w> Work<'w> {
             reconfigured: self.reconfigured,
             znodes: self.znodes,
         };
-        Done { position, effects, outcome: self.outcome }
+        FinishedEntry { position, effects, outcome: self.outcome }
     }
 
     /// Whether anything was changed.
     pub(super) fn has_changed(&self) -> bool {
         self.sub.0 > 0
-            || self.in_chunks
+            || self.is_partly_written
             || self.compacted.is_some()
             || !self.leases.is_empty()
             || self.members_changed
@@ -489,7 +507,7 @@ impl znode::ChunkedWriter for Work<'_> {
     }
 }
 
-pub(super) struct Done {
+pub(super) struct FinishedEntry {
     pub(super) position: Position,
     pub(super) effects: Effects,
     pub(super) outcome: Outcome,
@@ -508,7 +526,7 @@ impl RevisionChanges {
 
     fn add(&mut self, more: Vec<Change>, max_bytes: usize) {
         let Self::Held { changes, bytes } = self else { return };
-        *bytes += more.iter().map(held).sum::<usize>();
+        *bytes += more.iter().map(change_bytes).sum::<usize>();
         if *bytes > max_bytes {
             *self = Self::TooMany;
         } else if changes.is_empty() {
@@ -529,12 +547,12 @@ impl From<RevisionChanges> for Events {
     }
 }
 
-fn size(kv: &KeyValue) -> usize {
+fn kv_bytes(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len()
 }
 
 /// Returns a change's approximate size in memory.
-fn held(change: &Change) -> usize {
-    let of = |kv: &KeyValue| size_of::<KeyValue>() + size(kv);
-    of(&change.kv) + change.prev.as_ref().map_or(0, of)
+fn change_bytes(change: &Change) -> usize {
+    let held_bytes = |kv: &KeyValue| size_of::<KeyValue>() + kv_bytes(kv);
+    held_bytes(&change.kv) + change.prev.as_ref().map_or(0, held_bytes)
 }

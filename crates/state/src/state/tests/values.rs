@@ -10,16 +10,16 @@ use conclave_wire::{
     etcdserverpb::PutRequest,
 };
 
-use super::super::meta::{Outcome, ResumePoint, Settled};
+use super::super::meta::{LastApplied, Outcome, ResumePoint};
 use crate::{
     error::Error,
     mvcc::Position,
     state::idempotency::{Fingerprint, Remembered, StoredResult, Window, checksum, lookup},
 };
 
-fn settled() -> Settled {
-    Settled {
-        applied: LogIndex(300),
+fn last_applied() -> LastApplied {
+    LastApplied {
+        index: LogIndex(300),
         term: Term(2),
         position: Position { revision: Revision(7), compacted: Revision(4) },
         window: Window { oldest: 1, next: 3 },
@@ -29,16 +29,16 @@ fn settled() -> Settled {
 
 #[test]
 fn applied_state_encoding_is_stable() {
-    let bytes = settled().encode();
+    let bytes = last_applied().encode();
     assert_eq!(&bytes[..], b"\x01\xac\x02\x02\x07\x05\x01\x03conf");
-    assert_eq!(Settled::decode(&bytes), Some(settled()));
-    let fresh = Settled::fresh();
+    assert_eq!(LastApplied::decode(&bytes), Some(last_applied()));
+    let fresh = LastApplied::fresh();
     assert_eq!(&fresh.encode()[..], b"\x01\x00\x00\x01\x00\x00\x00");
-    assert_eq!(Settled::decode(&fresh.encode()), Some(fresh));
+    assert_eq!(LastApplied::decode(&fresh.encode()), Some(fresh));
     for corruption in
         [b"".as_slice(), b"\x02\x00\x00\x01\x00\x00\x00", b"\x01\xac\x02\x02", b"\x01\x00\x00\x01\x00\x05\x03"]
     {
-        assert_eq!(Settled::decode(&Bytes::copy_from_slice(corruption)), None, "{corruption:?}");
+        assert_eq!(LastApplied::decode(&Bytes::copy_from_slice(corruption)), None, "{corruption:?}");
     }
 }
 
