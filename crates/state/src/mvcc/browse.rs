@@ -47,7 +47,8 @@ pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyIn
         }
         let mut cursor = read.scan(Family::Cur, &from, to.as_deref());
         while cursor.valid() {
-            let (key, Stored { create, modified, lease, value, .. }) = (cursor.key(), Stored::decode(cursor.value()));
+            let key = cursor.key();
+            let Stored { create, modified, lease, value, .. } = Stored::decode(cursor.value());
             match visit(KeyInfo { key, create, modified, lease, value_bytes: value.len() }) {
                 Browse::Next => cursor.next(),
                 Browse::Stop => return,

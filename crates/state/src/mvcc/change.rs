@@ -121,8 +121,8 @@ impl<'b> Changes<'b> {
 
     /// Puts a key and returns its previous version.
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
-        let holder = self.batch.get(&Key::Cur(key));
-        let before = holder.as_ref().map(|bytes| Stored::decode(bytes));
+        let encoded = self.batch.get(&Key::Cur(key));
+        let before = encoded.as_ref().map(|bytes| Stored::decode(bytes));
         let is_large = value.len() >= LARGE_VALUE_BYTES
             && (self.separating || before.is_some_and(|before| before.value.is_large()));
         let reference = is_large.then(|| large::store(self.batch, (self.revision, self.next), value));
@@ -139,8 +139,8 @@ impl<'b> Changes<'b> {
         self.batch.put(&Key::Cur(key), stored.encode());
         heads::update(self.batch, key, before, Some(stored));
 
-        let prev = match (before, &holder) {
-            (Some(before), Some(holder)) => Some(self.previous(key.clone(), &before, holder)),
+        let prev = match (before, &encoded) {
+            (Some(before), Some(encoded)) => Some(self.previous(key.clone(), &before, encoded)),
             _ => {
                 count::created(self.batch, key);
                 None
@@ -155,7 +155,7 @@ impl<'b> Changes<'b> {
                 value: value.clone(),
                 lease: lease.0,
             };
-            self.record(Kind::Put, sub, kv, prev.as_ref());
+            self.collect(Kind::Put, sub, kv, prev.as_ref());
         }
         prev
     }
@@ -167,7 +167,7 @@ impl<'b> Changes<'b> {
 
     /// As [`Changes::delete`], but scans only `parts`: ascending subranges that hold all existing keys of the range.
     pub fn delete_parts(&mut self, range: &KeyRange, parts: impl Iterator<Item = KeyRange>) -> Deleted {
-        let (victims, rest) = match range.span() {
+        let (to_delete, rest) = match range.span() {
             Span::Empty => return Deleted::default(),
             Span::One(key) => {
                 let found = self.batch.get(&Key::Cur(key)).map(|bytes| (Bytes::copy_from_slice(key), bytes));
@@ -175,7 +175,8 @@ impl<'b> Changes<'b> {
             }
             Span::List { .. } => self.next_chunk(range, parts),
         };
-        let kvs: Vec<KeyValue> = victims.into_iter().map(|(key, bytes)| self.delete_one(key, &bytes)).collect();
+
+        let kvs: Vec<KeyValue> = to_delete.into_iter().map(|(key, bytes)| self.delete_one(key, &bytes)).collect();
         count::deleted(self.batch, &kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>());
         Deleted { kvs, rest }
     }
@@ -184,20 +185,22 @@ impl<'b> Changes<'b> {
     ///
     /// They are batched because finding a key's count bucket costs as much as deleting the key.
     pub fn delete_each(&mut self, keys: &[&Bytes]) -> Vec<KeyValue> {
-        let held = self.batch.get_each(&keys.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>(), DELETE_BYTES);
-        let (mut kvs, mut bytes) = (Vec::with_capacity(held.len()), 0);
-        for (key, holder) in keys.iter().zip(held) {
-            let holder = holder.expect("a key that is to be deleted exists");
-            bytes += delete_cost(key, &holder);
-            kvs.push(self.delete_one(Bytes::clone(key), &holder));
+        let records = self.batch.get_each(&keys.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>(), DELETE_BYTES);
+        let mut kvs = Vec::with_capacity(records.len());
+        let mut bytes = 0;
+        for (key, encoded) in keys.iter().zip(records) {
+            let encoded = encoded.expect("a key that is to be deleted exists");
+            bytes += delete_cost(key, &encoded);
+            kvs.push(self.delete_one(Bytes::clone(key), &encoded));
             // This stops no later than the read did, so chunks are the same on all members.
             if bytes >= DELETE_BYTES {
                 break;
             }
         }
-        let mut gone: Vec<_> = kvs.iter().map(|kv| &kv.key[..]).collect();
-        gone.sort_unstable();
-        count::deleted(self.batch, &gone);
+
+        let mut deleted_keys: Vec<_> = kvs.iter().map(|kv| &kv.key[..]).collect();
+        deleted_keys.sort_unstable();
+        count::deleted(self.batch, &deleted_keys);
         kvs
     }
 
@@ -207,43 +210,43 @@ impl<'b> Changes<'b> {
         range: &KeyRange,
         parts: impl Iterator<Item = KeyRange>,
     ) -> (Vec<(Bytes, Bytes)>, Option<KeyRange>) {
-        let mut victims = Vec::new();
+        let mut to_delete = Vec::new();
         let mut bytes = 0;
         for part in parts {
             let Span::List { from, to } = part.span() else { continue };
             let mut current = self.batch.scan(Family::Cur, from, to);
             while current.valid() {
                 if bytes >= DELETE_BYTES {
-                    return (victims, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
+                    return (to_delete, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
                 }
                 bytes += delete_cost(current.key(), current.value());
-                victims.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
+                to_delete.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
                 current.next();
             }
         }
-        (victims, None)
+        (to_delete, None)
     }
 
-    fn delete_one(&mut self, key: Bytes, holder: &Bytes) -> KeyValue {
-        let before = Stored::decode(holder);
+    fn delete_one(&mut self, key: Bytes, encoded: &Bytes) -> KeyValue {
+        let before = Stored::decode(encoded);
         let sub = self.log(Record { key: &key, new: None, before: Some(before) });
         self.batch.delete(&Key::Cur(&key));
         heads::update(self.batch, &key, Some(before), None);
         self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
 
-        let prev = self.previous(key, &before, holder);
+        let prev = self.previous(key, &before, encoded);
         if self.collecting {
             let kv = KeyValue { key: prev.key.clone(), mod_revision: self.revision.0, ..KeyValue::default() };
-            self.record(Kind::Delete, sub, kv, Some(&prev));
+            self.collect(Kind::Delete, sub, kv, Some(&prev));
         }
         prev
     }
 
-    fn previous(&self, key: Bytes, before: &Stored<'_>, holder: &Bytes) -> KeyValue {
+    fn previous(&self, key: Bytes, before: &Stored<'_>, encoded: &Bytes) -> KeyValue {
         if before.value.is_large() && !self.collecting && !self.returning_values {
             return before.with_value(key, Bytes::new());
         }
-        before.key_value(self.batch(), key, holder)
+        before.key_value(self.batch(), key, encoded)
     }
 
     /// Writes the change at the next sub-revision.
@@ -261,7 +264,7 @@ impl<'b> Changes<'b> {
     ///
     /// Watchers see the version from before the revision, even if the revision already changed the key. A key created
     /// in this revision has no previous version, even if the revision deleted it first.
-    fn record(&mut self, kind: Kind, sub: Sub, kv: KeyValue, just_before: Option<&KeyValue>) {
+    fn collect(&mut self, kind: Kind, sub: Sub, kv: KeyValue, just_before: Option<&KeyValue>) {
         let prev = match just_before {
             Some(_) if kv.create_revision == self.revision.0 => None,
             Some(before) if before.mod_revision == self.revision.0 => self.before_revision(&kv.key),
@@ -274,11 +277,11 @@ impl<'b> Changes<'b> {
     fn before_revision(&self, key: &Bytes) -> Option<KeyValue> {
         let mut found = None;
         let last = Revision(self.revision.0 - 1);
-        let all_there = past::walk_one(self.batch, key, last, &mut |_, stored| {
+        let walked = past::walk_one(self.batch, key, last, &mut |_, stored| {
             found = Some(stored.with_value(key.clone(), stored.value.to_bytes(self.batch())));
             ControlFlow::Continue(())
         });
-        all_there.expect("all changes of the current revision are present");
+        walked.expect("all changes of the current revision are present");
         found
     }
 }

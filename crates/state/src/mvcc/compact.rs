@@ -39,8 +39,9 @@ pub fn compact(at: Position, revision: Revision) -> Result<Position, Error> {
 /// resume. Idempotent.
 pub fn forget_replaced(batch: &mut Batch, compacted: Revision, first: Sub) -> Option<Sub> {
     let bound = |revision, sub| Key::Log { revision, sub }.encode();
-    let mut bare: Vec<(Sub, Bytes)> = Vec::new();
-    let (mut seen, mut bytes) = (0, 0);
+    let mut stripped: Vec<(Sub, Bytes)> = Vec::new();
+    let mut seen = 0;
+    let mut bytes = 0;
     let mut log = batch.scan(Family::Log, &bound(compacted, first), Some(&bound(compacted.next(), Sub(0))));
     let mut next = None;
     while log.valid() {
@@ -53,13 +54,14 @@ pub fn forget_replaced(batch: &mut Batch, compacted: Revision, first: Sub) -> Op
         if record.before.is_some() {
             let encoded = Record { before: None, ..record }.encode();
             bytes += encoded.len();
-            bare.push((sub, encoded));
+            stripped.push((sub, encoded));
         }
         seen += 1;
         log.next();
     }
     drop(log);
-    for (sub, encoded) in bare {
+
+    for (sub, encoded) in stripped {
         batch.put(&Key::Log { revision: compacted, sub }, encoded);
     }
     next

@@ -22,9 +22,9 @@ use super::{
 /// summing the 2,000 buckets of a million keys takes under 0.5 ms.
 const MAX_BUCKET_KEYS: u64 = 1000;
 /// Maximum size of a merged bucket. Below `MAX_BUCKET_KEYS`, so that it is not soon split again.
-const JOINED: u64 = 750;
+const MAX_MERGED_KEYS: u64 = 750;
 /// A bucket this small is merged or refilled, unless it is the last.
-const SMALL: u64 = 192;
+const SMALL_BUCKET_KEYS: u64 = 192;
 
 /// Prefix of a bucket's end bound, followed by a key and a zero byte.
 const AFTER_KEY: u8 = 0;
@@ -70,6 +70,8 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
         Span::One(key) => return u64::from(read.get(&Key::Cur(key)).is_some()),
         Span::List { from, to } => (from, to),
     };
+
+    // Only the buckets at the two ends of the range are walked.
     let mut buckets = read.scan(Family::Count, &end_after(from), None);
     let mut start = from.to_vec();
     // The bucket containing `from` is fully covered only if no key can sort below `from`.
@@ -81,8 +83,9 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
         if starts_inside && ends_inside {
             total += decode_count(buckets.value());
         } else {
-            total += walk(read, &start, if ends_inside { end } else { to });
+            total += count_by_walking(read, &start, if ends_inside { end } else { to });
         }
+
         let Some(end) = end.filter(|end| to.is_none_or(|to| *end < to)) else { break };
         start.clear();
         start.extend_from_slice(end);
@@ -92,7 +95,7 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
     total
 }
 
-fn walk(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
+fn count_by_walking(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
     let mut keys = CurrentKeys::new(read, from, to, false);
     let mut total = 0;
     while keys.entry().is_some() {
@@ -141,28 +144,32 @@ pub(super) fn created(batch: &mut Batch, key: &[u8]) {
     if bucket.keys <= MAX_BUCKET_KEYS {
         return put(batch, &bucket.end, bucket.keys);
     }
+
+    // Split: the new bucket takes the lower half.
     let left_keys = bucket.keys / 2;
     let start = left_of(batch, &bucket.end).and_then(|left| user_end(&left.end).map(<[u8]>::to_vec));
-    let last = key_number(batch, &start.unwrap_or_default(), left_keys);
+    let last = nth_key(batch, &start.unwrap_or_default(), left_keys);
     put(batch, &end_after(&last), left_keys);
     put(batch, &bucket.end, bucket.keys - left_keys);
 }
 
 /// Subtracts deleted keys, which must be ascending and already removed from `cur`.
 pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
-    let (mut rest, mut small) = (keys, Vec::new());
+    let mut rest = keys;
+    let mut small_buckets = Vec::new();
     while let Some(first) = rest.first() {
         let bucket = find(batch, first).expect("an existing key is counted in a bucket");
-        let here = rest.partition_point(|key| bucket.holds(key));
-        let keys = bucket.keys.checked_sub(here as u64).expect("a bucket counts all its keys");
+        let deleted_here = rest.partition_point(|key| bucket.holds(key));
+        let keys = bucket.keys.checked_sub(deleted_here as u64).expect("a bucket counts all its keys");
         put(batch, &bucket.end, keys);
-        if keys <= SMALL {
-            small.push(bucket.end);
+        if keys <= SMALL_BUCKET_KEYS {
+            small_buckets.push(bucket.end);
         }
-        rest = &rest[here..];
+        rest = &rest[deleted_here..];
     }
+
     // Only now do all buckets agree with `cur`.
-    small.iter().for_each(|end| refill(batch, end));
+    small_buckets.iter().for_each(|end| refill(batch, end));
 }
 
 /// Merges a small bucket into the next one, or balances the two. Leaves the last bucket unchanged.
@@ -173,17 +180,20 @@ fn refill(batch: &mut Batch, end: &[u8]) {
     let Some(right_start) = user_end(end) else { return };
     let (bucket, right) = with_right(batch, end);
     // The previous bucket has since been merged into it.
-    if bucket.keys > SMALL {
+    if bucket.keys > SMALL_BUCKET_KEYS {
         return;
     }
-    let both = bucket.keys + right.keys;
+
+    let total = bucket.keys + right.keys;
     batch.delete(&Key::Count(end));
-    if both <= JOINED {
-        return put(batch, &right.end, both);
+    if total <= MAX_MERGED_KEYS {
+        return put(batch, &right.end, total);
     }
-    let last = key_number(batch, right_start, both / 2 - bucket.keys);
-    put(batch, &end_after(&last), both / 2);
-    put(batch, &right.end, both - both / 2);
+
+    // Together they are too large, so move the boundary to their middle.
+    let last = nth_key(batch, right_start, total / 2 - bucket.keys);
+    put(batch, &end_after(&last), total / 2);
+    put(batch, &right.end, total - total / 2);
 }
 
 fn put(batch: &mut Batch, end: &[u8], keys: u64) {
@@ -212,7 +222,7 @@ fn with_right(read: &impl Read, end: &[u8]) -> (Bucket, Bucket) {
 }
 
 /// The `number`th key, from 1, at or above `from`.
-fn key_number(read: &impl Read, from: &[u8], number: u64) -> Vec<u8> {
+fn nth_key(read: &impl Read, from: &[u8], number: u64) -> Vec<u8> {
     let mut keys = read.scan(Family::Cur, from, None);
     for _ in 1..number {
         keys.next();

@@ -88,12 +88,15 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
     if at.compacted <= Revision::FIRST {
         return;
     }
+
     let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
     let mut walked = read_revision.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
         let Stored { create, modified: revision, sub, version, lease, value } = stored;
         visit(Exported { revision, sub, key, new: Some(NewVersion { create, version, lease, value }) });
         ControlFlow::Continue(())
     });
+
+    // etcd also keeps the deletions of the compacted revision.
     if walked.is_ok() && feed::has_changes(read, at.compacted) {
         walked = feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
             let Record { key, new, .. } = Record::decode(encoded);
@@ -144,11 +147,16 @@ impl Adoption {
 
     /// Imports the next record, keeping its revisions and version. Returns the key's previous lease.
     pub fn add(&mut self, batch: &mut Batch, Change { kind, sub, kv, .. }: &Change) -> LeaseId {
-        let (key, revision, sub) = (&kv.key[..], Revision(kv.mod_revision), *sub);
-        let (create, version, lease, value) =
-            (Revision(kv.create_revision), kv.version, LeaseId(kv.lease), Value::Inline(&kv.value));
-        let holder = batch.get(&Key::Cur(key));
-        let before = holder.as_deref().map(Stored::decode);
+        let key = &kv.key[..];
+        let revision = Revision(kv.mod_revision);
+        let sub = *sub;
+        let create = Revision(kv.create_revision);
+        let version = kv.version;
+        let lease = LeaseId(kv.lease);
+        let value = Value::Inline(&kv.value);
+
+        let encoded = batch.get(&Key::Cur(key));
+        let before = encoded.as_deref().map(Stored::decode);
         let new = (*kind == Kind::Put).then_some(NewVersion { create, version, lease, value });
         if revision > self.compacted {
             super::change::log(batch, (revision, sub), Record { key, new, before });

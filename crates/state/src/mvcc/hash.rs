@@ -10,7 +10,7 @@
 //!
 //! Changes above C are read in order from `log`. Versions up to C are stored in key order but must be hashed in
 //! revision order. Since CRCs can be combined, a pass holds only a revision, CRC and length for each of at most
-//! [`PASS`] records. Ten million keys take ten scans instead of a gigabyte.
+//! [`RECORDS_PER_PASS`] records. Ten million keys take ten scans instead of a gigabyte.
 //!
 //! During a compaction etcd also hashes records that it has not yet deleted, so its result differs from Conclave's and
 //! from its peers'. etcd also caches the hashes of its last ten compactions and returns them for exactly those
@@ -39,10 +39,10 @@ use crate::error::Error;
 const BUCKET: &[u8] = b"key";
 
 /// Records held in one pass: 24 MB.
-const PASS: usize = 1_000_000;
+const RECORDS_PER_PASS: usize = 1_000_000;
 
 /// Maximum attempts if compactions overtake the hash. They are normally minutes apart.
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
@@ -56,12 +56,12 @@ pub struct HashKv {
 /// Reads all history above the compacted revision, so the result is valid only if that revision is unchanged
 /// afterwards. [`hash_published`] checks this.
 pub fn hash_kv(read: &impl Read, at: Position, revision: Revision) -> Result<HashKv, Error> {
-    hash_in_passes(read, at, revision, PASS)
+    hash_in_passes(read, at, revision, RECORDS_PER_PASS)
 }
 
 /// Runs [`hash_kv`] on the published view, retrying after a concurrent compaction. Also returns the current revision.
 pub fn hash_published(published: &Published, revision: Revision) -> Result<(HashKv, Revision), Error> {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         let view = published.load_full();
         let hash = hash_kv(&view.view, view.position, revision);
         if published.load().position.compacted == view.position.compacted {
@@ -79,7 +79,7 @@ pub(super) fn hash_in_passes(
     read: &impl Read,
     at: Position,
     requested: Revision,
-    pass: usize,
+    records_per_pass: usize,
 ) -> Result<HashKv, Error> {
     let compacted = at.compacted;
     if requested.0 > 0 && requested < compacted {
@@ -92,16 +92,17 @@ pub(super) fn hash_in_passes(
     if requested.0 < 0 {
         return Ok(HashKv { hash: crc32c::crc32c(BUCKET), compacted, revision: requested });
     }
+
     let revision = if requested.0 == 0 { at.revision } else { requested };
     let valid_at = if compacted > Revision(0) && !has_keys(read, at, revision)? { compacted } else { revision };
-    hash_records(read, at, revision, valid_at, pass)
+    hash_records(read, at, revision, valid_at, records_per_pass)
 }
 
 /// Computes the hash that etcd records for a valid compaction at `revision`, from the state before it.
 ///
 /// Unlike in [`hash_kv`], the keep set is never empty: a compaction also keeps the deletions at its revision.
 pub fn hash_compaction(read: &impl Read, before: Position, revision: Revision) -> Result<HashKv, Error> {
-    hash_records(read, before, revision, revision, PASS)
+    hash_records(read, before, revision, revision, RECORDS_PER_PASS)
 }
 
 /// Hashes the compacted versions that are valid at `valid_at`, then all later changes up to `revision`.
@@ -110,15 +111,17 @@ fn hash_records(
     at: Position,
     revision: Revision,
     valid_at: Revision,
-    pass: usize,
+    records_per_pass: usize,
 ) -> Result<HashKv, Error> {
-    let (compacted, mut hash) = (at.compacted, crc32c::crc32c(BUCKET));
+    let compacted = at.compacted;
+    let mut hash = crc32c::crc32c(BUCKET);
     if compacted > Revision(0) {
-        hash = append_versions(read, ReadRevision::of(at, valid_at)?, compacted, pass, hash)?;
+        hash = append_versions(read, ReadRevision::of(at, valid_at)?, compacted, records_per_pass, hash)?;
     }
-    let mut records = Records::default();
+
+    let mut encoder = RecordEncoder::default();
     walk(read, compacted.max(Revision::FIRST).next(), revision, &mut |revision, sub, encoded| {
-        hash = records.append_change(read, hash, revision, sub, &Record::decode(encoded));
+        hash = encoder.append_change(read, hash, revision, sub, &Record::decode(encoded));
         ControlFlow::Continue(())
     })?;
     Ok(HashKv { hash, compacted, revision })
@@ -145,33 +148,34 @@ fn append_versions(
     read: &impl Read,
     read_revision: ReadRevision,
     compacted: Revision,
-    pass: usize,
+    records_per_pass: usize,
     mut hash: u32,
 ) -> Result<u32, MissingHistory> {
-    let mut records = Records::default();
-    let mut done = (Revision(0), Sub(0));
+    let mut encoder = RecordEncoder::default();
+    let mut last_hashed = (Revision(0), Sub(0));
     loop {
         // The max-heap evicts its largest element to admit a smaller one.
         let mut smallest: BinaryHeap<Digest> = BinaryHeap::new();
         read_revision.walk(read, &all_keys(), &mut |key, stored| {
             let position = (stored.modified, stored.sub);
-            let wanted = position > done && stored.modified <= compacted;
-            let full = smallest.len() == pass;
-            if wanted && (!full || smallest.peek().is_some_and(|(largest, ..)| position < *largest)) {
-                if full {
+            let wanted = position > last_hashed && stored.modified <= compacted;
+            let is_full = smallest.len() == records_per_pass;
+            if wanted && (!is_full || smallest.peek().is_some_and(|(largest, ..)| position < *largest)) {
+                if is_full {
                     smallest.pop();
                 }
-                let (crc, len) = records.digest_version(read, key, &stored);
+                let (crc, len) = encoder.digest_version(read, key, &stored);
                 smallest.push((position, crc, len));
             }
             ControlFlow::Continue(())
         })?;
-        let full = smallest.len() == pass;
+
+        let is_full = smallest.len() == records_per_pass;
         for (position, crc, len) in smallest.into_sorted_vec() {
             hash = combine(hash, crc, len);
-            done = position;
+            last_hashed = position;
         }
-        if !full {
+        if !is_full {
             return Ok(hash);
         }
     }
@@ -179,7 +183,7 @@ fn append_versions(
 
 /// Encodes records in etcd's storage format, using reusable buffers.
 #[derive(Default)]
-struct Records {
+struct RecordEncoder {
     /// Everything before the value.
     head: Vec<u8>,
     /// Everything after the value.
@@ -196,7 +200,7 @@ mod tag {
     pub(super) const LEASE: u8 = 6 << 3;
 }
 
-impl Records {
+impl RecordEncoder {
     fn append_change(&mut self, read: &impl Read, hash: u32, revision: Revision, sub: Sub, record: &Record<'_>) -> u32 {
         let value = match &record.new {
             Some(new) => self.put(record.key, revision, sub, new).load(read),

@@ -163,7 +163,9 @@ pub fn pending_release(read: &impl Read) -> Option<Bytes> {
 /// last call.
 pub fn release_values(batch: &mut Batch, previous: Revision, compacted: Revision, max: usize) {
     let pending = pending_release(batch);
-    let (from, to) = (first_superseded_after(previous), first_superseded_after(compacted));
+    let from = first_superseded_after(previous);
+    let to = first_superseded_after(compacted);
+
     let mut listed = batch.scan(Family::Superseded, pending.as_deref().unwrap_or(&from), Some(&to));
     let mut released = Vec::new();
     while listed.valid() && released.len() < max {
@@ -175,6 +177,7 @@ pub fn release_values(batch: &mut Batch, previous: Revision, compacted: Revision
     }
     let next = listed.valid().then(|| [&[V1], listed.key()].concat());
     drop(listed);
+
     for (revision, value) in released {
         batch.delete(&Key::Superseded { revision, value });
         batch.delete(&Key::Val(value));

@@ -187,13 +187,17 @@ impl<'a> Record<'a> {
 
     pub(super) fn try_decode(bytes: &'a [u8]) -> Option<Self> {
         let (&layout, rest) = bytes.split_first()?;
-        let (mut reader, large) = (Reader { rest }, layout.checked_sub(V1)?);
+        let mut reader = Reader { rest };
+        let large = layout.checked_sub(V1)?;
         let kind = reader.byte()?;
         let key_len = usize::try_from(reader.varint()?).ok()?;
         let key = reader.take(key_len)?;
+
         let new = match kind {
             CREATED | OVERWRITTEN => {
-                let (create, version, lease) = (reader.revision()?, reader.number()?, reader.lease()?);
+                let create = reader.revision()?;
+                let version = reader.number()?;
+                let lease = reader.lease()?;
                 let len = usize::try_from(reader.varint()?).ok()?;
                 let value = Value::decode(reader.take(len)?, large & NEW_IS_LARGE != 0)?;
                 Some(NewVersion { create, version, lease, value })
@@ -201,6 +205,7 @@ impl<'a> Record<'a> {
             DELETED | DELETED_BARE => None,
             _ => return None,
         };
+
         let bare = matches!(kind, CREATED | DELETED_BARE);
         let before = if bare {
             reader.rest.is_empty().then_some(None)?
