@@ -54,17 +54,17 @@ impl WatchOptions {
 
 /// A synced watcher in its group.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Member {
+pub(super) struct GroupMember {
     pub(super) watch_id: i64,
     /// An event was sent since the stream's last progress tick, so no notification is needed.
-    pub(super) delivered: bool,
+    pub(super) had_events: bool,
 }
 
 /// The synced watchers of one stream in one group, by watch id.
 #[derive(Debug)]
-pub(super) struct Members {
+pub(super) struct StreamMembers {
     pub(super) outbox: Arc<Outbox>,
-    pub(super) ids: Vec<Member>,
+    pub(super) ids: Vec<GroupMember>,
 }
 
 #[derive(Debug)]
@@ -74,7 +74,7 @@ pub(super) struct Group {
     pub(super) serial: u64,
     /// Watchers in any state. The group is removed at zero.
     watchers: usize,
-    pub(super) synced: BTreeMap<StreamId, Members>,
+    pub(super) synced: BTreeMap<StreamId, StreamMembers>,
     /// Indexes of the changes that matched in the current `match_all`. Empty between uses.
     pub(super) hits: Vec<u32>,
 }
@@ -96,7 +96,7 @@ impl Groups {
     /// Adds a watcher to the group for `options`, creating the group if needed.
     pub(super) fn join(&mut self, options: WatchOptions) -> GroupId {
         let first = options.ranges.first().expect("a watcher has at least one range");
-        let known = match self.at(first) {
+        let known = match self.groups_at(first) {
             Some(ids) => ids.clone(),
             None => Vec::new(),
         };
@@ -106,6 +106,7 @@ impl Groups {
                 return id;
             }
         }
+
         let ranges = options.ranges.clone();
         self.created += 1;
         let group = Group { options, serial: self.created, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
@@ -120,13 +121,13 @@ impl Groups {
             }
         };
         for range in ranges {
-            self.list(range, id);
+            self.add_to_index(range, id);
         }
         id
     }
 
-    fn list(&mut self, range: KeyRange, id: GroupId) {
-        if let Some(ids) = self.at(&range) {
+    fn add_to_index(&mut self, range: KeyRange, id: GroupId) {
+        if let Some(ids) = self.groups_at(&range) {
             // A watcher may name a range twice.
             if ids.last() != Some(&id) {
                 ids.push(id);
@@ -141,8 +142,8 @@ impl Groups {
         }
     }
 
-    fn unlist(&mut self, range: KeyRange, id: GroupId) {
-        let Some(ids) = self.at(&range) else { return };
+    fn remove_from_index(&mut self, range: KeyRange, id: GroupId) {
+        let Some(ids) = self.groups_at(&range) else { return };
         ids.retain(|other| *other != id);
         if ids.is_empty() {
             match IndexEntry::of(range) {
@@ -159,26 +160,27 @@ impl Groups {
         if group.watchers > 0 {
             return;
         }
+
         assert!(group.synced.is_empty(), "a synced watcher must be unsynced before it leaves");
         let ranges = std::mem::take(&mut group.options.ranges);
         self.slab[id] = None;
         self.free.push(id);
         for range in ranges {
-            self.unlist(range, id);
+            self.remove_from_index(range, id);
         }
     }
 
     /// Starts delivering published changes to the watcher.
-    pub(super) fn sync(&mut self, id: GroupId, stream: StreamId, outbox: &Arc<Outbox>, member: Member) {
+    pub(super) fn sync(&mut self, id: GroupId, stream: StreamId, outbox: &Arc<Outbox>, member: GroupMember) {
         let members = self.group_mut(id).synced.entry(stream);
-        let ids = &mut members.or_insert_with(|| Members { outbox: outbox.clone(), ids: Vec::new() }).ids;
+        let ids = &mut members.or_insert_with(|| StreamMembers { outbox: outbox.clone(), ids: Vec::new() }).ids;
         let at = ids.binary_search_by_key(&member.watch_id, |member| member.watch_id);
         ids.insert(at.expect_err("a watcher is synced once"), member);
         self.synced += 1;
     }
 
     /// Stops delivering published changes to the watcher.
-    pub(super) fn unsync(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> Member {
+    pub(super) fn unsync(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> GroupMember {
         let synced = &mut self.slab[id].as_mut().expect("a watcher's group exists").synced;
         let ids = &mut synced.get_mut(&stream).expect("a synced watcher is in its group").ids;
         let at = ids.binary_search_by_key(&watch_id, |member| member.watch_id);
@@ -190,15 +192,15 @@ impl Groups {
         member
     }
 
-    /// Returns a synced watcher's entry, for access to its `delivered` flag.
-    pub(super) fn member_mut(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> &mut Member {
+    /// Returns a synced watcher's entry, for access to its `had_events` flag.
+    pub(super) fn member_mut(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> &mut GroupMember {
         let members = self.group_mut(id).synced.get_mut(&stream).expect("a synced watcher is in its group");
         let at = members.ids.binary_search_by_key(&watch_id, |member| member.watch_id);
         &mut members.ids[at.expect("a synced watcher is in its group")]
     }
 
     /// Unsyncs and returns the stream's watchers in this group, starting at index `from`.
-    pub(super) fn unsync_rest(&mut self, id: GroupId, stream: StreamId, from: usize) -> Vec<Member> {
+    pub(super) fn unsync_rest(&mut self, id: GroupId, stream: StreamId, from: usize) -> Vec<GroupMember> {
         let synced = &mut self.slab[id].as_mut().expect("the group was just found").synced;
         let members = synced.get_mut(&stream).expect("the stream was just found");
         let rest = members.ids.split_off(from);
@@ -210,7 +212,7 @@ impl Groups {
     }
 
     /// Unsyncs and returns the synced watchers of all groups.
-    pub(super) fn unsync_all(&mut self) -> Vec<(StreamId, Member)> {
+    pub(super) fn unsync_all(&mut self) -> Vec<(StreamId, GroupMember)> {
         let mut all = Vec::with_capacity(self.synced);
         for group in self.slab.iter_mut().flatten() {
             for (stream, members) in std::mem::take(&mut group.synced) {
@@ -252,6 +254,7 @@ impl Groups {
                     }
                 }
             };
+
             if let Some(ids) = keys.get(change.kv.key.as_ref()) {
                 hit(ids);
             }
@@ -293,7 +296,7 @@ impl Groups {
         self.slab[id].as_mut().expect("the requested group exists")
     }
 
-    fn at(&mut self, range: &KeyRange) -> Option<&mut Vec<GroupId>> {
+    fn groups_at(&mut self, range: &KeyRange) -> Option<&mut Vec<GroupId>> {
         match IndexEntry::of(range.clone()) {
             IndexEntry::Key(key) => self.keys.get_mut(&key),
             IndexEntry::Range(interval) => self.ranges.get_mut(&interval),

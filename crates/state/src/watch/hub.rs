@@ -13,9 +13,9 @@ use conclave_storage::{
 use super::{
     Create, Frame, HubStats, Inbox, Input, Outbox, StreamId,
     encode::{Encoder, Shape},
-    groups::{GroupId, Groups, Member, WatchOptions},
+    groups::{GroupId, GroupMember, Groups, WatchOptions},
     inbox::{Arrival, cost},
-    lagging::Past,
+    lagging::History,
     progress,
     ring::Ring,
     stream::{Flow, Stream, Watcher},
@@ -182,28 +182,31 @@ impl Hub {
     /// changes. `now_ms` must be monotonic.
     pub fn step(&mut self, inbox: &Inbox, view: &dyn Fn() -> Arc<ReadView>, now_ms: u64) -> bool {
         let max_revision_bytes = self.options.max_revision_bytes;
-        self.step_with(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
+        self.step_with(inbox, &|| History::of(view(), max_revision_bytes), now_ms)
     }
 
-    /// Like `step`, but reads history from `past`.
-    pub(super) fn step_with(&mut self, inbox: &Inbox, past: &dyn Fn() -> Past, now_ms: u64) -> bool {
+    /// Like `step`, but reads history from `open_history`.
+    pub(super) fn step_with(&mut self, inbox: &Inbox, open_history: &dyn Fn() -> History, now_ms: u64) -> bool {
         let mut arrivals = std::mem::take(&mut self.arrivals);
-        let mut more = inbox.take(ARRIVALS_PER_STEP, &mut arrivals);
+        let mut has_more_work = inbox.take(ARRIVALS_PER_STEP, &mut arrivals);
         for arrival in arrivals.drain(..) {
             match arrival {
                 Arrival::Changes { revision, changes, bytes } => self.publish(revision, changes, bytes),
-                Arrival::Missed { to } => self.miss(to),
+                Arrival::Missed { to } => self.skip_to(to),
                 Arrival::Input(input) => self.input(input, now_ms),
             }
         }
         self.arrivals = arrivals;
-        more |= self.tick(now_ms);
+        has_more_work |= self.tick(now_ms);
+
         // Wake synced watchers before the catch-up read.
         self.wake();
         if !self.lagging_by_revision.is_empty() {
-            self.catch_up(past);
+            self.catch_up(open_history);
             self.wake();
         }
+
+        // Free what only lagging watchers, or any watchers, need.
         if self.lagging == 0 {
             self.wide = WideRevisions::default();
             self.turns = Turns::default();
@@ -213,7 +216,7 @@ impl Hub {
             inbox.set_idle();
         }
         self.stats.set(self.streams.len(), self.watchers, self.lagging);
-        more || !self.lagging_by_revision.is_empty()
+        has_more_work || !self.lagging_by_revision.is_empty()
     }
 
     /// Delivers a revision without queueing it, if that is cheap and nothing in the inbox must come first. No step is
@@ -226,6 +229,7 @@ impl Hub {
         if bytes > MAX_INLINE_BYTES || !inbox.is_empty() {
             return false;
         }
+
         self.publish(revision, Arc::clone(changes), bytes);
         self.wake();
         self.stats.set(self.streams.len(), self.watchers, self.lagging);
@@ -271,8 +275,11 @@ impl Hub {
         let Some(watch_id) = stream.choose_id(create.watch_id) else {
             return self.reject(id, DUPLICATE_ID);
         };
+
         // Respond first: the client must know the watcher before any event arrives.
         self.respond(id, Frame::new(watch_id, self.encoder.created(self.revision)));
+
+        // Responding closes a held stream that has too many responses.
         let Some(stream) = self.streams.get_mut(&id) else { return };
         self.watchers += 1;
         stream.outbox.watcher_count().join();
@@ -285,6 +292,7 @@ impl Hub {
             no_delete: create.no_delete,
             shape: Shape { prev_kv: create.prev_kv, fragment: create.fragment, keys_only: create.keys_only },
         });
+
         let next = self.revision.next();
         let start = if mutants::is(Mutant::FutureIsNow) { create.start.min(next) } else { create.start };
         if start > self.revision {
@@ -293,18 +301,18 @@ impl Hub {
             self.future.insert((start, id, watch_id));
         } else if start.0 == 0 {
             stream.watchers.insert(watch_id, Watcher::Synced { group });
-            self.groups.sync(group, id, &stream.outbox, Member { watch_id, delivered: false });
+            self.groups.sync(group, id, &stream.outbox, GroupMember { watch_id, had_events: false });
         } else {
-            self.lag(id, group, start, Member { watch_id, delivered: false });
+            self.mark_lagging(id, group, start, GroupMember { watch_id, had_events: false });
         }
     }
 
     /// Marks a watcher as lagging from `next`. It must not be in any other list.
-    pub(super) fn lag(&mut self, id: StreamId, group: GroupId, next: Revision, member: Member) {
+    pub(super) fn mark_lagging(&mut self, id: StreamId, group: GroupId, next: Revision, member: GroupMember) {
         debug_assert!(next <= self.revision, "a watcher that starts at a future revision does not lag");
-        let Member { watch_id, delivered } = member;
+        let GroupMember { watch_id, had_events } = member;
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        stream.watchers.insert(watch_id, Watcher::Lagging { group, next, notified: delivered });
+        stream.watchers.insert(watch_id, Watcher::Lagging { group, next, had_events });
         if stream.lagging.insert(watch_id) {
             self.lagging += 1;
         }
@@ -314,9 +322,9 @@ impl Hub {
     }
 
     /// Marks a lagging watcher as synced once it has reached the hub's revision.
-    pub(super) fn settle(&mut self, id: StreamId, group: GroupId, member: Member) {
+    pub(super) fn mark_synced(&mut self, id: StreamId, group: GroupId, member: GroupMember) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        assert!(stream.lagging.remove(&member.watch_id), "only a lagging watcher settles");
+        assert!(stream.lagging.remove(&member.watch_id), "only a lagging watcher catches up");
         self.lagging -= 1;
         stream.watchers.insert(member.watch_id, Watcher::Synced { group });
         self.groups.sync(group, id, &stream.outbox, member);
@@ -340,7 +348,7 @@ impl Hub {
         if !stream.watchers.contains_key(&watch_id) {
             return false;
         }
-        self.end(id, watch_id);
+        self.end_watcher(id, watch_id);
         let stream = self.streams.get_mut(&id).expect("the entry was just found");
         stream.watchers.remove(&watch_id);
         stream.outbox.watcher_count().leave();
@@ -349,7 +357,7 @@ impl Hub {
     }
 
     /// Removes a watcher from all lists and its group, but keeps its ID reserved.
-    pub(super) fn end(&mut self, id: StreamId, watch_id: i64) {
+    pub(super) fn end_watcher(&mut self, id: StreamId, watch_id: i64) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         let watcher = stream.watchers.get_mut(&watch_id).expect("only a known watcher is ended");
         stream.notify.remove(&watch_id);
@@ -400,19 +408,20 @@ impl Hub {
                     self.hold(id, VecDeque::from([frame]));
                 }
             }
-            Flow::Held { back } if back.len() < MAX_HELD_RESPONSES => back.push_back(frame),
+            Flow::Held { responses } if responses.len() < MAX_HELD_RESPONSES => responses.push_back(frame),
             Flow::Held { .. } => self.close(id),
         }
     }
 
     /// Pauses a stream with a full outbox until it has drained.
-    pub(super) fn hold(&mut self, id: StreamId, back: VecDeque<Frame>) {
+    pub(super) fn hold(&mut self, id: StreamId, responses: VecDeque<Frame>) {
         let stream = self.streams.get_mut(&id).expect("only an open stream is offered frames");
         if !stream.is_free() {
-            assert!(back.is_empty(), "pending frames would be lost");
+            assert!(responses.is_empty(), "pending frames would be lost");
             return;
         }
-        stream.flow = Flow::Held { back };
+
+        stream.flow = Flow::Held { responses };
         for watch_id in &stream.lagging {
             if let Some(Watcher::Lagging { next, .. }) = stream.watchers.get(watch_id) {
                 self.lagging_by_revision.remove(&(*next, id, *watch_id));
@@ -425,8 +434,9 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.outbox.release();
         self.pending_wakes.push(stream.outbox.clone());
-        let Flow::Held { back } = &mut stream.flow else { return };
-        while let Some(frame) = back.front() {
+
+        let Flow::Held { responses } = &mut stream.flow else { return };
+        while let Some(frame) = responses.front() {
             let offered = stream.outbox.offer(frame.clone());
             if offered.needs_wake {
                 self.pending_wakes.push(stream.outbox.clone());
@@ -434,8 +444,9 @@ impl Hub {
             if offered.served == 0 {
                 return;
             }
-            back.pop_front();
+            responses.pop_front();
         }
+
         stream.flow = Flow::Free;
         for watch_id in &stream.lagging {
             if let Some(Watcher::Lagging { next, .. }) = stream.watchers.get(watch_id) {

@@ -169,7 +169,8 @@ impl<T> IntervalMap<T> {
         if at == NIL {
             return (NIL, None);
         }
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         let removed = match interval.cmp(&self.node(at).interval) {
             Ordering::Equal => return (self.merge(left, right), Some(at)),
             Ordering::Less => {
@@ -194,7 +195,8 @@ impl<T> IntervalMap<T> {
         for child in [node.left, node.right] {
             if child != NIL {
                 let candidate = self.node(child).furthest;
-                let (a, b) = (&self.node(candidate).interval, &self.node(furthest).interval);
+                let a = &self.node(candidate).interval;
+                let b = &self.node(furthest).interval;
                 if cmp_end(a.to.as_deref(), b.to.as_deref()) == Ordering::Greater {
                     furthest = candidate;
                 }

@@ -13,10 +13,10 @@ use conclave_storage::{
 
 use super::{
     Frame, StreamId,
-    groups::{GroupId, Member},
+    groups::{GroupId, GroupMember},
     hub::Hub,
     response::Response,
-    ring::Run,
+    ring::RevisionChanges,
     stream::Watcher,
 };
 use crate::{
@@ -33,7 +33,7 @@ const WATCHERS_PER_STEP: usize = 4096;
 const BATCHES_PER_STEP: usize = 4;
 
 /// The store's current position, and functions that read its history.
-pub(super) struct Past {
+pub(super) struct History {
     pub(super) position: Position,
     pub(super) feed: Feed,
     pub(super) changes: Changes,
@@ -50,7 +50,7 @@ pub(super) type Feed = Box<dyn Fn(Revision, usize, &Interest<'_>) -> Result<Feed
 pub(super) type Changes =
     Box<dyn Fn(Revision, Sub, &Interest<'_>, &mut dyn FnMut(Change) -> ControlFlow<()>) -> Result<Option<Sub>, Error>>;
 
-impl Past {
+impl History {
     pub(super) fn of(view: Arc<ReadView>, max_revision_bytes: usize) -> Self {
         let position = view.position;
         let for_feed = Arc::clone(&view);
@@ -71,7 +71,7 @@ impl Past {
 /// The changes that the watchers of one step need, from a first revision up to, but not with, `end`. That equals the
 /// first revision if it is too large to be read whole.
 struct RevisionBatch {
-    runs: Vec<Run>,
+    runs: Vec<RevisionChanges>,
     end: Revision,
 }
 
@@ -80,7 +80,7 @@ type Served = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
 
 impl Hub {
     /// Serves one batch to the lagging watchers whose turn it is, excluding those of held streams.
-    pub(super) fn catch_up(&mut self, open_history: &dyn Fn() -> Past) {
+    pub(super) fn catch_up(&mut self, open_history: &dyn Fn() -> History) {
         let history = open_history();
         assert!(history.position.revision >= self.revision, "apply publishes the view before its changes");
         let compacted = history.position.compacted;
@@ -111,14 +111,14 @@ impl Hub {
             else {
                 return;
             };
-            self.end(stream, watch_id);
+            self.end_watcher(stream, watch_id);
             self.stats.add_compacted();
             self.respond(stream, Frame::new(watch_id, self.encoder.compacted(compacted)));
         }
     }
 
     /// Reads a batch. Returns `None` if a concurrent compaction invalidated it; the next step handles that.
-    fn read(&self, from: Revision, history: &Past, open_history: &dyn Fn() -> Past) -> Option<RevisionBatch> {
+    fn read(&self, from: Revision, history: &History, open_history: &dyn Fn() -> History) -> Option<RevisionBatch> {
         // Read the compacted revision itself from the store, which omits its previous values.
         if from > history.position.compacted
             && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
@@ -199,6 +199,7 @@ impl Hub {
             {
                 continue;
             }
+
             let group = self.groups.group(id);
             let hits = group.hits.iter().map(|hit| changes[*hit as usize]);
             let events: Vec<&Change> = hits
@@ -219,7 +220,7 @@ impl Hub {
     /// Hands a watcher the whole response, or, if its stream does not take it, leaves it where it is.
     pub(super) fn advance(&mut self, id: StreamId, watch_id: i64, end: Revision, response: &Response) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        let Some(&Watcher::Lagging { group, next, notified }) = stream.watchers.get(&watch_id) else {
+        let Some(&Watcher::Lagging { group, next, had_events }) = stream.watchers.get(&watch_id) else {
             panic!("a watcher that was chosen is lagging");
         };
         if response.events > 0 {
@@ -232,12 +233,13 @@ impl Hub {
             }
             self.stats.add_events(response.events);
         }
+
         self.lagging_by_revision.remove(&(next, id, watch_id));
-        let member = Member { watch_id, delivered: notified || response.events > 0 };
+        let member = GroupMember { watch_id, had_events: had_events || response.events > 0 };
         if end > self.revision {
-            self.settle(id, group, member);
+            self.mark_synced(id, group, member);
         } else {
-            self.lag(id, group, end, member);
+            self.mark_lagging(id, group, end, member);
         }
     }
 }

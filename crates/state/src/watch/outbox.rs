@@ -127,7 +127,7 @@ struct Sizes {
 
 impl Account {
     fn fits(&mut self, own: usize) -> bool {
-        self.charge.grow_to(in_steps(self.queued.own + self.taken.own + own)).is_ok()
+        self.charge.grow_to(round_down_to_step(self.queued.own + self.taken.own + own)).is_ok()
     }
 
     fn add(&mut self, sizes: Sizes) {
@@ -137,12 +137,12 @@ impl Account {
     }
 
     fn update(&mut self) {
-        self.charge.set(in_steps(self.queued.own + self.taken.own));
-        self.pending.set(if self.is_reading_store { 0 } else { in_steps(self.queued.all + self.taken.all) });
+        self.charge.set(round_down_to_step(self.queued.own + self.taken.own));
+        self.pending.set(if self.is_reading_store { 0 } else { round_down_to_step(self.queued.all + self.taken.all) });
     }
 }
 
-fn in_steps(bytes: usize) -> usize {
+fn round_down_to_step(bytes: usize) -> usize {
     bytes - bytes % CHARGE_STEP_BYTES
 }
 
@@ -186,7 +186,9 @@ impl Outbox {
         memory: &Budget,
         backlog: &Backlog,
     ) -> Arc<Self> {
-        let (charge, pending, none) = (memory.empty(Pool::Watches), backlog.add(0), Sizes::default());
+        let charge = memory.empty(Pool::Watches);
+        let pending = backlog.add(0);
+        let none = Sizes::default();
         let account = Some(Account { queued: none, taken: none, charge, pending, is_reading_store: false });
         Arc::new(Self { max_bytes, watcher_count, inner: Mutex::new(Inner { account, ..Inner::default() }) })
     }
@@ -220,12 +222,14 @@ impl Outbox {
             account.taken = std::mem::take(&mut account.queued);
             account.update();
         }
+
         if inner.frames.is_empty() && !inner.closed && !inner.released {
             if !inner.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
                 inner.waker = Some(cx.waker().clone());
             }
             return Poll::Pending;
         }
+
         if into.is_empty() {
             std::mem::swap(into, &mut inner.frames);
             // The two vectors alternate. Free one that a burst has enlarged.
@@ -235,6 +239,7 @@ impl Outbox {
         } else {
             into.append(&mut inner.frames);
         }
+
         inner.bytes = 0;
         inner.released = false;
         Poll::Ready(if inner.closed {
@@ -256,7 +261,8 @@ impl Outbox {
 
     /// Queues a frame that cannot be read again from the store, so only the outbox's own limit may refuse it.
     pub(super) fn offer(&self, frame: Frame) -> Offered {
-        let (mut inner, cost) = (self.lock(), frame.body.len() + FRAME_OVERHEAD);
+        let mut inner = self.lock();
+        let cost = frame.body.len() + FRAME_OVERHEAD;
         let accepted = inner.admit(self.max_bytes, cost, Sizes { all: cost, own: cost }, false);
         inner.frames.extend(accepted.then_some(frame));
         inner.offered(accepted.into())
@@ -269,7 +275,9 @@ impl Outbox {
         let all = overhead + bodies.iter().map(Bytes::len).sum::<usize>();
         let sizes = Sizes { all, own: if *is_charged { overhead } else { all } };
         let cost = all + stored.as_ref().map_or(0, |stored| stored.bytes());
-        let (mut inner, mut served) = (self.lock(), 0);
+
+        let mut inner = self.lock();
+        let mut served = 0;
         for watch_id in ids {
             if !inner.admit(self.max_bytes, cost, sizes, true) {
                 break;
@@ -334,6 +342,7 @@ impl Inner {
             self.hold = Hold::Held;
             return false;
         }
+
         if let Some(account) = &mut self.account {
             account.add(sizes);
         }

@@ -61,14 +61,15 @@ impl Hub {
             match stream.watchers.get_mut(watch_id) {
                 Some(Watcher::Synced { group }) => {
                     let member = self.groups.member_mut(*group, id, *watch_id);
-                    if !std::mem::replace(&mut member.delivered, false) {
+                    if !std::mem::replace(&mut member.had_events, false) {
                         quiet.push(*watch_id);
                     }
                 }
-                Some(Watcher::Lagging { notified, .. }) => *notified = false,
+                Some(Watcher::Lagging { had_events, .. }) => *had_events = false,
                 Some(Watcher::Future { .. } | Watcher::Ended) | None => {}
             }
         }
+
         let body = self.encoder.progress(self.revision);
         for watch_id in quiet {
             // A held stream gets progress at the next tick.

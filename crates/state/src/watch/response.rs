@@ -37,7 +37,10 @@ impl Hub {
             events.iter().for_each(|change| stored.push(change));
             return self.stored_response(Arc::new(stored));
         };
-        let (mut bodies, is_charged) = (self.encoder.events(self.revision, events, options.shape), charge.is_some());
+
+        let mut bodies = self.encoder.events(self.revision, events, options.shape);
+        let is_charged = charge.is_some();
+        // The last fragment is sent last, so it holds the charge for all.
         if let (Some(charge), Some(last)) = (charge, bodies.last_mut()) {
             *last = memory::attach(std::mem::take(last), charge);
         }

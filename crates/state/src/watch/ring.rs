@@ -7,7 +7,7 @@ use conclave_storage::types::Revision;
 use crate::mvcc::Change;
 
 /// Changes of one revision.
-pub(super) type Run = (Revision, Arc<[Change]>);
+pub(super) type RevisionChanges = (Revision, Arc<[Change]>);
 
 /// A run of consecutive revisions up to the hub's, bounded in bytes.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl Ring {
 
     /// Returns about `max_bytes` of complete revisions starting at `from`, and at least one. Returns `None` if `from`
     /// is not in the ring.
-    pub(super) fn since(&self, from: Revision, max_bytes: usize) -> Option<Vec<Run>> {
+    pub(super) fn since(&self, from: Revision, max_bytes: usize) -> Option<Vec<RevisionChanges>> {
         let (first, ..) = self.runs.front()?;
         let skip = usize::try_from(from.0 - first.0).ok()?;
         let mut runs = Vec::new();

@@ -54,7 +54,8 @@ pub struct EventCursor {
 
 impl StoredEvents {
     pub(super) fn new(options: WatchOptions, max_fragment_bytes: usize, memory: &Budget) -> Self {
-        let (max_compacted, charge) = (Revision(i64::MAX), memory.empty(Pool::Watches));
+        let max_compacted = Revision(i64::MAX);
+        let charge = memory.empty(Pool::Watches);
         Self { options, spans: Vec::new(), count: 0, bytes: 0, max_fragment_bytes, max_compacted, charge }
     }
 
@@ -67,6 +68,7 @@ impl StoredEvents {
         self.max_compacted = self.max_compacted.min(Revision(revision.0 - i64::from(needs_prev)));
         self.count += 1;
         self.bytes += encode::field_len(change, self.options.shape);
+
         let grown = (self.spans.len() + 1).next_power_of_two() * size_of::<Span>();
         // Without memory for another span the last one grows, and the reader skips more.
         if let Some(span) = self.spans.last_mut().filter(|span| span.revision == revision)

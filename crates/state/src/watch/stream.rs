@@ -12,10 +12,10 @@ use super::{Frame, Outbox, groups::GroupId};
 /// A watcher is in exactly one of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Watcher {
-    /// All events up to the hub's revision were queued. Its group holds its `notified` flag.
+    /// All events up to the hub's revision were queued. Its group holds its `had_events` flag.
     Synced { group: GroupId },
     /// All events below `next` were queued. `next` is at most the hub's revision.
-    Lagging { group: GroupId, next: Revision, notified: bool },
+    Lagging { group: GroupId, next: Revision, had_events: bool },
     /// Starts at a revision above the hub's: until then it gets neither events nor progress.
     Future { group: GroupId, start: Revision },
     /// Canceled by compaction. As in etcd, the ID stays reserved until the client cancels it, which is acknowledged.
@@ -28,7 +28,7 @@ pub(super) enum Flow {
     Free,
     /// The outbox is full. Control responses wait here and are sent first. Events are not buffered; their watchers lag.
     Held {
-        back: VecDeque<Frame>,
+        responses: VecDeque<Frame>,
     },
 }
 

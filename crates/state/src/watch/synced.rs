@@ -10,7 +10,7 @@ use conclave_storage::{
 use super::{
     StreamId,
     encode::Shape,
-    groups::{GroupId, Member},
+    groups::{GroupId, GroupMember},
     hub::Hub,
     response::Response,
     stream::Watcher,
@@ -21,13 +21,14 @@ impl Hub {
     /// Delivers the next revision's changes.
     pub(super) fn publish(&mut self, revision: Revision, changes: Arc<[Change]>, bytes: usize) {
         if revision != self.revision.next() {
-            return self.miss(revision);
+            return self.skip_to(revision);
         }
         self.revision = revision;
         while let Some((start, stream, watch_id)) = self.take_started() {
             assert_eq!(start, revision, "an earlier start would have been taken with its own revision");
             self.start_synced(stream, watch_id);
         }
+
         if self.groups.synced() > 0 {
             self.deliver(&changes);
         }
@@ -36,20 +37,21 @@ impl Hub {
 
     /// Advances to `to` without its changes, so synced watchers must read them from the store. Does nothing if the hub
     /// has already reached `to`.
-    pub(super) fn miss(&mut self, to: Revision) {
+    pub(super) fn skip_to(&mut self, to: Revision) {
         if to <= self.revision {
             return;
         }
         let next = if mutants::is(Mutant::WatchGoesBack) { self.revision } else { self.revision.next() };
         self.revision = to;
         self.ring.clear();
+
         for (stream, member) in self.groups.unsync_all() {
             let group = self.group_of(stream, member.watch_id);
-            self.lag(stream, group, next, member);
+            self.mark_lagging(stream, group, next, member);
         }
         while let Some((start, stream, watch_id)) = self.take_started() {
             let group = self.group_of(stream, watch_id);
-            self.lag(stream, group, start, Member { watch_id, delivered: false });
+            self.mark_lagging(stream, group, start, GroupMember { watch_id, had_events: false });
         }
     }
 
@@ -66,7 +68,7 @@ impl Hub {
         let group = self.group_of(id, watch_id);
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         stream.watchers.insert(watch_id, Watcher::Synced { group });
-        self.groups.sync(group, id, &stream.outbox, Member { watch_id, delivered: false });
+        self.groups.sync(group, id, &stream.outbox, GroupMember { watch_id, had_events: false });
     }
 
     fn group_of(&self, stream: StreamId, watch_id: i64) -> GroupId {
@@ -80,29 +82,33 @@ impl Hub {
     fn deliver(&mut self, changes: &[Change]) {
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
+
         // Most revisions have one change, so groups of the same shape can share a response.
-        let mut whole: Vec<(Shape, Response)> = Vec::new();
+        let mut shared_responses: Vec<(Shape, Response)> = Vec::new();
         for &id in &touched {
             let group = self.groups.group(id);
-            let (hits, shape) = (&group.hits, group.options.shape);
-            let all = hits.len() == changes.len();
-            if let Some((_, response)) = whole.iter().find(|(of, _)| all && *of == shape) {
+            let hits = &group.hits;
+            let shape = group.options.shape;
+            let matches_all = hits.len() == changes.len();
+            if let Some((_, response)) = shared_responses.iter().find(|(other, _)| matches_all && *other == shape) {
                 self.deliver_to_group(id, response);
                 continue;
             }
+
             let events: Vec<&Change> = hits.iter().map(|hit| &changes[*hit as usize]).collect();
             let response = self.response(&events, &group.options);
             self.deliver_to_group(id, &response);
-            if all {
-                whole.push((shape, response));
+            if matches_all {
+                shared_responses.push((shape, response));
             }
         }
+
         self.groups.clear_hits(&mut touched);
         self.touched = touched;
     }
 
     fn deliver_to_group(&mut self, id: GroupId, response: &Response) {
-        let mut full = Vec::new();
+        let mut full_streams = Vec::new();
         let mut served = 0;
         for (stream, members) in &mut self.groups.group_mut(id).synced {
             let ids = members.ids.iter().map(|member| member.watch_id);
@@ -111,18 +117,20 @@ impl Hub {
                 self.pending_wakes.push(members.outbox.clone());
             }
             for member in &mut members.ids[..offered.served] {
-                member.delivered = true;
+                member.had_events = true;
             }
             served += offered.served;
             if offered.served < members.ids.len() {
-                full.push((*stream, offered.served));
+                full_streams.push((*stream, offered.served));
             }
         }
         self.stats.add_events(served * response.events);
-        for (stream, served) in full {
+
+        // The watchers that got nothing will read this revision from history.
+        for (stream, served) in full_streams {
             self.hold(stream, [].into());
             for member in self.groups.unsync_rest(id, stream, served) {
-                self.lag(stream, id, self.revision, member);
+                self.mark_lagging(stream, id, self.revision, member);
             }
         }
     }

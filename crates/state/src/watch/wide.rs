@@ -11,7 +11,7 @@ use std::{
 
 use conclave_storage::types::{Revision, Sub};
 
-use super::{StoredEvents, hub::Hub, inbox, lagging::Past, response::Response, stream::Watcher};
+use super::{StoredEvents, hub::Hub, inbox, lagging::History, response::Response, stream::Watcher};
 
 /// Finished scans that are kept for watchers whose streams were full.
 const MAX_INDEXES: usize = 16;
@@ -19,10 +19,10 @@ const MAX_INDEXES: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct WideRevisions {
     /// The scan in progress, and its next change.
-    scan: Option<(Index<Box<StoredEvents>>, Sub)>,
+    scan: Option<(EventIndex<Box<StoredEvents>>, Sub)>,
     /// The revision being scanned, and those that need a scan after it. Their watchers spend their turns on this one.
     waiting: BTreeSet<Revision>,
-    finished: VecDeque<Index<Arc<StoredEvents>>>,
+    finished: VecDeque<EventIndex<Arc<StoredEvents>>>,
 }
 
 impl WideRevisions {
@@ -31,8 +31,9 @@ impl WideRevisions {
     }
 }
 
+/// Where each group's events are in one revision.
 #[derive(Debug)]
-struct Index<E> {
+struct EventIndex<E> {
     revision: Revision,
     /// The compacted revision when the scan began.
     compacted: Revision,
@@ -40,7 +41,7 @@ struct Index<E> {
     groups: BTreeMap<u64, Option<E>>,
 }
 
-impl<E> Index<E> {
+impl<E> EventIndex<E> {
     /// A compaction at the revision itself removes the previous values, which changes the lengths.
     fn is_valid(&self, compacted: Revision) -> bool {
         compacted < self.revision || compacted == self.compacted
@@ -61,11 +62,11 @@ impl Hub {
             Watcher::Lagging { group, next, .. } if next <= revision => Some((self.groups.group(group).serial, None)),
             _ => None,
         });
-        self.wide.scan = Some((Index { revision, compacted, groups: groups.collect() }, Sub(0)));
+        self.wide.scan = Some((EventIndex { revision, compacted, groups: groups.collect() }, Sub(0)));
     }
 
     /// Scans one slice.
-    pub(super) fn continue_scan(&mut self, history: &Past, open_history: &dyn Fn() -> Past) {
+    pub(super) fn continue_scan(&mut self, history: &History, open_history: &dyn Fn() -> History) {
         let Some((mut index, from)) = self.wide.scan.take() else { return };
         let interest = |key: &[u8]| self.groups.needs(key, |_, group| index.groups.contains_key(&group.serial));
         let mut changes = Vec::new();
@@ -79,7 +80,7 @@ impl Hub {
             ControlFlow::Continue(())
         });
 
-        let Index { revision, compacted, .. } = index;
+        let EventIndex { revision, compacted, .. } = index;
         let compacted_now = open_history().position.compacted;
         if !index.is_valid(compacted_now) {
             return;
@@ -102,7 +103,7 @@ impl Hub {
             self.wide.scan = Some((index, next));
         } else {
             let groups = index.groups.into_iter().map(|(serial, events)| (serial, events.map(Arc::from))).collect();
-            self.wide.finished.push_front(Index { revision, compacted, groups });
+            self.wide.finished.push_front(EventIndex { revision, compacted, groups });
             self.wide.finished.truncate(MAX_INDEXES);
             // Other scans could evict this one before its watchers have another turn.
             self.serve_scanned(revision, compacted_now);
@@ -115,6 +116,7 @@ impl Hub {
         if self.wide.finished.iter().all(|index| index.revision != revision) {
             return false;
         }
+
         let mut served = false;
         for ((group, _), watchers) in self.choose(revision..revision.next()) {
             let serial = self.groups.group(group).serial;

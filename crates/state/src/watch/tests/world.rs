@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     mvcc::{Change, FeedChunk, Kind, Position},
     watch::{
-        DrainState, Frame, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, Published, StreamId, lagging::Past,
+        DrainState, Frame, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, Published, StreamId, lagging::History,
     },
 };
 
@@ -183,7 +183,7 @@ impl World {
             let Store { revision, compacted, .. } = *store.borrow();
             let position = Position { revision, compacted };
             let store = store.clone();
-            Past {
+            History {
                 position,
                 feed: Box::new(move |from, max_bytes, _| store.borrow_mut().feed(position, from, max_bytes)),
                 first_change: Box::new(|_, _| None),
