@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use tokio::time::timeout_at;
 use url::{Position, Url};
 
-use super::{Attempt, Connection, Outcome, Probe, Tls};
+use super::{Attempt, Connection, Outcome, Probe, Tls, tolerant::TolerantStream};
 use crate::model::Pairs;
 
 const MAX_REDIRECTS: usize = 10;
@@ -22,7 +22,8 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 
 pub(super) fn parse_url(text: &str) -> Result<Url, String> {
     // `Url` alone would drop line breaks, and guess at a missing host.
-    let is_strict = text.replace(' ', "%20").parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some());
+    let needs_escape = |letter: char| !letter.is_ascii() || " \"<>^`{|}".contains(letter);
+    let is_strict = text.replace(needs_escape, "%20").parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some());
     let url = Url::parse(text).ok().filter(|url| is_strict && is_http(url));
     url.ok_or_else(|| format!("{text}: not a URL of the form http://host:port/path"))
 }
@@ -175,7 +176,7 @@ async fn exchange(
         .allow_obsolete_multiline_headers_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
         .max_buf_size(MAX_HEAD_BYTES)
-        .handshake(TokioIo::new(stream))
+        .handshake(TokioIo::new(TolerantStream::new(stream)))
         .await;
     let (mut sender, connection) = handshake.map_err(invalid).map_err(Outcome::Unanswered)?;
 
@@ -196,5 +197,42 @@ async fn exchange(
         biased;
         outcome = respond => outcome,
         outcome = drive => outcome,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::{
+        Options,
+        probe::{Guard, ProbeOptions},
+    };
+
+    #[tokio::test]
+    async fn a_response_may_precede_the_request_and_end_after_its_status() {
+        let options = Options::default();
+        let time_limit = Duration::from_secs(60);
+        let attempt = Attempt {
+            options: &ProbeOptions::default(),
+            guard: &Guard::listed(&options),
+            time_limit,
+            deadline: Instant::now() + time_limit,
+        };
+        for (response, expected) in [
+            ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", Some(200)),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 40\r\n\r\nshort", Some(200)),
+            ("HTTP/1.1 200 OK\n", Some(200)),
+            ("HTTP/1.0 503", Some(503)),
+            ("HTTP/1.1 20", None),
+            ("", None),
+        ] {
+            let stream = Box::new(tokio::io::join(response.as_bytes(), tokio::io::sink()));
+            let head = exchange(&attempt, stream, Request::default()).await;
+            assert_eq!(head.ok().map(|head| head.status.as_u16()), expected, "{response:?}");
+        }
     }
 }

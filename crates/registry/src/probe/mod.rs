@@ -7,11 +7,12 @@
 //! - It ends at its timeout, and reports no text that the target sent.
 
 mod definition;
+mod dial;
 mod guard;
 mod http;
+mod tolerant;
 
 use std::{
-    io,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -25,7 +26,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
+    net::TcpStream,
     time::{Instant, timeout_at},
 };
 use tokio_rustls::TlsConnector;
@@ -225,7 +226,7 @@ impl Attempt<'_> {
         tls: Option<Tls>,
         alpn: Option<&str>,
     ) -> Result<Box<dyn Connection>, Outcome> {
-        let connected = timeout_at(self.deadline, connect(address, self.guard)).await;
+        let connected = timeout_at(self.deadline, dial::connect(address, self.guard)).await;
         let stream = connected.map_err(|_| Outcome::Unreachable(self.timed_out()))??;
         let Some(tls) = tls else { return Ok(Box::new(stream)) };
 
@@ -241,25 +242,6 @@ impl Attempt<'_> {
 
 fn split_grpc_target(target: &str) -> (&str, &str) {
     target.split_once('/').unwrap_or((target, ""))
-}
-
-async fn connect(address: &str, guard: &Guard<'_>) -> Result<TcpStream, Outcome> {
-    let found = lookup_host(address).await.map_err(|error| Outcome::Unreachable(format!("{address}: {error}")))?;
-    let mut failure = None;
-    for address in found {
-        if let Err(reason) = guard.permit(address).await {
-            failure.get_or_insert(Outcome::Unanswered(reason));
-            continue;
-        }
-        failure = Some(match TcpStream::connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                Outcome::Unanswered(format!("{address}: {error}"))
-            }
-            Err(error) => Outcome::Unreachable(format!("{address}: {error}")),
-        });
-    }
-    Err(failure.unwrap_or_else(|| Outcome::Failed(format!("{address} has no IP address"))))
 }
 
 /// A probe never presents the member's certificate.
