@@ -3,7 +3,8 @@
 //! The leader knows its leases without waiting for apply, so the lease tells the check's status. A check that turns
 //! critical or is removed loses its lease. One that changes between passing and warning moves to the [`paired_lease`],
 //! which is granted before the change, while the former is revoked after it. So if exactly one lease of the pair exists,
-//! the check has that lease's status, however old this member's view is.
+//! the check has that lease's status, however old this member's view is. That holds from feature level 4 on: older members
+//! change a status without changing its lease.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use conclave_state::{
 use conclave_storage::types::{LeaseId, Revision};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::{Change, Registry, Write, store, transaction::running_ttls};
+use crate::{Change, NODES_LEVEL, Registry, Write, store, transaction::running_ttls};
 
 /// How long a heartbeat waits for a current view before it relies on this member's. Twice this is less than the time
 /// that the leader adds to every lease by default.
@@ -56,7 +57,9 @@ impl Registry {
                 Instant::now() + Duration::from_millis(ttl_ms.unsigned_abs() / 3).max(HEARTBEAT_VIEW_TIMEOUT);
             let renew = |lease| timeout_at(next_round, handle.lease_renew(lease));
             let reported = if check.status == *status { known } else { paired_lease(known) };
-            if let (Ok(Ok(Some(_))), Ok(Ok(None))) = tokio::join!(renew(reported), renew(paired_lease(reported))) {
+            if let (Ok(Ok(Some(_))), Ok(Ok(None))) = tokio::join!(renew(reported), renew(paired_lease(reported)))
+                && handle.agreed_versions().level >= NODES_LEVEL
+            {
                 if check.status == *status {
                     self.notes.remember(&current, check, output, Instant::now().into_std());
                 }

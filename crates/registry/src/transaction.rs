@@ -147,7 +147,11 @@ impl<'a> Transaction<'a> {
 
             let paired = former.filter(|_| changes_status).map(heartbeat::paired_lease);
             let lease = match self.grant(paired, ttl_ms).await {
-                Err(Error::LeaseExist) => self.grant(None, ttl_ms).await?,
+                Err(Error::LeaseExist) => {
+                    // An interrupted change left this lease behind. Alone, it would tell lagging members a status for its whole TTL.
+                    self.freed.extend(paired);
+                    self.grant(None, ttl_ms).await?
+                }
                 outcome => outcome?,
             };
             self.set(key, stored, Some(Bytes::new()), lease.0);

@@ -7,6 +7,7 @@ use conclave_tests::{
     consul::Connection,
     process::{Tracer, metric},
 };
+use conclave_wire::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
 
 use super::{HOUR_MS, REGISTER, health, passing_ttl, start, start_with_consul, wait_for_health, web};
 
@@ -50,6 +51,19 @@ async fn a_lagging_member_does_not_drop_a_change_of_status() -> Result<()> {
     drop(stall);
     change.receive()?.ok()?;
     assert_eq!(health(&client).await?, [Passing]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_interrupted_change_of_status_leaves_no_lease_to_mislead_a_lagging_member() -> Result<()> {
+    let (cluster, client) = start(1, &[]).await?;
+    let instance = client.registry().register(web("a", [passing_ttl(HOUR_MS)])).await?;
+    let passing = client.list(&conclave_client::Keys::prefix("conclave/heartbeats/")).await?.kvs[0].lease;
+    let mut leases = cluster.client(0).await?.lease;
+    leases.lease_grant(LeaseGrantRequest { ttl: 3_600, id: passing ^ 1 }).await?;
+
+    instance.set_check("", Warning, "").await?;
+    assert_eq!(leases.lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases.len(), 1);
     Ok(())
 }
 
