@@ -36,7 +36,6 @@ mod descriptors;
 mod dns;
 mod forced;
 mod front_ends;
-mod health_checks;
 mod http1;
 mod listen;
 mod logging;
@@ -386,9 +385,6 @@ impl Server {
             }
             drop(self.probes);
             corruption::start(&handle, &dialer, config);
-            if let Some(counts) = services.checked() {
-                health_checks::start(&handle, services.registry(), &counts);
-            }
             staleness::enforce(&handle, config.read_replica_max_staleness);
             tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
             tokio::task::spawn_local(log_when_ready(handle, config.clone()));

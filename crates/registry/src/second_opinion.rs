@@ -11,7 +11,11 @@ use conclave_state::{
 };
 use conclave_storage::types::ClusterId;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    task::JoinSet,
+    time::timeout,
+};
 
 use crate::{
     CHECKS_PREFIX, InstanceKey, Registry,
@@ -55,12 +59,26 @@ pub trait PeerClient: Send + Sync {
 pub(crate) struct Opinions {
     peers: Option<Arc<dyn PeerClient>>,
     asking: Semaphore,
+    /// A share of `asking`. Dead targets hold their turns for a whole timeout, and must leave some for healthy checks.
+    asking_about_critical: Semaphore,
     answering: Semaphore,
 }
 
 impl Default for Opinions {
     fn default() -> Self {
-        Self { peers: None, asking: Semaphore::new(MAX_QUESTIONS), answering: Semaphore::new(4 * MAX_QUESTIONS) }
+        Self {
+            peers: None,
+            asking: Semaphore::new(MAX_QUESTIONS),
+            asking_about_critical: Semaphore::new(MAX_QUESTIONS / 2),
+            answering: Semaphore::new(4 * MAX_QUESTIONS),
+        }
+    }
+}
+
+impl Opinions {
+    async fn turn(&self, is_healthy: bool) -> [Option<SemaphorePermit<'_>>; 2] {
+        let share = if is_healthy { None } else { self.asking_about_critical.acquire().await.ok() };
+        [share, self.asking.acquire().await.ok()]
     }
 }
 
@@ -72,14 +90,20 @@ impl Registry {
     }
 
     /// Returns the best result that another voter gets for a probe with this time limit. Needs a `LocalSet`.
-    pub async fn ask_others(&self, handle: &Handle, question: &Question, time_limit: Duration) -> Opinion {
+    pub(crate) async fn ask_others(
+        &self,
+        handle: &Handle,
+        question: &Question,
+        time_limit: Duration,
+        is_healthy: bool,
+    ) -> Opinion {
         let status = handle.status();
         let members = members::all(&handle.read_view().view);
         let others: Vec<_> = members.iter().filter(|member| !member.learner && member.id != status.member).collect();
         let Some(peers) = self.opinions.peers.as_ref().filter(|_| !others.is_empty()) else {
             return Opinion::Abstained;
         };
-        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.asking.acquire()).await else { return Opinion::Unknown };
+        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.turn(is_healthy)).await else { return Opinion::Unknown };
 
         let mut asked = JoinSet::new();
         for member in others.into_iter().filter(|member| handle.connected_for(member.id).is_some()) {
@@ -112,6 +136,10 @@ impl Registry {
     }
 
     async fn repeat_probe(&self, handle: &Handle, question: &Question) -> Option<Outcome> {
+        if self.options.targets.is_empty() {
+            return None;
+        }
+
         let key = question.key.as_bytes();
         if key.starts_with(CHECKS_PREFIX) {
             let definition = Definition::parse(&mvcc::get(&handle.read_view().view, key)?.value).ok()?;
@@ -123,5 +151,20 @@ impl Registry {
         let guard = Guard::strict(&self.options, &handle.read_view());
         guard.admit(&spec.probe, &spec.options).ok()?;
         Some(spec.probe.run(&spec.options, &guard, Duration::from_millis(spec.timeout_ms)).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn critical_checks_leave_turns_for_healthy_ones() {
+        let opinions = Opinions::default();
+        let mut held = Vec::new();
+        while let Ok(turn) = timeout(Duration::ZERO, opinions.turn(false)).await {
+            held.push(turn);
+        }
+        assert!(!held.is_empty() && timeout(Duration::ZERO, opinions.turn(true)).await.is_ok());
     }
 }

@@ -118,7 +118,7 @@ impl Registry {
         let Some(next) = next else { return outcome };
 
         match outcome {
-            Ok(revision) if revision != view.position.revision => self.charge_allowance(handle, next),
+            Ok(revision) if revision != view.position.revision => self.charge_allowance(handle, next.text_bytes()),
             // Below feature level 4, no put is exempt.
             Err(RegistryError::Store(Error::NoSpace | Error::PrefixFull))
                 if change.is_failure() && !next.health().is_healthy() =>
@@ -145,15 +145,15 @@ impl Registry {
         handle.alarms().is_empty() || (self.has_allowance() && handle.agreed_versions().level >= NODES_LEVEL)
     }
 
-    fn has_allowance(&self) -> bool {
+    pub(crate) fn has_allowance(&self) -> bool {
         self.written_during_alarm.load(Relaxed) < ALARM_ALLOWANCE_BYTES
     }
 
-    fn charge_allowance(&self, handle: &Handle, written: &Instance) {
+    pub(crate) fn charge_allowance(&self, handle: &Handle, written_bytes: usize) {
         if handle.alarms().is_empty() {
             self.written_during_alarm.store(0, Relaxed);
         } else {
-            self.written_during_alarm.fetch_add(CHANGE_OVERHEAD_BYTES + written.text_bytes(), Relaxed);
+            self.written_during_alarm.fetch_add(CHANGE_OVERHEAD_BYTES + written_bytes, Relaxed);
         }
     }
 

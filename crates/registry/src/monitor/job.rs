@@ -1,4 +1,4 @@
-//! The work that the leader does for one check.
+//! The work that the leader does for one check of a managed instance.
 
 use std::{
     rc::Rc,
@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::sleep;
 
-use super::{Leadership, confirmation::Confirmation, slots::Slots, thresholds::Streak};
+use super::{Leadership, prober::Prober, slots::Slots, thresholds::Streak};
 use crate::{
     Change, Check, CheckKind, Health, Instance, InstanceKey, Opinion, ProbeSpec, Question, Write,
     probe::{Guard, Outcome},
@@ -60,7 +60,8 @@ impl Job {
     }
 
     pub(super) async fn run(self, leader: Rc<Leadership>, slots: Rc<Slots>) {
-        let (check, inherited) = (self.check.clone(), self.create_revision <= leader.first_revision);
+        let check = self.check.clone();
+        let inherited = self.create_revision <= leader.first_revision;
         let grace = if inherited { RECONNECT_GRACE } else { Duration::ZERO };
         let (delay, change) = match self.work {
             // Boxed, because most jobs only sleep.
@@ -79,7 +80,7 @@ impl Job {
         let write = Write { key: self.key.clone(), change };
         // Once the change has taken effect, the catalog no longer yields this job.
         loop {
-            if !matches!(self.work, Work::Reap { .. }) || Box::pin(self.is_removal_confirmed(&leader)).await {
+            if !matches!(self.work, Work::Reap { .. }) || self.is_removal_confirmed(&leader).await {
                 leader.write(write.clone()).await;
             }
             sleep(RETRY_INTERVAL).await;
@@ -88,19 +89,22 @@ impl Job {
 
     /// Most programs register only once, so a removal needs more than the stored status, which may be outdated.
     async fn is_removal_confirmed(&self, leader: &Leadership) -> bool {
-        leader.registry.can_store_recovery(&leader.handle)
-            && matches!(self.ask_others(leader).await, Opinion::Failed | Opinion::Abstained)
+        let Some(instance) = leader.registry.catalog.instance(&self.key) else { return false };
+        if !leader.registry.can_store_recovery(&leader.handle) {
+            return false;
+        }
+
+        let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return true };
+        let others = leader.ask_others(&self.question(&instance), Duration::from_millis(spec.timeout_ms), false).await;
+        matches!(others, Opinion::Failed | Opinion::Abstained)
     }
 
-    async fn ask_others(&self, leader: &Leadership) -> Opinion {
-        let Some(instance) = leader.registry.catalog.instance(&self.key) else { return Opinion::Unknown };
-        let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return Opinion::Abstained };
-        let question = Question {
+    fn question(&self, instance: &Instance) -> Question {
+        Question {
             key: String::from_utf8_lossy(&self.key.registration()).into_owned(),
             check: self.check.to_string(),
             revision: instance.mod_revision,
-        };
-        leader.registry.ask_others(&leader.handle, &question, Duration::from_millis(spec.timeout_ms)).await
+        }
     }
 
     fn is_healthy(&self, leader: &Leadership) -> bool {
@@ -114,27 +118,27 @@ impl Job {
         if let Err(reason) = guard().admit(&spec.probe, &spec.options) {
             return tracing::warn!(key = %self.key, reason, "cannot run health check");
         }
-        let (_counted, interval) = (leader.probe_counters.begin(), Duration::from_millis(spec.interval_ms));
-        let (mut streak, mut reachability) = (Streak::default(), leader.isolation.track(inherited));
+
+        let _counted = leader.probe_counters.begin();
+        let interval = Duration::from_millis(spec.interval_ms);
+        let time_limit = Duration::from_millis(spec.timeout_ms);
+        let mut prober = Prober::new(leader, Some(slots), time_limit);
+        let mut streak = Streak::default();
+        let mut reachability = leader.isolation.track(inherited);
+        // A new leader spreads its first probes over the interval.
         if inherited {
             sleep(interval.mul_f64(rand::random())).await;
         }
-        let (time_limit, mut is_slow) = (Duration::from_millis(spec.timeout_ms), false);
-        let mut confirmation = Confirmation::default();
+
         loop {
-            reachability.begin(self.is_healthy(leader));
+            let is_healthy = self.is_healthy(leader);
+            reachability.begin(is_healthy);
             let probe = || {
                 let guard = guard();
                 async move { spec.probe.run(&spec.options, &guard, time_limit).await }
             };
-            let outcome = slots.run(&mut is_slow, probe).await;
-            leader.probe_counters.ended(outcome == Outcome::Passed);
-            let outcome = if confirmation.is_needed(&outcome, self.is_healthy(leader), Instant::now()) {
-                let others = Box::pin(self.ask_others(leader)).await;
-                confirmation.decide(outcome, others, Instant::now())
-            } else {
-                Some(outcome)
-            };
+            let question = || leader.registry.catalog.instance(&self.key).map(|instance| self.question(&instance));
+            let outcome = prober.round(is_healthy, probe, question).await;
 
             let instance = leader.registry.catalog.instance(&self.key);
             if let Some(outcome) = outcome
@@ -147,8 +151,12 @@ impl Job {
                 // A new check starts critical, so its first failure is stored although it changes no status.
                 let explains = status == Health::Critical && check.output.is_empty() && !output.is_empty();
                 if !held && (status != check.status || explains) {
-                    let (check, probe) = (self.check.clone(), spec.probe.clone());
-                    let change = Change::Probed { check, probe, status, output: output.into() };
+                    let change = Change::Probed {
+                        check: self.check.clone(),
+                        probe: spec.probe.clone(),
+                        status,
+                        output: output.into(),
+                    };
                     leader.write(Write { key: self.key.clone(), change }).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! Runs the checks of managed instances while this member leads.
+//! Runs the checks of managed instances (`job`) and of plain records (`plain`) while this member leads.
 //!
 //! # Invariants
 //!
@@ -9,6 +9,9 @@
 pub(crate) mod confirmation;
 pub(crate) mod isolation;
 mod job;
+mod plain;
+mod prober;
+mod publication;
 pub(crate) mod slots;
 pub(crate) mod thresholds;
 
@@ -25,9 +28,10 @@ use conclave_state::error::Error;
 use conclave_storage::types::Term;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
-use crate::{Change, NODES, Registry, RegistryError, Service, Write};
+use crate::{Change, NODES, Opinion, Question, Registry, RegistryError, Service, Write};
 use isolation::Isolation;
 use job::Job;
+use plain::PlainJobs;
 use slots::{Pools, Slots};
 
 const TICK: Duration = Duration::from_millis(100);
@@ -63,9 +67,15 @@ impl Leadership {
         leading_term(&self.handle) == Some(self.term) && self.last_tick.get().elapsed() < MAX_TICK_GAP
     }
 
+    async fn ask_others(&self, question: &Question, time_limit: Duration, is_healthy: bool) -> Opinion {
+        // Boxed, because most checks never ask.
+        Box::pin(self.registry.ask_others(&self.handle, question, time_limit, is_healthy)).await
+    }
+
     /// Writes the result of a job. If that fails, the job tries again in its next round.
     async fn write(self: &Rc<Self>, write: Write) {
-        let (leader, _slot) = (Rc::clone(self), self.write_slots.acquire().await);
+        let leader = Rc::clone(self);
+        let _slot = self.write_slots.acquire().await;
         // A write can end its own job, and must still release the leases that it has freed.
         let _ = tokio::task::spawn_local(async move { leader.commit(&write).await }).await;
     }
@@ -88,6 +98,12 @@ impl Leadership {
 
 /// A task that ends when this is dropped.
 struct Running(AbortHandle);
+
+impl Running {
+    fn spawn(work: impl Future<Output = ()> + 'static) -> Self {
+        Self(tokio::task::spawn_local(work).abort_handle())
+    }
+}
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -116,10 +132,7 @@ impl ServiceJobs {
             for job in
                 instance.checks.iter().flat_map(|check| Job::of(instance, check)).chain(Job::follow_node(instance))
             {
-                let start = || {
-                    let work = job.clone().run(Rc::clone(leader), Rc::clone(&self.slots));
-                    Running(tokio::task::spawn_local(work).abort_handle())
-                };
+                let start = || Running::spawn(job.clone().run(Rc::clone(leader), Rc::clone(&self.slots)));
                 let task = former.remove(&job).unwrap_or_else(start);
                 self.running.insert(job, task);
             }
@@ -150,11 +163,15 @@ pub(crate) async fn run(registry: &Arc<Registry>, handle: &Handle, probe_counter
     }
 }
 
-/// Keeps the running jobs equal to those that the catalog needs, until the leadership ends.
+/// Keeps the running jobs equal to those that the catalog and the store need, until the leadership ends.
 async fn lead(leader: &Rc<Leadership>) {
     let Registry { catalog, counters, .. } = &*leader.registry;
-    let (mut jobs, mut index) = (BTreeMap::<Box<str>, ServiceJobs>::new(), 0);
+    let mut jobs = BTreeMap::<Box<str>, ServiceJobs>::new();
+    let mut plain_jobs = PlainJobs::default();
+    let mut index = 0;
+
     while leader.is_current() {
+        plain_jobs.reconcile(leader);
         if catalog.index() != index {
             index = catalog.index();
             jobs.retain(|name, _| {

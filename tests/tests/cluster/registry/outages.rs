@@ -9,7 +9,7 @@ use conclave_tests::{
 };
 use conclave_wire::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
 
-use super::{HOUR_MS, REGISTER, health, passing_ttl, start, start_with_consul, wait_for_health, web};
+use super::{ALLOW_PROBES, HOUR_MS, REGISTER, health, passing_ttl, start, start_with_consul, wait_for_health, web};
 
 #[tokio::test]
 async fn health_stays_current_in_a_full_store() -> Result<()> {
@@ -30,6 +30,24 @@ async fn health_stays_current_in_a_full_store() -> Result<()> {
     assert!(client.registry().register(web("b", [])).await.is_err());
     assert_eq!(health(&client).await?, [Maintenance]);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_plain_record_returns_to_service_in_a_full_store() -> Result<()> {
+    let (cluster, client) = start(1, &["--quota-backend-bytes=1000000", ALLOW_PROBES]).await?;
+    let socket = tokio::net::TcpSocket::new_v4()?;
+    socket.bind("127.0.0.1:0".parse()?)?;
+    let address = socket.local_addr()?.to_string();
+    let check =
+        serde_json::json!({ "tcp": address, "every_ms": 100, "withdraw_after_ms": 0, "record": { "Addr": address } });
+    client.put("conclave/checks/web/a", check.to_string()).await?;
+    assert!(client.put("/other", vec![0_u8; 1_100_000]).await.is_err());
+    assert!(cluster.ctl(0, &["alarm", "list"])?.contains("NOSPACE"));
+
+    let listener = socket.listen(1_024)?;
+    wait_for_health(&client, &[Passing]).await?;
+    drop(listener);
+    wait_for_health(&client, &[Critical]).await
 }
 
 #[tokio::test]

@@ -1,0 +1,163 @@
+//! The checks of plain records, which clients define as keys under [`CHECKS_PREFIX`].
+//!
+//! A check with a record publishes it while the instance is healthy. A check without one renews the lease of its key.
+
+use std::{
+    collections::HashMap,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use conclave_state::{error::Error, mvcc::ReadView, state};
+use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use tokio::time::sleep;
+
+use super::{IDLE_TICK, Leadership, Running, prober::Prober, publication::Publication, slots::Slots};
+use crate::{
+    CHECKS_PREFIX, Opinion, Question,
+    probe::{Definition, Outcome},
+};
+
+/// Beyond this number, only the first checks in key order run.
+const MAX_CHECKS: i64 = 10_000;
+
+#[derive(Default)]
+pub(super) struct PlainJobs {
+    last_scan: Option<(Revision, Instant)>,
+    /// By service.
+    slots: HashMap<Vec<u8>, Rc<Slots>>,
+    /// By the key and revision of the definition.
+    running: HashMap<(Bytes, i64), Running>,
+}
+
+impl PlainJobs {
+    pub(super) fn reconcile(&mut self, leader: &Rc<Leadership>) {
+        let view = leader.handle.read_view();
+        let revision = view.position.revision;
+        let is_due = self.last_scan.is_none_or(|(scanned, at)| scanned != revision && at.elapsed() >= IDLE_TICK);
+        if !is_due || leader.registry.options.targets.is_empty() {
+            return;
+        }
+        self.last_scan = Some((revision, Instant::now()));
+
+        let mut former = std::mem::take(&mut self.running);
+        for stored in definitions(&view) {
+            let id = (stored.key.clone(), stored.mod_revision);
+            let task = former.remove(&id).unwrap_or_else(|| self.start(leader, stored));
+            self.running.insert(id, task);
+        }
+        self.slots.retain(|_, slots| Rc::strong_count(slots) > 1);
+    }
+
+    fn start(&mut self, leader: &Rc<Leadership>, stored: KeyValue) -> Running {
+        let service = stored.key[CHECKS_PREFIX.len()..].split(|byte| *byte == b'/').next().unwrap_or_default().to_vec();
+        let slots = Rc::clone(self.slots.entry(service).or_insert_with(|| Rc::new(Slots::new(&leader.probe_pools))));
+        let leader = Rc::clone(leader);
+        Running::spawn(async move {
+            match PlainCheck::parse(&stored) {
+                Ok(check) => check.run(&leader, &slots).await,
+                Err(reason) => tracing::warn!(key = %stored.key.escape_ascii(), reason, "cannot run health check"),
+            }
+        })
+    }
+}
+
+fn definitions(view: &ReadView) -> Vec<KeyValue> {
+    let range = RangeRequest {
+        key: Bytes::from_static(CHECKS_PREFIX),
+        range_end: state::prefix_end(CHECKS_PREFIX),
+        limit: MAX_CHECKS,
+        ..Default::default()
+    };
+    let found = state::query(&range).and_then(|query| state::range_reply(&view.view, view.position, &query));
+    let found = found.expect("the current revision is readable");
+    if found.more {
+        tracing::warn!(
+            limit = MAX_CHECKS,
+            defined = found.count,
+            "too many health checks; ignoring those above the limit"
+        );
+    }
+    found.kvs
+}
+
+struct PlainCheck {
+    definition: Definition,
+    publication: Option<Publication>,
+    lease: LeaseId,
+    question: Question,
+}
+
+impl PlainCheck {
+    fn parse(stored: &KeyValue) -> Result<Self, String> {
+        let key = String::from_utf8_lossy(&stored.key).into_owned();
+        Ok(Self {
+            definition: Definition::parse(&stored.value)?,
+            publication: Publication::parse(stored)?,
+            lease: LeaseId(stored.lease),
+            question: Question { key, check: String::new(), revision: stored.mod_revision },
+        })
+    }
+
+    async fn run(&self, leader: &Leadership, slots: &Slots) {
+        let key = self.question.key.as_bytes().escape_ascii().to_string();
+        let _counted = leader.probe_counters.begin();
+        // The lease of a check without a record could expire during the wait for a slot.
+        let mut prober = Prober::new(leader, self.publication.is_some().then_some(slots), self.definition.time_limit());
+        let mut last_passed = None;
+        let mut last_error = None;
+        let mut last_round = Instant::now();
+        let mut failing_for = Duration::ZERO;
+
+        loop {
+            let is_healthy = self.publication.as_ref().is_none_or(|record| record.is_published(&leader.handle));
+            let probe = || self.definition.check(&leader.registry.options);
+            let outcome = prober.round(is_healthy, probe, || Some(self.question.clone())).await;
+            // Time in which this member did not probe does not count against the instance.
+            let round_time =
+                std::mem::replace(&mut last_round, Instant::now()).elapsed().min(self.definition.max_round_time());
+
+            if let Some(outcome) = outcome {
+                let passed = outcome == Outcome::Passed;
+                if last_passed.replace(passed) != Some(passed) {
+                    match outcome.reason() {
+                        None => tracing::info!(key, "health check passed"),
+                        Some(reason) => tracing::warn!(key, reason, "health check failed"),
+                    }
+                }
+
+                failing_for = if passed { Duration::ZERO } else { failing_for + round_time };
+                let applied = if passed { self.passed(leader).await } else { self.failed(leader, failing_for).await };
+                if let Some(error) = applied.err().filter(|error| Some(*error) != last_error) {
+                    tracing::warn!(key, %error, "cannot apply the result of a health check");
+                }
+                last_error = applied.err();
+            }
+            sleep(self.definition.interval()).await;
+        }
+    }
+
+    async fn passed(&self, Leadership { registry, handle, .. }: &Leadership) -> Result<(), Error> {
+        match &self.publication {
+            Some(publication) => publication.publish(registry, handle).await,
+            None => handle.lease_renew(self.lease).await.map(drop),
+        }
+    }
+
+    async fn failed(&self, leader: &Leadership, failing_for: Duration) -> Result<(), Error> {
+        let Some(publication) = self.publication.as_ref().filter(|_| leader.is_current()) else { return Ok(()) };
+        if publication.is_withdrawal_due(failing_for) {
+            publication.withdraw(&leader.handle).await?;
+        }
+        if !publication.is_removal_due(failing_for) {
+            return Ok(());
+        }
+
+        match leader.ask_others(&self.question, self.definition.time_limit(), false).await {
+            Opinion::Passed | Opinion::Unknown => Ok(()),
+            Opinion::Warned | Opinion::Failed | Opinion::Abstained => publication.remove(&leader.handle).await,
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Publishes and withdraws the service record of a health check.
+//!
+//! Every write compares the revision of the check's definition, so a check that was changed or removed writes nothing.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_node::handle::Handle;
+use conclave_state::{
+    error::Error,
+    lease, mvcc,
+    session::requests::{is, ops},
+};
+use conclave_storage::types::LeaseId;
+use conclave_wire::{
+    conclave::raft::v1::{LeaseRevoke, command::Kind},
+    etcdserverpb::{
+        self as pb,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::KeyValue,
+};
+use serde::Deserialize;
+
+use crate::{CHECKS_PREFIX, Registry, checked_record, is_reserved, propose_essential, system_caller};
+
+/// A leader of an older level would never withdraw the record.
+const REQUIRED_LEVEL: u32 = 2;
+const DEFAULT_WITHDRAW_AFTER_MS: u64 = 10_000;
+
+#[derive(Deserialize)]
+struct Limits {
+    withdraw_after_ms: Option<u64>,
+    remove_after_ms: Option<u64>,
+}
+
+pub(super) struct Publication {
+    definition: KeyValue,
+    key: Bytes,
+    record: Bytes,
+    limits: Limits,
+}
+
+impl Publication {
+    /// Returns `None` for a check that only renews its lease.
+    pub(super) fn parse(definition: &KeyValue) -> Result<Option<Self>, String> {
+        let Some(record) = checked_record(&definition.value) else {
+            return if definition.lease == 0 {
+                Err("the check has neither a record nor a lease".to_owned())
+            } else {
+                Ok(None)
+            };
+        };
+        let key = definition.key.slice(CHECKS_PREFIX.len()..);
+        if key.is_empty() || key.starts_with(CHECKS_PREFIX) || is_reserved(&key) {
+            return Err("the check's key must be conclave/checks/SERVICE/ADDRESS".to_owned());
+        }
+        let limits = serde_json::from_slice(&definition.value).map_err(|error| error.to_string())?;
+        Ok(Some(Self { definition: definition.clone(), key, record, limits }))
+    }
+
+    fn stored(&self, handle: &Handle) -> Option<KeyValue> {
+        mvcc::get(&handle.read_view().view, &self.key)
+    }
+
+    pub(super) fn is_published(&self, handle: &Handle) -> bool {
+        self.stored(handle).is_some()
+    }
+
+    pub(super) fn is_withdrawal_due(&self, failing_for: Duration) -> bool {
+        let limit = Duration::from_millis(self.limits.withdraw_after_ms.unwrap_or(DEFAULT_WITHDRAW_AFTER_MS));
+        failing_for >= limit || self.is_removal_due(failing_for)
+    }
+
+    pub(super) fn is_removal_due(&self, failing_for: Duration) -> bool {
+        self.limits.remove_after_ms.is_some_and(|ms| failing_for >= Duration::from_millis(ms))
+    }
+
+    pub(super) async fn publish(&self, registry: &Registry, handle: &Handle) -> Result<(), Error> {
+        if self.stored(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision) {
+            return Ok(());
+        }
+        if handle.agreed_versions().level < REQUIRED_LEVEL {
+            return Err(Error::NotCapable);
+        }
+
+        let put = pb::PutRequest {
+            key: self.key.clone(),
+            value: self.record.clone(),
+            lease: self.definition.lease,
+            ..Default::default()
+        };
+        let command = self.guarded(None, Request::RequestPut(put));
+        match propose(handle, command.clone()).await {
+            // A full store accepts no new definitions. A full prefix does, so its quota gets no exemption.
+            Err(Error::NoSpace) if registry.has_allowance() => {
+                propose_essential(handle, &handle.read_view(), command).await?;
+            }
+            outcome => outcome?,
+        }
+        registry.charge_allowance(handle, self.record.len());
+        Ok(())
+    }
+
+    pub(super) async fn withdraw(&self, handle: &Handle) -> Result<(), Error> {
+        // A record on another lease belongs to a live registration of the same address.
+        let Some(published) = self.stored(handle).filter(|kv| kv.lease == self.definition.lease) else { return Ok(()) };
+        propose(handle, self.guarded(Some(&published), delete(&self.key))).await
+    }
+
+    /// Deletes the check, and revokes its lease unless that has other keys.
+    pub(super) async fn remove(&self, handle: &Handle) -> Result<(), Error> {
+        let handle = handle.clone();
+        let deletion = self.guarded(None, delete(&self.definition.key));
+        let id = self.definition.lease;
+
+        // The deletion ends the check's own task.
+        let removal = tokio::task::spawn_local(async move {
+            propose(&handle, deletion).await?;
+            let is_unused = id != 0 && lease::held(&handle.read_view().view, &[LeaseId(id)], &[], 1).is_empty();
+            if is_unused { propose(&handle, Kind::LeaseRevoke(LeaseRevoke { id })).await } else { Ok(()) }
+        });
+        removal.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// A transaction that runs `request` unless the definition or `unchanged` has changed.
+    fn guarded(&self, unchanged: Option<&KeyValue>, request: Request) -> Kind {
+        let compare = unchanged.into_iter().chain([&self.definition]);
+        let compare =
+            compare.map(|kv| is(&kv.key, CompareTarget::Mod, TargetUnion::ModRevision(kv.mod_revision))).collect();
+        Kind::Txn(pb::TxnRequest { compare, success: ops([request]), failure: Vec::new() })
+    }
+}
+
+fn delete(key: &Bytes) -> Request {
+    Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
+}
+
+async fn propose(handle: &Handle, command: Kind) -> Result<(), Error> {
+    let caller = system_caller(&handle.read_view());
+    handle.propose_for(caller, command, Bytes::new()).await.map(drop)
+}
