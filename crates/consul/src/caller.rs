@@ -84,9 +84,14 @@ impl Caller {
     /// The error for a `kind` of ID, `service` or `check`, that this caller has not registered.
     pub(crate) fn unknown(&self, kind: &str, id: &str) -> Error {
         let scope = match self.scope {
-            IdScope::Address => format!(" for the address {} (see --consul-id-scope)", self.address),
+            IdScope::Address => {
+                format!(" It must be registered from the address {} (see --consul-id-scope).", self.address)
+            }
             IdScope::Cluster => String::new(),
         };
-        Error::new(StatusCode::NOT_FOUND, format!("Unknown {kind} ID {id:?}{scope}"))
+        Error::new(
+            StatusCode::NOT_FOUND,
+            format!("Unknown {kind} ID {id:?}. Ensure that the {kind} ID is passed, not the {kind} name.{scope}"),
+        )
     }
 }

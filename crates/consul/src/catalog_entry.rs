@@ -86,7 +86,7 @@ fn parse_common(body: &[u8], datacenter: &str) -> Result<(Fields, String), Error
 
 fn node(fields: &mut Fields, name: &str) -> Result<Option<Instance>, Error> {
     let address: String = fields.take("Address")?;
-    let meta = fields.take("NodeMeta")?;
+    let meta = fields.take_map("NodeMeta")?;
     let tagged = fields.take::<BTreeMap<Box<str>, Box<str>>>("TaggedAddresses")?.into_iter();
     let consul = ConsulFields {
         address: registration::verbatim(&address),

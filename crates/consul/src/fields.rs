@@ -1,5 +1,7 @@
 //! Reads JSON objects as Consul does: case and underscores in field names do not matter, and null means absent.
 
+use std::collections::BTreeMap;
+
 use conclave_net::value;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -30,6 +32,12 @@ impl Fields {
         }
     }
 
+    /// Reads an object whose names the client chooses. As in Go, a null value is the default value.
+    pub(crate) fn take_map<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<BTreeMap<String, T>, Error> {
+        let given: BTreeMap<String, Option<T>> = self.take(name)?;
+        Ok(given.into_iter().map(|(name, value)| (name, value.unwrap_or_default())).collect())
+    }
+
     pub(crate) fn required(&mut self, name: &str, missing: Error) -> Result<String, Error> {
         Some(self.take::<String>(name)?).filter(|text| !text.is_empty()).ok_or(missing)
     }
@@ -39,11 +47,12 @@ impl Fields {
         Ok(if text.is_empty() { default.to_owned() } else { text })
     }
 
-    /// Reads a duration in Go's syntax or in nanoseconds, and rounds it up to milliseconds. Returns 0 if it is absent.
+    /// Reads a duration in Go's syntax or in nanoseconds, and rounds it up to milliseconds. Returns 0 if it is absent or negative.
     pub(crate) fn milliseconds(&mut self, name: &str) -> Result<u64, Error> {
         let given: Value = self.take(name)?;
         let nanoseconds = match &given {
-            given if is_blank(given) => Some(0),
+            given if is_blank(given) || given.as_i64().is_some_and(i64::is_negative) => Some(0),
+            Value::String(text) if text.starts_with('-') => value::duration(&text[1..]).map(|_| 0),
             Value::String(text) => value::duration(text).and_then(|duration| duration.as_nanos().try_into().ok()),
             given => given.as_u64(),
         };
@@ -64,7 +73,7 @@ impl Fields {
     }
 
     pub(crate) fn is_blank(&self) -> bool {
-        self.0.values().all(is_blank)
+        self.0.values().all(|value| is_blank(value) || value == "0s")
     }
 
     /// Rejects the remaining fields, except for the zero values that clients send for unused features.

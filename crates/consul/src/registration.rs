@@ -1,20 +1,28 @@
 //! Translates the bodies of Consul's agent routes into instances and checks. The registry validates the values.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use conclave_api::Status;
 use conclave_registry::{
-    Check, CheckKind, ConsulFields, Health, Host, Instance, MAX_CHECKS, NODES, TaggedAddress, probe::Tls,
+    Check, CheckKind, ConsulFields, Health, Host, Instance, MAX_CHECKS, NODES, PROBE_TIMES_MS, TTL_MS, TaggedAddress,
+    probe::Tls,
 };
 use conclave_wire::conclave::v1::{self as pb, InstanceCheck, ServiceInstance};
+use serde_json::Value;
 
-use crate::{caller::Caller, fields::Fields, reply::Error};
+use crate::{
+    caller::Caller,
+    fields::{Fields, is_blank},
+    reply::Error,
+};
 
 /// Consul's default, which is longer than the registry's.
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 
 /// Consul raises a shorter `DeregisterCriticalServiceAfter` to this.
 const CONSUL_MIN_DEREGISTER_MS: u64 = 60_000;
+/// Replaces an interval that is too short for the registry.
+const CONSUL_MIN_INTERVAL_MS: u64 = 1_000;
 
 /// Parses the body of `agent/service/register`.
 pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Error> {
@@ -35,9 +43,8 @@ pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Er
     for (number, mut fields) in (1..).zip(checks) {
         let suffix = if numbered { format!(":{number}") } else { String::new() };
         let id = check_id(&mut fields, &format!("service:{}{suffix}", instance.id))?;
-        if built.iter().any(|other| *other.id == id) {
-            return Err(Error::invalid(format!("two checks have the ID {id:?}; give each its own")));
-        }
+        // Of two checks with one ID, the later counts.
+        built.retain(|other| *other.id != id);
         let name = fields.text_or("Name", &format!("Service '{}' check", instance.service))?;
         fields.ignore(&["ServiceID"]);
         let check = AgentCheck::parse(fields, id, name, "Status for checks must 'passing', 'warning', 'critical'")?;
@@ -101,6 +108,8 @@ pub(crate) fn node(name: &str, address: &str, meta: BTreeMap<String, String>) ->
 
 pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_address: &str) -> Result<Instance, Error> {
     conclave_registry::check_service_name(&service).map_err(Status::from)?;
+    reject_mesh(&mut fields)?;
+
     let mut weights: Fields = fields.take("Weights")?;
     let (weight, warning_weight) = match (weights.take("Passing")?, weights.take("Warning")?) {
         (None, 0) => (1, 1),
@@ -120,8 +129,8 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
         node: node.to_owned(),
         host: host.ok_or_else(|| Error::invalid("Invalid service address"))?.into(),
         port: fields.take::<u16>("Port")?.into(),
-        tags: fields.take("Tags")?,
-        meta: fields.take("Meta")?,
+        tags: fields.take::<Vec<Option<String>>>("Tags")?.into_iter().map(Option::unwrap_or_default).collect(),
+        meta: fields.take_map("Meta")?,
         zone: fields.take::<Fields>("Locality")?.take("Zone")?,
         weight: Some(weight),
         warning_weight: Some(warning_weight),
@@ -146,6 +155,45 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
     Ok(instance)
 }
 
+fn reject_mesh(service: &mut Fields) -> Result<(), Error> {
+    for name in ["Kind", "Connect", "Proxy"] {
+        let value: Value = service.take(name)?;
+        if !is_blank(&value) && value != "typical" {
+            return Err(Error::invalid(format!("Conclave does not support {name}. The service mesh is out of scope")));
+        }
+    }
+    Ok(())
+}
+
+fn reject_script(check: &mut Fields) -> Result<(), Error> {
+    if is_blank(&check.take::<Value>("Args")?) && is_blank(&check.take::<Value>("ScriptArgs")?) {
+        return Ok(());
+    }
+    Err(Error::internal(
+        "Scripts are disabled on this agent from remote calls; run Args on the instance's machine, and report to a TTL check",
+    ))
+}
+
+/// Corrects what Consul accepts but the registry would reject.
+fn normalize(check: &mut InstanceCheck) {
+    let clamped =
+        |ms: u64, range: RangeInclusive<u64>| if ms == 0 { 0 } else { ms.clamp(*range.start(), *range.end()) };
+    if check.ttl_ms == 0 && check.timeout_ms == 0 {
+        check.timeout_ms = DEFAULT_TIMEOUT_MS;
+    }
+    if (1..*PROBE_TIMES_MS.start()).contains(&check.interval_ms) {
+        check.interval_ms = CONSUL_MIN_INTERVAL_MS;
+    }
+    check.interval_ms = clamped(check.interval_ms, PROBE_TIMES_MS);
+    check.timeout_ms = clamped(check.timeout_ms, PROBE_TIMES_MS);
+    check.ttl_ms = clamped(check.ttl_ms, TTL_MS);
+
+    // Consul probes only the first of these.
+    let targets = [&mut check.http, &mut check.tcp, &mut check.grpc];
+    targets.into_iter().filter(|target| !target.is_empty()).skip(1).for_each(String::clear);
+    check.headers.retain(|name, _| !name.eq_ignore_ascii_case("content-length"));
+}
+
 pub(crate) fn check_id(fields: &mut Fields, default: &str) -> Result<String, Error> {
     let id = fields.text_or("CheckID", default)?;
     fields.text_or("ID", &id)
@@ -162,7 +210,10 @@ pub(crate) struct AgentCheck {
 
 impl AgentCheck {
     fn parse(mut fields: Fields, id: String, name: String, bad_status: &str) -> Result<Self, Error> {
-        let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?;
+        reject_script(&mut fields)?;
+
+        let mut headers = fields.take_map::<Vec<String>>("Header")?;
+        headers.retain(|_, values| !values.is_empty());
         let mut check = InstanceCheck {
             id,
             name,
@@ -186,9 +237,7 @@ impl AgentCheck {
             .into(),
             ..InstanceCheck::default()
         };
-        if check.ttl_ms == 0 && check.timeout_ms == 0 {
-            check.timeout_ms = DEFAULT_TIMEOUT_MS;
-        }
+        normalize(&mut check);
         check.deregister_after_ms = Some(match fields.milliseconds("DeregisterCriticalServiceAfter")? {
             0 => 0,
             requested => requested.max(CONSUL_MIN_DEREGISTER_MS),
@@ -202,7 +251,7 @@ impl AgentCheck {
             disable_redirects: fields.take("DisableRedirects")?,
             tcp_tls: fields.take("TCPUseTLS")?,
         };
-        fields.ignore(&["Token", "OutputMaxSize"]);
+        fields.ignore(&["Token", "OutputMaxSize", "Shell"]);
         fields.finish("a check")?;
         match (has_target, parsed.common.ttl_ms) {
             (false, 0) => Err(Error::invalid("Invalid check: TTL must be > 0 for TTL checks")),

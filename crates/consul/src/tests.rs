@@ -58,6 +58,29 @@ fn spelling_nulls_and_a_byte_order_mark_do_not_change_a_registration() {
 }
 
 #[test]
+fn values_that_consul_tolerates_are_corrected() {
+    let parse =
+        |fields: &str| agent_service(format!(r#"{{"Name":"@team/a",{fields}}}"#).as_bytes(), &remote()).unwrap();
+    for (given, meant) in [
+        (r#""Check":{"TCP":"a:1","Interval":10,"Timeout":"-1s"}"#, r#""Check":{"TCP":"a:1","Interval":"1s"}"#),
+        (r#""Check":{"TCP":"a:1","GRPC":"a:2","Shell":"sh"}"#, r#""Check":{"TCP":"a:1"}"#),
+        (r#""Check":{"TTL":"87600h"}"#, r#""Check":{"TTL":"8760h"}"#),
+        (r#""Check":{"HTTP":"http://a/<é>","Header":{"A":null}}"#, r#""Check":{"HTTP":"http://a/<é>"}"#),
+        (r#""Checks":[{"ID":"c","TTL":"1s"},{"ID":"c","TTL":"2s"}]"#, r#""Check":{"ID":"c","TTL":"2s"}"#),
+        (r#""Check":{"TTL":"0s"},"Kind":"typical""#, r#""Check":null"#),
+        (r#""Tags":["a\nb",null],"Meta":{"k":null}"#, r#""Tags":["a\nb",""],"Meta":{"k":""}"#),
+    ] {
+        assert_eq!(parse(given), parse(meant), "{given}");
+    }
+}
+
+#[test]
+fn a_script_check_gets_consuls_refusal() {
+    let error = agent_service(br#"{"Name":"a","Check":{"Args":["true"]}}"#, &remote()).unwrap_err();
+    assert!(error.status == 500 && error.text.starts_with("Scripts are disabled"), "{error:?}");
+}
+
+#[test]
 fn an_invalid_registration_names_the_field() {
     for (fields, cause) in [
         (r#""Port":65536"#, "Port"),
@@ -68,7 +91,7 @@ fn an_invalid_registration_names_the_field() {
         (r#""Check":{"TTL":"10"}"#, "TTL"),
         (r#""Check":{"TTL":"-1s"}"#, "TTL"),
         (r#""Check":{"TTL":"1s","Status":"ok"}"#, "Status"),
-        (r#""Check":{"Args":["true"],"Interval":"1s"}"#, "Args"),
+        (r#""Check":{"UDP":"a:1","Interval":"1s"}"#, "UDP"),
         ("", "not a JSON object"),
     ] {
         let error = agent_service(format!(r#"{{"Name":"a",{fields}}}"#).as_bytes(), &remote()).unwrap_err();

@@ -4,8 +4,9 @@ use crate::{Check, CheckKind, Health, Instance, InstanceKey, RegistryError, erro
 
 /// The most checks that one instance may have.
 pub const MAX_CHECKS: usize = 16;
+const MAX_NODE_CHECKS: usize = 64;
 /// Keeps the endpoint record, in which JSON escapes may double the text, within the 64 KiB that clients read.
-const MAX_TEXT_BYTES: usize = 30 << 10;
+pub(crate) const MAX_TEXT_BYTES: usize = 30 << 10;
 
 /// A change to one instance.
 #[derive(Clone, Debug)]
@@ -94,8 +95,11 @@ impl Change {
                 }
             }
         }
-        if next.checks.len() > MAX_CHECKS {
-            return Err(invalid(format!("an instance may have at most {MAX_CHECKS} checks")));
+
+        let (subject, max_checks) =
+            if next.is_node() { ("a node", MAX_NODE_CHECKS) } else { ("an instance", MAX_CHECKS) };
+        if next.checks.len() > max_checks {
+            return Err(invalid(format!("{subject} may have at most {max_checks} checks")));
         }
         if next.text_bytes() > MAX_TEXT_BYTES {
             return Err(invalid(format!("the tags, metadata and checks of an instance exceed {MAX_TEXT_BYTES} bytes")));

@@ -65,7 +65,7 @@ pub use members::{MEMBERS_INTERVAL, MEMBERS_SERVICE, Voter};
 pub use model::{Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, TaggedAddress};
 pub use record::checked_record;
 pub use second_opinion::{Opinion, PeerClient, Question};
-pub use wire::{Write, check_service_name, truncated};
+pub use wire::{PROBE_TIMES_MS, TTL_MS, Write, check_service_name, truncated};
 pub use writer::{NODES_LEVEL, system_caller};
 
 /// How long a request waits for the catalog to load or to catch up.

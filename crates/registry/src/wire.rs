@@ -6,7 +6,7 @@ use conclave_wire::conclave::v1 as pb;
 
 use crate::{
     Change, Check, CheckKind, Health, Host, Instance, InstanceKey, NODES, ProbeSpec, RegistryError,
-    change::MAX_CHECKS,
+    change::{MAX_CHECKS, MAX_TEXT_BYTES},
     error::invalid,
     keys::{self, MAX_SERVICE_BYTES},
     model::Pairs,
@@ -17,8 +17,9 @@ const MAX_NAME_BYTES: usize = 320;
 const MAX_VALUE_BYTES: usize = 4_096;
 const MAX_OUTPUT_BYTES: usize = 1_024;
 const HOUR_MS: u64 = 3_600_000;
-const PROBE_TIMES_MS: RangeInclusive<u64> = 100..=24 * HOUR_MS;
-const TTL_MS: RangeInclusive<u64> = 100..=365 * 24 * HOUR_MS;
+/// The allowed intervals and timeouts of a probe.
+pub const PROBE_TIMES_MS: RangeInclusive<u64> = 100..=24 * HOUR_MS;
+pub const TTL_MS: RangeInclusive<u64> = 100..=365 * 24 * HOUR_MS;
 const DEFAULT_INTERVAL_MS: u64 = 10_000;
 const DEFAULT_TIMEOUT_MS: u64 = 2_000;
 const DEFAULT_DEREGISTER_AFTER_MS: u64 = 72 * HOUR_MS;
@@ -117,7 +118,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             host,
             port,
             zone: text("the zone", &given.zone, MAX_NAME_BYTES)?,
-            tags: given.tags.iter().map(|tag| text("a tag", tag, MAX_VALUE_BYTES)).collect::<Result<_>>()?,
+            tags: given.tags.iter().map(|tag| lines("a tag", tag, MAX_TEXT_BYTES)).collect::<Result<_>>()?,
             meta: pairs("metadata", &given.meta)?,
             weight,
             warning_weight: given.warning_weight.unwrap_or(weight),
@@ -139,7 +140,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
 pub fn check_service_name(service: &str) -> Result<()> {
     if !keys::is_managed_name(service) {
         return Err(invalid(format!(
-            "a service name must start with a letter or digit, and have at most {MAX_SERVICE_BYTES} bytes and no control character"
+            "a service name must start with a letter, a digit, '@' or '/', and have at most {MAX_SERVICE_BYTES} bytes and no control character"
         )));
     }
     Ok(())
@@ -170,6 +171,11 @@ fn text(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
     Ok(value.into())
 }
 
+/// Like [`text`], for a value that may have several lines.
+fn lines(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
+    text(field, &value.replace(['\t', '\r', '\n'], " "), max_bytes).map(|_| value.into())
+}
+
 /// Shortens the output of a check, or the reason for maintenance, to the length that is stored.
 #[must_use]
 pub fn truncated(text: &str) -> Box<str> {
@@ -182,9 +188,8 @@ fn pairs(field: &str, map: &BTreeMap<String, String>) -> Result<Pairs> {
             return Err(invalid(format!("a {field} name is empty")));
         }
         let name = text(&format!("a {field} name"), name, MAX_NAME_BYTES)?;
-        // A value may have several lines.
-        text(&format!("{field} {name:?}"), &value.replace(['\t', '\r', '\n'], " "), MAX_VALUE_BYTES)?;
-        Ok((name, value.as_str().into()))
+        let value = lines(&format!("{field} {name:?}"), value, MAX_VALUE_BYTES)?;
+        Ok((name, value))
     };
     map.iter().map(pair).collect()
 }

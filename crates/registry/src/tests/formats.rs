@@ -57,7 +57,7 @@ fn invalid_registrations_name_the_cause() {
         with(pb::InstanceCheck { headers: [(name.into(), value.into())].into(), ..http("http://a") })
     };
     for (given, reason) in [
-        (request("/a", "a", []), "service name"),
+        (request("*", "a", []), "service name"),
         (request("web", "a\n", []), "control character"),
         (request("web", "a", [ttl(), ttl()]), "two checks"),
         (at("a:80", 80), "without a port"),
