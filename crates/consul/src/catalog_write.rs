@@ -15,10 +15,14 @@ use crate::{
     write::{Writer, register},
 };
 
+/// Consul requires a UUID as the ID of a node. Other IDs are stored, but need not be unique.
+const UUID_BYTES: usize = 36;
+
 type Step = (Arc<Instance>, Change);
 
 impl Writer<'_> {
     pub(crate) async fn catalog_register(&self, catalog: &Catalog, mut request: Registration) -> Result<(), Error> {
+        keep_known_spelling(catalog, &mut request);
         let stored = catalog.node_record(&request.node_name);
         let mut node = request.node.take().filter(|_| stored.is_none() || !request.skip_node_update);
         let mut instance = request.take_instance(node.as_ref().or(stored.as_deref()))?;
@@ -66,8 +70,9 @@ impl Writer<'_> {
         }
         let moved = node.iter().flat_map(|node| moved_with(catalog, node));
         let registered = node.iter().cloned().chain(moved).chain(instance.clone());
-        self.apply_all(registered.map(|one| (Arc::new(one.clone()), register(one, true))).chain(later).collect())
-            .await?;
+        let registered = registered.map(|one| (Arc::new(one.clone()), register(one, true)));
+        let renamed = node.iter().flat_map(|node| under_former_name(catalog, node));
+        self.apply_all(registered.chain(later).chain(renamed.map(|one| (one, Change::Deregister))).collect()).await?;
         match instance {
             Some(instance) => self.remove_replaced(catalog, &instance).await,
             None => Ok(()),
@@ -75,11 +80,7 @@ impl Writer<'_> {
     }
 
     pub(crate) async fn catalog_deregister(&self, catalog: &Catalog, request: Deregistration) -> Result<(), Error> {
-        let mut found = catalog.on_node(&request.node);
-        found.retain(|instance| instance.managed);
-        // The record goes last, because it may be keeping the instances out of service.
-        found.sort_by_key(|instance| instance.is_node());
-
+        let found = in_removal_order(catalog, &request.node);
         let change = |instance: &Instance| match (request.service_id.as_str(), request.check_id.as_str()) {
             ("", "") => Some(Change::Deregister),
             ("", id) if is_maintenance(instance, id) => Some(Change::Maintenance(None)),
@@ -110,6 +111,40 @@ impl Writer<'_> {
         }
         Ok(())
     }
+}
+
+/// A node's managed instances and its record. The record is last, because it may be keeping the instances out of service.
+fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
+    let mut found = catalog.on_node(node);
+    found.retain(|instance| instance.managed);
+    found.sort_by_key(|instance| instance.is_node());
+    found
+}
+
+/// The key of an instance contains its node's name, so another case would add a second instance with the same ID.
+fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
+    if catalog.has_node(&request.node_name) {
+        return;
+    }
+    let Some(known) = catalog.on_node(&request.node_name).into_iter().find(|one| !one.node.is_empty()) else { return };
+
+    request.node_name = known.node.to_string();
+    if let Some(node) = &mut request.node {
+        node.id.clone_from(&known.node);
+        node.node.clone_from(&known.node);
+    }
+}
+
+fn node_id(node: &Instance) -> &str {
+    node.consul.as_ref().map_or("", |fields| &*fields.node_id)
+}
+
+/// As in Consul, a known ID with a new name replaces the former node and its instances.
+fn under_former_name(catalog: &Catalog, node: &Instance) -> Vec<Arc<Instance>> {
+    let Some(records) = catalog.node_records().filter(|_| node_id(node).len() == UUID_BYTES) else { return Vec::new() };
+    let former =
+        records.instances().iter().filter(|other| node_id(other) == node_id(node) && other.suffix != node.suffix);
+    former.flat_map(|other| in_removal_order(catalog, &other.node)).collect()
 }
 
 fn is_maintenance(owner: &Instance, check_id: &str) -> bool {

@@ -10,6 +10,7 @@ use crate::{
     Consul,
     caller::Caller,
     catalog_entry::{Deregistration, Registration},
+    json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
     params::Params,
     registration,
     reply::{self, Error, Reply},
@@ -57,7 +58,7 @@ impl<'a> Writer<'a> {
                 self.change_node(catalog, Change::Maintenance(maintenance(params, "node")?)).await?
             }
             WriteRoute::AddCheck => self.add_check(catalog, body).await?,
-            WriteRoute::RemoveCheck => self.change(catalog, id, Change::RemoveCheck(id.into())).await?,
+            WriteRoute::RemoveCheck => self.remove_check(catalog, id).await?,
             WriteRoute::SetCheck(status) => self.change(catalog, id, heartbeat(status, &params.note)).await?,
             WriteRoute::UpdateCheck => {
                 let (status, output) = registration::check_update(body)?;
@@ -134,6 +135,18 @@ impl<'a> Writer<'a> {
             self.send(&instance, Change::AddCheck(check.build(&self.caller, &instance.host)?)).await?;
         }
         Ok(())
+    }
+
+    /// Clients see maintenance as a check, and may end it by removing that check.
+    async fn remove_check(&self, catalog: &Catalog, id: &str) -> Result<(), Error> {
+        match id.strip_prefix(SERVICE_MAINTENANCE) {
+            _ if !self.find_by_check(catalog, id).is_empty() => {
+                self.change(catalog, id, Change::RemoveCheck(id.into())).await
+            }
+            Some(service_id) => self.change(catalog, service_id, Change::Maintenance(None)).await,
+            None if id == NODE_MAINTENANCE => self.change_node(catalog, Change::Maintenance(None)).await,
+            None => Err(self.caller.unknown("check", id)),
+        }
     }
 
     /// The caller's node gets a record when it first needs one.

@@ -74,6 +74,16 @@ async fn an_external_node_reads_back_as_it_was_registered() -> Result<()> {
     assert_eq!(consul.get("catalog/services?filter=NodeMeta.rack==b")?, json!({ "db: main/eu": [] }));
     assert_eq!(consul.get("catalog/nodes?filter=Meta.rack==a")?, json!([]));
 
+    for (node, port) in [("old", 1), ("OLD", 2), ("new", 3)] {
+        let entry = json!({
+            "Node": node, "ID": "00000000-0000-0000-0000-000000000001", "Address": "127.0.1.3",
+            "Service": { "Service": "@team/cache", "Port": port },
+        });
+        consul.put("catalog/register", &entry.to_string())?;
+        let found = consul.get("catalog/service/@team/cache")?;
+        assert!(found[0]["ServicePort"] == port && found[1].is_null(), "{found}");
+    }
+
     consul.put("catalog/deregister", r#"{"Node":"DB-1"}"#)?;
     assert!(consul.get("catalog/node/db-1")?.is_null());
 
