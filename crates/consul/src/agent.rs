@@ -1,11 +1,12 @@
 //! Reads about the caller's own node.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use conclave_api::Principal;
 use conclave_registry::{Catalog, Health, Instance};
 use http::{HeaderValue, StatusCode};
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::{
     Consul,
@@ -16,6 +17,9 @@ use crate::{
     reply::{self, Reply},
     sieve::Sieve,
 };
+
+/// How long `agent/health` waits for a current catalog before it uses this member's.
+const HEALTH_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgentRoute {
@@ -56,6 +60,16 @@ impl Consul {
         caller: Caller,
         principal: Principal,
     ) -> Reply {
+        if matches!(route, AgentRoute::HealthById | AgentRoute::HealthByName) {
+            // Load balancers poll these routes, and would take an error for the failure of every instance.
+            let is_local = !self.has_leader() || self.may_be_stale(params);
+            let current =
+                if is_local { None } else { timeout(HEALTH_VIEW_TIMEOUT, self.access.linearizable()).await.ok() };
+            let catalog = current.and_then(Result::ok).map_or_else(|| self.access.catalog(), Ok)?;
+            let found = route.select(catalog, &caller.identify(Some(catalog)), argument, &principal);
+            return self.agent_health(route, self.with_latest_notes(&found), params).await;
+        }
+
         let query = self.start_catalog_query(params).await?;
         let caller = caller.identify(Some(query.catalog));
         if route == AgentRoute::Service {
@@ -63,12 +77,7 @@ impl Consul {
         }
 
         let index = query.catalog.index();
-        let found = route.select(query.catalog, &caller, argument, &principal);
-        let found: Vec<_> = found.iter().map(|instance| self.access.registry().with_latest_notes(instance)).collect();
-        if matches!(route, AgentRoute::HealthById | AgentRoute::HealthByName) {
-            return self.agent_health(route, found, params).await;
-        }
-
+        let found = self.with_latest_notes(&route.select(query.catalog, &caller, argument, &principal));
         let body = self.sieved(Sieve::parse(&params.expression)?, move |out, sieve| {
             let found = found.iter().map(Arc::as_ref);
             if route == AgentRoute::Services {
@@ -80,6 +89,10 @@ impl Consul {
             }
         });
         Ok(self.indexed(body.await?, index))
+    }
+
+    fn with_latest_notes(&self, instances: &[Arc<Instance>]) -> Vec<Arc<Instance>> {
+        instances.iter().map(|instance| self.access.registry().with_latest_notes(instance)).collect()
     }
 
     /// Blocks while the instance has the hash `seen`.

@@ -106,6 +106,7 @@ async fn a_member_without_a_quorum_serves_only_those_who_accept_stale_data() -> 
 
     cluster.kill(1)?;
     assert_eq!(watcher.receive()?.status, 500);
+    assert_eq!(consul.get("agent/health/service/id/web")?["AggregatedStatus"], "passing");
     assert_eq!(consul.call("GET", "health/service/web?max_stale=2s", "")?.status, 500);
     assert_eq!(consul.get("health/service/consul?passing&max_stale=1h")?.as_array().map(Vec::len), Some(1));
 
