@@ -4,7 +4,6 @@ use std::{
     cell::RefCell,
     collections::HashMap,
     net::IpAddr,
-    rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -12,64 +11,89 @@ use std::{
 use hickory_proto::rr::Name;
 use tokio::{
     net::lookup_host,
-    sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
 };
 
 /// The system's resolver does not report the TTL.
 const KEEP_FOR: Duration = Duration::from_secs(5);
 const MAX_NAMES: usize = 4_096;
 const MAX_WAITING_QUERIES: usize = 128;
+/// Each takes a thread.
+const MAX_RUNNING_LOOKUPS: usize = 128;
 
 struct Resolved {
     addresses: Vec<IpAddr>,
     at: Instant,
 }
 
+/// Empty while the resolver is running.
+type Resolution = watch::Receiver<Option<Resolved>>;
+
 /// A host name that a query waits for.
 pub struct Lookup {
-    name: String,
-    result: Rc<OnceCell<Resolved>>,
+    resolution: Resolution,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Lookup {
-    pub(crate) async fn finish(self) {
-        let resolve = || async {
-            let found = lookup_host((self.name.as_str(), 0)).await;
-            let mut addresses: Vec<_> = found.into_iter().flatten().map(|address| address.ip()).collect();
-            addresses.sort_unstable();
-            addresses.dedup();
-            Resolved { addresses, at: Instant::now() }
-        };
-        self.result.get_or_init(resolve).await;
+    pub(crate) async fn finish(mut self) {
+        // This fails only when the thread stops.
+        let _ = self.resolution.wait_for(Option::is_some).await;
     }
 }
 
 pub(crate) struct ExternalHosts {
-    names: RefCell<HashMap<Name, Rc<OnceCell<Resolved>>>>,
+    names: RefCell<HashMap<Name, Resolution>>,
     waiting: Arc<Semaphore>,
+    resolving: Arc<Semaphore>,
 }
 
 impl ExternalHosts {
     pub(crate) fn new() -> Self {
-        Self { names: RefCell::default(), waiting: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)) }
+        Self {
+            names: RefCell::default(),
+            waiting: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)),
+            resolving: Arc::new(Semaphore::new(MAX_RUNNING_LOOKUPS)),
+        }
     }
 
     /// Returns a host's addresses, or the lookup that finds them. If too many queries wait, the host has none.
     pub(crate) fn get(&self, name: &Name) -> Result<Vec<IpAddr>, Lookup> {
-        let mut names = self.names.borrow_mut();
-        if names.len() >= MAX_NAMES {
-            names.clear();
-        }
-        let result = names.entry(name.clone()).or_default();
-        match result.get() {
-            Some(resolved) if resolved.at.elapsed() < KEEP_FOR => return Ok(resolved.addresses.clone()),
-            Some(_) => *result = Rc::default(),
-            None => {}
+        let Some(resolution) = self.resolution(name) else { return Ok(Vec::new()) };
+        if let Some(resolved) = &*resolution.borrow() {
+            return Ok(resolved.addresses.clone());
         }
 
         let Ok(slot) = Arc::clone(&self.waiting).try_acquire_owned() else { return Ok(Vec::new()) };
+        Err(Lookup { resolution, _slot: slot })
+    }
+
+    /// Starts a lookup unless there is a recent one, so that the targets of an SRV answer resolve concurrently.
+    fn resolution(&self, name: &Name) -> Option<Resolution> {
+        let mut names = self.names.borrow_mut();
+        let is_recent =
+            |known: &Resolution| known.borrow().as_ref().is_none_or(|resolved| resolved.at.elapsed() < KEEP_FOR);
+        if let Some(known) = names.get(name).filter(|known| is_recent(known)) {
+            return Some(known.clone());
+        }
+        let Ok(slot) = Arc::clone(&self.resolving).try_acquire_owned() else { return names.get(name).cloned() };
+
         // With a final dot, a name would not match in /etc/hosts.
-        Err(Lookup { name: name.to_ascii().trim_end_matches('.').to_owned(), result: Rc::clone(result), _slot: slot })
+        let host = name.to_ascii().trim_end_matches('.').to_owned();
+        let (sender, resolution) = watch::channel(None);
+        tokio::spawn(async move {
+            let found = lookup_host((host, 0)).await;
+            let mut addresses: Vec<_> = found.into_iter().flatten().map(|address| address.ip()).collect();
+            addresses.sort_unstable();
+            addresses.dedup();
+            sender.send_replace(Some(Resolved { addresses, at: Instant::now() }));
+            drop(slot);
+        });
+
+        if names.len() >= MAX_NAMES {
+            names.clear();
+        }
+        names.insert(name.clone(), resolution.clone());
+        Some(resolution)
     }
 }

@@ -36,6 +36,7 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         at("Api.v1", "192.0.2.5"),
         at("named", "db.example"),
         at("alias", "db.rack.node.conclave"),
+        at("proxied", "api.v1.service.conclave"),
         at("loop", "loop.service.conclave"),
         pb::ServiceInstance {
             id: "DB.rack".into(),

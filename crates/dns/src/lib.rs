@@ -26,6 +26,7 @@ use std::{
     cell::Cell,
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use conclave_api::{Admitted, Gate, Operation, OperationKind, Protocol, Status};
@@ -38,6 +39,7 @@ use hickory_proto::{
     op::{Query, ResponseCode},
     rr::Name,
 };
+use tokio::time::{Instant, timeout_at};
 
 use external::ExternalHosts;
 use message::Answer;
@@ -47,6 +49,9 @@ pub use external::Lookup;
 pub use message::Transport;
 pub use metrics::Metrics;
 pub use name::{Domain, is_label};
+
+/// One host name that does not resolve must not hold up an SRV answer until its client gives up.
+const MAX_RESOLVER_WAIT: Duration = Duration::from_secs(2);
 
 /// The settings of the zone.
 #[derive(Clone, Debug)]
@@ -121,11 +126,12 @@ impl Responder {
         /// Each attempt may draw an instance with another host name.
         const MAX_LOOKUPS: usize = 16;
 
+        let deadline = Instant::now() + MAX_RESOLVER_WAIT;
         let mut response = None;
         for _ in 0..MAX_LOOKUPS {
-            lookup.finish().await;
+            let is_in_time = timeout_at(deadline, lookup.finish()).await.is_ok();
             response = self.build(request, arrival);
-            let Some(next) = self.missing.take() else { break };
+            let Some(next) = self.missing.take().filter(|_| is_in_time) else { break };
             lookup = next;
         }
         self.count(response, arrival)

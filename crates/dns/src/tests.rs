@@ -187,3 +187,8 @@ fn aliases_are_followed_within_the_zone() {
     let chain: Vec<_> = resolve("alias.service.", A).answers.iter().map(|record| record.data.to_string()).collect();
     assert_eq!(chain, ["db.rack.node.conclave.", "api.v1.service.conclave.", "192.0.2.5"]);
 }
+
+#[test]
+fn an_srv_answer_has_the_addresses_of_named_targets() {
+    assert_eq!(data(&resolve("proxied.service.", SRV).additionals), ["192.0.2.5"]);
+}

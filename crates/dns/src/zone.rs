@@ -152,19 +152,22 @@ impl Zone {
                 return;
             }
 
-            let query = Query::query(target.clone(), kind);
-            let found = match self.options.domain.subject(target, &self.options.datacenter) {
-                Some(subject) => self.find(view, &subject, &query, capacity).unwrap_or_default(),
-                None => {
-                    let addresses = (view.external)(target).into_iter().map(RData::from);
-                    self.records(&query, addresses.filter(|data| data.record_type() == kind))
-                }
-            };
-            if found.records.is_empty() {
+            let found = self.resolve(view, target, kind, capacity);
+            if found.is_empty() {
                 return;
             }
-            records.extend(found.records);
+            records.extend(found);
         }
+    }
+
+    /// The A or AAAA records of a host inside or outside the zone, or its alias.
+    fn resolve(&self, view: &View<'_>, host: &Name, kind: RecordType, capacity: usize) -> Vec<Record> {
+        let query = Query::query(host.clone(), kind);
+        if let Some(subject) = self.options.domain.subject(host, &self.options.datacenter) {
+            return self.find(view, &subject, &query, capacity).unwrap_or_default().records;
+        }
+        let addresses = (view.external)(host).into_iter().map(RData::from);
+        self.records(&query, addresses.filter(|data| data.record_type() == kind)).records
     }
 
     /// Returns `None` if the name does not exist.
@@ -174,10 +177,10 @@ impl Zone {
             Subject::NameServer => self.fixed(query, [view.server.into()]),
             Subject::Address(address) => self.fixed(query, [(*address).into()]),
             Subject::Underscored { service, tag } => {
-                self.service(&view.select(service, tag.as_deref())?, query, capacity)
+                self.service(view, &view.select(service, tag.as_deref())?, query, capacity)
             }
             Subject::Service(name) => match view.select_dotted(name) {
-                Some(selection) => self.service(&selection, query, capacity),
+                Some(selection) => self.service(view, &selection, query, capacity),
                 None => self.suffixes.borrow_mut().contains(view, Parent::Service, name).then(Answer::default)?,
             },
             Subject::Node(name) => match view.node(name) {
@@ -217,10 +220,10 @@ impl Zone {
         }
     }
 
-    fn service(&self, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
+    fn service(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
         match query.query_type {
             RecordType::A | RecordType::AAAA | RecordType::CNAME => self.hosts(selection, query, capacity),
-            RecordType::SRV => self.endpoints(selection, query, capacity),
+            RecordType::SRV => self.endpoints(view, selection, query, capacity),
             RecordType::ANY => self.records(query, [RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))]),
             _ => Answer::default(),
         }
@@ -241,24 +244,40 @@ impl Zone {
         self.records(query, chosen.into_iter().map(|(address, _)| (*address).into()))
     }
 
-    fn endpoints(&self, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
+    fn endpoints(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
         const PRIORITY: u16 = 1;
-        let (mut answer, mut resolved) = (Answer::default(), BTreeSet::new());
-        for ((target, port), weight) in selection.endpoints().sample(capacity, &mut rand::rng()) {
-            let target = match target {
+
+        let endpoints = selection.endpoints();
+        let mut answer = Answer::default();
+        let mut resolved = BTreeSet::new();
+        for ((host, port), weight) in endpoints.sample(capacity, &mut rand::rng()) {
+            let target = match host {
                 Target::Name(name) => Name::clone(name),
-                Target::Address(address) => {
-                    let name = self.options.domain.address_name(*address);
-                    if resolved.insert(*address) {
-                        answer.additional.push(self.record(name.clone(), (*address).into()));
-                    }
-                    name
-                }
+                Target::Address(address) => self.options.domain.address_name(*address),
             };
+            let space = capacity.saturating_sub(answer.additional.len());
+            if space > 0 && resolved.insert(host) {
+                match host {
+                    Target::Name(name) => answer.additional.extend(self.addresses_of(view, name, space)),
+                    Target::Address(address) => answer.additional.push(self.record(target.clone(), (*address).into())),
+                }
+            }
+
             let data = SRV::new(PRIORITY, u16::try_from(*weight).unwrap_or(u16::MAX), *port, target);
             answer.records.push(self.record(query.name.clone(), RData::SRV(data)));
         }
         answer
+    }
+
+    /// The addresses of an SRV target. HAProxy would ask this server for them, which refuses names outside its zone.
+    fn addresses_of(&self, view: &View<'_>, host: &Name, capacity: usize) -> Vec<Record> {
+        let of_kind = |kind| {
+            let mut records = self.resolve(view, host, kind, capacity);
+            // A name with a CNAME record may have no other, so clients must follow an alias themselves.
+            records.retain(|record| record.data.record_type() == kind);
+            records
+        };
+        [RecordType::A, RecordType::AAAA].into_iter().flat_map(of_kind).collect()
     }
 
     fn soa(&self, view: &View<'_>) -> RData {
