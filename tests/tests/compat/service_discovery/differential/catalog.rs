@@ -22,6 +22,8 @@ const WRITES: &[(&str, &str)] = &[
     ),
     ("agent/check/update/service:web:2", r#"{"Status":"warning","Output":"slow"}"#),
     ("agent/check/register", r#"{"Name":"disk","ServiceID":"a","TTL":"1h"}"#),
+    ("agent/check/warn/disk", ""),
+    ("agent/check/fail/disk?note=full", ""),
     ("agent/check/deregister/disk", ""),
     ("agent/check/register", r#"{"Name":"memory","TTL":"1h","Status":"warning"}"#),
     ("agent/maintenance?enable=true&reason=reboot", ""),
@@ -34,9 +36,28 @@ const WRITES: &[(&str, &str)] = &[
                        "TaggedAddresses":{"wan":{"Address":"127.0.0.5","Port":82}}},
             "Check":{"CheckID":"up","Name":"up","Status":"passing","ServiceID":"web"}}"#,
     ),
+    ("catalog/deregister", r#"{"Node":"ext","CheckID":"up"}"#),
+    ("catalog/deregister", r#"{"Node":"ext","ServiceID":"web"}"#),
     ("catalog/deregister", r#"{"Node":"ext"}"#),
     ("agent/service/maintenance/a?enable=true&reason=upgrade", ""),
+    ("agent/check/deregister/_service_maintenance:a", ""),
     ("agent/service/deregister/web", ""),
+];
+
+/// Writes that must fail, and change nothing.
+const INVALID_WRITES: &[(&str, &str)] = &[
+    ("agent/service/register", "{}"),
+    ("agent/service/register", r#"{"Name":"web","Address":"0.0.0.0"}"#),
+    ("agent/service/register", r#"{"Name":"web","Other":1}"#),
+    ("agent/service/register", r#"{"Name":"web","Weights":{"Passing":0}}"#),
+    ("agent/service/register", r#"{"Name":"web","Check":{"TTL":"1h","Status":"fine"}}"#),
+    ("agent/check/register", r#"{"Name":"c"}"#),
+    ("agent/check/update/service:a", r#"{"Status":"fine"}"#),
+    ("agent/maintenance", ""),
+    ("catalog/register", r#"{"Node":"ext"}"#),
+    ("catalog/register", r#"{"Node":"ext","Address":"127.0.0.9","Service":{"ID":"e"}}"#),
+    ("catalog/register", r#"{"Node":"ext","Address":"127.0.0.9","Check":{"Name":"c","ServiceID":"none"}}"#),
+    ("catalog/deregister", "{}"),
 ];
 
 const READS: &[&str] = &[
@@ -59,6 +80,13 @@ const READS: &[&str] = &[
     "agent/services",
     "agent/service/a",
     "agent/checks",
+    "agent/health/service/id/a",
+    "agent/health/service/id/none",
+    "agent/health/service/name/web",
+    "agent/health/service/name/web?format=text",
+    "catalog/services?index=x",
+    "catalog/services?stale&consistent",
+    "catalog/services?dc=other",
     "agent/members",
     "operator/raft/configuration",
     "health/service/consul",
@@ -94,9 +122,11 @@ fn replies_equal_those_of_consul() -> Result<()> {
     let pair = Pair::start()?;
     let [ours, theirs] = pair.sides();
     let mut differences = Differences::default();
-    for (path, body) in WRITES {
+    for write @ (path, body) in WRITES.iter().chain(INVALID_WRITES) {
+        let expected = theirs.call("PUT", path, body)?;
+        assert_eq!(expected.status == 200, WRITES.contains(write), "{path}: {expected:?}");
         // An agent updates the catalog before it replies.
-        differences.compare_replies(path, &ours.call("PUT", path, body)?, &theirs.call("PUT", path, body)?.ok()?);
+        differences.compare_replies(path, &ours.call("PUT", path, body)?, &expected);
         for read in READS {
             let place = format!("after {path}: {read}");
             differences.compare_replies(&place, &ours.call("GET", read, "")?, &theirs.call("GET", read, "")?);
@@ -109,6 +139,10 @@ fn replies_equal_those_of_consul() -> Result<()> {
                 false,
             );
         }
+    }
+    // These describe the server's own process.
+    for read in ["agent/self", "status/leader", "status/peers"] {
+        differences.compare(read, &ours.get(read)?, &theirs.get(read)?, true);
     }
     lines_of("known.txt")?.iter().for_each(|pattern| differences.expect(pattern));
     differences.finish()
