@@ -44,7 +44,7 @@ pub struct Changes {
     /// The writes that took a zxid, whether they succeeded or not.
     pub writes: Vec<(Order, Zxid)>,
     pub sessions: Vec<SessionChange>,
-    /// Events or versions are missing, so clients must reconnect and set their watches again.
+    /// Events are missing, so clients must reconnect and set their watches again.
     pub incomplete: bool,
     /// The number of sessions that ended by expiry.
     pub expired: u64,
@@ -52,6 +52,7 @@ pub struct Changes {
     pub over_quota: Option<String>,
     /// An estimate of the memory that `events` holds.
     pub event_bytes: usize,
+    /// The same for `versions`, including those that did not fit.
     pub version_bytes: usize,
 }
 
@@ -59,7 +60,10 @@ impl Changes {
     /// Adds the effects of later commands.
     pub fn append(&mut self, mut later: Self) {
         self.add_events(later.events);
-        later.versions.into_iter().for_each(|version| self.add_version(version));
+        self.version_bytes += later.version_bytes;
+        if self.has_all_versions() {
+            self.versions.append(&mut later.versions);
+        }
         self.writes.append(&mut later.writes);
         self.sessions.append(&mut later.sessions);
         self.incomplete |= later.incomplete;
@@ -67,11 +71,15 @@ impl Changes {
         self.over_quota = later.over_quota.or(self.over_quota.take());
     }
 
+    /// Without all versions, the tree can be read only before and after these changes.
+    #[must_use]
+    pub fn has_all_versions(&self) -> bool {
+        self.version_bytes <= MAX_EVENT_BYTES
+    }
+
     pub(super) fn add_version(&mut self, version: Version) {
         self.version_bytes += version.bytes();
-        if self.version_bytes > MAX_EVENT_BYTES {
-            self.incomplete = true;
-        } else {
+        if self.has_all_versions() {
             self.versions.push(version);
         }
     }
@@ -86,5 +94,22 @@ impl Changes {
         } else {
             self.events.append(&mut events);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_remembers_missing_versions_and_keeps_its_events() {
+        let mut command = Changes { version_bytes: MAX_EVENT_BYTES, ..Changes::default() };
+        command.add_version(Version { zxid: 1, path: "/a".to_owned(), node: None });
+        command.add_events(vec![Event { zxid: 1, kind: EventKind::Deleted, path: "/a".to_owned(), acl: Arc::new([]) }]);
+
+        let mut batch = Changes::default();
+        batch.append(command);
+        assert!(!batch.has_all_versions() && batch.versions.is_empty());
+        assert!(!batch.incomplete && batch.events.len() == 1);
     }
 }

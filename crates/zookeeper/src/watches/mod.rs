@@ -214,18 +214,25 @@ impl State {
 impl Subscriber for Registry {
     fn applied(&self, tree: Arc<Tree>, changes: Changes) {
         let mut guard = lock(&self.state);
-        let (state, mut notified) = (&mut *guard, BTreeMap::new());
+        let state = &mut *guard;
+        let mut notified = BTreeMap::new();
         if changes.incomplete {
             state.clients.values().for_each(|client| client.close(Close::EventsLost));
             state.owners.clear();
             state.resumed_unverified.clear();
         }
 
+        // A read that precedes one of these writes sets its watch between the earlier events and that write's.
+        let has_all_versions = changes.has_all_versions();
         let recent = LazyCell::new(|| Arc::new(RecentVersions::new(changes.versions)));
         let mut events = changes.events.into_iter().peekable();
         for (order, zxid) in changes.writes {
             let Some((id, client)) = state.author(order) else { continue };
             let Some(watch_changes) = client.take_requested_point(order.sequence) else { continue };
+            if !has_all_versions {
+                client.close(Close::EventsLost);
+                continue;
+            }
             while let Some(event) = events.next_if(|event| event.zxid < zxid) {
                 state.fire(event, &mut notified);
             }
@@ -241,6 +248,7 @@ impl Subscriber for Registry {
         }
         events.for_each(|event| state.fire(event, &mut notified));
 
+        // A session that has moved or ended loses its connection.
         for change in changes.sessions {
             let (previous, reason) = match change {
                 SessionChange::Attached(new) => {
@@ -255,6 +263,7 @@ impl Subscriber for Registry {
                 client.close(reason);
             }
         }
+
         state.memory.set(state.table.bytes);
         self.tree.store(tree);
         drop(guard);
