@@ -117,6 +117,17 @@ test("a draft survives navigation, and only a confirmation discards it", async (
   assert.deepEqual(await tab.texts(".notice"), []);
 });
 
+test("a save whose response was lost does not conflict with itself", async () => {
+  await edit("retried", "old");
+  await tab.fill("Value", "new");
+  await tab.page.route("**/Txn", (route) => route.fetch().then(() => route.fulfill({ status: 504 })), { times: 1 });
+  await tab.click("Save");
+  await tab.see("status 504");
+  assert.equal(await stored("retried"), "new");
+  await save();
+  assert.equal((await cluster.get("retried")).version, "2");
+});
+
 test("a lease that ends during an edit is dropped only with consent", async () => {
   const [, lease] = (await ctl("lease grant 900")).split(" ");
   await edit("leased", "value", `--lease=${lease}`);

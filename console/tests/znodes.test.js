@@ -73,6 +73,20 @@ test("a protected znode is edited, and a child created and deleted, with its own
   await tab.submitDialog();
   await tab.see("shards=3", "pre");
   assert.equal((await read("/solr/grüße")).node, undefined);
+
+  // A draft outlives its znode. Creating that again needs the credentials for its parent.
+  await change("CREATE", "/solr/lost", "", OWNER);
+  await tab.visit("znodes?path=/solr/lost");
+  await tab.click("Edit");
+  await tab.fill("Value", "rescued");
+  await tab.follow("Leases");
+  await change("DELETE", "/solr/lost", "", OWNER);
+  await tab.follow("Continue editing");
+  await tab.click("Save");
+  await tab.page.getByLabel("Create it again").check();
+  await enterCredentials();
+  await tab.click("Save");
+  await tab.see("rescued", "pre");
   await tab.close();
 });
 

@@ -34,7 +34,7 @@ const MAX_LISTED_CHARACTERS = 5;
  * @property {string} href The page's address, which identifies its draft.
  * @property {Bytes} name The key or path. For a new entry, its parent.
  * @property {Stored} [original]
- * @property {(entered: Fields) => Content} [inputs] Further fields of the form.
+ * @property {(entered: Fields, wasDeleted: boolean) => Content} [inputs] Further fields of the form.
  * @property {Write} write Stores the value if the entry is still as `expected`.
  * @property {(fields: Fields) => void} onSaved
  * @property {() => void} onCancel
@@ -48,6 +48,8 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
   const [conflict, setConflict] = useState(/** @type {(Conflict & {yours: Bytes}) | null} */ (null));
   const [wasRejectedAsJson, setRejectedAsJson] = useState(false);
   const [isSaving, setSaving] = useState(false);
+  /** The value of a save that failed, and may have taken effect anyway. */
+  const unconfirmed = useRef(/** @type {Bytes | undefined} */ (undefined));
   const value = useMemo(() => valueIfValid(editable), [editable]);
   const isChanged = value !== stored || Boolean(fields.name);
   const dropDraft = useDraftKeeper(href, isChanged ? { href, name, original, editable, fields } : undefined);
@@ -59,10 +61,14 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
     if (json?.error && !entered.not_json) return setRejectedAsJson(true);
     const yours = fromEditable(editable);
     const expected = entered.reviewed ? conflict?.theirs : original;
+    const isRetry = unconfirmed.current === yours;
+    unconfirmed.current = yours;
+
     // Anything typed from now on would be lost when the editor closes.
     setSaving(true);
     const found = await write(yours, expected, entered).finally(() => setSaving(false));
-    if (found) {
+    unconfirmed.current = undefined;
+    if (found && !(isRetry && found.theirs?.value === yours)) {
       setConflict({ ...found, yours });
       return scrollTo(0, 0);
     }
@@ -85,7 +91,7 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
     <${Card} title="Draft" actions=${tools.buttons}>
       <${Form} action="Save" onSubmit=${save} onCancel=${cancel}>
         ${errorNotice(tools.error)}
-        <div class="fields" onInput=${remember}>${inputs?.(fields)}</div>
+        <div class="fields" onInput=${remember}>${inputs?.(fields, Boolean(conflict && !conflict.theirs))}</div>
         <${ValueField} editable=${editable} onChange=${setEditable} rows=${conflict ? 6 : 12}
           focused=${Boolean(original)} readOnly=${isSaving} />
         ${statusLine(editable, setEditable, value, json)}

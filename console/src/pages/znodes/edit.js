@@ -62,7 +62,9 @@ export function znodeEditor(path, original, onClose) {
     const confirmation = `Replace version ${current.node.version ?? 0} with this draft`;
     return { theirs: storedZnode(current), cause: "another client changed this znode", confirmation };
   };
-  const inputs = () => html`<${Credentials} path=${path} permission="write" />`;
+  /** @type {(entered: Fields, wasDeleted: boolean) => Content} */
+  const inputs = (_, wasDeleted) =>
+    html`<${Credentials} path=${wasDeleted ? parentPath(path) : path} permission=${wasDeleted ? "create" : "write"} />`;
   return html`
     <${Editor} href=${link("znodes", { path })} name=${path} original=${original} inputs=${inputs} write=${write}
       onSaved=${onClose} onCancel=${onClose} />`;
