@@ -257,7 +257,8 @@ impl Handle {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
         let disks_full = shared.space.is_low() && shared.is_sole();
-        if cost == 0 || (!disks_full && shared.quota.admits(cost, || self.engine.logical_bytes())) {
+        let fits = || shared.quota.admits(cost, || self.engine.logical_bytes()) || self.reclaims_znodes_for(cost);
+        if cost == 0 || (!disks_full && fits()) {
             return None;
         }
         Some(if disks_full {

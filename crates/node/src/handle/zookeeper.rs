@@ -151,6 +151,16 @@ impl Handle {
             && shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(cost))
     }
 
+    /// Returns whether a write may exceed the quota while overwritten znodes are reclaimed, and starts that work.
+    /// [`Self::must_wait_for_reclaim`] cannot keep the store below it, because other members accept znode writes too.
+    pub(super) fn reclaims_znodes_for(&self, cost: u64) -> bool {
+        let shared = &self.shared;
+        shared.quota.fits_without_recent_znodes(cost)
+            && !shared.space.is_low()
+            && !shared.has_space_alarm()
+            && shared.reclaim.ensure_full_compaction(|| true)
+    }
+
     /// Submits the end of a session, in order with its writes.
     ///
     /// # Errors

@@ -210,6 +210,7 @@ impl<Io: LogIo> Reclaim<Io> {
             self.rewrite.size_after = size;
             if let Some(request) = request {
                 self.rewrite.done = request;
+                quota.finish_full_compaction();
                 self.shared.reclaim.finish_full_compaction(request);
                 tracing::info!(target: "conclave", bytes = size, "compacted the whole store");
             }
@@ -228,6 +229,11 @@ impl<Io: LogIo> Reclaim<Io> {
 
     fn begin_rewrite(&mut self, is_full: bool) {
         self.rewrite.compacted = false;
+        if is_full {
+            // Writes that arrive during the flush may not be covered.
+            self.shared.quota.begin_full_compaction(self.engine.logical_bytes());
+        }
+
         // Delete obsolete history files first, so that the chunks need not read them.
         self.engine.flush();
         self.drop_flushed_data();
@@ -235,7 +241,6 @@ impl<Io: LogIo> Reclaim<Io> {
         let quota = &self.shared.quota;
         self.rewrite.in_progress = Some(if is_full {
             self.history.forget();
-            quota.begin_full_compaction(self.engine.logical_bytes());
             (self.engine.compaction_ranges(), Some(self.rewrite.requested))
         } else {
             (self.engine.ranges_with_garbage(&|bytes| quota.garbage_worth_rewriting(bytes)), None)

@@ -20,6 +20,9 @@ impl ZnodeFeed {
     /// Ends a batch whose view is published. The subscriber gets every view, because an old one would pin deleted data.
     pub(super) fn publish(&mut self, shared: &Shared) {
         let changes = std::mem::take(&mut self.changes);
+        if changes.version_bytes > 0 {
+            shared.quota.add_znode_writes((changes.version_bytes + changes.event_bytes) as u64);
+        }
         if !changes.sessions.is_empty() {
             shared.lessor.follow_sessions(&changes.sessions, shared.now_ms());
             Stats::add(&shared.stats.zookeeper_sessions_expired, changes.expired);

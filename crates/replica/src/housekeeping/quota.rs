@@ -7,6 +7,9 @@
 //! The size is `Engine::logical_bytes`, measured once a second and again before a refusal. In between, each admitted request
 //! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread looks for garbage
 //! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
+//!
+//! Znodes have no history, so no operator can prevent their garbage. Recent znode writes therefore raise no alarm until a
+//! full compaction has shown that they are live ([`Quota::fits_without_recent_znodes`]).
 
 use std::{
     num::NonZeroI64,
@@ -32,6 +35,10 @@ pub struct Quota {
     since: AtomicU64,
     /// The smallest size since the last full compaction began. Anything above it may be garbage.
     smallest: AtomicU64,
+    /// The size of the znode writes that no completed full compaction has covered, through whichever member they came.
+    recent_znodes: AtomicU64,
+    /// The part of `recent_znodes` that the running full compaction covers.
+    compacting_znodes: AtomicU64,
 }
 
 impl Quota {
@@ -42,6 +49,8 @@ impl Quota {
             measured: AtomicU64::new(UNMEASURED),
             since: AtomicU64::new(0),
             smallest: AtomicU64::new(0),
+            recent_znodes: AtomicU64::new(0),
+            compacting_znodes: AtomicU64::new(0),
         }
     }
 
@@ -66,6 +75,16 @@ impl Quota {
     /// Records that a full compaction begins on a store of this size.
     pub fn begin_full_compaction(&self, bytes: u64) {
         self.smallest.store(bytes, Relaxed);
+        self.compacting_znodes.store(self.recent_znodes.load(Relaxed), Relaxed);
+    }
+
+    pub fn finish_full_compaction(&self) {
+        self.recent_znodes.fetch_sub(self.compacting_znodes.swap(0, Relaxed), Relaxed);
+    }
+
+    /// Records that znode writes of about this size were applied.
+    pub fn add_znode_writes(&self, bytes: u64) {
+        self.recent_znodes.fetch_add(bytes, Relaxed);
     }
 
     /// Returns the bytes that are left.
@@ -84,8 +103,17 @@ impl Quota {
 
     /// Returns whether a full compaction may free enough for this request and a [`Quota::step`] of further ones.
     pub fn may_gain_room_for(&self, cost: u64) -> bool {
-        let needed = self.smallest.load(Relaxed).saturating_add(cost);
-        self.limit().is_some_and(|limit| needed < limit - 2 * (limit / TIGHT / TIGHT))
+        self.leaves_room(self.smallest.load(Relaxed), cost) || self.fits_without_recent_znodes(cost)
+    }
+
+    /// Returns whether there would be room if all recent znode writes were overwrites. Is false at twice the quota.
+    pub fn fits_without_recent_znodes(&self, cost: u64) -> bool {
+        let garbage = self.recent_znodes.load(Relaxed).min(self.limit().unwrap_or(0));
+        garbage > 0 && self.leaves_room(self.used().saturating_sub(garbage), cost)
+    }
+
+    fn leaves_room(&self, size: u64, cost: u64) -> bool {
+        self.limit().is_some_and(|limit| size.saturating_add(cost) < limit - 2 * (limit / TIGHT / TIGHT))
     }
 
     /// Returns the garbage that justifies rewriting `bytes`: a quarter of them, or less as free space runs out.
@@ -141,6 +169,24 @@ mod tests {
         quota.set_measured(0);
         assert!(!quota.admits(u64::MAX, || 0));
         assert!(Quota::new(None).admits(u64::MAX, || unreachable!("nothing is measured")));
+    }
+
+    #[test]
+    fn znode_writes_may_be_garbage_until_a_full_compaction_has_covered_them() {
+        let quota = Quota::new(Some(1_000));
+        let fits_at = |size| {
+            quota.set_measured(size);
+            quota.fits_without_recent_znodes(1)
+        };
+        assert!(!fits_at(1_000));
+
+        quota.add_znode_writes(5_000);
+        quota.begin_full_compaction(1_500);
+        quota.add_znode_writes(200);
+        assert!(fits_at(1_700) && !fits_at(2_000));
+
+        quota.finish_full_compaction();
+        assert!(!fits_at(1_200) && fits_at(1_100) && quota.may_gain_room_for(1));
     }
 
     #[test]

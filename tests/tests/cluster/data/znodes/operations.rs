@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_state::znode::Code;
 use conclave_tests::{
     client::{Client, TIMEOUT},
@@ -17,6 +17,7 @@ use conclave_tests::{
 };
 use conclave_wire::etcdserverpb as pb;
 use conclave_zookeeper::codec::Opcode;
+use futures::future::try_join_all;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -100,6 +101,33 @@ async fn znodes_count_towards_the_backend_quota() -> Result<()> {
     let alarms = Client::connect(&server.url()).await?.maintenance.alarm(pb::AlarmRequest::default()).await?;
     assert_eq!(alarms.into_inner().alarms.len(), 1);
     session.succeed(&request::set_data("/n0000000000", b"smaller", -1)).await.map(drop)
+}
+
+#[tokio::test]
+async fn overwrites_through_all_members_leave_space_for_keys_and_znodes() -> Result<()> {
+    const NODES: usize = 60;
+    let (cluster, addresses) = start_cluster(3, &["--quota-backend-bytes=8000000"]).await?;
+    let mut data = vec![0_u8; 100_000];
+    ChaCha8Rng::seed_from_u64(1).fill(&mut data[..]);
+    let mut session = Session::open(addresses[0]).await?;
+    for number in 0..NODES {
+        session.succeed(&request::create(&format!("/{number}"), &data, PERSISTENT)).await?;
+    }
+
+    let overwrites: Vec<_> = (0..NODES).map(|number| request::set_data(&format!("/{number}"), &data, -1)).collect();
+    let write_through = async |member: usize| {
+        let mut session = Session::open(addresses[member]).await?;
+        let mut client = Client::connect(&cluster.members[member].url()).await?;
+        for pipelined in overwrites.chunks(6) {
+            session.send(pipelined).await?;
+            for _ in pipelined {
+                assert_eq!(session.receive().await?.context("the connection closed")?.code, 0);
+            }
+            client.kv.put(pb::PutRequest { key: "key".into(), ..Default::default() }).await?;
+        }
+        session.succeed(&request::create("/lock", b"", SEQUENTIAL)).await
+    };
+    try_join_all((0..3).map(write_through)).await.map(drop)
 }
 
 #[tokio::test]
