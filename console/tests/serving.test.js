@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
+import { launch } from "./support/browser.js";
 import { Cluster, request, until } from "./support/cluster.js";
 
 const source = readFileSync(new URL("../../server/src/console/methods.rs", import.meta.url), "utf8");
@@ -100,12 +101,13 @@ test("a host list replaces the default hosts, and the console can be turned off"
   assert.equal(await status(page), 421);
 });
 
-test("the page adds the slash that a proxy's path prefix lacks", async () => {
+test("the page adds the slash that a proxy's path prefix lacks", async (context) => {
+  const browser = await launch();
+  context.after(() => browser.close());
   const page = await browser.newPage();
   const rewrite = async (route) => route.fulfill({ response: await route.fetch({ url: `${normal.url}/ui/` }) });
   await page.route(`${normal.url}/ui`, rewrite);
   await page.goto(`${normal.url}/ui#/leases`, { waitUntil: "commit" });
   await page.locator("#app h1").waitFor();
   assert.equal(page.url(), `${normal.url}/ui/#/leases`);
-  await page.close();
 });
