@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use conclave_registry::service_prefix;
 use conclave_state::{
-    auth::{self, Access, FixedToken, PermittedRanges},
+    auth::{self, Access, Account, FixedToken},
     mvcc::ReadView,
 };
 use conclave_storage::types::LogIndex;
@@ -16,30 +16,22 @@ use crate::policy::all_services::WideGrants;
 pub(super) const MAX_CACHED: usize = 4_096;
 
 /// A user's permissions at one auth revision.
+#[derive(Default)]
 pub(super) struct Grants {
     pub(super) caller: Caller,
     /// The auth revision of the user's password. Credentials that were checked earlier are invalid.
     since: u64,
-    /// `None` for the root role.
-    readable: Option<Services>,
-    writable: Option<Services>,
+    /// `None` for a caller without any permission.
+    account: Option<Arc<Account>>,
+    wide_reads: WideGrants,
+    wide_writes: WideGrants,
 }
 
-/// The services that a user may read, or change.
-#[derive(Default)]
-struct Services {
-    ranges: PermittedRanges,
-    wide: WideGrants,
-}
-
-impl Services {
-    fn of(view: &ReadView, user: &auth::User, access: Access) -> Self {
-        let ranges = PermittedRanges::of(&view.view, user, access);
-        Self { wide: WideGrants::of(view, user, access, &ranges), ranges }
-    }
-
-    fn contain(&self, service: &str) -> bool {
-        self.wide.cover(&self.ranges, &service_prefix(service))
+impl Grants {
+    fn allow(&self, access: Access, service: &str) -> bool {
+        let Some(account) = &self.account else { return false };
+        let wide = if access == Access::Read { self.wide_reads } else { self.wide_writes };
+        account.is_root || wide.cover(account.permitted(access), &service_prefix(service))
     }
 }
 
@@ -56,28 +48,32 @@ impl Principal {
 
     /// A caller without any permission.
     pub(super) fn nobody() -> Self {
-        let nothing = || Some(Services::default());
-        let grants = Grants { caller: Caller::default(), since: 0, readable: nothing(), writable: nothing() };
-        Self { grants: Some(Arc::new(grants)), fixed_token: None }
+        Self { grants: Some(Arc::default()), fixed_token: None }
     }
 
     /// Returns `None` if the user does not exist or has changed its password since the caller was authenticated.
     pub(crate) fn load(view: &ReadView, caller: Caller) -> Option<Self> {
-        let user = auth::user(&view.view, &caller.user).filter(|user| user.since <= caller.auth_revision)?;
-        let ranges = |access| (!user.is_root()).then(|| Services::of(view, &user, access));
-        let grants =
-            Grants { caller, since: user.since, readable: ranges(Access::Read), writable: ranges(Access::Write) };
+        let account = auth::account(&view.view, &caller.user);
+        let user = account.user.as_ref().filter(|user| user.since <= caller.auth_revision)?;
+        let wide = |access| WideGrants::of(view, user, access, account.permitted(access));
+        let grants = Grants {
+            caller,
+            since: user.since,
+            account: Some(Arc::clone(&account)),
+            wide_reads: wide(Access::Read),
+            wide_writes: wide(Access::Write),
+        };
         Some(Self { grants: Some(Arc::new(grants)), fixed_token: None })
     }
 
     #[must_use]
     pub fn may_read(&self, service: &str) -> bool {
-        self.readable().is_none_or(|readable| readable.contain(service))
+        self.grants.as_ref().is_none_or(|grants| grants.allow(Access::Read, service))
     }
 
     #[must_use]
     pub fn may_write(&self, service: &str) -> bool {
-        self.writable().is_none_or(|writable| writable.contain(service))
+        self.grants.as_ref().is_none_or(|grants| grants.allow(Access::Write, service))
     }
 
     /// Returns the caller's name and record, if its credentials are valid in `view`.
@@ -96,14 +92,6 @@ impl Principal {
     #[must_use]
     pub fn fixed_token(&self) -> Option<&FixedToken> {
         self.fixed_token.as_deref()
-    }
-
-    fn writable(&self) -> Option<&Services> {
-        self.grants.as_ref()?.writable.as_ref()
-    }
-
-    fn readable(&self) -> Option<&Services> {
-        self.grants.as_ref()?.readable.as_ref()
     }
 
     /// `None` while authentication is disabled.
