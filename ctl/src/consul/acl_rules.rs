@@ -7,7 +7,7 @@ use conclave_state::state::prefix_end;
 use conclave_wire::authpb::{Permission, permission::Type};
 use serde_json::Value;
 
-use super::hcl;
+use super::{hcl, json};
 
 const KEY_PREFIX: &str = "/consul/kv/";
 const ALL_SERVICES: &str = "*";
@@ -46,11 +46,8 @@ impl Rules {
     /// Adds a policy in HCL or JSON.
     pub(crate) fn add(&mut self, source: &str) -> Result<(), String> {
         let source = source.trim_start_matches('\u{feff}');
-        let policy: Value = if source.trim_start().starts_with('{') {
-            serde_json::from_str(source).map_err(|error| error.to_string())?
-        } else {
-            hcl::parse(source)?
-        };
+        let policy: Value =
+            if source.trim_start().starts_with('{') { json::parse(source)? } else { hcl::parse(source)? };
 
         for (resource, blocks) in policy.as_object().into_iter().flatten() {
             let rules = match resource.to_ascii_lowercase().as_str() {
@@ -177,6 +174,20 @@ mod tests {
         rules.add(r#"service "vault" { policy = "deny" } service "" { policy = "write" }"#)?;
         assert_eq!(["*/", "/registry"].map(|key| access(&mut rules, key)), [None, None]);
         assert_eq!(rules.left_out.len(), 2);
+        Ok(())
+    }
+
+    #[test]
+    fn a_repeated_name_in_json_keeps_its_deny() -> Result<(), String> {
+        for source in [
+            r#"{"key_prefix": {"a": {"policy": "deny"}}, "key_prefix": {"": {"policy": "write"}}}"#,
+            r#"{"key_prefix": [{"a": {"policy": "deny"}, "a": {"policy": "read"}, "": {"policy": "write"}}]}"#,
+        ] {
+            let mut rules = Rules::default();
+            rules.add(source)?;
+            let found = ["/consul/kv/a", "/consul/kv/b"].map(|key| access(&mut rules, key));
+            assert_eq!(found, [None, Some(Type::Readwrite)], "{source}");
+        }
         Ok(())
     }
 

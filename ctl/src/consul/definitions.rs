@@ -177,11 +177,7 @@ fn parse(file: &Path) -> Result<Value, String> {
     }
     let source = source.trim_start_matches('\u{feff}');
     let is_named_json = file.extension().is_some_and(|suffix| suffix == "json") && !source.trim().is_empty();
-    if is_named_json || source.trim_start().starts_with('{') {
-        serde_json::from_str(source).map_err(|error| format!("invalid JSON: {error}"))
-    } else {
-        hcl::parse(source)
-    }
+    if is_named_json || source.trim_start().starts_with('{') { super::json::parse(source) } else { hcl::parse(source) }
 }
 
 fn id_of(body: &Value, kind: Kind) -> Result<String, String> {

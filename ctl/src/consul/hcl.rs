@@ -61,16 +61,21 @@ fn body(input: &mut &str, depth: usize) -> ModalResult<Value> {
             require(input, if labels.is_empty() { '=' } else { '{' }, "`NAME =` or `NAME {`")?;
         }
         let given = labels.into_iter().rfold(value(input, depth + 1)?, |inner, label| json!({ label: inner }));
-        let combined = match fields.remove(&field) {
-            Some(earlier @ (Value::Array(_) | Value::Object(_))) => {
-                as_list(earlier).into_iter().chain(as_list(given)).collect()
-            }
-            _ => given,
-        };
-        fields.insert(field, combined);
+        add_field(&mut fields, field, given);
         skip(input, ',')?;
     }
     Ok(fields.into())
+}
+
+/// A block or list joins an earlier one of its name. Any other value is replaced.
+pub(super) fn add_field(fields: &mut Map<String, Value>, field: String, given: Value) {
+    let combined = match fields.remove(&field) {
+        Some(earlier @ (Value::Array(_) | Value::Object(_))) => {
+            as_list(earlier).into_iter().chain(as_list(given)).collect()
+        }
+        _ => given,
+    };
+    fields.insert(field, combined);
 }
 
 /// Returns the items of a list, or the value of a block that was not repeated.

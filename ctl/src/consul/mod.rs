@@ -4,6 +4,7 @@ mod acl_rules;
 mod api;
 mod definitions;
 pub(crate) mod hcl;
+mod json;
 mod local_check;
 
 pub(crate) use acl_rules::Rules;

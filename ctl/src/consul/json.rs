@@ -1,0 +1,56 @@
+//! Reads JSON as HCL does: a repeated block becomes a list. Keeping only the last one would drop a service or a `deny`.
+
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{MapAccess, Visitor},
+};
+use serde_json::{Map, Value};
+
+use super::hcl::add_field;
+
+pub(super) fn parse(source: &str) -> Result<Value, String> {
+    serde_json::from_str(source).map(Node::into_value).map_err(|error| format!("invalid JSON: {error}"))
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Node {
+    Object(Object),
+    List(Vec<Node>),
+    Scalar(Value),
+}
+
+impl Node {
+    fn into_value(self) -> Value {
+        match self {
+            Self::Object(Object(fields)) => Value::Object(fields),
+            Self::List(items) => items.into_iter().map(Self::into_value).collect(),
+            Self::Scalar(value) => value,
+        }
+    }
+}
+
+struct Object(Map<String, Value>);
+
+impl<'de> Deserialize<'de> for Object {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Map::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for Object {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some((name, node)) = fields.next_entry::<String, Node>()? {
+            add_field(&mut self.0, name, node.into_value());
+        }
+        Ok(self)
+    }
+}
