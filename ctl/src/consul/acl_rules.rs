@@ -11,6 +11,7 @@ use super::{hcl, json};
 
 const KEY_PREFIX: &str = "/consul/kv/";
 const ALL_SERVICES: &str = "*";
+const ALL_NODES: &str = "_nodes";
 
 /// In order of precedence among rules for the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +39,8 @@ pub(crate) struct Rules {
     key_prefixes: BTreeMap<String, Policy>,
     services: BTreeMap<String, Policy>,
     service_prefixes: BTreeMap<String, Policy>,
+    nodes: BTreeMap<String, Policy>,
+    node_prefixes: BTreeMap<String, Policy>,
     /// Describes the rules that have no equivalent.
     pub(crate) left_out: BTreeSet<String>,
 }
@@ -55,6 +58,8 @@ impl Rules {
                 "key_prefix" => &mut self.key_prefixes,
                 "service" => &mut self.services,
                 "service_prefix" => &mut self.service_prefixes,
+                "node" => &mut self.nodes,
+                "node_prefix" => &mut self.node_prefixes,
                 // The right to use sessions follows from the right to write keys.
                 "session" | "session_prefix" => continue,
                 _ => {
@@ -75,7 +80,7 @@ impl Rules {
     }
 
     pub(crate) fn permissions(&mut self) -> Vec<Permission> {
-        [self.key_permissions(), self.service_permissions()].concat()
+        [self.key_permissions(), self.catalog_permissions()].concat()
     }
 
     /// Splits the keys into ranges in which one rule applies: that for the exact key, or else for the longest prefix.
@@ -95,17 +100,24 @@ impl Rules {
         bounds.iter().zip(bounds.iter().skip(1)).filter_map(permission).collect()
     }
 
-    fn service_permissions(&mut self) -> Vec<Permission> {
-        let mut granted = Vec::new();
-        for (prefix, policy) in self.service_prefixes.iter().filter(|(_, policy)| **policy != Policy::Deny) {
-            // The permission on all services has no exceptions.
-            let mut all = self.services.values().chain(self.service_prefixes.values());
-            if prefix.is_empty() && all.all(|other| other == policy || *other == Policy::Write) {
-                granted.push((ALL_SERVICES, *policy));
-            } else {
-                self.left_out.insert(format!("service_prefix {prefix:?}: a permission covers one service or all"));
-            }
+    fn catalog_permissions(&mut self) -> Vec<Permission> {
+        let on_all_services = common_policy(&self.services, &self.service_prefixes);
+        let on_all_nodes = common_policy(&self.nodes, &self.node_prefixes);
+        for (resource, rules, common, reason) in [
+            ("service_prefix", &self.service_prefixes, on_all_services, "a permission covers one service or all"),
+            ("node_prefix", &self.node_prefixes, on_all_nodes, "a permission covers all nodes"),
+            ("node", &self.nodes, on_all_nodes, "a permission covers all nodes"),
+        ] {
+            let unmet = rules.iter().filter(|(_, policy)| ![Policy::Deny, common].contains(*policy));
+            self.left_out.extend(unmet.map(|(name, _)| format!("{resource} {name:?}: {reason}")));
         }
+        let mut node_rules = self.nodes.values().chain(self.node_prefixes.values());
+        let is_exceeded = |policy: &Policy| ![Policy::Write, on_all_services].contains(policy);
+        if on_all_services != Policy::Deny && node_rules.any(is_exceeded) {
+            self.left_out.insert("the limits on nodes: the permission on all services includes them".to_owned());
+        }
+
+        let mut granted = vec![(ALL_SERVICES, on_all_services), (ALL_NODES, on_all_nodes)];
         for (name, policy) in self.services.iter().filter(|(_, policy)| **policy != Policy::Deny) {
             // The key prefix of any other name could cover more than the service.
             if name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -126,10 +138,22 @@ impl Rules {
     }
 }
 
+/// Returns the access that the rules allow for every name.
+fn common_policy(names: &BTreeMap<String, Policy>, prefixes: &BTreeMap<String, Policy>) -> Policy {
+    let occurs = |policy: Policy| names.values().chain(prefixes.values()).any(|other| *other == policy);
+    if !prefixes.contains_key("") || occurs(Policy::Deny) {
+        Policy::Deny
+    } else if occurs(Policy::Read) {
+        Policy::Read
+    } else {
+        Policy::Write
+    }
+}
+
 fn policy_of(settings: &Value) -> Option<Policy> {
     let parse = |settings: Value| {
         let (_, policy) = settings.as_object()?.iter().find(|(field, _)| field.eq_ignore_ascii_case("policy"))?;
-        match policy.as_str()? {
+        match policy.as_str()?.to_ascii_lowercase().as_str() {
             "read" | "list" => Some(Policy::Read),
             "write" => Some(Policy::Write),
             "deny" => Some(Policy::Deny),
@@ -187,6 +211,23 @@ mod tests {
             rules.add(source)?;
             let found = ["/consul/kv/a", "/consul/kv/b"].map(|key| access(&mut rules, key));
             assert_eq!(found, [None, Some(Type::Readwrite)], "{source}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn all_nodes_get_the_access_that_every_rule_allows() -> Result<(), String> {
+        let mut rules = Rules::default();
+        for (source, expected, left_out) in [
+            (r#"node "a" { policy = "write" }"#, None, 1),
+            (r#"node_prefix "" { policy = "Write" }"#, Some(Type::Readwrite), 0),
+            (r#"node "b" { policy = "read" }"#, Some(Type::Read), 2),
+            (r#"node_prefix "c" { policy = "deny" }"#, None, 3),
+            (r#"service_prefix "" { policy = "read" }"#, None, 4),
+        ] {
+            rules.left_out.clear();
+            rules.add(source)?;
+            assert_eq!((access(&mut rules, "_nodes/"), rules.left_out.len()), (expected, left_out), "{source}");
         }
         Ok(())
     }
