@@ -16,7 +16,8 @@ Examples:
   conclavectl consul import consul1:8500 --to=m1:8500 --overwrite --prune --dry-run
 
 The source is only read, with CONSUL_HTTP_TOKEN, CONSUL_HTTP_TOKEN_FILE, CONSUL_HTTP_SSL, CONSUL_CACERT,
-CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY. An interrupted import can be repeated.")]
+CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY, CONSUL_TLS_SERVER_NAME and CONSUL_HTTP_SSL_VERIFY.
+An interrupted import can be repeated.")]
     Import(ConsulImport),
     /// Keep the services and checks of Consul's configuration files registered
     #[command(after_help = "\

@@ -8,8 +8,7 @@ use conclave_net::{
     value::boolean,
 };
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
-use reqwest::{Method, Url, redirect::Policy};
-use rustls::ClientConfig;
+use reqwest::{ClientBuilder, Method, Url, redirect::Policy};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -61,7 +60,7 @@ impl Api {
     pub(crate) fn cluster(addresses: &[String], config: &Config) -> Result<Self, Failure> {
         let tls = config.tls().cloned();
         let scheme = if tls.is_some() { "https" } else { "http" };
-        Self::new(addresses, scheme, tls, config.consul_token(), config.command_timeout)
+        Self::new(addresses, scheme, http_builder(tls), config.consul_token(), config.command_timeout)
     }
 
     /// Creates a client for Consul, with the environment variables of Consul's own commands.
@@ -77,21 +76,32 @@ impl Api {
             };
         let token = token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned());
 
-        let prefers_tls = variable("CONSUL_HTTP_SSL").and_then(|value| boolean(&value)) == Some(true);
+        let switch = |name: &str| variable(name).and_then(|value| boolean(&value));
+        let prefers_tls = switch("CONSUL_HTTP_SSL") == Some(true);
         if !prefers_tls && !address.starts_with("https://") {
-            return Self::new(&[address.to_owned()], "http", None, token, timeout);
+            return Self::new(&[address.to_owned()], "http", http_builder(None), token, timeout);
         }
-        let trust = file("CONSUL_CACERT").map_or(TrustPolicy::System, TrustPolicy::File);
+
+        let trust = match switch("CONSUL_HTTP_SSL_VERIFY") {
+            Some(false) => TrustPolicy::Any,
+            _ => file("CONSUL_CACERT").map_or(TrustPolicy::System, TrustPolicy::File),
+        };
         let pair = file("CONSUL_CLIENT_CERT").zip(file("CONSUL_CLIENT_KEY"));
         let pair = pair.map(|(certificate, key)| Pair { certificate, key });
         let tls = tls::client_config(&TlsFlags::default(), &trust, pair.as_ref()).map_err(Failure::bad_args)?;
-        Self::new(&[address.to_owned()], "https", Some(tls), token, timeout)
+
+        let builder = http_builder(Some(tls));
+        let (builder, address) = match variable("CONSUL_TLS_SERVER_NAME") {
+            Some(name) => with_server_name(builder, &origin(address, "https")?, &name)?,
+            None => (builder, address.to_owned()),
+        };
+        Self::new(&[address], "https", builder, token, timeout)
     }
 
     fn new(
         addresses: &[String],
         default_scheme: &str,
-        tls: Option<ClientConfig>,
+        builder: ClientBuilder,
         token: Option<String>,
         timeout: Duration,
     ) -> Result<Self, Failure> {
@@ -101,7 +111,7 @@ impl Api {
         let origins =
             addresses.iter().map(|address| origin(address.trim(), default_scheme)).collect::<Result<_, _>>()?;
         // A redirect would take the token to another server.
-        let builder = http_builder(tls).redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT).read_timeout(timeout);
+        let builder = builder.redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT).read_timeout(timeout);
         let http = builder.build().map_err(|error| Failure::new(code::ERROR, innermost(&error)))?;
         Ok(Self { http, origins, current: Cell::new(0), token, has_hidden_results: Cell::new(false) })
     }
@@ -180,6 +190,21 @@ impl Api {
                 .map_err(|error| ApiError::Malformed { url, reason: error.to_string() }),
             status => Err(ApiError::Refused { url, status, body: String::from_utf8_lossy(&reply).trim().to_owned() }),
         }
+    }
+}
+
+/// Returns an address whose host is `name`, which the certificate must then have, and makes it lead to `origin`.
+fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<(ClientBuilder, String), Failure> {
+    let dialled = Url::parse(origin).map_err(|error| Failure::bad_args(error.to_string()))?;
+    let sockets = dialled
+        .socket_addrs(|| None)
+        .map_err(|error| ApiError::Unreachable { url: origin.to_owned(), reason: error.to_string() })?;
+
+    let mut named = dialled.clone();
+    match (named.set_host(Some(name)), named.domain()) {
+        (Ok(()), Some(domain)) => Ok((builder.resolve_to_addrs(domain, &sockets), named.to_string())),
+        (Ok(()), None) if named == dialled => Ok((builder, named.to_string())),
+        _ => Err(Failure::bad_args(format!("CONSUL_TLS_SERVER_NAME {name:?} is not a host name"))),
     }
 }
 
