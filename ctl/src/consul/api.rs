@@ -185,9 +185,11 @@ impl Api {
             404 if is_read && response.headers().contains_key("X-Consul-Index") => Ok(T::default()),
             200 if !is_read && reply.is_empty() => Ok(T::default()),
             // A failed transaction describes its errors in JSON.
-            200 | 409 => serde_json::from_slice::<Option<T>>(&reply)
-                .map(Option::unwrap_or_default)
-                .map_err(|error| ApiError::Malformed { url, reason: error.to_string() }),
+            status if status == 200 || (status == 409 && reply.starts_with(b"{")) => {
+                serde_json::from_slice::<Option<T>>(&reply)
+                    .map(Option::unwrap_or_default)
+                    .map_err(|error| ApiError::Malformed { url, reason: error.to_string() })
+            }
             status => Err(ApiError::Refused { url, status, body: String::from_utf8_lossy(&reply).trim().to_owned() }),
         }
     }

@@ -33,6 +33,12 @@ struct Entry {
     modify_index: u64,
 }
 
+impl Entry {
+    fn content(&self) -> (&Bytes, u64) {
+        (&self.value, self.flags)
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct TxnReply {
@@ -66,8 +72,11 @@ impl Import<'_> {
         let mut progress = Progress::new();
         for (number, batch) in names.chunks(BATCH_KEYS).enumerate() {
             progress.report(|| format!("{} of {} keys", number * BATCH_KEYS, names.len()));
+            let among = |listed: &BTreeSet<String>| {
+                batch.iter().copied().filter(|name| listed.contains(*name)).collect::<Vec<_>>()
+            };
             let (wanted, present) =
-                tokio::try_join!(read(&self.source, batch, &theirs), read(&self.cluster, batch, &ours))?;
+                tokio::try_join!(read(&self.source, among(&theirs)), read(&self.cluster, among(&ours)))?;
             let mut writes = Vec::new();
             for &name in batch {
                 match (
@@ -95,9 +104,7 @@ impl Import<'_> {
         }
         let change = match (wanted, present) {
             (None, None) => return Ok(()),
-            (Some(wanted), Some(present)) if wanted.value == present.value && wanted.flags == present.flags => {
-                Change::None
-            }
+            (Some(wanted), Some(present)) if wanted.content() == present.content() => Change::None,
             (_, Some(present)) if !present.session.is_empty() => {
                 self.leave_out("key", name, "it is locked in the cluster");
                 return Ok(());
@@ -111,8 +118,17 @@ impl Import<'_> {
     }
 }
 
-/// Puts or deletes a key. Returns false if its index is no longer `index`.
+/// Puts or deletes a key. Returns false if another client has given it other content since `index`.
 async fn write(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Result<bool, ApiError> {
+    if compare_and_swap(api, name, wanted, index).await? {
+        return Ok(true);
+    }
+    // A request that was repeated on another member conflicts with its own first attempt.
+    let present = read(api, vec![name]).await?.remove(name).transpose();
+    Ok(present.is_ok_and(|present| present.as_ref().map(Entry::content) == wanted.map(Entry::content)))
+}
+
+async fn compare_and_swap(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Result<bool, ApiError> {
     let operation = match wanted {
         // Only a PUT holds the largest values, and only a transaction can name a key such as `a//b`.
         Some(Entry { value, flags, .. }) if value.len() > MAX_TXN_VALUE_BYTES => {
@@ -133,13 +149,8 @@ async fn write(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Res
     }
 }
 
-/// Reads the `listed` keys of a batch. Returns an entry or an error for each that still exists.
-async fn read(
-    api: &Api,
-    batch: &[&str],
-    listed: &BTreeSet<String>,
-) -> Result<BTreeMap<String, Result<Entry, String>>, ApiError> {
-    let mut names: Vec<_> = batch.iter().copied().filter(|name| listed.contains(*name)).collect();
+/// Returns an entry or an error for each of the keys that still exists.
+async fn read(api: &Api, mut names: Vec<&str>) -> Result<BTreeMap<String, Result<Entry, String>>, ApiError> {
     let mut found = BTreeMap::new();
     // One missing key fails the whole transaction.
     while !names.is_empty() {
