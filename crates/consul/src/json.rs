@@ -179,6 +179,8 @@ pub(crate) struct Service<'a> {
     port: u16,
     weights: Weights,
     enable_tag_override: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    imported: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     locality: Option<Locality<'a>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -196,6 +198,11 @@ impl<'a> Service<'a> {
         Self { mesh: Some(NoMesh::default()), ..Self::of(instance) }
     }
 
+    /// Adds the mark by which an import knows its copies. Consul has no such field, so the other routes omit it.
+    pub(crate) fn on_node(instance: &'a Instance) -> Self {
+        Self { imported: instance.consul.as_ref().is_some_and(|fields| fields.imported), ..Self::in_catalog(instance) }
+    }
+
     /// Adds a hash that changes with the registration, but not with health.
     pub(crate) fn hashed(instance: &'a Instance) -> Self {
         let content = Self { indexes: Indexes { create_index: 0, modify_index: 0 }, ..Self::of(instance) };
@@ -211,6 +218,7 @@ impl<'a> Service<'a> {
             address: address(instance),
             tagged_addresses: tagged_endpoints(instance),
             content_hash: None,
+            imported: false,
             mesh: None,
             meta: Labels(&instance.meta),
             port: instance.port,

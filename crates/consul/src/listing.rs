@@ -95,7 +95,7 @@ impl Listing {
         let node_services = on_node
             .clone()
             .filter(|instance| !instance.is_node())
-            .map(json::Service::in_catalog)
+            .map(json::Service::on_node)
             .filter(|service| sieve.keeps(service));
 
         match list {

@@ -145,6 +145,7 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
         tagged_addresses: tagged.collect::<Result<_, Error>>()?,
         uses_node_address: is_local,
         tag_override: fields.take("EnableTagOverride")?,
+        imported: fields.take("Imported")?,
         ..ConsulFields::default()
     };
     fields.ignore(&["Token", "Datacenter", "CreateIndex", "ModifyIndex", "ContentHash"]);

@@ -67,6 +67,9 @@ pub struct ConsulFields {
     pub tags_own_address: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub tag_override: bool,
+    /// An import from Consul made this copy, and no registration has replaced it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub imported: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub node_id: Box<str>,
 }

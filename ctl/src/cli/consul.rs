@@ -98,7 +98,7 @@ pub(crate) struct ConsulImport {
     /// Copy only nodes and services
     #[arg(long)]
     pub(crate) catalog_only: bool,
-    /// Replace keys, nodes and instances that differ in the cluster
+    /// Replace entries that differ, and delete the copies of instances that the source has lost
     #[arg(long)]
     pub(crate) overwrite: bool,
     /// Delete the unlocked keys, and the instances without a running check, that the source lacks

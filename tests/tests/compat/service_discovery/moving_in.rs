@@ -64,7 +64,7 @@ fn fill(source: Ports) -> Result<()> {
     lock(source, "app/lock", "release")?;
     lock(source, "ephemeral", "delete")?;
     let external = json!({
-        "Node": "db 1", "Address": "127.0.0.9", "NodeMeta": { "rack": "r1" },
+        "Node": "db 1", "Address": "0:0::1", "NodeMeta": { "rack": "r1" },
         "Service": { "Service": "db", "Port": 5432, "Meta": { "k": "v" } },
         "Check": { "CheckID": "disk", "Name": "disk", "Status": "critical" },
     });
@@ -126,6 +126,31 @@ fn import_and_repeat(source: Ports) -> Result<Value> {
 fn an_import_can_be_interrupted_and_repeated() -> Result<()> {
     let source = Member::start(&[])?;
     import_and_repeat(source.ports).map(drop)
+}
+
+#[test]
+fn a_repeated_import_withdraws_only_its_own_copies() -> Result<()> {
+    let source = Member::start(&[])?;
+    let member = Member::start(&[])?;
+    let register = |side: &Member, name: &str, port: u16| {
+        let entry = json!({ "Node": "n", "Address": "127.0.0.8", "Service": { "Service": name, "Port": port } });
+        side.ports.put("catalog/register", &entry.to_string())
+    };
+    let ports_after = |flags: &str| {
+        import(source.ports, member.ports, flags)?;
+        let node = member.ports.get("catalog/node/n")?;
+        anyhow::Ok(["gone", "moved"].map(|id| node["Services"][id]["Port"].as_u64()))
+    };
+    register(&source, "gone", 1)?;
+    register(&source, "moved", 1)?;
+    assert_eq!(ports_after("")?, [Some(1), Some(1)]);
+
+    register(&member, "moved", 2)?;
+    assert_eq!(ports_after("--overwrite")?, [Some(1), Some(2)]);
+    source.ports.put("catalog/deregister", r#"{"Node":"n"}"#)?;
+    assert_eq!(ports_after("")?, [Some(1), Some(2)]);
+    assert_eq!(ports_after("--overwrite")?, [None, Some(2)]);
+    Ok(())
 }
 
 #[test]

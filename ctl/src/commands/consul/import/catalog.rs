@@ -3,7 +3,10 @@
 //! Only an agent knows how to run its checks, and no route reveals that. A check is therefore copied as a status, which
 //! holds until the next import or until the instance registers itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use futures::future::try_join_all;
 use serde::Deserialize;
@@ -19,6 +22,8 @@ const CONCURRENT_NODES: usize = 16;
 /// The service that lists the servers, on both sides.
 const SERVERS: &str = "consul";
 const AGENT_CHECK: &str = "serfHealth";
+/// The field that marks a copy. Any other registration of the instance removes it.
+const IMPORTED: &str = "Imported";
 
 const NODE_FIELDS: [&str; 4] = ["ID", "Address", "TaggedAddresses", "Meta"];
 const SERVICE_FIELDS: [&str; 9] =
@@ -57,6 +62,7 @@ impl Node {
         for service in node.services.values_mut().filter(|service| text(service, "Address").is_empty()) {
             service["Address"] = node.record["Address"].clone();
         }
+        node.services.values_mut().chain([&mut node.record]).for_each(normalize_address);
         Ok(node)
     }
 
@@ -67,6 +73,10 @@ impl Node {
 
     fn statuses<'a>(&'a self, id: &'a str) -> BTreeMap<&'a str, &'a str> {
         self.checks_of(id).map(|check| (text(check, "CheckID"), text(check, "Status"))).collect()
+    }
+
+    fn has_copy(&self, id: &str) -> bool {
+        self.services.get(id).is_some_and(|service| service[IMPORTED] == true) && !self.runs_checks_of(id)
     }
 
     fn runs_checks_of(&self, id: &str) -> bool {
@@ -152,10 +162,13 @@ impl NodeCopy<'_> {
                 import.record(Item::Instance, &label, Outcome::Extra);
                 return Ok(());
             }
-            return import.apply(Item::Instance, &label, Change::Delete, self.deregister("ServiceID", id)).await;
+            // A copy would otherwise keep its last health, and go on receiving traffic.
+            let is_withdrawn = ours.has_copy(id) && import.args.overwrite && import.sees_whole_source.get();
+            let change = if is_withdrawn { Change::Withdraw } else { Change::Delete };
+            return import.apply(Item::Instance, &label, change, self.deregister("ServiceID", id)).await;
         };
 
-        let reason = if ours.runs_checks_of(id) {
+        let reason = if present.is_some() && !ours.has_copy(id) {
             "it has registered itself in the cluster"
         } else if !text(service, "Kind").is_empty() {
             NO_MESH
@@ -167,6 +180,7 @@ impl NodeCopy<'_> {
         } else {
             let mut wanted = select(service, &SERVICE_FIELDS);
             let change = self.change(id, present.is_some(), present.as_ref() == Some(&wanted));
+            wanted[IMPORTED] = true.into();
             wanted["Locality"] = service["Locality"].clone();
             let body = json!({ "SkipNodeUpdate": true, "Service": wanted });
             return import.apply(Item::Instance, &label, change, self.register(id, body)).await;
@@ -220,6 +234,16 @@ impl NodeCopy<'_> {
 
     fn label(&self, id: &str) -> String {
         format!("{}/{id}", self.name)
+    }
+}
+
+/// Spells an address as a member does, so that a copy equals its original.
+fn normalize_address(entry: &mut Value) {
+    if let Some(Value::String(address)) = entry.get_mut("Address") {
+        *address = match address.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(ip) => ip.to_string(),
+            Err(_) => address.trim_end_matches('.').to_owned(),
+        };
     }
 }
 

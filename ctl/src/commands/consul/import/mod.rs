@@ -11,7 +11,10 @@ mod catalog;
 mod keys;
 mod report;
 
-use std::{cell::RefCell, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
 
 use report::{Item, Outcome, Report};
 use serde_json::Value;
@@ -42,6 +45,8 @@ struct Import<'a> {
     args: &'a ConsulImport,
     source: Api,
     cluster: Api,
+    /// False once the token has turned out to be limited. A missing entry may then only be hidden.
+    sees_whole_source: Cell<bool>,
     report: RefCell<Report>,
 }
 
@@ -53,6 +58,7 @@ pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Fa
         args,
         source: Api::consul(&args.source, session.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
         cluster: Api::cluster(&args.to, &session.config)?,
+        sees_whole_source: Cell::new(true),
         report: RefCell::default(),
     };
     import.compare_datacenters().await?;
@@ -131,6 +137,7 @@ impl Import<'_> {
         if self.args.prune {
             return Err(Failure::new(code::ERROR, "--prune needs a management token in CONSUL_HTTP_TOKEN"));
         }
+        self.sees_whole_source.set(false);
         self.leave_out("whatever is hidden from", "CONSUL_HTTP_TOKEN", "it is not a management token");
         Ok(())
     }
@@ -179,6 +186,6 @@ enum Change {
     Copy,
     Replace,
     Delete,
-    /// Deletes the earlier copy of an instance whose machine has failed.
+    /// Deletes the earlier copy of an instance that is gone, or whose machine has failed.
     Withdraw,
 }
