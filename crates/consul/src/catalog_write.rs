@@ -88,7 +88,12 @@ impl Writer<'_> {
             (id, _) => (!instance.is_node() && *instance.id == *id).then_some(Change::Deregister),
         };
         self.apply_all(found.iter().filter_map(|instance| Some((Arc::clone(instance), change(instance)?))).collect())
-            .await
+            .await?;
+
+        if request.service_id.is_empty() && request.check_id.is_empty() {
+            self.consul.end_sessions_of_node(request.node, &self.principal).await?;
+        }
+        Ok(())
     }
 
     /// Skips an instance that has been removed in the meantime.

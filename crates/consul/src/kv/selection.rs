@@ -184,7 +184,7 @@ fn read_names(
     names
 }
 
-fn read_sessions(view: &ReadView, node: Option<&str>, meter: &mut ReadMeter) -> Vec<Session> {
+pub(crate) fn read_sessions(view: &ReadView, node: Option<&str>, meter: &mut ReadMeter) -> Vec<Session> {
     let mut sessions = Vec::new();
     browse(view, &[Table::Sessions.range("")], meter, |row, meter| {
         if let Some(session) = Session::read(view, &String::from_utf8_lossy(Table::Sessions.name(row.key)))

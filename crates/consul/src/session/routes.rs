@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_api::Principal;
+use conclave_api::{Principal, ReadMeter};
 use conclave_registry::{
     HEARTBEAT_VIEW_TIMEOUT,
     consul_records::{Session, Table, encode},
@@ -29,6 +29,7 @@ use crate::{
         batch::{Batch, Quotas, propose},
         commit::{MAX_ATTEMPTS, too_many_conflicts},
         permissions::Permissions,
+        selection::read_sessions,
     },
     reply::{self, Error, Reply},
 };
@@ -152,6 +153,21 @@ impl Consul {
             ending::end(handle, &session).await?;
         }
         Ok(reply::json("true"))
+    }
+
+    /// Ends those sessions of a deregistered node that the caller may destroy.
+    pub(crate) async fn end_sessions_of_node(&self, node: String, principal: &Principal) -> Result<(), Error> {
+        let handle = self.access.handle();
+        let view = handle.read_view();
+        let permissions = Permissions::load(&view, principal)?;
+        let read = move |view: &ReadView, meter: &mut ReadMeter| Ok(read_sessions(view, Some(&node), meter));
+        let (sessions, _charge) = self.access.read_store(&view, read).await?;
+        drop(view);
+
+        for session in sessions.iter().filter(|session| permissions.allow_session(session)) {
+            ending::end(handle, session).await?;
+        }
+        Ok(())
     }
 }
 

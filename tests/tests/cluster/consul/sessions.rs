@@ -51,7 +51,7 @@ async fn a_lock_passes_on_after_release_or_after_the_lock_delay() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_session_ends_with_its_check() -> Result<()> {
+async fn a_session_ends_with_its_check_or_its_node() -> Result<()> {
     let member = Member::start().await?;
     let consul = &member.consul;
     for (register, check, end) in
@@ -67,6 +67,14 @@ async fn a_session_ends_with_its_check() -> Result<()> {
         consul.call("PUT", end, "")?.ok()?;
         assert_eq!(key.receive()?.status, 404);
         assert_eq!(consul.call("PUT", "session/create", &settings)?.status, 500);
+    }
+
+    consul.json("PUT", "catalog/register", r#"{"Node":"n","Address":"127.0.0.8"}"#)?;
+    let survivor = consul.create_session("")?;
+    assert!(consul.acquire("lock", &consul.create_session(r#"{"Node":"n","LockDelay":"0s"}"#)?)?);
+    for (removal, is_freed) in [(r#"{"Node":"n","ServiceID":"web"}"#, false), (r#"{"Node":"n"}"#, true)] {
+        consul.json("PUT", "catalog/deregister", removal)?;
+        assert_eq!(consul.acquire("lock", &survivor)?, is_freed);
     }
     Ok(())
 }

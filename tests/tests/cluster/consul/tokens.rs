@@ -51,6 +51,9 @@ async fn a_token_allows_what_its_rules_allow() -> Result<()> {
     ] {
         assert_eq!(client.call(method, path, "")?.status, 403, "{method} {path}");
     }
+    let node = json!({ "Node": app.json("GET", "session/list", "")?[0]["Node"] }).to_string();
+    rival.json("PUT", "catalog/deregister", &node)?;
+    assert!(app.renew(&session)?);
     assert_eq!(app.txn(&[json!({ "Verb": "get", "Key": "app/secret/b" })])?, None);
     assert_eq!(app.txn(&[json!({ "Verb": "get-tree", "Key": "app/" })])?.map(|entries| entries.len()), Some(1));
 

@@ -150,6 +150,10 @@ fn a_repeated_import_withdraws_only_its_own_copies() -> Result<()> {
     source.ports.put("catalog/deregister", r#"{"Node":"n"}"#)?;
     assert_eq!(ports_after("")?, [Some(1), Some(2)]);
     assert_eq!(ports_after("--overwrite")?, [None, Some(2)]);
+
+    member.ports.put("session/create", r#"{"Node":"n"}"#)?;
+    assert_eq!(ports_after("--prune")?, [None, None]);
+    assert_eq!(member.ports.get("session/list")?[0]["Node"], "n");
     Ok(())
 }
 

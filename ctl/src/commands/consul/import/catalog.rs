@@ -128,10 +128,19 @@ impl NodeCopy<'_> {
         for id in theirs.services.keys().chain(ours.services.keys()).collect::<BTreeSet<_>>() {
             self.copy_instance(id).await?;
         }
-        if theirs.record.is_null() && !ours.is_server && !ours.checks.iter().any(is_running) {
+        if theirs.record.is_null() && !self.is_in_use().await? {
             import.apply(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
         }
         Ok(())
+    }
+
+    /// Whether a member or a running program has this node. Deregistering it would also end its sessions.
+    async fn is_in_use(&self) -> Result<bool, ApiError> {
+        if self.ours.is_server || self.ours.checks.iter().any(is_running) {
+            return Ok(true);
+        }
+        let sessions: Vec<Value> = self.import.cluster.get(&format!("session/node/{}", encoded(self.name))).await?;
+        Ok(!sessions.is_empty())
     }
 
     /// Returns false if the cluster refused the node.
