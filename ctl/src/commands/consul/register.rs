@@ -129,7 +129,7 @@ impl Machine {
         let mut refused = count_refusal(self.describe_node(api, &caller, is_empty).await, "node_name and node_meta")?;
         for entry in &mut self.entries {
             if !entry.is_registered(&services, &checks) {
-                refused += count_refusal(entry.register(api).await, &entry.label())?;
+                refused += count_refusal(entry.register(api, &checks).await, &entry.label())?;
             }
         }
         Ok(refused)
@@ -179,6 +179,11 @@ fn count_refusal(outcome: Result<(), ApiError>, label: &str) -> Result<usize, Ap
     }
 }
 
+/// A listed check without a type is an import's copy, which nothing runs.
+fn is_running(check: &Value) -> bool {
+    !text(check, "Type").is_empty()
+}
+
 struct Entry {
     definition: Definition,
     check_ids: Vec<String>,
@@ -217,9 +222,7 @@ impl Entry {
 
     /// Registering without need would renew the TTL check of a dead instance.
     fn is_registered(&self, services: &Value, checks: &Value) -> bool {
-        // A check without a type is an import's copy, which nothing runs.
-        self.registered == Some(self.listing(services))
-            && self.check_ids.iter().all(|id| !text(&checks[id], "Type").is_empty())
+        self.registered == Some(self.listing(services)) && self.check_ids.iter().all(|id| is_running(&checks[id]))
     }
 
     /// Returns the fields that a restore of an older registration could change.
@@ -233,7 +236,14 @@ impl Entry {
         fields.map(|field| service[field].clone()).collect()
     }
 
-    async fn register(&mut self, api: &Api) -> Result<(), ApiError> {
+    async fn register(&mut self, api: &Api, listed_checks: &Value) -> Result<(), ApiError> {
+        // After a reload or restart, the initial status must not replace the current one.
+        for check in self.definition.checks_mut() {
+            if is_running(&listed_checks[text(check, "id")]) {
+                check["status"] = Value::Null;
+            }
+        }
+
         let path = format!("agent/{}/register?replace-existing-checks=true", self.definition.kind.name());
         api.put(&path, &self.definition.body).await?;
         // An instance that was removed for failing must not return as passing.

@@ -198,6 +198,7 @@ fn services_from_files_are_checked_reloaded_and_registered_after_a_loss() -> Res
     let web = r#"node_name = "app1"
         node_meta { rack = "r1" }
         service { name = "web", port = 80, check { http = "URL/version", interval = "1h" } }
+        service { name = "app", check { ttl = "1h", status = "passing" } }
         service { name = "bad", port = 70000 }
         service { name = "hung", check { args = ["tail", "-f", "/dev/null"], interval = "1h", timeout = "50ms" } }
         check { name = "disk", args = ["sh", "-c", "echo low; exit 1"], interval = "1h" }"#;
@@ -225,13 +226,16 @@ fn services_from_files_are_checked_reloaded_and_registered_after_a_loss() -> Res
     drop(database);
     await_check("/service:db/Status", json!("critical"))?;
 
+    member.ports.put("agent/check/fail/service:app", "")?;
     let pid = Pid::from_raw(registrar.pid().try_into()?).context("no process")?;
     fs::write(dir.path().join("db.json"), "{")?;
     kill_process(pid, Signal::HUP)?;
     registrar.until("keeping the previous definitions")?;
-    fs::remove_file(dir.path().join("db.json"))?;
+    fs::write(dir.path().join("db.json"), r#"{"service":{"name":"new"}}"#)?;
     kill_process(pid, Signal::HUP)?;
     await_check("/service:db", Value::Null)?;
+    await_value(member.ports, "agent/services", "/new/ID", &json!("new"))?;
+    await_check("/service:app/Status", json!("critical"))?;
     assert!(registrar.stop()?.success());
     await_check("/service:web/Status", json!("passing"))
 }
