@@ -27,6 +27,7 @@ mod listing;
 mod members;
 mod metrics;
 mod params;
+mod redirect;
 mod registration;
 mod reply;
 mod route;
@@ -107,6 +108,11 @@ impl Frontend {
 
     /// Handles a request. Its extensions should hold the connection's [`conclave_api::Origin`] and [`Backlog`].
     pub async fn call(&self, parts: &mut Parts, body: impl Body<Data = Bytes> + Unpin) -> Response<Bytes> {
+        if let Some(response) = redirect::to_plain_path(&parts.method, &parts.uri) {
+            self.metrics.count("other", response.status());
+            return response;
+        }
+
         let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
         let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
             Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),

@@ -150,7 +150,6 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<Match, Error> {
             "this port serves Consul's HTTP API, whose paths start with /v1/",
         ));
     };
-    let relative = if relative == "kv" { "kv/" } else { relative };
     let found = ROUTES.iter().find_map(|&(pattern, _)| {
         let rest = relative.strip_prefix(pattern)?;
         (rest.is_empty() || pattern.ends_with('/')).then_some((pattern, rest))

@@ -8,11 +8,7 @@ use serde_json::json;
 use crate::{
     Consul,
     caller::Caller,
-    kv::{
-        routes::{KeyRequest, redirect},
-        selection::Selection,
-        txn,
-    },
+    kv::{routes::KeyRequest, selection::Selection, txn},
     params::Params,
     reply::{Error, Reply},
     session,
@@ -63,12 +59,6 @@ impl Consul {
         use StoreRoute::*;
         let principal = self.access.principal();
         let query = uri.query().unwrap_or_default();
-        if matches!(route, GetKey | PutKey | DeleteKey)
-            && let Some(response) = redirect(uri.path(), &argument, query)
-        {
-            return Ok(response);
-        }
-
         let selection = match route {
             GetKey => KeyRequest::new(argument, query).into_selection()?,
             SessionInfo => Selection::Session { id: session_id(argument)? },

@@ -4,8 +4,6 @@ use std::{borrow::Cow, collections::BTreeMap, num::IntErrorKind};
 
 use bytes::Bytes;
 use conclave_api::Principal;
-use http::{HeaderValue, Response, StatusCode, header};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     operation::{Failure, Operation, Transaction, Verb},
@@ -15,8 +13,6 @@ use crate::{
     Consul,
     reply::{self, Error, Reply},
 };
-
-const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
 /// A key and its query parameters. As in Consul, the first of repeated parameters counts, and a switch is on whatever its value.
 pub(crate) struct KeyRequest<'a> {
@@ -101,21 +97,6 @@ impl<'a> KeyRequest<'a> {
         let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(shown).finish();
         Err(Error::invalid(format!("Conflicting flags: {query}")))
     }
-}
-
-/// Redirects a path with repeated slashes, or `/v1/kv` itself, to its plain form. Programs that join paths carelessly rely on it.
-pub(crate) fn redirect(path: &str, key: &str, query: &str) -> Option<Response<Bytes>> {
-    if !key.starts_with('/') && !key.contains("//") && path != "/v1/kv" {
-        return None;
-    }
-
-    let plain: String = key.split_inclusive('/').filter(|segment| *segment != "/").collect();
-    let separator = if query.is_empty() { "" } else { "?" };
-    let location = format!("/v1/kv/{}{separator}{query}", utf8_percent_encode(&plain, ESCAPED_IN_PATH));
-    let mut response = Response::new(Bytes::new());
-    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    response.headers_mut().insert(header::LOCATION, HeaderValue::try_from(location).ok()?);
-    Some(response)
 }
 
 impl Consul {
