@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     consul::Ports,
     drop_in::{Started, retry_until_ok},
-    process::{conclavectl, run_to_end},
+    pki::{CertOptions, CertificateAuthority},
+    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -154,6 +155,29 @@ fn a_repeated_import_withdraws_only_its_own_copies() -> Result<()> {
     member.ports.put("session/create", r#"{"Node":"n"}"#)?;
     assert_eq!(ports_after("--prune")?, [None, None]);
     assert_eq!(member.ports.get("session/list")?[0]["Node"], "n");
+    Ok(())
+}
+
+#[test]
+fn an_import_reaches_a_source_whose_certificate_has_another_name() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let authority = CertificateAuthority::new(dir.path(), "ca", (-1, 30))?;
+    let issued = authority.issue("server", &CertOptions { hosts: vec!["server.dc1.consul"], ..Default::default() })?;
+    let (source, _) = free_ports()?;
+    let flags = vec![
+        format!("--listen-consul-urls=https://{source}"),
+        format!("--cert-file={}", issued.certificate.display()),
+        format!("--key-file={}", issued.key.display()),
+    ];
+    let _source = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let member = Member::start(&[])?;
+
+    for (variable, value) in [("CONSUL_TLS_SERVER_NAME", "server.dc1.consul"), ("CONSUL_HTTP_SSL_VERIFY", "false")] {
+        let mut command = consul_command(member.ports, &format!("import https://{source} --key-prefix=a"))?;
+        command.env("CONSUL_CACERT", &authority.file).env(variable, value);
+        let ended = run_to_end(command)?;
+        assert!(ended.status.success(), "{ended:?}");
+    }
     Ok(())
 }
 
