@@ -17,7 +17,10 @@ pub(super) async fn attach(
     connect: Connect,
     needs_login: bool,
 ) -> Result<(Connect, Option<Attached>), Close> {
-    let (handle, options, registry) = (&worker.handle, worker.options(), &worker.frontend.registry);
+    let handle = &worker.handle;
+    let options = worker.options();
+    let registry = &worker.frontend.registry;
+
     // The command below brings this member up to date. Only a client from another history must be turned away first.
     // Limiting a session's resumptions needs its record too.
     let resumes_unverified = needs_login && connect.session != 0;
@@ -31,6 +34,7 @@ pub(super) async fn attach(
             return Err(Close::ClientAhead(connect.last_zxid_seen));
         }
     }
+
     let requested_ms = u32::try_from(connect.timeout_ms).unwrap_or(0);
     let timeout_ms = requested_ms.clamp(options.min_session_timeout_ms, options.max_session_timeout_ms);
     let session = if resumes_unverified && !registry.spend_unverified_resume(connect.session, &connect.password) {

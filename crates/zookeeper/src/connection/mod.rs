@@ -192,11 +192,14 @@ impl Connection {
     /// Counts and logs the end of the connection, and lets the session's timeout run from its last request.
     /// The session of a client that failed to authenticate may end at once.
     pub async fn finish(self, reason: Close, now_ms: u64) {
-        let (worker, category, from) = (Rc::clone(&self.worker), reason.category(), self.peer.address);
+        let worker = Rc::clone(&self.worker);
+        let category = reason.category();
+        let from = self.peer.address;
         worker.counters.closed[category as usize].add(1);
         if category != Category::Normal && worker.frontend.metrics.may_warn(category, now_ms) {
             tracing::warn!(target: "conclave", %from, %reason, "closed a ZooKeeper connection");
         }
+
         let owed = self.session().and_then(Session::owed_renewal).filter(|_| reason == Close::Finished);
         let unverified = self.session().and_then(Session::unverified);
         drop(self);
@@ -231,6 +234,7 @@ impl Connection {
             let credentials = credentials.take().map(|credentials| *credentials);
             self.establish(connect, session, credentials, started_ms)?;
         }
+
         let is_late = now_ms >= self.handshake_deadline_ms();
         let is_input_paused = match self.frame_memory {
             FrameMemory::NotNeeded => self.input.is_full() && self.is_backlogged(),
@@ -253,6 +257,7 @@ impl Connection {
             _ if is_late => return Err(Close::HandshakeTimeout),
             phase => matches!(phase, Phase::New),
         };
+
         if self.resume_after_login(now_ms) {
             return self.advance(cx, now_ms);
         }

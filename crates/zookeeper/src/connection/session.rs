@@ -3,6 +3,11 @@
 //! A request is *started* as soon as there is space, and *answered* when it reaches the front of the queue. Take the
 //! requests W1, R, W2. W2 is proposed without waiting for W1, so both can share a log sync. R must see W1 but not W2: the
 //! registry keeps the tree as it was just before W2, and sets R's watch at that point.
+//!
+//! ```text
+//! input ──take──► next_request ──start──► queue ──answer──► output
+//!                                           └──► large_read ──┘
+//! ```
 
 use std::{
     rc::Rc,
@@ -55,16 +60,16 @@ pub(super) struct Session {
     /// The handshake, until it is answered.
     handshake: Option<Connect>,
     /// The request before those in `queue`.
-    large: Option<LargeRead>,
+    large_read: Option<LargeRead>,
     queue: Queue,
     writes: Pipeline,
     /// The result of the first write in `queue`, until the reads before it are answered.
-    completed: Option<Completed>,
+    completed_write: Option<Completed>,
     /// The state for those reads.
     read_point: Option<ReadPoint>,
     /// The request after those in `queue`.
-    next: Option<(Call, Request)>,
-    /// When to ask again for the admission of `next`.
+    next_request: Option<(Call, Request)>,
+    /// When to ask again for the admission of `next_request`.
     throttled_until_ms: u64,
     /// Catches up with the leader while the first request is a `sync`.
     sync: Option<Operation<Result<(), Error>>>,
@@ -85,19 +90,20 @@ impl Session {
         credentials: Credentials,
         handshake: Option<Connect>,
     ) -> Self {
-        let (session, now_ms) = (registration.client.session, registration.client.established_ms);
+        let session = registration.client.session;
+        let now_ms = registration.client.established_ms;
         let session = Self {
             worker,
             registration,
             credentials,
             liveness: Liveness::new(session, now_ms),
             handshake,
-            large: None,
+            large_read: None,
             queue: Queue::default(),
-            completed: None,
+            completed_write: None,
             read_point: None,
             writes: Pipeline::new(session),
-            next: None,
+            next_request: None,
             throttled_until_ms: 0,
             sync: None,
             activity: Activity { last_reply_ms: now_ms, ..Activity::default() },
@@ -119,11 +125,11 @@ impl Session {
 
     /// Returns whether every request taken from the input has been answered.
     pub(super) fn is_idle(&self) -> bool {
-        self.handshake.is_none() && self.next.is_none() && self.oldest_started().is_none()
+        self.handshake.is_none() && self.next_request.is_none() && self.oldest_started().is_none()
     }
 
     fn oldest_started(&self) -> Option<Call> {
-        self.large.as_ref().map(|read| read.call).or(self.queue.front().map(|(call, _)| *call))
+        self.large_read.as_ref().map(|read| read.call).or(self.queue.front().map(|(call, _)| *call))
     }
 
     /// Returns the credentials of a client that has logged in, and whose session must now be resumed.
@@ -132,7 +138,7 @@ impl Session {
     }
 
     pub(super) fn has_waiting_request(&self) -> bool {
-        self.next.is_some()
+        self.next_request.is_some()
     }
 
     /// Makes the writes in flight fail if they have to wait for a leader.
@@ -141,8 +147,11 @@ impl Session {
     }
 
     pub(super) fn request_bytes(&self) -> usize {
-        let large = self.large.as_ref().map_or(0, |read| read.call.bytes);
-        large + self.queue.read_bytes() + self.writes.bytes() + self.next.as_ref().map_or(0, |(call, _)| call.bytes)
+        let large = self.large_read.as_ref().map_or(0, |read| read.call.bytes);
+        large
+            + self.queue.read_bytes()
+            + self.writes.bytes()
+            + self.next_request.as_ref().map_or(0, |(call, _)| call.bytes)
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
@@ -153,7 +162,7 @@ impl Session {
         let deadlines = [
             self.liveness.deadline_ms(),
             self.writes.deadline_ms(),
-            self.large.as_ref().map(|_| self.now_ms + RETRY_MS),
+            self.large_read.as_ref().map(|_| self.now_ms + RETRY_MS),
             Some(self.throttled_until_ms),
             self.ping_due_ms(),
             self.heartbeat_due_ms(),
@@ -190,7 +199,7 @@ impl Session {
         lock(&self.registration.client.statistics).take_from(&mut self.activity);
         if result.is_err() {
             // Other connections may be queued behind it for memory.
-            self.large = None;
+            self.large_read = None;
         }
         result
     }
@@ -205,6 +214,7 @@ impl Session {
         if self.registration.client.awaits_login() {
             self.answer_handshake(output);
         }
+
         let mut budget = REQUESTS_PER_POLL;
         while self.finished_login().is_none() {
             self.take_request(input)?;
@@ -222,7 +232,7 @@ impl Session {
             }
 
             // This can look up many nodes without filling the output.
-            let is_multi = self.large.as_ref().is_some_and(|read| read.call.opcode == Opcode::MultiRead);
+            let is_multi = self.large_read.as_ref().is_some_and(|read| read.call.opcode == Opcode::MultiRead);
             let has_started = !output.is_full() && self.start_next(output)?;
             let has_answered = self.answer_oldest(cx, output)?;
             if !has_started && !has_answered && !self.answer_blocked_ping(input, output)? {
@@ -230,8 +240,9 @@ impl Session {
             }
             budget = if is_multi && has_answered { 0 } else { budget - 1 };
         }
+
         // A request that has taken effect may precede the queued events.
-        if !self.queue.has_write() && self.large.is_none() {
+        if !self.queue.has_write() && self.large_read.is_none() {
             self.send_events(output)?;
         }
         Ok(())
@@ -245,7 +256,7 @@ impl Session {
 
     /// Returns when a ping stops waiting for the requests before it, if there may be one.
     fn ping_due_ms(&self) -> Option<u64> {
-        let next = self.next.as_ref().map(|(call, _)| *call);
+        let next = self.next_request.as_ref().map(|(call, _)| *call);
         let oldest = self.oldest_started().or(next).filter(|_| next.is_some() || self.queue.has_ping())?;
         Some(oldest.received_ms + self.liveness.interval_ms())
     }
@@ -267,7 +278,7 @@ impl Session {
             return Ok(false);
         }
 
-        if !self.queue.remove_ping() && self.next.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
+        if !self.queue.remove_ping() && self.next_request.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
             // A ping consists of an xid and its opcode.
             let opcode = Opcode::Ping.number().to_be_bytes();
             if !input.remove_frame(|record| record.get(size_of::<i32>()..) == Some(&opcode[..])) && !needs_heartbeat {
@@ -290,15 +301,15 @@ impl Session {
     }
 
     fn take_request(&mut self, input: &mut Buffer) -> Result<(), Close> {
-        if self.next.is_some() {
+        if self.next_request.is_some() {
             return Ok(());
         }
-        self.next = input.take_frame(self.worker.options().max_request_bytes, |record| {
+        self.next_request = input.take_frame(self.worker.options().max_request_bytes, |record| {
             let bytes = record.rest().len();
             let (xid, opcode, request) = Request::decode(record)?;
             Ok((Call::new(xid, opcode, bytes, self.now_ms), request))
         })?;
-        if self.next.is_some() {
+        if self.next_request.is_some() {
             self.activity.traffic.received += 1;
             self.liveness.record_activity();
         }
@@ -307,10 +318,10 @@ impl Session {
 
     /// Starts the next request, unless it has to wait. Returns whether it did.
     fn start_next(&mut self, output: &mut Output) -> Result<bool, Close> {
-        let Some((mut call, request)) = self.next.take() else { return Ok(false) };
+        let Some((mut call, request)) = self.next_request.take() else { return Ok(false) };
         let is_denied = self.is_denied(call.opcode);
         let is_first = self.oldest_started().is_none();
-        let can_join = match &request {
+        let may_follow_others = match &request {
             _ if is_denied || self.writes.is_closing() => false,
             // These come only at the start or the end of a connection.
             _ if matches!(call.opcode, Opcode::CloseSession | Opcode::SetWatches | Opcode::SetWatches2) => false,
@@ -318,14 +329,15 @@ impl Session {
             Request::Read(_) => self.queue.accepts_read(),
             Request::Auth { .. } | Request::Sasl { .. } | Request::Invalid(_) => false,
         };
-        if (is_first || can_join) && self.now_ms >= self.throttled_until_ms {
+
+        if (is_first || may_follow_others) && self.now_ms >= self.throttled_until_ms {
             call.permit = self.worker.admit(call.opcode, &self.credentials);
             if call.permit.is_none() {
                 self.throttled_until_ms = self.now_ms + RETRY_MS;
             }
         }
         if call.permit.is_none() {
-            self.next = Some((call, request));
+            self.next_request = Some((call, request));
             return Ok(false);
         }
 
@@ -336,7 +348,7 @@ impl Session {
                 self.writes.push(call, write);
             }
             Request::Read(_) if mutants::is(Mutant::ZkReadOvertakesWrite) => self.answer(call, request, output)?,
-            Request::Read(_) if can_join => self.queue.push_read(call, request),
+            Request::Read(_) if may_follow_others => self.queue.push_read(call, request),
             _ => self.answer(call, request, output)?,
         }
         Ok(true)
@@ -356,16 +368,17 @@ impl Session {
 
     /// Advances the oldest started request, unless it has to wait. Returns whether it did.
     fn answer_oldest(&mut self, cx: &mut Context<'_>, output: &mut Output) -> Result<bool, Close> {
-        if self.completed.is_none()
+        // The oldest write brings the state for the reads before it, so it is collected even if it is not first.
+        if self.completed_write.is_none()
             && let Some(completed) = self.writes.poll(cx, &self.worker, self.credentials.identities(), self.now_ms)?
         {
             self.read_point = self.registration.client.take_read_point(completed.zxid);
-            self.completed = Some(completed);
+            self.completed_write = Some(completed);
         }
 
-        if let Some(mut read) = self.large.take() {
+        if let Some(mut read) = self.large_read.take() {
             let Poll::Ready(body) = read.body.as_mut().poll(cx)? else {
-                self.large = Some(read);
+                self.large_read = Some(read);
                 return Ok(false);
             };
             // The pool has reported the work. The time since the permit was spent waiting.
@@ -381,7 +394,7 @@ impl Session {
         let is_ready = if self.queue.has_write() {
             // A later write also does the work of a `sync`.
             self.sync = None;
-            self.completed.is_some() && (is_write || !output.is_full())
+            self.completed_write.is_some() && (is_write || !output.is_full())
         } else {
             !output.is_full() && (call.opcode != Opcode::Sync || self.poll_sync(cx)?.is_ready())
         };
@@ -390,14 +403,16 @@ impl Session {
         }
 
         match self.queue.pop() {
-            Some(_) if self.completed.is_some() && self.read_point.is_none() => return Err(Close::EventsLost),
+            // The current tree would show the later write to this read.
+            Some(_) if self.completed_write.is_some() && self.read_point.is_none() => return Err(Close::EventsLost),
             Some(read) => {
                 let permit = call.permit.map(|permit| self.worker.reissue(permit));
                 self.answer(Call { permit, ..call }, read, output)?;
             }
+            // The first request was the write.
             None => {
                 self.read_point = None;
-                let completed = self.completed.take().expect("a write is ready once it has completed");
+                let completed = self.completed_write.take().expect("a write is ready once it has completed");
                 self.finish_write(completed, output)?;
             }
         }
@@ -442,7 +457,7 @@ impl Session {
                 match answer {
                     Answer::Sent(result) => result,
                     Answer::Large { zxid, body } => {
-                        self.large = Some(LargeRead { call, request, zxid, body });
+                        self.large_read = Some(LargeRead { call, request, zxid, body });
                         return Ok(());
                     }
                 }
@@ -465,6 +480,7 @@ impl Session {
         if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) && self.credentials.is_verified() {
             self.registration.mark_verified();
         }
+
         let is_read = matches!(request, Request::Read(_));
         let reply_bytes = output.total_bytes() - unsent;
         self.record(call, is_read, Some(result), reply_bytes, || audit::describe(call.opcode, &request));
@@ -527,7 +543,7 @@ impl Session {
 impl Drop for Session {
     /// Writes in flight may still take effect, so they are audited too.
     fn drop(&mut self) {
-        let completed = self.completed.take().map(|completed| (completed.call, completed.write));
+        let completed = self.completed_write.take().map(|completed| (completed.call, completed.write));
         for (call, write) in completed.iter().chain(self.writes.unanswered()) {
             self.record(*call, false, None, 0, || audit::describe_writes(&write.ops));
         }
