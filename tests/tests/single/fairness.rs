@@ -110,3 +110,23 @@ async fn sorted_and_past_reads_run_in_slices() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_write_that_scans_a_few_large_values_takes_a_turn() -> Result<()> {
+    let cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    let mut client = Client::connect(&cluster.members[0].url()).await?;
+    let turns = || metric(cluster.members[0].client, "conclave_write_turns_total");
+    for (value_bytes, expected_turns) in [(10, 0.0), (200_000, 1.0)] {
+        for key in ["files/a", "files/b"] {
+            let value = vec![b'x'; value_bytes].into();
+            client.kv.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await?;
+        }
+
+        let put = Request::RequestPut(pb::PutRequest { key: "written".into(), ..Default::default() });
+        let success =
+            [put, Request::RequestRange(list("files"))].map(|request| pb::RequestOp { request: Some(request) });
+        client.kv.txn(pb::TxnRequest { success: success.into(), ..Default::default() }).await?;
+        ensure!(turns()? == expected_turns, "values of {value_bytes} bytes");
+    }
+    Ok(())
+}

@@ -8,7 +8,11 @@ use std::{
 };
 
 use conclave_replica::raft::turns::{Cost, Demand};
-use conclave_state::{lease, mvcc::Published, state::Committed};
+use conclave_state::{
+    lease,
+    mvcc::{self, Published},
+    state::Committed,
+};
 use conclave_storage::{
     engine::{Family, Read, View},
     types::LeaseId,
@@ -136,7 +140,7 @@ impl Estimator<'_> {
         self.count(per_key_us, |view, visit| {
             let mut cursor = view.scan(Family::Cur, from, to);
             while cursor.valid() {
-                visit(cursor.value())?;
+                visit(mvcc::value_len(cursor.value()))?;
                 cursor.next();
             }
             ControlFlow::Continue(())
@@ -145,7 +149,7 @@ impl Estimator<'_> {
 
     fn revoke(&mut self, id: LeaseId) -> u64 {
         id.0.hash(&mut self.signature);
-        WRITE_US + self.count(WRITE_US, |view, visit| lease::visit_keys(view, id, visit))
+        WRITE_US + self.count(WRITE_US, |view, visit| lease::visit_keys(view, id, &mut |key: &[u8]| visit(key.len())))
     }
 
     /// Returns the cost of the records that `walk` visits, as far as there is time to count them.
@@ -153,9 +157,9 @@ impl Estimator<'_> {
         let Some(available_us) = self.counting_us else { return 0 };
         let mut spent_us = LOOKUP_US;
         let mut keys = 0;
-        let mut visit = |record: &[u8]| {
+        let mut visit = |bytes: usize| {
             keys += 1;
-            spent_us += STEP_US + (record.len() / BYTES_PER_US) as u64;
+            spent_us += STEP_US + (bytes / BYTES_PER_US) as u64;
             if spent_us > available_us { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
 
@@ -165,4 +169,5 @@ impl Estimator<'_> {
     }
 }
 
-type Visitor<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;
+/// Takes the size of each record in bytes.
+type Visitor<'a> = dyn FnMut(usize) -> ControlFlow<()> + 'a;

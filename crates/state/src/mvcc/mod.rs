@@ -115,7 +115,7 @@ pub use past::first_change;
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
 pub use range::{Measured, get, measure, range, range_into, read_chunk, read_chunk_while};
 pub use range_read::{Progress, RangeRead, Sink, Visitor};
-pub use value::inline_value;
+pub use value::{inline_value, value_len};
 
 use conclave_storage::{
     engine::{View, fatal},

@@ -65,6 +65,12 @@ pub fn inline_value(record: &[u8]) -> Option<&[u8]> {
     Stored::try_decode(record).filter(|stored| !stored.value.is_large()).map(|stored| stored.value.encoded())
 }
 
+/// Returns the length of the user's value in a record of `cur`, even if the record only refers to it.
+#[must_use]
+pub fn value_len(record: &[u8]) -> usize {
+    Stored::decode(record).value.len()
+}
+
 impl<'a> Stored<'a> {
     /// The change that made this version.
     pub(super) fn change_position(&self) -> ChangePosition {
