@@ -163,7 +163,7 @@ async fn show(request: Show) -> Done {
         let objects = objects.ok_or_else(|| format!("there is no ConclaveCluster {name} in {namespace}"))?;
         let urls = objects.urls();
         let is_requested = !urls.is_empty();
-        let observation = Observation::through(urls, objects, &mut UnreachableSince::default()).await?;
+        let observation = Observation::query(urls, objects, &mut UnreachableSince::default()).await?;
         if is_requested && observation.responses.clusters.is_empty() {
             eprintln!("no Pod of {name} responds; this is expected outside the Kubernetes network");
         }

@@ -1,7 +1,7 @@
 //! Tests reconciliation of users and roles against a map that stands in for the cluster.
 
 use conclave_operator::{
-    access::{Change, DesiredAccess, Found, ZOOKEEPER_ROLE, changes, keep_restored_users},
+    access::{Change, DesiredAccess, ObservedAccess, ZOOKEEPER_ROLE, changes, keep_restored_users},
     manifest::Names,
     resource::{Access, Auth, ConclaveUser, time},
 };
@@ -17,34 +17,34 @@ fn user(name: &str, permissions: &Value) -> ConclaveUser {
 }
 
 /// Applies a change as a cluster would, rejecting invalid ones.
-fn apply(found: &mut Found, change: Change) {
+fn apply(current: &mut ObservedAccess, change: Change) {
     match change {
-        Change::AddRole(role) => assert!(found.roles.insert(role, Default::default()).is_none()),
+        Change::AddRole(role) => assert!(current.roles.insert(role, Default::default()).is_none()),
         Change::DeleteRole(role) => {
-            found.roles.remove(&role).unwrap();
-            found.users.values_mut().for_each(|roles| roles.retain(|other| *other != role));
+            current.roles.remove(&role).unwrap();
+            current.users.values_mut().for_each(|roles| roles.retain(|other| *other != role));
         }
-        Change::Permit { role, range, access } => drop(found.roles.get_mut(&role).unwrap().insert(range, access)),
-        Change::Forbid { role, range } => drop(found.roles.get_mut(&role).unwrap().remove(&range).unwrap()),
-        Change::AddUser(user) => assert!(found.users.insert(user, Default::default()).is_none()),
-        Change::DeleteUser(user) => drop(found.users.remove(&user).unwrap()),
+        Change::Permit { role, range, access } => drop(current.roles.get_mut(&role).unwrap().insert(range, access)),
+        Change::Forbid { role, range } => drop(current.roles.get_mut(&role).unwrap().remove(&range).unwrap()),
+        Change::AddUser(user) => assert!(current.users.insert(user, Default::default()).is_none()),
+        Change::DeleteUser(user) => drop(current.users.remove(&user).unwrap()),
         Change::GrantRole { user, role } => {
-            assert!(role == "root" || found.roles.contains_key(&role));
-            assert!(found.users.get_mut(&user).unwrap().insert(role));
+            assert!(role == "root" || current.roles.contains_key(&role));
+            assert!(current.users.get_mut(&user).unwrap().insert(role));
         }
-        Change::RevokeRole { user, role } => assert!(found.users.get_mut(&user).unwrap().remove(&role)),
-        Change::Check(checked) => {
-            assert!(!checked || found.users["root"].contains("root"), "etcd refuses that");
-            found.checked = checked;
+        Change::RevokeRole { user, role } => assert!(current.users.get_mut(&user).unwrap().remove(&role)),
+        Change::SetAuthEnabled(auth_enabled) => {
+            assert!(!auth_enabled || current.users["root"].contains("root"), "etcd refuses that");
+            current.auth_enabled = auth_enabled;
         }
     }
 }
 
 /// Reconciles with an operator that restarts after every call.
-fn settle(found: &mut Found, wanted: &DesiredAccess) -> usize {
+fn settle(current: &mut ObservedAccess, wanted: &DesiredAccess) -> usize {
     for calls in 0.. {
-        match changes(wanted, found).into_iter().next() {
-            Some(change) => apply(found, change),
+        match changes(wanted, current).into_iter().next() {
+            Some(change) => apply(current, change),
             None => return calls,
         }
     }
@@ -53,41 +53,41 @@ fn settle(found: &mut Found, wanted: &DesiredAccess) -> usize {
 
 #[test]
 fn users_are_created_updated_and_removed() {
-    let mut found = Found::default();
-    found.users.insert("by-hand".to_owned(), ["readers".to_owned()].into());
-    let untouched = found.clone();
+    let mut current = ObservedAccess::default();
+    current.users.insert("by-hand".to_owned(), ["readers".to_owned()].into());
+    let untouched = current.clone();
     let billing = user(
         "billing",
         &json!([{ "access": "ReadWrite", "prefix": "/billing/" }, { "access": "Read", "key": "/rate" }]),
     );
     let audit = user("audit", &json!([{ "access": "Read", "prefix": "" }]));
-    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing, audit.clone()])), 16);
-    assert!(found.checked);
-    let permissions = &found.roles["conclave.dev/billing"];
+    assert_eq!(settle(&mut current, &DesiredAccess::declared(Auth::Enabled, &[billing, audit.clone()])), 16);
+    assert!(current.auth_enabled);
+    let permissions = &current.roles["conclave.dev/billing"];
     assert_eq!(permissions[&(b"/billing/".to_vec(), b"/billing0".to_vec())], Access::ReadWrite);
     assert_eq!(permissions[&(b"/rate".to_vec(), Vec::new())], Access::Read);
-    assert_eq!(found.roles["conclave.dev/audit"][&(vec![0], vec![0])], Access::Read);
-    assert!(found.users["members"].contains("root") && found.users["billing"].contains("conclave.dev/billing"));
+    assert_eq!(current.roles["conclave.dev/audit"][&(vec![0], vec![0])], Access::Read);
+    assert!(current.users["members"].contains("root") && current.users["billing"].contains("conclave.dev/billing"));
 
     // Reduce one user's permissions and delete the other.
     let billing = user("billing", &json!([{ "access": "Read", "prefix": "/billing/" }]));
-    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing])), 5);
-    assert_eq!(found.roles["conclave.dev/billing"].len(), 1);
-    assert!(!found.users.contains_key("audit") && !found.roles.contains_key("conclave.dev/audit"));
+    assert_eq!(settle(&mut current, &DesiredAccess::declared(Auth::Enabled, &[billing])), 5);
+    assert_eq!(current.roles["conclave.dev/billing"].len(), 1);
+    assert!(!current.users.contains_key("audit") && !current.roles.contains_key("conclave.dev/audit"));
 
     // In unmanaged mode, the authentication setting is left unchanged.
-    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Unmanaged, &[])), 2);
-    assert!(found.checked);
-    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Disabled, &[])), 1);
-    found.users.retain(|name, _| name != "root" && name != "members");
-    found.roles.remove(ZOOKEEPER_ROLE);
-    assert_eq!(found, untouched);
+    assert_eq!(settle(&mut current, &DesiredAccess::declared(Auth::Unmanaged, &[])), 2);
+    assert!(current.auth_enabled);
+    assert_eq!(settle(&mut current, &DesiredAccess::declared(Auth::Disabled, &[])), 1);
+    current.users.retain(|name, _| name != "root" && name != "members");
+    current.roles.remove(ZOOKEEPER_ROLE);
+    assert_eq!(current, untouched);
 }
 
 #[test]
 fn permissions_for_the_same_keys_add_up() {
     let both = user("both", &json!([{ "access": "Read", "key": "a" }, { "access": "Write", "key": "a" }]));
-    let wanted = DesiredAccess::by(Auth::Unmanaged, &[both]);
+    let wanted = DesiredAccess::declared(Auth::Unmanaged, &[both]);
     assert_eq!(wanted.users["both"].values().collect::<Vec<_>>(), [&Access::ReadWrite]);
 }
 
@@ -107,7 +107,7 @@ fn invalid_users_are_rejected() {
 
 #[test]
 fn zookeeper_access_is_granted_and_revoked_per_user() {
-    let mut found = Found::default();
+    let mut current = ObservedAccess::default();
     let on_a_key = |access: &str| json!([{ "access": access, "key": "a" }]);
     for (permissions, zookeeper, is_granted) in [
         (json!([]), None, true),
@@ -118,28 +118,29 @@ fn zookeeper_access_is_granted_and_revoked_per_user() {
     ] {
         let mut kafka = user("kafka", &permissions);
         kafka.spec.zookeeper = zookeeper;
-        settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[kafka]));
-        assert_eq!(found.users["kafka"].contains(ZOOKEEPER_ROLE), is_granted, "{permissions} {zookeeper:?}");
+        settle(&mut current, &DesiredAccess::declared(Auth::Enabled, &[kafka]));
+        assert_eq!(current.users["kafka"].contains(ZOOKEEPER_ROLE), is_granted, "{permissions} {zookeeper:?}");
     }
 }
 
 #[test]
 fn restored_users_are_kept_until_they_have_been_declared() {
-    let declared = DesiredAccess::by(Auth::Enabled, &[user("billing", &json!([{ "access": "Read", "key": "a" }]))]);
-    let undeclared = DesiredAccess::by(Auth::Enabled, &[]);
-    let mut found = Found::default();
-    settle(&mut found, &declared);
+    let declared =
+        DesiredAccess::declared(Auth::Enabled, &[user("billing", &json!([{ "access": "Read", "key": "a" }]))]);
+    let undeclared = DesiredAccess::declared(Auth::Enabled, &[]);
+    let mut current = ObservedAccess::default();
+    settle(&mut current, &declared);
 
-    for change in keep_restored_users(&found) {
-        apply(&mut found, change);
+    for change in keep_restored_users(&current) {
+        apply(&mut current, change);
     }
-    assert_eq!(keep_restored_users(&found), []);
-    assert_eq!(settle(&mut found, &undeclared), 0);
-    assert_eq!(found.undeclared_users(&undeclared), ["billing"]);
+    assert_eq!(keep_restored_users(&current), []);
+    assert_eq!(settle(&mut current, &undeclared), 0);
+    assert_eq!(current.undeclared_users(&undeclared), ["billing"]);
 
-    settle(&mut found, &declared);
-    settle(&mut found, &undeclared);
-    assert!(!found.users.contains_key("billing"));
+    settle(&mut current, &declared);
+    settle(&mut current, &undeclared);
+    assert!(!current.users.contains_key("billing"));
 }
 
 #[test]
@@ -154,7 +155,7 @@ fn the_oldest_resource_of_a_user_name_applies() {
         declare("a", "app_user", 2, json!([{ "access": "Read", "key": "a" }])),
         declare("b", "app_user", 1, json!([])),
     ];
-    assert_eq!(DesiredAccess::by(Auth::Enabled, &users).users, [("app_user".to_owned(), [].into())].into());
+    assert_eq!(DesiredAccess::declared(Auth::Enabled, &users).users, [("app_user".to_owned(), [].into())].into());
     assert!(declare("a", "root", 1, json!([])).validate_cel().unwrap_err().to_string().contains("reserved"));
 }
 

@@ -4,7 +4,7 @@ use conclave_operator::{
     manifest,
     members::{MemberResponses, UnreachableSince},
     observe::{MEMBER, Objects},
-    plan::{ClusterId, Disk, Kind, MemberId, Mode, Observed, Reason, Serial, Stage, Status, Step},
+    plan::{ClusterId, Disk, MemberId, Mode, Observed, OperationKind, Reason, Serial, Stage, Status, Step},
     resource::Unreadable,
 };
 use serde_json::json;
@@ -53,7 +53,7 @@ fn the_serial_of_a_member_without_a_disk_is_not_reused() {
         observed.status.next_serial = Serial(3);
         member(observed, 3).silent_since_s = Some(NOW_S);
     });
-    assert_eq!(begins(&observed), Kind::Add { serial: Serial(4), replaces: Some(id(3)) });
+    assert_eq!(begins(&observed), OperationKind::Add { serial: Serial(4), replaces: Some(id(3)) });
 }
 
 #[test]

@@ -45,26 +45,26 @@ fn next_action(status: &Value, pod: Option<&Pod>, later_s: u64) -> Next {
 #[test]
 fn a_backup_is_taken_once() {
     let fresh = next_action(&Value::Null, None, 0);
-    assert_eq!((fresh.act, fresh.status.phase), (BackupAction::MakePod { attempt: 1 }, BackupPhase::Pending));
+    assert_eq!((fresh.action, fresh.status.phase), (BackupAction::CreatePod { attempt: 1 }, BackupPhase::Pending));
     let works = next_action(&Value::Null, Some(&pod(1, "Running", &[])), 0);
     assert_eq!(
-        (works.act, works.status.phase, works.status.attempts),
+        (works.action, works.status.phase, works.status.attempts),
         (BackupAction::Requeue { after_s: 600 }, BackupPhase::Running, 1)
     );
 
     let thins_out = next_action(&Value::Null, Some(&pod(1, "Running", &[stored()])), 0);
     assert_eq!(
-        (thins_out.act, thins_out.status.phase),
+        (thins_out.action, thins_out.status.phase),
         (BackupAction::Requeue { after_s: 86_400 }, BackupPhase::Running)
     );
     assert_eq!(thins_out.status.name.as_deref(), Some(NAME));
     let recorded = serde_json::to_value(&thins_out.status).unwrap();
     for pod in [None, Some(&pod(1, "Succeeded", &[stored(), container("prune", 0, "")]))] {
         let done = next_action(&recorded, pod, 0);
-        assert_eq!((done.act, done.status.phase), (BackupAction::DeletePod, BackupPhase::Succeeded));
+        assert_eq!((done.action, done.status.phase), (BackupAction::DeletePod, BackupPhase::Succeeded));
         assert_eq!((done.status.revision, done.status.bytes), (Some(12_345), Some(4_194_336)));
         let recorded = serde_json::to_value(&done.status).unwrap();
-        assert_eq!(next_action(&recorded, None, 9), Next { act: BackupAction::Idle, status: done.status });
+        assert_eq!(next_action(&recorded, None, 9), Next { action: BackupAction::Idle, status: done.status });
     }
 }
 
@@ -80,18 +80,18 @@ fn a_failed_prune_does_not_fail_the_backup() {
 fn a_failed_backup_is_retried_up_to_a_limit() {
     let failed = |attempt| pod(attempt, "Failed", &[container("store", 5, "Error: etcdserver: no leader\n")]);
     let first = next_action(&Value::Null, Some(&failed(1)), 5);
-    assert_eq!(first.act, BackupAction::Requeue { after_s: 10 });
+    assert_eq!(first.action, BackupAction::Requeue { after_s: 10 });
     assert_eq!(first.status.message, "attempt 1 of 5 failed: Error: etcdserver: no leader");
-    assert_eq!(next_action(&Value::Null, Some(&failed(1)), 15).act, BackupAction::DeletePod);
-    assert_eq!(next_action(&Value::Null, Some(&failed(3)), 0).act, BackupAction::Requeue { after_s: 240 });
+    assert_eq!(next_action(&Value::Null, Some(&failed(1)), 15).action, BackupAction::DeletePod);
+    assert_eq!(next_action(&Value::Null, Some(&failed(3)), 0).action, BackupAction::Requeue { after_s: 240 });
     let recorded = serde_json::to_value(&first.status).unwrap();
-    assert_eq!(next_action(&recorded, None, 15).act, BackupAction::MakePod { attempt: 2 });
+    assert_eq!(next_action(&recorded, None, 15).action, BackupAction::CreatePod { attempt: 2 });
 
     let last = next_action(&recorded, Some(&failed(5)), 0);
-    assert_eq!((last.act, last.status.phase), (BackupAction::DeletePod, BackupPhase::Failed));
+    assert_eq!((last.action, last.status.phase), (BackupAction::DeletePod, BackupPhase::Failed));
     assert_eq!(last.status.message, "gave up after 5 attempts: Error: etcdserver: no leader");
     let taken_away = next_action(&json!({ "phase": "Running", "attempts": 5 }), None, 0);
-    assert_eq!((taken_away.act, taken_away.status.phase), (BackupAction::Idle, BackupPhase::Failed));
+    assert_eq!((taken_away.action, taken_away.status.phase), (BackupAction::Idle, BackupPhase::Failed));
 }
 
 #[test]
@@ -105,9 +105,9 @@ fn every_attempt_has_a_deadline() {
         (pod(1, "Running", &[stored()]), 86_400, BackupPhase::Succeeded),
     ] {
         pod.metadata.creation_timestamp = time(ENDED_S);
-        assert_eq!(next_action(&Value::Null, Some(&pod), limit_s - 1).act, BackupAction::Requeue { after_s: 1 });
+        assert_eq!(next_action(&Value::Null, Some(&pod), limit_s - 1).action, BackupAction::Requeue { after_s: 1 });
         let overdue = next_action(&Value::Null, Some(&pod), limit_s);
-        assert_eq!((overdue.act, overdue.status.phase), (BackupAction::DeletePod, phase));
+        assert_eq!((overdue.action, overdue.status.phase), (BackupAction::DeletePod, phase));
     }
 
     let mut rejected = backup(&Value::Null);
@@ -142,38 +142,38 @@ fn a_pod_stuck_terminating_does_not_block_retries() {
     let mut stuck = pod(1, "Running", &[]);
     stuck.metadata.deletion_timestamp = serde_json::from_value(json!(ENDED)).unwrap();
     let waits = next_action(&Value::Null, Some(&stuck), 300);
-    assert_eq!((waits.act, waits.status.attempts), (BackupAction::Requeue { after_s: 300 }, 1));
-    assert_eq!(next_action(&Value::Null, Some(&stuck), 301).act, BackupAction::MakePod { attempt: 2 });
+    assert_eq!((waits.action, waits.status.attempts), (BackupAction::Requeue { after_s: 300 }, 1));
+    assert_eq!(next_action(&Value::Null, Some(&stuck), 301).action, BackupAction::CreatePod { attempt: 2 });
 }
 
 #[test]
 fn a_backup_waits_for_a_missing_or_hibernating_cluster() {
     let waits = next(&backup(&Value::Null), None, None, ENDED_S);
-    assert_eq!((waits.act, waits.status.phase), (BackupAction::Requeue { after_s: 30 }, BackupPhase::Pending));
+    assert_eq!((waits.action, waits.status.phase), (BackupAction::Requeue { after_s: 30 }, BackupPhase::Pending));
     assert_eq!(waits.status.message, "there is no ConclaveCluster orders in this namespace");
     let mut asleep = cluster();
     asleep.spec.hibernate = true;
-    assert_eq!(next(&backup(&Value::Null), Some(&asleep), None, ENDED_S).act, BackupAction::Requeue { after_s: 30 });
+    assert_eq!(next(&backup(&Value::Null), Some(&asleep), None, ENDED_S).action, BackupAction::Requeue { after_s: 30 });
 }
 
 /// 14:13:20 UTC, a Monday.
 #[test]
 fn missed_runs_cause_one_catch_up_backup() {
     let (hour, day) = (3_600, 86_400);
-    let hourly = Times::read("0 * * * *").unwrap();
+    let hourly = Times::parse("0 * * * *").unwrap();
     let last_s = ENDED_S - 800;
     assert_eq!(hourly.due(last_s - 1, ENDED_S), Some(last_s));
     assert_eq!(hourly.due(last_s - 5 * hour, ENDED_S), Some(last_s), "four others were missed before it");
     assert_eq!(hourly.due(last_s, ENDED_S), None, "it was made");
     assert_eq!(hourly.due(last_s, last_s + hour), Some(last_s + hour), "to the second");
     assert_eq!(hourly.after(last_s), Some(last_s + hour));
-    let mondays = Times::read("30 2 * * MON").unwrap();
+    let mondays = Times::parse("30 2 * * MON").unwrap();
     assert_eq!(mondays.due(0, ENDED_S), Some(last_s - 11 * hour - hour / 2));
     assert_eq!(mondays.after(ENDED_S), Some(last_s - 11 * hour - hour / 2 + 7 * day));
     for (schedule, reason) in
         [("0 0 30 2 *", "matches no date"), ("60 * * * *", "60"), ("0 0 * * * *", "5 fields"), ("", "empty")]
     {
-        let message = Times::read(schedule).unwrap_err();
+        let message = Times::parse(schedule).unwrap_err().to_string();
         assert!(message.contains(reason), "{schedule:?}: {message}");
     }
 }

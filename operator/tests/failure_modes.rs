@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_operator::plan::{
-    CaFingerprint, CertificateSet, Cluster, ClusterId, DiskState, Guard, Kind, Lifecycle, ListedMember, MemberId,
-    MemberList, Mode, Observed, Operation, Plan, PlannedStep, Pod, PodState, Reason, Recovery, Retention, Rollout,
-    Rotation, Serial, Stage, Stamp, Status, Step, Trust, min_available, plan, rotate,
+    CaFingerprint, CertificateSet, Cluster, ClusterId, DiskState, Guard, Lifecycle, ListedMember, MemberId, MemberList,
+    Mode, Observed, Operation, OperationKind, Plan, PlannedStep, Pod, PodState, QuorumRisk, Reason, Recovery,
+    Retention, Rollout, Rotation, Serial, Stage, Stamp, Status, Step, Trust, min_available, plan, rotate,
 };
 
 use crate::situations::{
@@ -29,7 +29,7 @@ fn f01_a_cluster_bootstraps_once() {
         observed.desired.replicas = 3;
         pod_of(observed, 1).mode = Mode::Bootstrap;
     });
-    assert_eq!(begins(&known), Kind::Restart { serial: Serial(1), pod: stamp(1) });
+    assert_eq!(begins(&known), OperationKind::Restart { serial: Serial(1), pod: stamp(1) });
     let without_pod = with(known, |observed| {
         observed.pods.clear();
         make_unreachable(observed);
@@ -42,7 +42,7 @@ fn f01_a_cluster_bootstraps_once() {
         member(observed, 1).silent_since_s = Some(NOW_S - 1);
         member_list(observed).leader = id(2);
     });
-    assert_eq!(begins(&emptied), Kind::Add { serial: Serial(4), replaces: Some(id(1)) });
+    assert_eq!(begins(&emptied), OperationKind::Add { serial: Serial(4), replaces: Some(id(1)) });
 }
 
 /// Three Pods that start at the same time made several clusters.
@@ -57,7 +57,7 @@ fn f02_members_join_one_seed_one_at_a_time() {
     });
     assert!(waits(&started).contains("member 1 to bootstrap"));
     let alone = with(settled(1), |observed| observed.desired.replicas = 5);
-    assert_eq!(begins(&alone), Kind::Add { serial: Serial(2), replaces: None });
+    assert_eq!(begins(&alone), OperationKind::Add { serial: Serial(2), replaces: None });
 }
 
 /// A name that did not resolve was read as "there is no cluster".
@@ -82,7 +82,7 @@ fn f04_each_pod_has_its_own_mode() {
         observed.disks.get_mut(&Serial(3)).expect("a disk").member = None;
         observed.pods.remove(&Serial(3));
         *member(observed, 3) = ListedMember { voter: false, started: false, silent_since_s: Some(NOW_S), ..voter(3) };
-        operation(observed, Kind::Add { serial: Serial(3), replaces: None });
+        operation(observed, OperationKind::Add { serial: Serial(3), replaces: None });
     });
     assert_eq!(step(&new_member), Step::CreatePod { serial: Serial(3), mode: Mode::Join });
     let old_hand = with(settled(3), |observed| drop(observed.pods.remove(&Serial(2))));
@@ -112,7 +112,7 @@ fn f06_lost_pods_do_not_shrink_the_cluster() {
         observed.pods.remove(&Serial(5));
         member(observed, 5).silent_since_s = Some(LONG_AGO_S);
     });
-    assert_eq!(begins(&lost), Kind::Add { serial: Serial(6), replaces: Some(id(5)) });
+    assert_eq!(begins(&lost), OperationKind::Add { serial: Serial(6), replaces: Some(id(5)) });
 }
 
 /// One unhealthy member blocked all operations, including its own removal.
@@ -123,16 +123,19 @@ fn f07_one_unhealthy_member_does_not_block_scaling() {
         make_unhealthy(observed);
         observed.desired.replicas = 3;
     });
-    assert_eq!(begins(&fewer), Kind::Remove { member: id(2) });
+    assert_eq!(begins(&fewer), OperationKind::Remove { member: id(2) });
     let more = with(settled(3), |observed| {
         make_unhealthy(observed);
         observed.desired.replicas = 5;
     });
-    assert_eq!(begins(&more), Kind::Add { serial: Serial(4), replaces: None });
+    assert_eq!(begins(&more), OperationKind::Add { serial: Serial(4), replaces: None });
     // Operations that need the member wait.
     let needed = with(settled(5), |observed| {
         observed.desired.replicas = 3;
-        member_list(observed).members.values_mut().for_each(|member| member.remove = Err("it is needed".to_owned()));
+        member_list(observed)
+            .members
+            .values_mut()
+            .for_each(|member| member.remove = Err(QuorumRisk("it is needed".to_owned())));
     });
     assert!(waits(&needed).contains("to be healthy"));
 }
@@ -146,7 +149,7 @@ fn f08_members_are_known_by_id() {
             member_list(observed).leader = id(leader);
         })
     };
-    let pod = |serial| Kind::Restart { serial: Serial(serial), pod: stamp(serial) };
+    let pod = |serial| OperationKind::Restart { serial: Serial(serial), pod: stamp(serial) };
     assert_eq!([1, 2, 3].map(|leader| begins(&outdated(leader))), [pod(2), pod(1), pod(1)]);
     let foreign = with(settled(3), |observed| {
         let unknown = ListedMember { serial: None, ..voter(9) };
@@ -165,13 +168,13 @@ fn f09_serials_and_disks_are_never_reused() {
         observed.pods.remove(&Serial(3));
         observed.disks.get_mut(&Serial(3)).expect("a disk").retained = true;
     });
-    assert_eq!(begins(&kept), Kind::Add { serial: Serial(4), replaces: None });
+    assert_eq!(begins(&kept), OperationKind::Add { serial: Serial(4), replaces: None });
     // Nor does a member that has run get another disk.
     let lost = with(settled(3), |observed| {
         observed.disks.remove(&Serial(2));
         member(observed, 2).silent_since_s = Some(NOW_S - 1);
     });
-    assert_eq!(begins(&lost), Kind::Add { serial: Serial(4), replaces: Some(id(2)) });
+    assert_eq!(begins(&lost), OperationKind::Add { serial: Serial(4), replaces: Some(id(2)) });
 }
 
 /// The resource was deleted by mistake, and all disks went with it.
@@ -196,7 +199,7 @@ fn f10_disks_outlive_their_resource() {
 #[test]
 fn f11_removal_order_is_member_then_pod_then_disk() {
     let mut observed = with(settled(3), |observed| observed.desired.replicas = 1);
-    operation(&mut observed, Kind::Remove { member: id(3) });
+    operation(&mut observed, OperationKind::Remove { member: id(3) });
     assert_eq!(step(&observed), Step::RemoveMember { member: id(3) });
     member_list(&mut observed).members.remove(&id(3));
     assert!(matches!(step(&observed), Step::WriteStatus(Status { stage: Stage::Running { operation: None, .. }, .. })));
@@ -214,7 +217,8 @@ fn f11_removal_order_is_member_then_pod_then_disk() {
 /// A stale cache made an operator delete an object that had been recreated.
 #[test]
 fn f12_destructive_steps_have_preconditions() {
-    let restart = with(settled(3), |observed| operation(observed, Kind::Restart { serial: Serial(2), pod: stamp(2) }));
+    let restart =
+        with(settled(3), |observed| operation(observed, OperationKind::Restart { serial: Serial(2), pod: stamp(2) }));
     let guards = [Guard::Pod(Serial(2), stamp(2)), Guard::MayStop(id(2)), Guard::Status(7)];
     let PlannedStep { step, guards: planned, .. } = act(&restart);
     assert_eq!((&step, &planned[..]), (&Step::DeletePod { serial: Serial(2), force: false }, &guards[..]));
@@ -224,12 +228,13 @@ fn f12_destructive_steps_have_preconditions() {
     let newer = Stamp { version: 2, ..stamp(2) };
     let changed = with(restart.clone(), |observed| pod_of(observed, 2).stamp = newer);
     assert!(!guards[0].holds(&changed));
-    let needed = with(restart.clone(), |observed| member(observed, 2).stop = Err("it is needed".to_owned()));
+    let needed =
+        with(restart.clone(), |observed| member(observed, 2).stop = Err(QuorumRisk("it is needed".to_owned())));
     assert!(!guards[1].holds(&needed));
     let recorded = with(restart, |observed| observed.status.version = 8);
     assert!(!guards[2].holds(&recorded));
 
-    let remove = with(settled(3), |observed| operation(observed, Kind::Remove { member: id(2) }));
+    let remove = with(settled(3), |observed| operation(observed, OperationKind::Remove { member: id(2) }));
     assert_eq!(act(&remove).guards, [Guard::MayRemove(id(2)), Guard::Status(7)]);
     let leftover = with(settled(3), |observed| {
         observed.desired.replicas = 2;
@@ -247,7 +252,7 @@ fn f13_outdated_pods_that_are_not_running_are_replaced_first() {
         observed.desired.rollout = Rollout::Held("the window opens at 22:00".to_owned());
         (pod_of(observed, 2).template, pod_of(observed, 2).state) = (2, PodState::Waiting);
         member(observed, 2).silent_since_s = Some(NOW_S - 10);
-        operation(observed, Kind::Restart { serial: Serial(2), pod: stamp(9) });
+        operation(observed, OperationKind::Restart { serial: Serial(2), pod: stamp(9) });
     });
     let again = Step::DeletePod { serial: Serial(2), force: false };
     assert_eq!(step(&observed), again);
@@ -337,7 +342,7 @@ fn f19_disruption_budgets_keep_quorum_and_allow_drains() {
 #[test]
 fn f20_a_restart_does_not_change_membership() {
     let mut observed =
-        with(settled(3), |observed| operation(observed, Kind::Restart { serial: Serial(1), pod: stamp(1) }));
+        with(settled(3), |observed| operation(observed, OperationKind::Restart { serial: Serial(1), pod: stamp(1) }));
     assert_eq!(step(&observed), Step::MoveLeader { to: id(2) });
     member_list(&mut observed).leader = id(2);
     assert_eq!(step(&observed), Step::DeletePod { serial: Serial(1), force: false });
@@ -405,7 +410,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     assert_eq!(reason(&unknown), Reason::NoSuchSurvivor);
 }
 
-/// A backup was restored again whenever the first Pod started. Here only the `Found` mode restores.
+/// A backup was restored again whenever the first Pod started. Here only the `Bootstrap` mode restores.
 #[test]
 fn f22_only_the_first_stage_bootstraps() {
     let recovery = Recovery { request: 1, survivor: Serial(1) };
@@ -437,7 +442,7 @@ fn f25_a_held_rollout_delays_only_restarts() {
     assert!(waits(&held).starts_with("two clusters are before it"));
     // Other operations continue.
     let growing = with(held, |observed| observed.desired.replicas = 5);
-    assert_eq!(begins(&growing), Kind::Add { serial: Serial(4), replaces: None });
+    assert_eq!(begins(&growing), OperationKind::Add { serial: Serial(4), replaces: None });
 }
 
 /// A namespace could not be deleted, because members had to leave a cluster that had lost its quorum.
@@ -466,16 +471,16 @@ fn f27_disks_grow_in_place() {
 fn f28_members_restart_one_at_a_time_with_the_leader_last() {
     let mut observed = with(settled(3), |observed| observed.desired.template = 2);
     member(&mut observed, 3).lag = 10;
-    assert_eq!(begins(&observed), Kind::Restart { serial: Serial(3), pod: stamp(3) });
+    assert_eq!(begins(&observed), OperationKind::Restart { serial: Serial(3), pod: stamp(3) });
     for serial in [2, 3] {
         pod_of(&mut observed, serial).template = 2;
     }
-    assert_eq!(begins(&observed), Kind::Restart { serial: Serial(1), pod: stamp(1) });
+    assert_eq!(begins(&observed), OperationKind::Restart { serial: Serial(1), pod: stamp(1) });
     // Wait until the previous member has run for a while.
     pod_of(&mut observed, 3).since_s = NOW_S - 4;
     assert!(waits(&observed).contains("all other members to be healthy"));
     pod_of(&mut observed, 3).since_s = NOW_S - 5;
-    assert_eq!(begins(&observed), Kind::Restart { serial: Serial(1), pod: stamp(1) });
+    assert_eq!(begins(&observed), OperationKind::Restart { serial: Serial(1), pod: stamp(1) });
     assert!(matches!(plan(&with(observed, |observed| observed.desired.lifecycle = Lifecycle::Paused)), Plan::Wait(_)));
 }
 
@@ -485,19 +490,19 @@ fn f30_a_slow_learner_is_given_time() {
     let joining = |since_s, suspected_s| {
         with(settled(3), |observed| {
             *member(observed, 3) = ListedMember { voter: false, lag: 1_000, ..voter(3) };
-            let kind = Kind::Add { serial: Serial(3), replaces: None };
+            let kind = OperationKind::Add { serial: Serial(3), replaces: None };
             observed.status.stage = Stage::Running { cluster: CLUSTER, operation: Some(Operation { since_s, kind }) };
             observed.status.suspected_s = suspected_s;
         })
     };
     // 300 s, and 1,024 s for a GiB.
     assert!(waits(&joining(NOW_S - 1_323, None)).contains("to catch up"));
-    assert_eq!(begins(&joining(NOW_S - 1_324, None)), Kind::Remove { member: id(3) });
+    assert_eq!(begins(&joining(NOW_S - 1_324, None)), OperationKind::Remove { member: id(3) });
     assert!(waits(&joining(NOW_S - 1_324, Some(NOW_S - 3_599))).contains("to catch up"));
-    assert_eq!(begins(&joining(NOW_S - 1_324, Some(NOW_S - 3_600))), Kind::Remove { member: id(3) });
+    assert_eq!(begins(&joining(NOW_S - 1_324, Some(NOW_S - 3_600))), OperationKind::Remove { member: id(3) });
 
     let silent = with(settled(3), |observed| member(observed, 2).silent_since_s = Some(NOW_S - 300));
-    assert_eq!(begins(&silent), Kind::Add { serial: Serial(4), replaces: Some(id(2)) });
+    assert_eq!(begins(&silent), OperationKind::Add { serial: Serial(4), replaces: Some(id(2)) });
     let another = with(silent.clone(), |observed| observed.status.suspected_s = Some(NOW_S - 3_599));
     assert!(waits(&another).contains("within the hour"));
     // If no member runs with the current template, the template is suspected.

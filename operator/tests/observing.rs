@@ -351,7 +351,7 @@ fn operation_status_reports_progress() {
         assert!(reported.message.contains(message), "{task}: {}", reported.message);
         assert_eq!(reported.finished_at.is_some(), phase.is_finished());
         operation.status = Some(reported);
-        let is_forgotten = |after_s| observe::is_forgotten(&operation, NOW_S + after_s);
-        assert_eq!([is_forgotten(59), is_forgotten(60)], [false, phase.is_finished()]);
+        let has_outlived_ttl = |after_s| observe::has_outlived_ttl(&operation, NOW_S + after_s);
+        assert_eq!([has_outlived_ttl(59), has_outlived_ttl(60)], [false, phase.is_finished()]);
     }
 }

@@ -2,7 +2,7 @@
 
 use conclave_operator::{
     manifest::{self, READ_REPLICA, Start},
-    plan::{Disk, Kind, ListedMember, Observed, Plan, Serial, Step, min_available, plan},
+    plan::{Disk, ListedMember, Observed, OperationKind, Plan, Serial, Step, min_available, plan},
 };
 use kube::ResourceExt;
 use serde_json::json;
@@ -39,16 +39,16 @@ fn a_replica_that_cannot_be_created_blocks_no_work_on_voters() {
     assert!(matches!(step(&without_pod), Step::CreatePod { serial: Serial(4), .. }));
     for observed in [unlisted, without_pod] {
         let lost = with(observed.clone(), |observed| member(observed, 2).silent_since_s = Some(LONG_AGO_S));
-        assert!(matches!(begins(&lost), Kind::Add { replaces, .. } if replaces == Some(id(2))));
+        assert!(matches!(begins(&lost), OperationKind::Add { replaces, .. } if replaces == Some(id(2))));
         let upgraded = with(observed, |observed| observed.desired.template = 2);
-        assert!(matches!(begins(&upgraded), Kind::Restart { serial: Serial(2), .. }));
+        assert!(matches!(begins(&upgraded), OperationKind::Restart { serial: Serial(2), .. }));
     }
 }
 
 #[test]
 fn replicas_restart_one_at_a_time() {
     let mut observed = with(with_replicas(), |observed| pod_of(observed, 5).template = 0);
-    assert!(matches!(begins(&observed), Kind::Restart { serial: Serial(5), .. }));
+    assert!(matches!(begins(&observed), OperationKind::Restart { serial: Serial(5), .. }));
     pod_of(&mut observed, 4).since_s = NOW_S;
     assert!(waits(&observed).contains("healthy"));
 }
@@ -56,7 +56,7 @@ fn replicas_restart_one_at_a_time() {
 #[test]
 fn a_silent_replica_is_replaced_only_if_it_had_started() {
     let mut observed = with(with_replicas(), |observed| member(observed, 4).silent_since_s = Some(LONG_AGO_S));
-    assert_eq!(begins(&observed), Kind::Remove { member: id(4) });
+    assert_eq!(begins(&observed), OperationKind::Remove { member: id(4) });
     member(&mut observed, 4).started = false;
     assert!(waits(&observed).contains("read replica"));
 }

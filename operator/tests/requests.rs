@@ -1,8 +1,8 @@
 //! Tests the rejection, steps and completion of one-off operations other than recovery.
 
 use conclave_operator::plan::{
-    Guard, Kind, Lifecycle, ListedMember, Observed, Plan, PodState, Request, RequestStatus, Rollout, Serial, Step,
-    plan, request_status,
+    Guard, Lifecycle, ListedMember, Observed, OperationKind, Plan, PodState, QuorumRisk, Request, RequestStatus,
+    Rollout, Serial, Step, plan, request_status,
 };
 
 use crate::situations::{
@@ -51,7 +51,7 @@ fn impossible_requests_are_rejected() {
 #[test]
 fn requests_wait_until_they_can_start() {
     let leader_view = |change: fn(&mut Observed)| with(settled(3), change);
-    let needed = leader_view(|observed| member(observed, 1).stop = Err("member 3 is away".to_owned()));
+    let needed = leader_view(|observed| member(observed, 1).stop = Err(QuorumRisk("member 3 is away".to_owned())));
     for observed in
         [leader_view(make_unreachable), leader_view(|observed| observed.desired.lifecycle = Lifecycle::Paused), needed]
     {
@@ -88,7 +88,7 @@ fn members_restart_one_at_a_time() {
     observed.desired.rollout = Rollout::Held("the window opens at 22:00".to_owned());
     for (old, next) in [(&[1, 2, 3][..], 2), (&[1, 3], 3), (&[1], 1)] {
         observed.desired.requests = vec![restart(old)];
-        assert_eq!(begins(&observed), Kind::Restart { serial: Serial(next), pod: stamp(next) });
+        assert_eq!(begins(&observed), OperationKind::Restart { serial: Serial(next), pod: stamp(next) });
     }
     // It waits while another member is down.
     member(&mut observed, 2).silent_since_s = Some(NOW_S);
@@ -96,7 +96,7 @@ fn members_restart_one_at_a_time() {
     // The last Pod is new, and its member not yet back.
     let none = restart(&[]);
     let mut last = with_request(none.clone());
-    operation(&mut last, Kind::Restart { serial: Serial(1), pod: stamp(9) });
+    operation(&mut last, OperationKind::Restart { serial: Serial(1), pod: stamp(9) });
     assert_eq!(request_status(&last, &none, true), RequestStatus::Runs);
     assert_eq!(request_status(&with_request(none.clone()), &none, true), RequestStatus::Done);
 }
@@ -115,7 +115,7 @@ fn a_member_is_replaced() {
     let request = Request::Replace(Serial(2));
     let mut observed = with_request(request.clone());
     observed.desired.repair = false;
-    assert_eq!(begins(&observed), Kind::Add { serial: Serial(4), replaces: Some(id(2)) });
+    assert_eq!(begins(&observed), OperationKind::Add { serial: Serial(4), replaces: Some(id(2)) });
     // No member is replaced using a template that none is running.
     let untried = with(observed.clone(), |observed| {
         observed.status.working = None;

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use conclave_operator::{
-    plan::{ClusterId, Kind, MemberId, Moved, Operation, Recovery, Revision, Serial, Stage, Stamp, Status},
+    plan::{ClusterId, MemberId, Moved, Operation, OperationKind, Recovery, Revision, Serial, Stage, Stamp, Status},
     resource::{
         ClusterSpec, ConclaveBackup, ConclaveCluster, ConclaveOperation, DiskSpec, Progress, ServerSpec, TlsMode,
         Unreadable, definitions,
@@ -183,11 +183,11 @@ fn statuses() -> Vec<Status> {
         Stage::Bootstrapping { seed: Serial(0) },
         Stage::Recovering { recovery, lost: ClusterId(1), recreated: true },
         Stage::Running { cluster: ClusterId(0xabc), operation: None },
-        running(Kind::Add { serial: Serial(7), replaces: None }),
-        running(Kind::Add { serial: Serial(7), replaces: Some(MemberId(0x8e9e_05c5_2164_694d)) }),
-        running(Kind::Remove { member: MemberId(2) }),
-        running(Kind::Restart { serial: Serial(7), pod }),
-        running(Kind::Quiet),
+        running(OperationKind::Add { serial: Serial(7), replaces: None }),
+        running(OperationKind::Add { serial: Serial(7), replaces: Some(MemberId(0x8e9e_05c5_2164_694d)) }),
+        running(OperationKind::Remove { member: MemberId(2) }),
+        running(OperationKind::Restart { serial: Serial(7), pod }),
+        running(OperationKind::Quiet),
     ];
     let status = |stage| Status { next_serial: Serial(8), stage, ..Status::new(77) };
     let mut all: Vec<_> = stages.into_iter().map(status).collect();

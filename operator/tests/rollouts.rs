@@ -3,7 +3,7 @@
 use conclave_operator::{
     manifest::{self, Start},
     observe,
-    plan::{Kind, Observed, Plan, PodState, Reason, Request, Rollout, Serial, Step, plan},
+    plan::{Observed, OperationKind, Plan, PodState, Reason, Request, Rollout, Serial, Step, plan},
     resource::PodTemplate,
 };
 use serde_json::json;
@@ -20,8 +20,8 @@ fn hold(observed: &mut Observed) {
     observed.desired.rollout = Rollout::Held("approval".to_owned());
 }
 
-fn restart(serial: u32) -> Kind {
-    Kind::Restart { serial: Serial(serial), pod: stamp(serial) }
+fn restart(serial: u32) -> OperationKind {
+    OperationKind::Restart { serial: Serial(serial), pod: stamp(serial) }
 }
 
 fn delete(serial: u32) -> Step {
@@ -120,7 +120,10 @@ fn a_serving_pod_is_not_removed_while_another_is_unready() {
             waits(&with(unready.clone(), |observed| observed.desired.requests = vec![request])).contains("healthy")
         );
     }
-    assert_eq!(begins(&with(unready, |observed| observed.desired.replicas = 1)), Kind::Remove { member: id(3) });
+    assert_eq!(
+        begins(&with(unready, |observed| observed.desired.replicas = 1)),
+        OperationKind::Remove { member: id(3) }
+    );
 
     let mut restarting = with(settled(3), |observed| observed.desired.template = 2);
     write_status(&mut restarting);

@@ -25,7 +25,7 @@ pub const ZOOKEEPER_ROLE: &str = "conclave.dev-zookeeper";
 /// A role without permissions. It marks the users from a backup that have never been declared for this cluster.
 pub const RESTORED_ROLE: &str = "conclave.dev-restored";
 /// Name prefix of operator-managed roles.
-const OURS: &str = "conclave.dev/";
+const ROLE_PREFIX: &str = "conclave.dev/";
 
 /// A key range with an exclusive end; see `authpb.Permission`.
 pub type Range = (Vec<u8>, Vec<u8>);
@@ -37,7 +37,7 @@ pub type Permissions = BTreeMap<Range, Access>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredAccess {
     /// Whether to enable authentication. `None` leaves it unchanged.
-    pub checked: Option<bool>,
+    pub auth_enabled: Option<bool>,
     pub users: BTreeMap<String, Permissions>,
     /// The users that may use the ZooKeeper port.
     pub zookeeper_users: BTreeSet<String>,
@@ -45,22 +45,22 @@ pub struct DesiredAccess {
 
 /// The cluster's observed state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
-    pub checked: bool,
+pub struct ObservedAccess {
+    pub auth_enabled: bool,
     /// All users, with their roles.
     pub users: BTreeMap<String, BTreeSet<String>>,
     /// Operator-managed roles.
     pub roles: BTreeMap<String, Permissions>,
 }
 
-impl Found {
+impl ObservedAccess {
     fn has_role(&self, user: &str, role: &str) -> bool {
         self.users.get(user).is_some_and(|roles| roles.contains(role))
     }
 
     /// Returns the users that an operator created, for this cluster or for one whose backup it restored.
     fn managed_users(&self) -> impl Iterator<Item = &String> {
-        self.users.keys().filter(|user| self.has_role(user, &format!("{OURS}{user}")))
+        self.users.keys().filter(|user| self.has_role(user, &format!("{ROLE_PREFIX}{user}")))
     }
 
     /// Returns the users from a backup that keep their access without a resource.
@@ -110,18 +110,18 @@ pub enum Change {
         user: String,
         role: String,
     },
-    Check(bool),
+    SetAuthEnabled(bool),
 }
 
 impl DesiredAccess {
     #[must_use]
-    pub fn by(auth: Auth, users: &[ConclaveUser]) -> Self {
-        let checked = match auth {
+    pub fn declared(auth: Auth, users: &[ConclaveUser]) -> Self {
+        let auth_enabled = match auth {
             Auth::Unmanaged => None,
             Auth::Enabled => Some(true),
             Auth::Disabled => Some(false),
         };
-        let mut desired = Self { checked, ..Self::default() };
+        let mut desired = Self { auth_enabled, ..Self::default() };
         for (name, user) in declared_users(users) {
             desired.zookeeper_users.extend(user.may_use_zookeeper().then(|| name.clone()));
             desired.users.insert(name, permissions(&user.spec.permissions));
@@ -161,81 +161,94 @@ fn range(permission: &Permission) -> Range {
 
 /// Whether a role is the operator's.
 #[must_use]
-pub fn is_ours(role: &str) -> bool {
-    role.starts_with(OURS)
+pub fn is_managed_role(role: &str) -> bool {
+    role.starts_with(ROLE_PREFIX)
 }
 
 /// Returns the changes to apply, in order.
 #[must_use]
-pub fn changes(desired: &DesiredAccess, found: &Found) -> Vec<Change> {
+pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change> {
     let mut changes = Vec::new();
-    let nothing = Permissions::new();
     for (user, permissions) in &desired.users {
-        let role = format!("{OURS}{user}");
-        let has = found.roles.get(&role);
-        if has.is_none() {
-            changes.push(Change::AddRole(role.clone()));
-        }
-        let has = has.unwrap_or(&nothing);
-        let gone = has.keys().filter(|range| !permissions.contains_key(*range));
-        changes.extend(gone.map(|range| Change::Forbid { role: role.clone(), range: range.clone() }));
-        let new = permissions.iter().filter(|(range, access)| has.get(*range) != Some(*access));
-        changes.extend(new.map(|(range, access)| Change::Permit {
-            role: role.clone(),
-            range: range.clone(),
-            access: *access,
-        }));
-        ensure_role(&mut changes, found, user, &role);
+        let role = format!("{ROLE_PREFIX}{user}");
+        sync_permissions(&mut changes, current, &role, permissions);
+        ensure_role(&mut changes, current, user, &role);
     }
 
     let users = || desired.users.keys();
-    changes.extend(set_marker(found, RESTORED_ROLE, users().map(|user| (user, false))));
+    changes.extend(set_marker(current, RESTORED_ROLE, users().map(|user| (user, false))));
     changes.extend(set_marker(
-        found,
+        current,
         ZOOKEEPER_ROLE,
         users().map(|user| (user, desired.zookeeper_users.contains(user))),
     ));
 
-    for role in found.roles.keys() {
-        let Some(user) = role.strip_prefix(OURS) else { continue };
-        if desired.users.contains_key(user) || found.has_role(user, RESTORED_ROLE) {
+    // Delete the users and roles whose resource is gone.
+    for role in current.roles.keys() {
+        let Some(user) = role.strip_prefix(ROLE_PREFIX) else { continue };
+        if desired.users.contains_key(user) || current.has_role(user, RESTORED_ROLE) {
             continue;
         }
-        if found.has_role(user, role) {
+        if current.has_role(user, role) {
             changes.push(Change::DeleteUser(user.to_owned()));
         }
         changes.push(Change::DeleteRole(role.clone()));
     }
-    if desired.checked == Some(true) {
-        ensure_role(&mut changes, found, ROOT, ROOT);
-        ensure_role(&mut changes, found, MEMBERS, ROOT);
+
+    if desired.auth_enabled == Some(true) {
+        ensure_role(&mut changes, current, ROOT, ROOT);
+        ensure_role(&mut changes, current, MEMBERS, ROOT);
     }
-    changes.extend(desired.checked.filter(|checked| *checked != found.checked).map(Change::Check));
+    changes.extend(
+        desired.auth_enabled.filter(|auth_enabled| *auth_enabled != current.auth_enabled).map(Change::SetAuthEnabled),
+    );
     changes
+}
+
+/// Creates the role if it is missing, and gives it exactly these permissions.
+fn sync_permissions(changes: &mut Vec<Change>, current: &ObservedAccess, role: &str, desired: &Permissions) {
+    if !current.roles.contains_key(role) {
+        changes.push(Change::AddRole(role.to_owned()));
+    }
+
+    let granted = current.roles.get(role).cloned().unwrap_or_default();
+    for range in granted.keys().filter(|range| !desired.contains_key(*range)) {
+        changes.push(Change::Forbid { role: role.to_owned(), range: range.clone() });
+    }
+    for (range, access) in desired {
+        if granted.get(range) != Some(access) {
+            changes.push(Change::Permit { role: role.to_owned(), range: range.clone(), access: *access });
+        }
+    }
 }
 
 /// Returns the changes that keep the users of a restored backup from being deleted for lack of a resource.
 #[must_use]
-pub fn keep_restored_users(found: &Found) -> Vec<Change> {
-    set_marker(found, RESTORED_ROLE, found.managed_users().map(|user| (user, true)))
+pub fn keep_restored_users(current: &ObservedAccess) -> Vec<Change> {
+    set_marker(current, RESTORED_ROLE, current.managed_users().map(|user| (user, true)))
 }
 
 /// Grants or revokes a role without permissions. `users` says whether each user should have it.
-fn set_marker<'a>(found: &Found, role: &str, users: impl Iterator<Item = (&'a String, bool)>) -> Vec<Change> {
+fn set_marker<'a>(
+    current: &ObservedAccess,
+    role: &str,
+    users: impl Iterator<Item = (&'a String, bool)>,
+) -> Vec<Change> {
     let mut changes = Vec::new();
-    for (user, is_desired) in users.filter(|(user, is_desired)| found.has_role(user, role) != *is_desired) {
+    for (user, is_desired) in users.filter(|(user, is_desired)| current.has_role(user, role) != *is_desired) {
         let user = user.clone();
         let role = role.to_owned();
         changes.push(if is_desired { Change::GrantRole { user, role } } else { Change::RevokeRole { user, role } });
     }
-    if !changes.is_empty() && !found.roles.contains_key(role) {
+    if !changes.is_empty() && !current.roles.contains_key(role) {
         changes.insert(0, Change::AddRole(role.to_owned()));
     }
     changes
 }
 
-fn ensure_role(changes: &mut Vec<Change>, found: &Found, user: &str, role: &str) {
-    let roles = found.users.get(user);
+/// Creates the user and grants it the role, where either is missing.
+fn ensure_role(changes: &mut Vec<Change>, current: &ObservedAccess, user: &str, role: &str) {
+    let roles = current.users.get(user);
     if roles.is_none() {
         changes.push(Change::AddUser(user.to_owned()));
     }

@@ -12,21 +12,22 @@ use crate::{
     resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveCluster, seconds},
 };
 
-const ATTEMPTS: i32 = 5;
+const MAX_ATTEMPTS: i32 = 5;
 /// Initial retry delay, multiplied by four after each failure.
 const FIRST_PAUSE_S: u64 = 15;
 /// A Pod that has been terminating for longer is assumed to be on a lost node.
-const LEAVES_S: u64 = 300;
+const TERMINATION_TIMEOUT_S: u64 = 300;
 /// Time for a Pod to be scheduled, mount its volumes and pull its image.
 const START_TIMEOUT_S: u64 = 600;
 /// Poll interval while the cluster is missing or hibernated.
-const WITHOUT_CLUSTER_S: u64 = 30;
+const CLUSTER_POLL_S: u64 = 30;
 
+/// The decision for one backup.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Next {
     /// Must be written before the action is taken.
     pub status: BackupStatus,
-    pub act: BackupAction,
+    pub action: BackupAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub enum BackupAction {
     Requeue {
         after_s: u64,
     },
-    MakePod {
+    CreatePod {
         attempt: i32,
     },
     DeletePod,
@@ -47,59 +48,76 @@ pub enum BackupAction {
 pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Option<&Pod>, now_s: u64) -> Next {
     let mut old = backup.status.clone().unwrap_or_default();
     old.attempts = pod.and_then(attempt_of).unwrap_or(old.attempts);
-    let leaves_s = |pod: &Pod| pod.metadata.deletion_timestamp.as_ref().map(seconds);
-    let is_stuck = |pod: &&Pod| leaves_s(pod).is_some_and(|since_s| now_s > since_s + LEAVES_S);
+
+    let deleted_s = |pod: &Pod| pod.metadata.deletion_timestamp.as_ref().map(seconds);
+    let is_stuck = |pod: &&Pod| deleted_s(pod).is_some_and(|since_s| now_s > since_s + TERMINATION_TIMEOUT_S);
     let Some(pod) = pod.filter(|pod| !is_stuck(pod)) else { return without_pod(backup, cluster, old) };
-    if leaves_s(pod).is_some() {
-        return Next { status: old, act: BackupAction::Requeue { after_s: LEAVES_S } };
+    if deleted_s(pod).is_some() {
+        return Next { status: old, action: BackupAction::Requeue { after_s: TERMINATION_TIMEOUT_S } };
     }
     if old.phase.is_finished() {
-        return Next { status: old, act: BackupAction::DeletePod };
+        return Next { status: old, action: BackupAction::DeletePod };
     }
-    let old = BackupStatus { phase: BackupPhase::Running, ..old };
-    let reported = |message: String, act| Next { status: BackupStatus { message, ..old.clone() }, act };
-    let is_finished = is_terminal(pod);
-    let failed = |reason: &str, at_s: u64| {
-        if old.attempts >= ATTEMPTS {
-            let status = abandoned(&old, reason);
-            return Next { status, act: BackupAction::DeletePod };
-        }
-        let pause_s = FIRST_PAUSE_S * 4_u64.pow(old.attempts.clamp(1, ATTEMPTS).unsigned_abs() - 1);
-        let remaining_s = (at_s + pause_s).saturating_sub(now_s);
-        let act =
-            if remaining_s == 0 { BackupAction::DeletePod } else { BackupAction::Requeue { after_s: remaining_s } };
-        reported(format!("attempt {} of {ATTEMPTS} failed: {reason}", old.attempts), act)
-    };
+    follow_attempt(BackupStatus { phase: BackupPhase::Running, ..old }, pod, now_s)
+}
+
+/// Judges the current attempt by the container that stores the backup.
+fn follow_attempt(old: BackupStatus, pod: &Pod, now_s: u64) -> Next {
     let (limit_s, verb) =
         if has_started(pod) { (MAX_DURATION_S.unsigned_abs(), "finish") } else { (START_TIMEOUT_S, "start") };
     // Kubernetes enforces its own deadline only on a node that responds.
     let deadline_s = pod.metadata.creation_timestamp.as_ref().map_or(now_s, seconds) + limit_s;
     let until_deadline = BackupAction::Requeue { after_s: deadline_s.saturating_sub(now_s) };
-    match ended(pod, STORE) {
-        Some(end) if end.exit_code == 0 => match stored(&old, end) {
-            Ok(status) if is_finished || now_s >= deadline_s => succeeded(status, ended(pod, PRUNE)),
-            Ok(status) => Next { status, act: until_deadline },
-            Err(reason) => failed(&reason, ended_s(end)),
-        },
-        Some(end) => failed(&termination_message(end), ended_s(end)),
+
+    match termination(pod, STORE) {
+        Some(end) if end.exit_code == 0 => {
+            let manifest = end.message.as_deref().unwrap_or_default();
+            match with_manifest(&old, manifest) {
+                Ok(status) if is_terminal(pod) || now_s >= deadline_s => succeeded(status, termination(pod, PRUNE)),
+                Ok(status) => Next { status, action: until_deadline },
+                Err(error) => {
+                    let reason = format!("cannot parse the backup manifest from conclavectl ({error}): {manifest}");
+                    retry_or_abandon(old, &reason, ended_s(end), now_s)
+                }
+            }
+        }
+        Some(end) => retry_or_abandon(old, &termination_message(end), ended_s(end), now_s),
         // The Pod was evicted or timed out, so retry without further delay.
-        None if is_finished => {
-            let status = pod.status.as_ref();
-            failed(status.and_then(|status| status.message.as_deref()).unwrap_or("its Pod was terminated"), 0)
+        None if is_terminal(pod) => {
+            let message = pod.status.as_ref().and_then(|status| status.message.as_deref());
+            retry_or_abandon(old, message.unwrap_or("its Pod was terminated"), 0, now_s)
         }
         None if now_s >= deadline_s => {
             let cause = problem(pod).map_or_else(String::new, |problem| format!(": {problem}"));
-            failed(&format!("its Pod did not {verb} within {limit_s} s{cause}"), 0)
+            retry_or_abandon(old, &format!("its Pod did not {verb} within {limit_s} s{cause}"), 0, now_s)
         }
-        None => reported(problem(pod).unwrap_or_default(), until_deadline),
+        None => {
+            let message = problem(pod).unwrap_or_default();
+            Next { status: BackupStatus { message, ..old }, action: until_deadline }
+        }
     }
+}
+
+/// Handles a failed attempt. Its Pod is kept during the retry delay, because deleting it starts the next attempt.
+fn retry_or_abandon(old: BackupStatus, reason: &str, failed_s: u64, now_s: u64) -> Next {
+    if old.attempts >= MAX_ATTEMPTS {
+        return Next { status: abandoned(&old, reason), action: BackupAction::DeletePod };
+    }
+
+    let pause_s = FIRST_PAUSE_S * 4_u64.pow(old.attempts.max(1).unsigned_abs() - 1);
+    let action = match (failed_s + pause_s).saturating_sub(now_s) {
+        0 => BackupAction::DeletePod,
+        after_s => BackupAction::Requeue { after_s },
+    };
+    let message = format!("attempt {} of {MAX_ATTEMPTS} failed: {reason}", old.attempts);
+    Next { status: BackupStatus { message, ..old }, action }
 }
 
 /// Returns the status of a backup whose Pod the API server rejects. It gets as long as one whose Pods do not start.
 #[must_use]
 pub fn without_admission(backup: &ConclaveBackup, status: BackupStatus, now_s: u64) -> BackupStatus {
     let created_s = backup.metadata.creation_timestamp.as_ref().map_or(now_s, seconds);
-    if now_s < created_s + START_TIMEOUT_S * u64::from(ATTEMPTS.unsigned_abs()) {
+    if now_s < created_s + START_TIMEOUT_S * u64::from(MAX_ATTEMPTS.unsigned_abs()) {
         return status;
     }
     BackupStatus { phase: BackupPhase::Failed, ..status }
@@ -112,22 +130,23 @@ fn has_started(pod: &Pod) -> bool {
 
 fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: BackupStatus) -> Next {
     if old.phase.is_finished() {
-        return Next { status: old, act: BackupAction::Idle };
+        return Next { status: old, action: BackupAction::Idle };
     }
     // The Pod was deleted during pruning, after the backup was stored.
     if old.name.is_some() {
         return succeeded(old, None);
     }
-    if old.attempts >= ATTEMPTS {
+    if old.attempts >= MAX_ATTEMPTS {
         let status = abandoned(&old, "its Pod was deleted");
-        return Next { status, act: BackupAction::Idle };
+        return Next { status, action: BackupAction::Idle };
     }
-    let waits = match cluster {
+
+    let reason = match cluster {
         None => format!("there is no ConclaveCluster {} in this namespace", backup.spec.cluster),
         Some(cluster) if cluster.spec.hibernate => "the cluster is hibernated".to_owned(),
-        Some(_) => return Next { act: BackupAction::MakePod { attempt: old.attempts + 1 }, status: old },
+        Some(_) => return Next { action: BackupAction::CreatePod { attempt: old.attempts + 1 }, status: old },
     };
-    Next { status: BackupStatus { message: waits, ..old }, act: BackupAction::Requeue { after_s: WITHOUT_CLUSTER_S } }
+    Next { status: BackupStatus { message: reason, ..old }, action: BackupAction::Requeue { after_s: CLUSTER_POLL_S } }
 }
 
 fn abandoned(old: &BackupStatus, reason: &str) -> BackupStatus {
@@ -140,7 +159,7 @@ fn succeeded(status: BackupStatus, pruned: Option<&ContainerStateTerminated>) ->
     let error = pruned.filter(|end| end.exit_code != 0);
     let message =
         error.map_or_else(String::new, |end| format!("cannot prune older backups: {}", termination_message(end)));
-    Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, act: BackupAction::DeletePod }
+    Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, action: BackupAction::DeletePod }
 }
 
 /// The relevant fields of the manifest that conclavectl reports.
@@ -160,25 +179,23 @@ struct SnapshotInfo {
     bytes: i64,
 }
 
-fn stored(old: &BackupStatus, end: &ContainerStateTerminated) -> Result<BackupStatus, String> {
-    let text = end.message.as_deref().unwrap_or_default();
-    let Manifest { name, created, revision, index, keys, znodes, archive } = serde_json::from_str(text)
-        .map_err(|error| format!("cannot parse the backup manifest from conclavectl ({error}): {text}"))?;
-    let (revision, bytes, taken) = (Some(revision), Some(archive.bytes), Some(created));
+/// Copies the description of a stored backup into the status.
+fn with_manifest(old: &BackupStatus, json: &str) -> serde_json::Result<BackupStatus> {
+    let Manifest { name, created, revision, index, keys, znodes, archive } = serde_json::from_str(json)?;
     Ok(BackupStatus {
         name: Some(name),
-        revision,
+        revision: Some(revision),
         index,
         keys,
         znodes,
-        bytes,
-        taken,
+        bytes: Some(archive.bytes),
+        taken: Some(created),
         message: String::new(),
         ..old.clone()
     })
 }
 
-fn ended<'p>(pod: &'p Pod, name: &str) -> Option<&'p ContainerStateTerminated> {
+fn termination<'p>(pod: &'p Pod, name: &str) -> Option<&'p ContainerStateTerminated> {
     last_end(container(pod, name)?)
 }
 
@@ -194,6 +211,6 @@ fn ended_s(end: &ContainerStateTerminated) -> u64 {
 
 /// Returns the termination message on one line.
 fn termination_message(end: &ContainerStateTerminated) -> String {
-    let messages: Vec<_> = end.message.iter().flat_map(|message| message.split_whitespace()).collect();
-    if messages.is_empty() { format!("exit code {}", end.exit_code) } else { messages.join(" ") }
+    let words: Vec<_> = end.message.iter().flat_map(|message| message.split_whitespace()).collect();
+    if words.is_empty() { format!("exit code {}", end.exit_code) } else { words.join(" ") }
 }

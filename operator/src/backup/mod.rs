@@ -19,4 +19,4 @@ mod times;
 pub use attempt::{BackupAction, Next, next, without_admission};
 pub use history::{failure, is_superseded, last_success};
 pub use progress::BackupProgress;
-pub use times::{Times, surplus};
+pub use times::{ScheduleError, Times, surplus};

@@ -15,16 +15,25 @@ use crate::resource::ConclaveBackup;
 #[derive(Clone, Debug)]
 pub struct Times(Cron);
 
+/// Why a cron schedule is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("{schedule:?} is not minute, hour, day, month and weekday: {cause}")]
+    Syntax { schedule: String, cause: croner::errors::CronError },
+    #[error("it matches no date")]
+    NeverDue,
+}
+
 impl Times {
     /// Parses a cron schedule.
     ///
     /// # Errors
     /// Fails if it is invalid or never fires.
-    pub fn read(schedule: &str) -> Result<Self, String> {
+    pub fn parse(schedule: &str) -> Result<Self, ScheduleError> {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
-        let wrong = |error| format!("{schedule:?} is not minute, hour, day, month and weekday: {error}");
-        let times = Self(parser.parse(schedule).map_err(wrong)?);
-        times.after(0).map(|_| times).ok_or_else(|| "it matches no date".to_owned())
+        let invalid = |cause| ScheduleError::Syntax { schedule: schedule.to_owned(), cause };
+        let times = Self(parser.parse(schedule).map_err(invalid)?);
+        times.after(0).map(|_| times).ok_or(ScheduleError::NeverDue)
     }
 
     /// Returns the latest scheduled time after `since_s` that has passed. Earlier ones are skipped.
@@ -52,7 +61,7 @@ fn seconds(time: &DateTime<Utc>) -> Option<u64> {
 pub fn surplus(backups: &[ConclaveBackup], limit: usize) -> Vec<String> {
     let is_finished =
         |backup: &&ConclaveBackup| backup.status.as_ref().is_some_and(|status| status.phase.is_finished());
-    let mut over: Vec<_> = backups.iter().filter(is_finished).collect();
-    over.sort_by_key(|backup| Reverse(backup.creation_timestamp()));
-    over.into_iter().skip(limit).map(ResourceExt::name_any).collect()
+    let mut finished: Vec<_> = backups.iter().filter(is_finished).collect();
+    finished.sort_by_key(|backup| Reverse(backup.creation_timestamp()));
+    finished.into_iter().skip(limit).map(ResourceExt::name_any).collect()
 }

@@ -59,14 +59,15 @@ pub(super) struct CertificateAuthority {
 impl CertificateAuthority {
     /// Creates a CA with a unique name, so that a certificate's issuer name identifies its CA.
     pub(super) fn new(cluster: &str, now_s: u64) -> Result<Self, Error> {
-        let (params, key) =
-            (ca_params(&format!("{cluster} {:016x}", rand::random::<u64>()), now_s), KeyPair::generate()?);
+        let params = ca_params(&format!("{cluster} {:016x}", rand::random::<u64>()), now_s);
+        let key = KeyPair::generate()?;
         let certificate = params.self_signed(&key)?.pem();
         Self::read(Pair { certificate, key: key.serialize_pem() }).ok_or(Error::CouldNotParseCertificate)
     }
 
     pub(super) fn read(pair: Pair) -> Option<Self> {
-        let (info, key) = (CertificateInfo::read(&pair.certificate)?, KeyPair::from_pem(&pair.key).ok()?);
+        let info = CertificateInfo::read(&pair.certificate)?;
+        let key = KeyPair::from_pem(&pair.key).ok()?;
         // The name is the only parameter that appears in issued certificates.
         let issuer = Issuer::new(ca_params(&info.name, info.begins_s), key);
         Some(Self { info, issuer, pair })
@@ -85,6 +86,7 @@ impl CertificateAuthority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
+
         let key = KeyPair::generate()?;
         let mut certificate = params.signed_by(&key, &self.issuer)?.pem();
         if let Some(former) = former {

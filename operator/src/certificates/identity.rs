@@ -31,18 +31,18 @@ impl CertificateInfo {
     /// Parses the first certificate in `text`.
     pub(super) fn read(text: &str) -> Option<Self> {
         let pem = Pem::iter_from_buffer(text.as_bytes()).next()?.ok()?;
-        let read = pem.parse_x509().ok()?;
+        let certificate = pem.parse_x509().ok()?;
         let name = |name: &x509_parser::x509::X509Name<'_>| {
             name.iter_common_name().last().and_then(|name| name.as_str().ok()).unwrap_or_default().to_owned()
         };
         let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
-        let names = read.subject_alternative_name().ok()?.map(|names| &names.value.general_names);
+        let names = certificate.subject_alternative_name().ok()?.map(|names| &names.value.general_names);
         Some(Self {
             fingerprint: digest(&SHA256, &pem.contents).as_ref().try_into().expect("SHA-256 has 32 bytes"),
-            name: name(read.subject()),
-            issuer: name(read.issuer()),
-            begins_s: seconds(read.validity().not_before),
-            ends_s: seconds(read.validity().not_after),
+            name: name(certificate.subject()),
+            issuer: name(certificate.issuer()),
+            begins_s: seconds(certificate.validity().not_before),
+            ends_s: seconds(certificate.validity().not_after),
             hosts: names.into_iter().flatten().filter_map(host).collect(),
         })
     }
@@ -57,8 +57,8 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
-            let four = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            Some(four.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
+            let ipv4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            Some(ipv4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
         }
         _ => None,
     }
@@ -78,14 +78,16 @@ impl TlsIdentity {
     pub(super) fn read(secret: &Secret, now_s: u64) -> Option<Self> {
         let pair = Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? };
         let info = CertificateInfo::read(&pair.certificate).filter(|info| now_s < info.ends_s)?;
-        let (mut trusted, mut signed_by) = (BTreeMap::new(), None);
-        for one in text(secret, TRUSTED)?.split_inclusive("-----END CERTIFICATE-----").map(str::trim) {
-            let Some(ca) = CertificateInfo::read(one) else { continue };
+
+        let mut trusted = BTreeMap::new();
+        let mut signed_by = None;
+        for pem in text(secret, TRUSTED)?.split_inclusive("-----END CERTIFICATE-----").map(str::trim) {
+            let Some(ca) = CertificateInfo::read(pem) else { continue };
             let fingerprint = CaFingerprint(ca.fingerprint);
             if ca.name == info.issuer {
                 signed_by = Some(fingerprint);
             }
-            trusted.insert(fingerprint, format!("{one}\n"));
+            trusted.insert(fingerprint, format!("{pem}\n"));
         }
         Some(Self { trusted, pair, signed_by: signed_by?, info })
     }

@@ -50,7 +50,8 @@ pub fn next(
     now_s: u64,
     loaded: Option<&BTreeMap<Serial, Option<Loaded>>>,
 ) -> Result<Next, Unusable> {
-    let (cluster, names) = (&objects.cluster, Names::of(&objects.cluster));
+    let cluster = &objects.cluster;
+    let names = Names::of(cluster);
     if cluster.spec.tls.mode == TlsMode::Secrets {
         let secret = objects.secret(&names.client_secret());
         let cert = secret.and_then(|secret| CertificateInfo::read(&text(secret, CERTIFICATE)?));
@@ -60,30 +61,33 @@ pub fn next(
         }
         return cert.map(|info| valid(&info)).ok_or_else(missing);
     }
+
+    // Create whatever is missing: first the CA, then the members' certificate.
     let Some(secret) = objects.secret(&names.ca_secret()) else {
-        let kept =
+        let cas =
             StoredCas { desired: CertificateAuthority::new(&cluster.name_any(), now_s)?, former: None, request: None };
-        return Ok(keep(objects, &kept, "created the cluster's CA"));
+        return Ok(write_cas(objects, &cas, "created the cluster's CA"));
     };
-    let observation =
-        RotationInputs { objects, now_s, stored_cas: StoredCas::read(secret)?, hosts: hosts(cluster, domain) };
+    let inputs = RotationInputs { objects, now_s, stored_cas: StoredCas::read(secret)?, hosts: hosts(cluster, domain) };
     let members = objects.secret(&names.members_secret()).and_then(|secret| TlsIdentity::read(secret, now_s));
     let Some(members) = members else {
-        let pair = observation.for_members(None)?;
-        return Ok(observation.show(
-            observation.members(),
-            &observation.stored_cas.trusted(),
+        let pair = inputs.sign_for_members(None)?;
+        return Ok(inputs.write_identity(
+            inputs.empty_member_secret(),
+            &inputs.stored_cas.trusted(),
             &pair,
             "issued the member certificate",
         ));
     };
-    if let Some(renewed) = observation.renew(&members)? {
+
+    // A rotation advances only when all Secrets are up to date.
+    if let Some(renewed) = inputs.renew(&members)? {
         return Ok(renewed);
     }
-    if let Some(followed) = observation.follow(&members)? {
-        return Ok(followed);
+    if let Some(update) = inputs.update_clients(&members)? {
+        return Ok(update);
     }
-    observation.rotate(&members, loaded)
+    inputs.rotate(&members, loaded)
 }
 
 struct RotationInputs<'a> {
@@ -94,32 +98,37 @@ struct RotationInputs<'a> {
 }
 
 impl RotationInputs<'_> {
-    /// Returns an empty member Secret.
-    fn members(&self) -> Secret {
+    fn empty_member_secret(&self) -> Secret {
         manifest::secret(&self.objects.cluster, Names::of(&self.objects.cluster).members_secret())
     }
 
-    fn for_members(&self, like: Option<&CertificateInfo>) -> Result<Pair, rcgen::Error> {
-        self.stored_cas.sign(Subject::members(self.hosts.clone()), like, self.now_s)
+    fn sign_for_members(&self, same_issuer_as: Option<&CertificateInfo>) -> Result<Pair, rcgen::Error> {
+        self.stored_cas.sign(Subject::members(self.hosts.clone()), same_issuer_as, self.now_s)
     }
 
+    /// Reissues the members' certificate if it expires soon or has the wrong host names.
     fn renew(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
-        let is_right = !members.info.is_due(self.now_s) && members.is_for(&self.hosts);
+        let is_current = !members.info.is_due(self.now_s) && members.is_for(&self.hosts);
         // If the CA key is gone, the rotation to a new CA reissues the certificate anyway.
-        if is_right || !self.stored_cas.has_signed(&members.info) {
+        if is_current || !self.stored_cas.has_signed(&members.info) {
             return Ok(None);
         }
-        let pair = self.for_members(Some(&members.info))?;
-        Ok(Some(self.show(self.members(), &members.trusted, &pair, "renewed the member certificate")))
+        let pair = self.sign_for_members(Some(&members.info))?;
+        Ok(Some(self.write_identity(
+            self.empty_member_secret(),
+            &members.trusted,
+            &pair,
+            "renewed the member certificate",
+        )))
     }
 
     /// Updates the shared client Secret and the per-user Secrets to use the members' CA bundle and issuer.
-    fn follow(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
+    fn update_clients(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
         let cluster = &self.objects.cluster;
-        let all_clients = ("client".to_owned(), manifest::secret(cluster, Names::of(cluster).client_secret()));
+        let shared = ("client".to_owned(), manifest::secret(cluster, Names::of(cluster).client_secret()));
         let users = declared_users(&self.objects.users);
-        let alone = users.into_iter().map(|(name, user)| (name, manifest::secret_of(cluster, user)));
-        for (name, empty) in std::iter::once(all_clients).chain(alone) {
+        let per_user = users.into_iter().map(|(name, user)| (name, manifest::secret_of(cluster, user)));
+        for (name, empty) in std::iter::once(shared).chain(per_user) {
             let client =
                 self.objects.secret(&empty.name_any()).and_then(|secret| TlsIdentity::read(secret, self.now_s));
             let is_old = |client: &TlsIdentity| {
@@ -131,40 +140,53 @@ impl RotationInputs<'_> {
                 Some(client) => client.pair,
                 None => self.stored_cas.sign(Subject::client(&name), Some(&members.info), self.now_s)?,
             };
-            return Ok(Some(self.show(empty, &members.trusted, &pair, "updated the client certificate and CA bundle")));
+            return Ok(Some(self.write_identity(
+                empty,
+                &members.trusted,
+                &pair,
+                "updated the client certificate and CA bundle",
+            )));
         }
         Ok(None)
     }
 
+    /// Takes the next step of a CA rotation.
     fn rotate(
         self,
         members: &TlsIdentity,
         loaded: Option<&BTreeMap<Serial, Option<Loaded>>>,
     ) -> Result<Next, Unusable> {
-        let (provided, desired) =
-            (members.certificate_set(), plan::CaFingerprint(self.stored_cas.desired.info.fingerprint));
+        let provided = members.certificate_set();
+        let desired = plan::CaFingerprint(self.stored_cas.desired.info.fingerprint);
         if self.stored_cas.former.is_none()
             && provided == (CertificateSet { trusted: BTreeSet::from([desired]), signed_by: desired })
         {
-            return self.begin(members);
+            return self.begin_rotation(members);
         }
+
         let Some(loaded) = loaded else { return Ok(Next::QueryMembers) };
         let certs = |loaded: &Loaded| {
-            let is_given = loaded.presented == members.info.fingerprint;
-            is_given.then(|| CertificateSet { trusted: loaded.trusted.clone(), signed_by: provided.signed_by })
+            let presents_current = loaded.presented == members.info.fingerprint;
+            presents_current.then(|| CertificateSet { trusted: loaded.trusted.clone(), signed_by: provided.signed_by })
         };
         let loaded = loaded.iter().map(|(serial, loaded)| (*serial, loaded.as_ref().and_then(certs))).collect();
+
         let mut trusted = members.trusted.clone();
         Ok(match rotate(&Trust { desired, provided, loaded }) {
             Rotation::Trust(_) => {
                 trusted.insert(desired, self.stored_cas.desired.pair.certificate.clone());
-                self.show(self.members(), &trusted, &members.pair, "added the new CA to the bundle")
+                self.write_identity(
+                    self.empty_member_secret(),
+                    &trusted,
+                    &members.pair,
+                    "added the new CA to the bundle",
+                )
             }
             Rotation::Await(serial) => wait(format!("{serial} to load its new certificates")),
-            Rotation::Sign(_) => self.show(
-                self.members(),
+            Rotation::Sign(_) => self.write_identity(
+                self.empty_member_secret(),
                 &trusted,
-                &self.for_members(None)?,
+                &self.sign_for_members(None)?,
                 "issued the member certificate from the new CA",
             ),
             Rotation::Forget(_) if !self.client_grace_elapsed(members) => {
@@ -172,33 +194,38 @@ impl RotationInputs<'_> {
             }
             Rotation::Forget(old) => {
                 trusted.remove(&old);
-                self.show(self.members(), &trusted, &members.pair, "removed the old CA from the bundle")
+                self.write_identity(
+                    self.empty_member_secret(),
+                    &trusted,
+                    &members.pair,
+                    "removed the old CA from the bundle",
+                )
             }
             Rotation::Done => {
-                let kept = StoredCas { former: None, ..self.stored_cas };
-                keep(self.objects, &kept, "deleted the old CA")
+                let cas = StoredCas { former: None, ..self.stored_cas };
+                write_cas(self.objects, &cas, "deleted the old CA")
             }
         })
     }
 
     /// Starts a CA rotation if one is due or requested.
-    fn begin(self, members: &TlsIdentity) -> Result<Next, Unusable> {
+    fn begin_rotation(self, members: &TlsIdentity) -> Result<Next, Unusable> {
         let StoredCas { desired: former, request: last, .. } = self.stored_cas;
         let request = request::next(&self.objects.operations, last.as_deref());
         if request.is_none() && !former.info.is_due(self.now_s) {
             return Ok(valid(&members.info));
         }
         let desired = CertificateAuthority::new(&self.objects.cluster.name_any(), self.now_s)?;
-        let kept = StoredCas { desired, former: Some(former), request: request.or(last) };
-        Ok(keep(self.objects, &kept, "created a new CA"))
+        let cas = StoredCas { desired, former: Some(former), request: request.or(last) };
+        Ok(write_cas(self.objects, &cas, "created a new CA"))
     }
 
     fn client_grace_elapsed(&self, members: &TlsIdentity) -> bool {
         let signed_s = members.info.begins_s + SKEW_S;
-        self.now_s >= signed_s + request::client_s(&self.objects.operations, self.stored_cas.request.as_deref())
+        self.now_s >= signed_s + request::client_grace_s(&self.objects.operations, self.stored_cas.request.as_deref())
     }
 
-    fn show(
+    fn write_identity(
         &self,
         empty: Secret,
         trusted: &BTreeMap<plan::CaFingerprint, String>,
@@ -217,9 +244,9 @@ fn wait(description: impl Into<String>) -> Next {
     Next::Idle(CertificateState::Rotating(description.into()))
 }
 
-fn keep(objects: &Objects, kept: &StoredCas, reason: &'static str) -> Next {
+fn write_cas(objects: &Objects, cas: &StoredCas, reason: &'static str) -> Next {
     let empty = manifest::secret(&objects.cluster, Names::of(&objects.cluster).ca_secret());
-    write(objects, empty, reason, |secret| kept.write(secret))
+    write(objects, empty, reason, |secret| cas.write(secret))
 }
 
 /// Updates the Secret, starting from `empty` if it does not exist. Preserves other metadata, such as labels.

@@ -13,7 +13,9 @@ use crate::{
 const DEFAULT_GRACE_S: u64 = 24 * 60 * 60;
 
 /// Returns the unfinished requests with their UIDs.
-fn open(operations: &[ConclaveOperation]) -> impl Iterator<Item = (String, &ConclaveOperation, &RotateAuthority)> {
+fn unfinished(
+    operations: &[ConclaveOperation],
+) -> impl Iterator<Item = (String, &ConclaveOperation, &RotateAuthority)> {
     operations.iter().filter_map(|operation| {
         let Task::RotateAuthority(requested) = &operation.spec.task else { return None };
         let is_finished = operation.status.as_ref().is_some_and(|status| status.phase.is_finished());
@@ -23,15 +25,15 @@ fn open(operations: &[ConclaveOperation]) -> impl Iterator<Item = (String, &Conc
 
 /// Returns the UID of the next request, or `None` until `last` is marked as finished.
 pub(super) fn next(operations: &[ConclaveOperation], last: Option<&str>) -> Option<String> {
-    if open(operations).any(|(uid, ..)| Some(uid.as_str()) == last) {
+    if unfinished(operations).any(|(uid, ..)| Some(uid.as_str()) == last) {
         return None;
     }
-    open(operations).min_by_key(|(_, operation, _)| operation.creation_timestamp()).map(|(uid, ..)| uid)
+    unfinished(operations).min_by_key(|(_, operation, _)| operation.creation_timestamp()).map(|(uid, ..)| uid)
 }
 
 /// Returns how long clients have to load certificates from the new CA.
-pub(super) fn client_s(operations: &[ConclaveOperation], last: Option<&str>) -> u64 {
-    let request = open(operations).find(|(uid, ..)| Some(uid.as_str()) == last);
+pub(super) fn client_grace_s(operations: &[ConclaveOperation], last: Option<&str>) -> u64 {
+    let request = unfinished(operations).find(|(uid, ..)| Some(uid.as_str()) == last);
     request.map_or(DEFAULT_GRACE_S, |(.., request)| request.client_seconds.unsigned_abs().into())
 }
 
@@ -43,8 +45,8 @@ pub fn progress_of(operation: &ConclaveOperation, objects: &Objects, now_s: u64)
         return reported(Phase::Rejected, "the operator manages a CA only when `tls.mode` is Auto");
     }
     let secret = objects.secret(&Names::of(&objects.cluster).ca_secret());
-    let kept = secret.and_then(|secret| StoredCas::read(secret).ok()).filter(|kept| kept.request == operation.uid());
-    match kept {
+    let cas = secret.and_then(|secret| StoredCas::read(secret).ok()).filter(|cas| cas.request == operation.uid());
+    match cas {
         None => reported(Phase::Pending, "waiting for an earlier rotation to finish"),
         Some(StoredCas { former: Some(_), .. }) => {
             reported(Phase::Running, "see the cluster's CertificatesReady condition for progress")

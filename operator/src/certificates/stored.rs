@@ -52,7 +52,7 @@ impl StoredCas {
     /// Returns the default CA bundle.
     pub(super) fn trusted(&self) -> BTreeMap<plan::CaFingerprint, String> {
         let all = [Some(&self.desired), self.former.as_ref()].into_iter().flatten();
-        all.map(|one| (plan::CaFingerprint(one.info.fingerprint), one.pair.certificate.clone())).collect()
+        all.map(|ca| (plan::CaFingerprint(ca.info.fingerprint), ca.pair.certificate.clone())).collect()
     }
 
     /// Returns whether the key of the CA that issued `cert` is still available.

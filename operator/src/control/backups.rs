@@ -24,7 +24,7 @@ use super::{
     caches::{Cluster, api, watched},
     error::ReconcileError,
     now_s,
-    ownership::explain,
+    ownership::check_name_conflict,
     platform::Platform,
     schedules,
 };
@@ -37,9 +37,10 @@ use crate::{
 };
 
 /// Retry delay after a stale read.
-const ONCE_MORE: Duration = Duration::from_millis(300);
-const AFTER_A_FAILURE: Duration = Duration::from_secs(30);
+const STALE_RETRY_DELAY: Duration = Duration::from_millis(300);
+const FAILURE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// The state that both controllers share.
 pub(super) struct Backups {
     pub(super) client: Client,
     pub(super) platform: Platform,
@@ -59,24 +60,25 @@ pub(super) async fn run(
 ) {
     let (pods, changes) = watched(api(&client, namespace), watcher::Config::default().labels(BACKUP), backup_of);
     let backups = Arc::new(Backups { client: client.clone(), platform, metrics: Arc::clone(&metrics), clusters, pods });
-    let taken =
+    let backup_controller =
         Controller::new(api::<DeserializeGuard<ConclaveBackup>>(&client, namespace), watcher::Config::default())
             .reconcile_on(changes)
             .graceful_shutdown_on(stop.clone())
-            .run(take, after_failure, Arc::clone(&backups));
+            .run(reconcile_backup, after_failure, Arc::clone(&backups));
+
     let schedules = api::<DeserializeGuard<ConclaveBackupSchedule>>(&client, namespace);
-    let created = Controller::new(schedules, watcher::Config::default())
+    let schedule_controller = Controller::new(schedules, watcher::Config::default())
         .owns(api::<DeserializeGuard<ConclaveBackup>>(&client, namespace), watcher::Config::default())
         .graceful_shutdown_on(stop)
-        .run(make, after_failure, backups);
+        .run(reconcile_schedule, after_failure, backups);
     // A deletion triggers no reconciliation, but every schedule has one queued.
-    let created = created.for_each(|result| {
+    let schedule_controller = schedule_controller.for_each(|result| {
         if let Err(controller::Error::ObjectNotFound(deleted)) = result {
             metrics.set_schedule(deleted.namespace.as_deref().unwrap_or_default(), &deleted.name, None);
         }
         std::future::ready(())
     });
-    tokio::join!(taken.for_each(async |_| ()), created);
+    tokio::join!(backup_controller.for_each(async |_| ()), schedule_controller);
 }
 
 fn backup_of(pod: &Pod) -> Option<&str> {
@@ -88,25 +90,30 @@ where
     K: Resource<DynamicType = ()>,
 {
     if error.is_stale() {
-        return Action::requeue(ONCE_MORE);
+        return Action::requeue(STALE_RETRY_DELAY);
     }
-    let (kind, namespace, name) = (K::kind(&()), object.namespace(), object.name_any());
+    let kind = K::kind(&());
+    let namespace = object.namespace();
+    let name = object.name_any();
     tracing::warn!(%kind, namespace, name, %error, "reconciliation failed");
-    Action::requeue(AFTER_A_FAILURE)
+    Action::requeue(FAILURE_RETRY_DELAY)
 }
 
-async fn make(
+async fn reconcile_schedule(
     schedule: Arc<DeserializeGuard<ConclaveBackupSchedule>>,
     backups: Arc<Backups>,
 ) -> Result<Action, ReconcileError> {
-    schedules::reconcile(&backups, read(&schedule)?).await
+    schedules::reconcile(&backups, parsed(&schedule)?).await
 }
 
-async fn take(backup: Arc<DeserializeGuard<ConclaveBackup>>, backups: Arc<Backups>) -> Result<Action, ReconcileError> {
-    backups.reconcile(read(&backup)?).await
+async fn reconcile_backup(
+    backup: Arc<DeserializeGuard<ConclaveBackup>>,
+    backups: Arc<Backups>,
+) -> Result<Action, ReconcileError> {
+    backups.reconcile(parsed(&backup)?).await
 }
 
-fn read<K>(guarded: &DeserializeGuard<K>) -> Result<&K, ReconcileError> {
+fn parsed<K>(guarded: &DeserializeGuard<K>) -> Result<&K, ReconcileError> {
     guarded.0.as_ref().map_err(|invalid| ReconcileError::Invalid(invalid.error.clone()))
 }
 
@@ -122,6 +129,7 @@ impl Backups {
         if backup.metadata.deletion_timestamp.is_some() {
             return Ok(Action::await_change());
         }
+
         // The store's writer lives as long as the loops.
         _ = self.pods.wait_until_ready().await;
         let namespace = backup.namespace().unwrap_or_default();
@@ -131,19 +139,23 @@ impl Backups {
             pod.metadata.namespace == backup.metadata.namespace && backup_of(pod) == backup.metadata.name.as_deref()
         };
         let pod = self.pods.state_filter(is_owned).into_iter().max_by_key(|pod| attempt_of(pod));
+
         let next = next(backup, cluster, pod.as_deref(), now_s());
         let status = report::backup(backup, next.status, &Time(Timestamp::now()));
         if Some(&status) != backup.status.as_ref() {
             update_status(&self.client, backup, &status).await?;
         }
-        match (next.act, pod, cluster) {
+
+        match (next.action, pod, cluster) {
             (BackupAction::Requeue { after_s }, ..) => return Ok(Action::requeue(Duration::from_secs(after_s))),
             (BackupAction::DeletePod, Some(pod), _) => {
                 let pods: Api<Pod> = Api::namespaced(self.client.clone(), &namespace);
-                let only = Preconditions { uid: pod.uid(), resource_version: None };
-                pods.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await?;
+                let same_pod = Preconditions { uid: pod.uid(), resource_version: None };
+                pods.delete(&pod.name_any(), &DeleteParams::default().preconditions(same_pod)).await?;
             }
-            (BackupAction::MakePod { attempt }, _, Some(cluster)) => self.begin(cluster, backup, attempt).await?,
+            (BackupAction::CreatePod { attempt }, _, Some(cluster)) => {
+                self.start_attempt(cluster, backup, attempt).await?
+            }
             _ => {}
         }
         Ok(Action::await_change())
@@ -151,7 +163,7 @@ impl Backups {
 
     /// Creates the backup Pod, unless the resource has changed since the decision. This avoids repeating a finished
     /// backup.
-    async fn begin(
+    async fn start_attempt(
         &self,
         cluster: &ConclaveCluster,
         backup: &ConclaveBackup,
@@ -162,13 +174,15 @@ impl Backups {
         if backups.get(&backup.name_any()).await?.resource_version() != backup.resource_version() {
             return Err(ReconcileError::Stale);
         }
-        let (pod, default_resources) =
-            (manifest::backup(cluster, backup, attempt), backup.spec.pod.resources.is_none());
+
+        let pod = manifest::backup(cluster, backup, attempt);
+        let default_resources = backup.spec.pod.resources.is_none();
         let created = self
             .platform
             .create_pod(&self.client, cluster, pod.clone(), default_resources, &PostParams::default())
             .await;
-        let Err(error) = explain(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
+        let Err(error) = check_name_conflict(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
+
         // Show causes such as a quota, a missing permission or a missing service account in the status.
         let old = backup.status.clone().unwrap_or_default();
         let status = BackupStatus { message: error.to_string(), ..old.clone() };

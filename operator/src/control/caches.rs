@@ -56,18 +56,20 @@ impl Caches {
         namespace: Option<&str>,
         may_list_nodes: bool,
     ) -> (Self, impl Stream<Item = ObjectRef<Cluster>> + Send + 'static) {
-        let ours = || watcher::Config::default().labels(CLUSTER);
-        let (pods, pod_changes) = watched(api(client, namespace), ours(), by_label);
-        let (claims, claim_changes) = watched(api(client, namespace), ours(), by_label);
-        let (secrets, secret_changes) = watched(api(client, namespace), ours(), by_label);
-        let (services, service_changes) = watched(api(client, namespace), ours(), by_label);
-        let (budgets, budget_changes) = watched(api(client, namespace), ours(), by_label);
+        let labelled = || watcher::Config::default().labels(CLUSTER);
+        let (pods, pod_changes) = watched(api(client, namespace), labelled(), by_label);
+        let (claims, claim_changes) = watched(api(client, namespace), labelled(), by_label);
+        let (secrets, secret_changes) = watched(api(client, namespace), labelled(), by_label);
+        let (services, service_changes) = watched(api(client, namespace), labelled(), by_label);
+        let (budgets, budget_changes) = watched(api(client, namespace), labelled(), by_label);
         // Nodes trigger no reconciliation: they change constantly, and their loss also shows in Pods and members.
         let (nodes, node_changes) = may_list_nodes
             .then(|| watched::<Node, _>(Api::all(client.clone()), watcher::Config::default(), by_label))
             .unzip();
-        let (operations, operation_changes) = watched(api(client, namespace), watcher::Config::default(), by_name);
-        let (users, user_changes) = watched(api(client, namespace), watcher::Config::default(), desired_cluster);
+        let (operations, operation_changes) =
+            watched(api(client, namespace), watcher::Config::default(), cluster_of_operation);
+        let (users, user_changes) = watched(api(client, namespace), watcher::Config::default(), cluster_of_user);
+
         let changes = stream::select_all([
             pod_changes.boxed(),
             claim_changes.boxed(),
@@ -95,7 +97,8 @@ impl Caches {
         _ = self.users.wait_until_ready().await;
         _ = self.services.wait_until_ready().await;
         _ = self.budgets.wait_until_ready().await;
-        let pods = of(&self.pods, by_label, cluster);
+
+        let pods = objects_of(&self.pods, by_label, cluster);
         let names = pods.iter().filter_map(node_of);
         // A node that cannot be read counts as present, because Pods on a missing node are deleted by force.
         let node = |name: &str| match &self.nodes {
@@ -103,9 +106,10 @@ impl Caches {
             None => Some(Node::default()),
         };
         let nodes: BTreeMap<_, _> = names.filter_map(|name| Some((name.to_owned(), node(name)?))).collect();
-        let claims = of(&self.claims, by_label, cluster);
-        let operations = of(&self.operations, by_name, cluster);
-        let users = of(&self.users, desired_cluster, cluster);
+
+        let claims = objects_of(&self.claims, by_label, cluster);
+        let operations = objects_of(&self.operations, cluster_of_operation, cluster);
+        let users = objects_of(&self.users, cluster_of_user, cluster);
         let objects = Objects { cluster: cluster.clone(), pods, claims, secrets: Vec::new(), operations, users, nodes };
         let secrets = self.secrets.state_filter(|secret: &Secret| objects.uses(secret));
         Objects { secrets: secrets.into_iter().map(Arc::unwrap_or_clone).collect(), ..objects }
@@ -117,16 +121,16 @@ fn by_label<K: Resource>(object: &K) -> Option<&str> {
     cluster_of(object.meta())
 }
 
-fn by_name(operation: &ConclaveOperation) -> Option<&str> {
+fn cluster_of_operation(operation: &ConclaveOperation) -> Option<&str> {
     Some(&operation.spec.cluster)
 }
 
-fn desired_cluster(user: &ConclaveUser) -> Option<&str> {
+fn cluster_of_user(user: &ConclaveUser) -> Option<&str> {
     Some(&user.spec.cluster)
 }
 
 /// Returns the objects that belong to `cluster`.
-fn of<K>(store: &Store<K>, owner_of: fn(&K) -> Option<&str>, cluster: &ConclaveCluster) -> Vec<K>
+fn objects_of<K>(store: &Store<K>, owner_of: fn(&K) -> Option<&str>, cluster: &ConclaveCluster) -> Vec<K>
 where
     K: Resource<DynamicType = ()> + Clone + 'static,
 {

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt, api::PostParams, runtime::events::EventType};
 
-use super::{Operator, error::ReconcileError, live, now_s, ownership::explain};
+use super::{Operator, error::ReconcileError, live, now_s, ownership::check_name_conflict};
 use crate::{
     certificates::{CertificateState, Next, credentials, next},
     manifest::CLUSTER,
@@ -13,21 +13,25 @@ use crate::{
 
 /// Iteration limit. A new cluster needs three writes, and a CA rotation without members needs eight. Each user adds
 /// three, like the shared client Secret.
-const ROUNDS: usize = 16;
+const MAX_ROUNDS: usize = 16;
 
 impl Operator {
     /// Writes Secrets until none is pending, and updates `objects` to match.
     ///
     /// # Errors
     /// Fails if the API server rejects a request or manual intervention is needed.
-    pub(super) async fn certify(&self, objects: &mut Objects) -> Result<CertificateState, ReconcileError> {
+    pub(super) async fn reconcile_certificates(
+        &self,
+        objects: &mut Objects,
+    ) -> Result<CertificateState, ReconcileError> {
         let namespace = objects.cluster.namespace().unwrap_or_default();
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &namespace);
-        let mut message = None;
-        for _ in 0..ROUNDS + 3 * objects.users.len() {
-            match next(objects, &self.domain, now_s(), message.as_ref())? {
+        let mut loaded_by_members = None;
+        for _ in 0..MAX_ROUNDS + 3 * objects.users.len() {
+            match next(objects, &self.domain, now_s(), loaded_by_members.as_ref())? {
                 Next::QueryMembers => {
-                    message = Some(loaded(objects.client_urls(), credentials(objects, now_s()).as_ref()).await)
+                    loaded_by_members =
+                        Some(loaded(objects.client_urls(), credentials(objects, now_s()).as_ref()).await)
                 }
                 Next::Write { secret, reason } => {
                     let name = secret.name_any();
@@ -35,14 +39,15 @@ impl Operator {
                         Some(_) => api.replace(&name, &PostParams::default(), &secret).await,
                         None => api.create(&PostParams::default(), &secret).await,
                     };
-                    message = None;
-                    let written = match explain(&self.client, &*secret, CLUSTER, written).await {
+                    loaded_by_members = None;
+                    let written = match check_name_conflict(&self.client, &*secret, CLUSTER, written).await {
                         Err(error) if error.is_stale() => {
                             objects.secrets = live::secrets(&self.client, objects).await?;
                             continue;
                         }
                         written => written?,
                     };
+
                     objects.secrets.retain(|old| old.name_any() != name);
                     objects.secrets.push(written);
                     self.metrics.record_step("SecretWritten");

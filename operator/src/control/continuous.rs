@@ -8,7 +8,7 @@ use kube::{
     api::{DeleteParams, ListParams, PostParams, Preconditions},
 };
 
-use super::{backups::Backups, error::ReconcileError, now_s, ownership::explain, schedules::Report};
+use super::{backups::Backups, error::ReconcileError, now_s, ownership::check_name_conflict, schedules::Report};
 use crate::{
     backup::BackupProgress,
     manifest::{self, APPLIED, BACKUP_STATUS_PORT, SCHEDULE, is_terminal},
@@ -40,8 +40,8 @@ pub(super) async fn reconcile(
             desired.is_some_and(|desired| desired.annotations().get(APPLIED) == pod.annotations().get(APPLIED));
         let usable = is_current && !is_terminal(pod) && pod.metadata.deletion_timestamp.is_none();
         let Some(intervals) = intervals.filter(|_| usable) else {
-            let only = Preconditions { uid: pod.uid(), resource_version: None };
-            api.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await?;
+            let same_pod = Preconditions { uid: pod.uid(), resource_version: None };
+            api.delete(&pod.name_any(), &DeleteParams::default().preconditions(same_pod)).await?;
             return pending("waiting for the old backup Pod to be deleted");
         };
         if !is_ready(pod) {
@@ -51,6 +51,8 @@ pub(super) async fn reconcile(
         }
         return Ok(Some(report_running(pod, intervals).await));
     }
+
+    // There is no Pod. Create one once the cluster can serve it.
     if intervals.is_none() {
         return Ok(None);
     }
@@ -58,20 +60,17 @@ pub(super) async fn reconcile(
     let Some(pod) = desired else {
         return Ok(Some(Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RUNNING_POLL_S)));
     };
-    if !cluster
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .any(|one| one.type_ == "Available" && one.status == "True")
-    {
+    let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
+    if !conditions.any(|condition| condition.type_ == "Available" && condition.status == "True") {
         return pending("waiting for the cluster to become available");
     }
+
     let default_resources = schedule.spec.pod.resources.is_none();
     let created = backups
         .platform
         .create_pod(&backups.client, cluster, pod.clone(), default_resources, &PostParams::default())
         .await;
-    explain(&backups.client, &pod, SCHEDULE, created).await?;
+    check_name_conflict(&backups.client, &pod, SCHEDULE, created).await?;
     pending("the backup Pod is starting")
 }
 
@@ -81,6 +80,7 @@ async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
     let ready = |detail| {
         Report::new(Readiness::Ready, "Continuous", format!("Pod {} {detail}", pod.name_any()), RUNNING_POLL_S)
     };
+
     let status = pod.status.as_ref();
     let progress = match status.and_then(|status| status.pod_ip.as_deref()?.parse().ok()) {
         Some(ip) => BackupProgress::query(SocketAddr::new(ip, BACKUP_STATUS_PORT)).await,
@@ -88,12 +88,13 @@ async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
     };
     let Some(progress) = progress else {
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-        let mut changes = conditions.iter().filter_map(|one| one.last_transition_time.as_ref());
+        let mut changes = conditions.iter().filter_map(|condition| condition.last_transition_time.as_ref());
         if changes.any(|changed| now_s() < seconds(changed) + STATUS_GRACE_S) {
             return pending("the backup Pod is starting".to_owned());
         }
         return ready("is running, but does not report its progress");
     };
+
     let mut report = progress.problem(intervals, now_s()).map_or_else(|| ready("is storing increments"), pending);
     report.current_at = progress.current_at;
     report.restorable = progress.restorable;

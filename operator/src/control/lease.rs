@@ -45,7 +45,7 @@ impl Lease {
     pub async fn acquire(&mut self) {
         let mut reported = None;
         loop {
-            match self.hold().await {
+            match self.try_hold().await {
                 Ok(true) => return,
                 Ok(false) => {
                     let holder = self.seen.as_ref().and_then(|(spec, _)| spec.holder_identity.clone());
@@ -71,7 +71,7 @@ impl Lease {
     async fn renew(&mut self) -> bool {
         loop {
             sleep(RETRY_PERIOD).await;
-            match self.hold().await {
+            match self.try_hold().await {
                 Ok(held) => return held,
                 Err(error) => tracing::warn!(%error, "cannot renew the lease"),
             }
@@ -91,7 +91,7 @@ impl Lease {
 
     /// Acquires or renews the lease, unless another process holds it. A write conflict is an error to retry: the other
     /// writer may be an earlier attempt of this process whose response was lost.
-    async fn hold(&mut self) -> Result<bool, kube::Error> {
+    async fn try_hold(&mut self) -> Result<bool, kube::Error> {
         let started = Instant::now();
         let Some(mut record) = self.api.get_opt(&self.name).await? else {
             let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
@@ -100,15 +100,17 @@ impl Lease {
             self.renewed_at = started;
             return Ok(true);
         };
+
         let spec = record.spec.unwrap_or_default();
         if self.seen.as_ref().is_none_or(|(observed, _)| *observed != spec) {
             self.seen = Some((spec.clone(), Instant::now()));
         }
-        let is_finished = self.seen.as_ref().is_some_and(|(_, since)| since.elapsed() >= LEASE_DURATION);
+        let is_expired = self.seen.as_ref().is_some_and(|(_, since)| since.elapsed() >= LEASE_DURATION);
         let is_free = spec.holder_identity.as_ref().is_none_or(|holder| holder.is_empty() || *holder == self.identity);
-        if !is_free && !is_finished {
+        if !is_free && !is_expired {
             return Ok(false);
         }
+
         record.spec = Some(self.renewed(&spec));
         self.api.replace(&self.name, &PostParams::default(), &record).await?;
         self.renewed_at = started;

@@ -46,9 +46,10 @@ pub async fn read_namespaced(client: &Client, namespace: &str, name: &str) -> Re
     let mut operations: Vec<ConclaveOperation> =
         Api::namespaced(client.clone(), namespace).list(&ListParams::default()).await?.items;
     operations.retain(|operation| operation.spec.cluster == name);
+
     // No step depends on users.
-    let (nodes, secrets, users) = (BTreeMap::new(), Vec::new(), Vec::new());
-    Ok(Some(Objects { cluster, claims, nodes, operations, users, pods, secrets }))
+    let users = Vec::new();
+    Ok(Some(Objects { cluster, claims, nodes: BTreeMap::new(), operations, users, pods, secrets: Vec::new() }))
 }
 
 /// The nodes that these Pods run on. A node that may not be read counts as present, without labels.

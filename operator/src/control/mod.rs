@@ -14,7 +14,6 @@
 //!
 //! This module makes no decisions about members or their data.
 
-mod admit;
 mod backups;
 mod caches;
 mod certify;
@@ -31,6 +30,7 @@ mod schedules;
 mod status;
 mod steps;
 mod supporting;
+mod users;
 
 pub use lease::{Lease, Lost};
 pub use live::{nodes, read, read_namespaced};
@@ -56,11 +56,11 @@ use tokio::sync::Mutex;
 use crate::{
     certificates::domain, members::UnreachableSince, metrics::Metrics, observe::Backoff, resource::ConclaveCluster,
 };
-use admit::Admitted;
 use caches::Caches;
 use error::ReconcileError;
 use observation::now_s;
 use platform::Platform;
+use users::AppliedAccess;
 
 /// Maximum number of concurrent reconciliations. They mostly wait for members.
 const CONCURRENCY: u16 = 16;
@@ -82,17 +82,17 @@ struct Operator {
     metrics: Arc<Metrics>,
     /// The Kubernetes cluster domain.
     domain: String,
-    memory: Mutex<HashMap<Key, Memory>>,
+    memory: Mutex<HashMap<Key, ClusterMemory>>,
 }
 
 /// In-memory state for one cluster. It is safe to lose on restart.
 #[derive(Clone, Default)]
-struct Memory {
+struct ClusterMemory {
     unreachable: UnreachableSince,
     backoff: Backoff,
     /// Consecutive steps that failed because their view was out of date.
     stale_steps: u32,
-    admitted: Option<Admitted>,
+    applied_access: Option<AppliedAccess>,
     /// Consecutive failed reconciliations.
     failures: u32,
 }
@@ -114,6 +114,7 @@ pub async fn run(
         platform = connect(&client, &clusters) => platform?,
         () = stop.clone() => return Ok(()),
     };
+
     let (caches, triggers) = Caches::fill(&client, namespace, platform.may_list_nodes);
     let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(identity.to_owned()) };
     let config = Config::default().concurrency(CONCURRENCY).debounce(Duration::from_millis(50));
@@ -123,7 +124,7 @@ pub async fn run(
         .graceful_shutdown_on(stop.clone());
     let backups =
         backups::run(client.clone(), platform, namespace, controller.store(), Arc::clone(&metrics), stop.clone());
-    let users = admit::run(client.clone(), namespace, controller.store(), stop);
+    let users = users::run(client.clone(), namespace, controller.store(), stop);
     let operator = Arc::new(Operator {
         client: client.clone(),
         platform,
@@ -134,9 +135,10 @@ pub async fn run(
         domain: domain(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()).to_owned(),
         memory: Mutex::default(),
     });
+
     tracing::info!(namespace = namespace.unwrap_or("all"), "managing clusters");
-    let clusters = controller.run(reconcile, after_failure, operator).for_each(async |inspected| {
-        if let Err(error) = inspected {
+    let clusters = controller.run(reconcile, after_failure, operator).for_each(async |result| {
+        if let Err(error) = result {
             tracing::debug!(%error, "reconciliation ended early");
         }
     });
@@ -174,21 +176,23 @@ async fn reconcile(
             return Err(error);
         }
     };
+
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
     operator.metrics.reconciled();
     let mut memory = operator.memory.lock().await.get(&key).cloned().unwrap_or_default();
-    let next = operator.pass(cluster, &mut memory).await;
+    let requeue_after = operator.pass(cluster, &mut memory).await;
     let mut memories = operator.memory.lock().await;
-    memories.insert(key, Memory { failures: if next.is_ok() { 0 } else { memory.failures }, ..memory });
-    let next = next?;
+    memories.insert(key, ClusterMemory { failures: if requeue_after.is_ok() { 0 } else { memory.failures }, ..memory });
+    let requeue_after = requeue_after?;
+
     // Deleting a cluster triggers no reconciliation, so prune its state here.
-    if next.is_none() || memories.len() > operator.clusters.len() {
+    if requeue_after.is_none() || memories.len() > operator.clusters.len() {
         let is_present =
             |namespace: &str, name: &str| operator.clusters.get(&ObjectRef::new(name).within(namespace)).is_some();
         memories.retain(|(namespace, name), _| is_present(namespace, name));
         operator.metrics.retain(is_present);
     }
-    Ok(next.map_or_else(Action::await_change, Action::requeue))
+    Ok(requeue_after.map_or_else(Action::await_change, Action::requeue))
 }
 
 /// Requeues the cluster with exponential back-off.
@@ -198,8 +202,9 @@ fn after_failure(
     operator: Arc<Operator>,
 ) -> Action {
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    // The memory lock is held only briefly. If it is contended, this failure does not increase the back-off.
     operator.metrics.failed();
+
+    // The memory lock is held only briefly. If it is contended, this failure does not increase the back-off.
     let failures = operator.memory.try_lock().map_or(1, |mut memories| {
         let memory = memories.entry(key.clone()).or_default();
         memory.failures = (memory.failures + 1).min(16);

@@ -23,7 +23,7 @@ impl Observation {
     ///
     /// # Errors
     /// Fails if the state cannot be interpreted.
-    pub async fn through(
+    pub async fn query(
         urls: Vec<String>,
         objects: Objects,
         unreachable: &mut UnreachableSince,

@@ -32,7 +32,7 @@ where
 
 /// Turns `AlreadyExists` into a name conflict, unless the existing object has the same value of `label` and the view was only
 /// out of date.
-pub(super) async fn explain<K, T>(
+pub(super) async fn check_name_conflict<K, T>(
     client: &Client,
     desired: &K,
     label: &str,

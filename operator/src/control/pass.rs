@@ -11,12 +11,13 @@ use kube::{
 use serde_json::json;
 
 use super::{
-    Memory, Operator, backups::update_status, error::ReconcileError, live, observation::Observation, status::Outcome,
+    ClusterMemory, Operator, backups::update_status, error::ReconcileError, live, observation::Observation,
+    status::Outcome,
 };
 use crate::{
     certificates,
     members::UnreachableSince,
-    observe::{Objects, is_forgotten, progress_of},
+    observe::{Objects, has_outlived_ttl, progress_of},
     plan::{Plan, PlannedStep, Stage, Step, plan},
     report,
     resource::{ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
@@ -29,9 +30,9 @@ const MAX_STALE_STEPS: u32 = 20;
 const FINALIZER: &str = "conclave.dev/disks";
 
 /// Requeue delay after a step. Watches report changes to objects, but not to members.
-const AFTER_A_STEP: Duration = Duration::from_millis(300);
+const STEP_DELAY: Duration = Duration::from_millis(300);
 /// Poll interval while members join or restart, which no watch reports.
-const WHILE_WAITING: Duration = Duration::from_secs(1);
+const WAITING_INTERVAL: Duration = Duration::from_secs(1);
 /// Poll interval when idle. It bounds the time to detect a lost member.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -43,26 +44,29 @@ impl Operator {
     pub(super) async fn pass(
         &self,
         cluster: &ConclaveCluster,
-        memory: &mut Memory,
+        memory: &mut ClusterMemory,
     ) -> Result<Option<Duration>, ReconcileError> {
         let deleted = cluster.metadata.deletion_timestamp.is_some();
         if deleted && !cluster.finalizers().iter().any(|name| name == FINALIZER) {
             return Ok(None);
         }
+
+        // Certificates come first, because the operator needs them to query the members.
         let is_managed = !deleted && !cluster.spec.paused;
         let mut objects = self.caches.objects(cluster).await;
         let mut outcome = Outcome::default();
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
-            outcome.certificates = Some(self.certify(&mut objects).await);
+            outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);
         }
         let observation = self.observe(cluster, objects, memory).await?;
         if is_managed {
-            match self.hold(cluster).await {
-                Ok(true) => return Ok(Some(AFTER_A_STEP)),
+            match self.sync_finalizer(cluster).await {
+                Ok(true) => return Ok(Some(STEP_DELAY)),
                 held => outcome.failures.extend(held.err()),
             }
             outcome.failures.extend(self.apply_supporting_objects(&observation).await);
         }
+
         let plan = plan(&observation.observed);
         if deleted && plan == Plan::Settled {
             match self.set_finalizer(cluster, false).await {
@@ -70,25 +74,39 @@ impl Operator {
                 Err(error) => outcome.failures.push(error),
             }
         }
-        if let Plan::Act(act) = &plan {
-            outcome.step = self.act(cluster, act, &mut memory.unreachable).await.err();
+        if let Plan::Act(planned) = &plan {
+            outcome.step = self.execute_step(cluster, planned, &mut memory.unreachable).await.err();
         }
         // A status write would outdate the next attempt too. A step that keeps failing this way is reported like any other.
         let is_stale = outcome.step.as_ref().is_some_and(ReconcileError::is_stale);
         memory.stale_steps = if is_stale { memory.stale_steps.saturating_add(1) } else { 0 };
         if is_stale && memory.stale_steps < MAX_STALE_STEPS {
-            return Ok(Some(AFTER_A_STEP));
+            return Ok(Some(STEP_DELAY));
         }
-        outcome.failures.extend(self.update_operations(&observation).await.err());
-        if !deleted {
-            outcome.failures.extend(self.admit(&observation, &mut memory.admitted).await.err());
+        self.finish_pass(&observation, &plan, outcome, memory).await
+    }
+
+    /// Updates operations, users and the cluster's status, and returns when to reconcile again.
+    async fn finish_pass(
+        &self,
+        observation: &Observation,
+        plan: &Plan,
+        mut outcome: Outcome,
+        memory: &mut ClusterMemory,
+    ) -> Result<Option<Duration>, ReconcileError> {
+        let cluster = &observation.objects.cluster;
+        outcome.failures.extend(self.update_operations(observation).await.err());
+        if cluster.metadata.deletion_timestamp.is_none() {
+            outcome.failures.extend(self.reconcile_users(observation, &mut memory.applied_access).await.err());
         }
+
         let retry_soon = outcome.failures.iter().any(ReconcileError::is_stale);
         outcome.failures.retain(|failure| !failure.is_stale());
-        match self.report(&observation, &plan, &outcome, memory.admitted.as_ref()).await {
-            Err(error) if error.is_stale() => return Ok(Some(AFTER_A_STEP)),
+        match self.report(observation, plan, &outcome, memory.applied_access.as_ref()).await {
+            Err(error) if error.is_stale() => return Ok(Some(STEP_DELAY)),
             reported => reported?,
         }
+
         match outcome.step {
             // No watch reports when the other object is deleted, so keep polling.
             Some(ReconcileError::NameConflict { .. }) => return Ok(Some(IDLE_INTERVAL)),
@@ -101,9 +119,9 @@ impl Operator {
             tracing::warn!(namespace = cluster.namespace(), cluster = cluster.name_any(), %error, "reconciliation failed");
         }
         Ok(Some(match plan {
-            Plan::Act(_) => AFTER_A_STEP,
+            Plan::Act(_) => STEP_DELAY,
             Plan::Blocked(_) | Plan::Settled if !retry_soon => IDLE_INTERVAL,
-            _ => WHILE_WAITING,
+            _ => WAITING_INTERVAL,
         }))
     }
 
@@ -112,9 +130,9 @@ impl Operator {
         &self,
         cluster: &ConclaveCluster,
         objects: Objects,
-        memory: &mut Memory,
+        memory: &mut ClusterMemory,
     ) -> Result<Observation, ReconcileError> {
-        let mut observation = match Observation::through(objects.urls(), objects, &mut memory.unreachable).await {
+        let mut observation = match Observation::query(objects.urls(), objects, &mut memory.unreachable).await {
             Ok(observation) => observation,
             Err(unreadable) => {
                 let error = unreadable.into();
@@ -131,28 +149,30 @@ impl Operator {
     }
 
     /// Rereads the state, and executes the step if its preconditions still hold.
-    async fn act(
+    async fn execute_step(
         &self,
         cluster: &ConclaveCluster,
-        act: &PlannedStep,
+        planned: &PlannedStep,
         unreachable: &mut UnreachableSince,
     ) -> Result<(), ReconcileError> {
-        let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+        let namespace = cluster.namespace().unwrap_or_default();
+        let name = cluster.name_any();
         let objects = live::read(&self.client, &namespace, &name).await?.ok_or(ReconcileError::Stale)?;
-        let observation = Observation::through(objects.urls(), objects, unreachable).await?;
-        if let Some(guard) = act.guards.iter().find(|guard| !guard.holds(&observation.observed)) {
-            tracing::debug!(namespace, cluster = name, ?guard, step = ?act.step, "step skipped because its precondition no longer holds");
+        let observation = Observation::query(objects.urls(), objects, unreachable).await?;
+        if let Some(guard) = planned.guards.iter().find(|guard| !guard.holds(&observation.observed)) {
+            tracing::debug!(namespace, cluster = name, ?guard, step = ?planned.step, "step skipped because its precondition no longer holds");
             return Err(ReconcileError::Stale);
         }
-        observation.execute(&self.client, self.platform, &act.step).await?;
-        self.metrics.record_step(step_name(&act.step));
-        tracing::info!(namespace, cluster = name, step = ?act.step, why = act.reason, "took a step");
-        self.publish(&cluster.metadata, EventType::Normal, step_name(&act.step), &act.reason).await;
+
+        observation.execute(&self.client, self.platform, &planned.step).await?;
+        self.metrics.record_step(step_name(&planned.step));
+        tracing::info!(namespace, cluster = name, step = ?planned.step, why = planned.reason, "took a step");
+        self.publish(&cluster.metadata, EventType::Normal, step_name(&planned.step), &planned.reason).await;
         Ok(())
     }
 
     /// Adds or removes the finalizer to match the disk retention policy. Returns whether it changed.
-    async fn hold(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
+    async fn sync_finalizer(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
         let desired = cluster.spec.storage.when_deleted == Retention::Delete;
         let is_held = cluster.finalizers().iter().any(|name| name == FINALIZER);
         if desired != is_held {
@@ -177,11 +197,11 @@ impl Operator {
     async fn update_operations(&self, observation: &Observation) -> Result<(), ReconcileError> {
         for operation in &observation.objects.operations {
             let old = operation.status.clone().unwrap_or_default();
-            if is_forgotten(operation, observation.observed.now_s) {
+            if has_outlived_ttl(operation, observation.observed.now_s) {
                 let api: Api<ConclaveOperation> =
                     Api::namespaced(self.client.clone(), &operation.namespace().unwrap_or_default());
-                let only = Preconditions { uid: operation.uid(), resource_version: operation.resource_version() };
-                api.delete(&operation.name_any(), &DeleteParams::default().preconditions(only)).await?;
+                let unchanged = Preconditions { uid: operation.uid(), resource_version: operation.resource_version() };
+                api.delete(&operation.name_any(), &DeleteParams::default().preconditions(unchanged)).await?;
             } else if !old.phase.is_finished() {
                 let new = match operation.spec.task {
                     Task::RotateAuthority(_) => {

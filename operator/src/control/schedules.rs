@@ -14,7 +14,7 @@ use super::{
     continuous,
     error::ReconcileError,
     now_s,
-    ownership::explain,
+    ownership::check_name_conflict,
 };
 use crate::{
     backup::{Times, failure, is_superseded, last_success, surplus},
@@ -53,6 +53,7 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
         backups.metrics.set_schedule(&namespace, &schedule.name_any(), None);
         return Ok(Action::await_change());
     }
+
     let old = schedule.status.clone().unwrap_or_default();
     let mut new = old.clone();
     let Report { state, reason, message, requeue_s, restorable, current_at } =
@@ -70,7 +71,8 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
     };
     backups.metrics.set_schedule(&namespace, &schedule.name_any(), Some(health));
 
-    let (generation, now) = (schedule.metadata.generation, Time(Timestamp::now()));
+    let generation = schedule.metadata.generation;
+    let now = Time(Timestamp::now());
     let scheduled = ConditionState::new(state == Readiness::Ready, reason, &message);
     let mut conditions = vec![condition("Scheduled", scheduled, &old.conditions, generation, &now)];
     conditions.extend(state.conditions(reason, &message, &old.conditions, generation, &now));
@@ -98,7 +100,7 @@ async fn advance(
             MAX_SLEEP_S,
         ));
     }
-    let times = match Times::read(&schedule.spec.schedule) {
+    let times = match Times::parse(&schedule.spec.schedule) {
         Ok(times) => times,
         Err(reason) => {
             return Ok(Report::new(
@@ -109,6 +111,7 @@ async fn advance(
             ));
         }
     };
+
     let namespace = schedule.namespace().unwrap_or_default();
     let api: Api<ConclaveBackup> = Api::namespaced(backups.client.clone(), &namespace);
     let mut created =
@@ -126,7 +129,7 @@ async fn advance(
     }
     let mut problem = failure(&created).map(|message| ("BackupFailing", message));
     if let Some(due_s) = due_s {
-        if make(&backups.client, schedule, &created, due_s).await? {
+        if create_backup(&backups.client, schedule, &created, due_s).await? {
             status.last_time = time(due_s);
         } else {
             problem
@@ -158,7 +161,7 @@ async fn cancel(client: &Client, backup: &ConclaveBackup) -> Result<(), Reconcil
 }
 
 /// Creates the backup due at `due_s`. Returns `false` if one of those already `created` is still running.
-async fn make(
+async fn create_backup(
     client: &Client,
     schedule: &ConclaveBackupSchedule,
     created: &[ConclaveBackup],
@@ -174,7 +177,7 @@ async fn make(
     }
 
     let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
-    explain(client, &desired, SCHEDULE, backups.create(&PostParams::default(), &desired).await).await?;
+    check_name_conflict(client, &desired, SCHEDULE, backups.create(&PostParams::default(), &desired).await).await?;
     for old in surplus(created, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
         backups.delete(&old, &DeleteParams::default()).await?;
     }

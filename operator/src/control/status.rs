@@ -12,7 +12,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{Operator, admit::Admitted, error::ReconcileError, observation::Observation};
+use super::{Operator, error::ReconcileError, observation::Observation, users::AppliedAccess};
 use crate::{
     certificates::CertificateState,
     metrics::Health,
@@ -38,26 +38,29 @@ impl Operator {
         observation: &Observation,
         plan: &Plan,
         outcome: &Outcome,
-        admitted: Option<&Admitted>,
+        applied_access: Option<&AppliedAccess>,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
-        let (cluster, now) = (&objects.cluster, Time(Timestamp::now()));
+        let cluster = &objects.cluster;
+        let now = Time(Timestamp::now());
         let rejected = outcome.step.as_ref().map(ToString::to_string);
         let mut new = report::report(cluster, observed, &objects.pods, plan, rejected.as_deref(), &now);
+
+        // The first problem becomes the summary, so the most serious kinds come first.
         let mut problems: Vec<_> = Problem::blocked(plan, &objects.pods).into_iter().collect();
-        problems.extend(
-            responses.leader_view.as_ref().is_some_and(|leader_view| leader_view.no_space).then(Problem::no_space),
-        );
+        if responses.leader_view.as_ref().is_some_and(|leader_view| leader_view.no_space) {
+            problems.push(Problem::no_space());
+        }
         problems.extend(outcome.step.as_ref().map(|error| error.problem("StepRefused")));
         problems.extend(outcome.failures.iter().map(|error| error.problem("ReconcileFailed")));
         if let Some(result) = &outcome.certificates {
-            let state = result.as_ref().cloned().map_err(ToString::to_string);
-            new.conditions.push(report::certificates(cluster, &state, &now));
+            new.conditions.push(report::certificates(cluster, result, &now));
             problems.extend(result.as_ref().err().map(|error| error.problem("CertificatesUnusable")));
         }
-        if let Some(admitted) = admitted {
-            new.auth_enabled = Some(admitted.checked);
-            new.conditions.extend(report::undeclared_users(cluster, &admitted.undeclared_users, &now));
+
+        if let Some(applied_access) = applied_access {
+            new.auth_enabled = Some(applied_access.auth_enabled);
+            new.conditions.extend(report::undeclared_users(cluster, &applied_access.undeclared_users, &now));
         }
         report::add_readiness(&mut new, cluster, &objects.pods, &problems, &now);
         self.write_status(&cluster.metadata, observed.desired.replicas.into(), cluster.status.clone(), &new, &problems)
@@ -86,9 +89,15 @@ impl Operator {
         let health = Health {
             voters: new.replicas.unwrap_or(0).into(),
             desired: replicas,
-            conditions: new.conditions.iter().map(|one| (one.type_.clone(), one.status == "True")).collect(),
+            conditions: new
+                .conditions
+                .iter()
+                .map(|condition| (condition.type_.clone(), condition.status == "True"))
+                .collect(),
         };
         self.metrics.set_health(meta.namespace.as_deref().unwrap_or_default(), name, health);
+
+        // Only the planner's steps write these two fields.
         let old = ClusterStatus { progress: None, working_template: None, ..old.unwrap_or_default() };
         if *new == old {
             return Ok(());
@@ -101,6 +110,7 @@ impl Operator {
         // Without the version, a recreated resource could be reported with the `Ready` of its predecessor.
         let change = json!({ "metadata": { "resourceVersion": meta.resource_version }, "status": status });
         self.untyped(meta).patch_status(name, &PatchParams::default(), &Patch::Merge(change)).await?;
+
         for problem in problems {
             if !old.conditions.iter().any(|old| old.message.contains(&problem.message)) {
                 self.publish(meta, EventType::Warning, &problem.reason, &problem.message).await;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{
     error::{ReconcileError, UNPROCESSABLE},
     observation::Observation,
-    ownership::explain,
+    ownership::check_name_conflict,
     platform::Platform,
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     manifest::{self, CLUSTER, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
     observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
-    plan::{Kind, Mode, Operation, PodState, Serial, Stage, Stamp, Status, Step},
+    plan::{Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
     resource::{ConclaveCluster, PodTemplate, Progress, read_version, write_id, write_uid},
 };
 
@@ -40,7 +40,7 @@ impl Observation {
             Step::CreateDisk { serial, bytes, read_replica } => {
                 let mut claim = manifest::disk(cluster, serial, bytes);
                 claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
-                explain(client, &claim, CLUSTER, claims.create(&create, &claim).await).await?;
+                check_name_conflict(client, &claim, CLUSTER, claims.create(&create, &claim).await).await?;
             }
             Step::MarkDisk { serial, cluster, member } => {
                 let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster.0) });
@@ -126,7 +126,7 @@ impl Observation {
         match members::permissions(url, tls.as_ref()).await {
             // An operator that may not list users cannot delete them either.
             Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
-            found => Ok(members::admit(url, tls.as_ref(), access::keep_restored_users(&found?)).await?),
+            current => Ok(members::change_access(url, tls.as_ref(), access::keep_restored_users(&current?)).await?),
         }
     }
 
@@ -138,37 +138,43 @@ impl Observation {
         platform: Platform,
         serial: Serial,
     ) -> Result<(), ReconcileError> {
-        let Stage::Running { operation: Some(Operation { kind: Kind::Restart { serial: restarted, .. }, .. }), .. } =
-            self.observed.status.stage
+        let Stage::Running {
+            operation: Some(Operation { kind: OperationKind::Restart { serial: restarted, .. }, .. }),
+            ..
+        } = self.observed.status.stage
         else {
             return Ok(());
         };
         if restarted != serial || self.observed.pods.get(&serial).is_none_or(|pod| pod.state != PodState::Running) {
             return Ok(());
         }
-        let tried = PostParams { dry_run: true, ..PostParams::default() };
-        match self.create_pod(client, platform, serial, Mode::Resume(None), &tried).await {
+
+        let dry_run = PostParams { dry_run: true, ..PostParams::default() };
+        match self.create_pod(client, platform, serial, Mode::Resume(None), &dry_run).await {
             // A name conflict means that all other checks passed.
             Err(ReconcileError::Kubernetes(kube::Error::Api(status))) if status.is_already_exists() => Ok(()),
-            tried => tried,
+            result => result,
         }
     }
 
     /// Resizes a Pod in place, or marks it for replacement if that is impossible.
     async fn resize(&self, pods: &Api<Pod>, serial: Serial) -> Result<(), ReconcileError> {
-        let (cluster, stamp) =
-            (&self.objects.cluster, self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp);
+        let cluster = &self.objects.cluster;
+        let stamp = self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
         let name = Names::of(cluster).member(serial);
         let pod = self.objects.pods.iter().find(|pod| pod.name_any() == name).ok_or(ReconcileError::Stale)?;
+
         let params = PatchParams::default();
         let change = conditional_patch(stamp, manifest::resize(cluster, pod));
-        let (given, version) = match pods.patch_resize(&name, &params, &Patch::Strategic(change)).await {
+        let (is_resized, version) = match pods.patch_resize(&name, &params, &Patch::Strategic(change)).await {
             Ok(resized) => (true, read_version(resized.metadata.resource_version.as_deref().unwrap_or_default())?),
             Err(kube::Error::Api(rejected)) if rejected.code == UNPROCESSABLE => (false, stamp.version),
             Err(error) => return Err(error.into()),
         };
+
+        // Record the result on the Pod, where the next observation finds it.
         let change =
-            conditional_patch(Stamp { version, ..stamp }, manifest::resized(cluster, given, self.observed.now_s));
+            conditional_patch(Stamp { version, ..stamp }, manifest::resized(cluster, is_resized, self.observed.now_s));
         pods.patch(&name, &params, &Patch::Merge(change)).await?;
         Ok(())
     }
@@ -195,7 +201,7 @@ impl Observation {
         let pod = build(cluster, serial, &self.start(serial, mode)?);
         let created =
             platform.create_pod(client, cluster, pod.clone(), cluster.spec.pod.resources.is_none(), params).await;
-        explain(client, &pod, CLUSTER, created).await
+        check_name_conflict(client, &pod, CLUSTER, created).await
     }
 
     /// Patches the claim, provided its UID and resource version are unchanged.

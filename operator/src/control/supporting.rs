@@ -25,7 +25,9 @@ impl Operator {
     /// Returns the failures. One failure does not keep the other objects from being updated.
     pub(super) async fn apply_supporting_objects(&self, observation: &Observation) -> Vec<ReconcileError> {
         let cluster = &observation.objects.cluster;
-        let (client, services, names) = (&self.client, &self.caches.services, Names::of(cluster));
+        let client = &self.client;
+        let services = &self.caches.services;
+        let names = Names::of(cluster);
         let budget = min_available(&observation.observed)
             .map(|remaining| manifest::budget(cluster, i32::try_from(remaining).unwrap_or(i32::MAX)));
         let mut results = vec![
@@ -82,13 +84,14 @@ where
     if let Some(desired) = desired {
         return apply(client, cluster, cache, desired).await;
     }
+
     let namespace = cluster.namespace().unwrap_or_default();
     let existing = cache.get(&ObjectRef::new(name).within(&namespace));
     let Some(uid) = existing.filter(|object| Names::of(cluster).owns(object.meta())).map(|object| object.uid()) else {
         return Ok(());
     };
-    let only = DeleteParams::default().preconditions(Preconditions { uid, resource_version: None });
-    Api::<K>::namespaced(client.clone(), &namespace).delete(name, &only).await?;
+    let same_object = DeleteParams::default().preconditions(Preconditions { uid, resource_version: None });
+    Api::<K>::namespaced(client.clone(), &namespace).delete(name, &same_object).await?;
     Ok(())
 }
 
@@ -104,14 +107,15 @@ where
     K: Clone + Debug + Serialize + DeserializeOwned + 'static,
 {
     // The hash also changes when a field is no longer wanted. Server-side apply then removes that field.
-    let hash = format!("{:016x}", manifest::hash(&value(&desired)));
+    let hash = format!("{:016x}", manifest::hash(&to_json(&desired)));
     desired.annotations_mut().insert(APPLIED.to_owned(), hash);
     if cache
         .get(&ObjectRef::from(&desired))
-        .is_some_and(|present| is_superset(&value(present.as_ref()), &value(&desired)))
+        .is_some_and(|present| is_superset(&to_json(present.as_ref()), &to_json(&desired)))
     {
         return Ok(());
     }
+
     let mut params = PatchParams::apply(MANAGER);
     // Force applies only to the very object whose ownership was checked.
     if let Some(existing) = ownership::find(client, &desired, |meta| Names::of(cluster).owns(meta)).await? {
@@ -123,7 +127,7 @@ where
     Ok(())
 }
 
-fn value<T: Serialize>(object: &T) -> Value {
+fn to_json<T: Serialize>(object: &T) -> Value {
     // Kubernetes objects always serialize to JSON.
     serde_json::to_value(object).unwrap_or_default()
 }

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{
     APPLIED, BACKUP_STATUS_PORT, CLIENT_PORT, hash, inherit,
     labels::{Names, owned_by},
-    pod::{DATA_DIR, any, data_mount, image},
+    pod::{DATA_DIR, common_spec, data_mount, image},
     pod_resources,
     secret::{CERTIFICATE, KEY, TRUSTED},
     security::restricted,
@@ -58,8 +58,12 @@ struct Access {
 
 impl Access {
     fn mount(&mut self, volume: Volume, path: &str, read_only: bool) {
-        let (name, mount_path, read_only) = (volume.name.clone(), path.to_owned(), read_only.then_some(true));
-        self.mounts.push(VolumeMount { name, mount_path, read_only, ..VolumeMount::default() });
+        self.mounts.push(VolumeMount {
+            name: volume.name.clone(),
+            mount_path: path.to_owned(),
+            read_only: read_only.then_some(true),
+            ..VolumeMount::default()
+        });
         self.volumes.push(volume);
     }
 
@@ -70,8 +74,9 @@ impl Access {
 }
 
 /// Returns access to the cluster through its client Service.
-fn to_cluster(cluster: &ConclaveCluster) -> Access {
-    let (names, name) = (Names::of(cluster), cluster.name_any());
+fn cluster_access(cluster: &ConclaveCluster) -> Access {
+    let names = Names::of(cluster);
+    let name = cluster.name_any();
     let namespace = cluster.namespace().unwrap_or_default();
     let endpoint = format!("--endpoints={}://{name}.{namespace}.svc:{CLIENT_PORT}", names.scheme());
     let mut access = Access { flags: vec![endpoint], ..Access::default() };
@@ -103,6 +108,7 @@ fn location_access(location: &Place, flag: &str, read_only: bool) -> Access {
         access.mount_secret("encryption", secret.name.clone(), ENCRYPTION);
         access.flags.push(format!("--encryption-key-file={ENCRYPTION}/{}", secret.key));
     }
+
     let url = location.url.clone().unwrap_or_else(|| format!("file://{BACKUPS}"));
     access.flags.push(format!("{flag}={url}"));
     access.flags.extend(location.endpoint.as_ref().map(|endpoint| format!("--store-endpoint={endpoint}")));
@@ -142,33 +148,38 @@ fn conclavectl(
 #[must_use]
 pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Pod {
     let location = &backup.spec.place;
-    let (from, to) = (to_cluster(cluster), location_access(location, "--to", false));
-    let small = Some(inherit::resources(cluster, &backup.spec.pod));
+    let from = cluster_access(cluster);
+    let to = location_access(location, "--to", false);
+    let resources = Some(inherit::resources(cluster, &backup.spec.pod));
     let manifest = format!("--manifest={TERMINATION_LOG}");
-    let store = conclavectl(cluster, STORE, &["backup", "create", "--verify", &manifest], &[&from, &to], small.clone());
+    let store =
+        conclavectl(cluster, STORE, &["backup", "create", "--verify", &manifest], &[&from, &to], resources.clone());
     let prune = backup.spec.keep.map(|keep| {
-        let rules = rules(keep);
-        let command: Vec<_> = ["backup", "prune"].into_iter().chain(rules.iter().map(String::as_str)).collect();
+        let retention_flags = retention_flags(keep);
+        let command: Vec<_> =
+            ["backup", "prune"].into_iter().chain(retention_flags.iter().map(String::as_str)).collect();
         // Older images ignore this variable, but would reject --cluster-id.
         let id = cluster.status.as_ref().and_then(|status| status.cluster_id.clone());
         let name = "CONCLAVE_PRUNE_CLUSTER_ID".to_owned();
         let env = id.map(|id| vec![EnvVar { name, value: Some(id), ..EnvVar::default() }]);
         Container {
             env,
-            ..conclavectl(cluster, PRUNE, &command, &[&location_access(location, "--from", false)], small)
+            ..conclavectl(cluster, PRUNE, &command, &[&location_access(location, "--from", false)], resources)
         }
     });
-    let (first, last) = match prune {
+
+    // Storing in an init container ensures that nothing is pruned unless the new backup exists.
+    let (init_containers, main) = match prune {
         Some(prune) => (Some(vec![store]), prune),
         None => (None, store),
     };
     let spec = PodSpec {
-        init_containers: first,
-        containers: vec![last],
+        init_containers,
+        containers: vec![main],
         volumes: Some([from.volumes, to.volumes].concat()),
         restart_policy: Some("Never".to_owned()),
         active_deadline_seconds: Some(MAX_DURATION_S),
-        ..any(cluster)
+        ..common_spec(cluster)
     };
     let labels = [(BACKUP, backup.name_any()), (ATTEMPT, attempt.to_string())];
     let metadata = owned_meta(backup, format!("{}-attempt{attempt}", backup.name_any()), labels);
@@ -178,33 +189,39 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
 /// The long-running Pod of a continuous backup. An annotation holds its hash, to detect when it is outdated.
 #[must_use]
 pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, intervals: Continuous) -> Pod {
-    let (from, to) = (to_cluster(cluster), location_access(&schedule.spec.place, "--to", false));
-    let mut flags = schedule.spec.keep.map(rules).unwrap_or_default();
+    let from = cluster_access(cluster);
+    let to = location_access(&schedule.spec.place, "--to", false);
+    let mut flags = schedule.spec.keep.map(retention_flags).unwrap_or_default();
     flags.push(format!("--every={}s", intervals.full_every_seconds));
     flags.push(format!("--increments-every={}s", intervals.increment_every_seconds));
     let command: Vec<_> = ["backup", "run", "--verify"].into_iter().chain(flags.iter().map(String::as_str)).collect();
+
     let resources = Some(inherit::resources(cluster, &schedule.spec.pod));
-    let (name, value) = ("CONCLAVE_BACKUP_STATUS_PORT".to_owned(), Some(BACKUP_STATUS_PORT.to_string()));
+    let name = "CONCLAVE_BACKUP_STATUS_PORT".to_owned();
+    let value = Some(BACKUP_STATUS_PORT.to_string());
     let env = Some(vec![EnvVar { name, value, ..EnvVar::default() }]);
     let spec = PodSpec {
         containers: vec![Container { env, ..conclavectl(cluster, STORE, &command, &[&from, &to], resources) }],
         volumes: Some([from.volumes, to.volumes].concat()),
         restart_policy: Some("Always".to_owned()),
-        ..any(cluster)
+        ..common_spec(cluster)
     };
     let metadata =
         owned_meta(schedule, format!("{}-continuous", schedule.name_any()), [(SCHEDULE, schedule.name_any())]);
     let mut pod = inherit::pod(cluster, &schedule.spec.pod, metadata, spec);
+
     // conclavectl reads its certificates once. This condition's message changes when they are renewed or rotated.
     let conditions = cluster.status.iter().flat_map(|status| &status.conditions);
-    let certificates: Vec<_> =
-        conditions.filter(|one| one.type_ == "CertificatesReady").map(|one| &one.message).collect();
+    let certificates: Vec<_> = conditions
+        .filter(|condition| condition.type_ == "CertificatesReady")
+        .map(|condition| &condition.message)
+        .collect();
     let hash = format!("{:016x}", hash(&json!([pod, certificates])));
     pod.annotations_mut().insert(APPLIED.to_owned(), hash);
     pod
 }
 
-fn rules(keep: Keep) -> Vec<String> {
+fn retention_flags(keep: Keep) -> Vec<String> {
     let last = keep.last.map(|last| format!("--keep-last={last}"));
     last.into_iter().chain(keep.days.map(|days| format!("--keep-days={days}"))).collect()
 }
@@ -248,9 +265,11 @@ where
 /// are safe.
 pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: Serial, token: u64, source: &Restore) {
     let names = Names::of(cluster);
-    let (name, url) = (names.member(seed), names.peer_url(seed));
+    let name = names.member(seed);
+    let url = names.peer_url(seed);
     let from = location_access(&source.place, "--from", true);
     let data = Access { mounts: vec![data_mount()], ..Access::default() };
+
     let mut flags = vec![
         "--once".to_owned(),
         format!("--data-dir={DATA_DIR}"),
@@ -266,6 +285,7 @@ pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: 
     flags.extend(source.to_index.map(|index| format!("--to-index={index}")));
     flags.extend(source.to_end.then(|| "--to-end".to_owned()));
     flags.extend(source.allow_incomplete.then(|| "--allow-incomplete".to_owned()));
+
     let command =
         ["backup", "restore"].into_iter().chain(source.backup.as_deref()).chain(flags.iter().map(String::as_str));
     let command: Vec<_> = command.collect();

@@ -23,7 +23,9 @@ pub(super) fn ports(cluster: &ConclaveCluster) -> impl Iterator<Item = Port> {
 }
 
 pub(super) fn arguments(cluster: &ConclaveCluster) -> Vec<String> {
-    let (discovery, zookeeper, host) = (&cluster.spec.discovery, &cluster.spec.zookeeper, wildcard(cluster));
+    let discovery = &cluster.spec.discovery;
+    let zookeeper = &cluster.spec.zookeeper;
+    let host = wildcard(cluster);
     let url = |scheme: &str, plaintext: bool, port: Port| {
         let secure = if Names::of(cluster).has_tls() && !plaintext { "s" } else { "" };
         format!("{scheme}{secure}://{host}:{}", port.number)
@@ -35,6 +37,7 @@ pub(super) fn arguments(cluster: &ConclaveCluster) -> Vec<String> {
         Console::ReadOnly => "read-only",
         Console::Disabled => "off",
     });
+
     let flags = [
         ("console", console.map(str::to_owned)),
         ("listen-dns", discovery.dns.then(|| format!("{host}:{DNS_PORT}"))),

@@ -32,7 +32,7 @@ use crate::{
 const REPOSITORY: &str = "ghcr.io/conclave-dev/conclave";
 /// Increment this to replace Pods created by an older operator. That restarts every member of every cluster, so it
 /// needs a good reason.
-const FORM: u32 = 1;
+const POD_FORMAT_VERSION: u32 = 1;
 /// Annotation: hash of the Pod's template.
 const TEMPLATE: &str = "conclave.dev/template";
 /// Long enough for a member to transfer leadership, drain its clients and flush.
@@ -75,7 +75,8 @@ pub enum Start {
 pub fn template(cluster: &ConclaveCluster) -> u64 {
     let spec = &cluster.spec;
     let pod = PodSpecPart { resources: None, ..spec.pod.clone() };
-    let mut inputs = vec![json!(FORM), json!(spec.version), json!(spec.image), json!(spec.server), json!(pod)];
+    let mut inputs =
+        vec![json!(POD_FORMAT_VERSION), json!(spec.version), json!(spec.image), json!(spec.server), json!(pod)];
     inputs.extend(feature_arguments(cluster).into_iter().map(Into::into));
     hash(&inputs.into())
 }
@@ -143,6 +144,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     annotations.insert(TEMPLATE.to_owned(), format!("{:016x}", template(cluster)));
     metadata.annotations = Some(annotations);
     set_resources_hash(&mut metadata, cluster);
+
     let mut spec = PodSpec {
         hostname: Some(names.member(serial)),
         subdomain: Some(names.peers()),
@@ -154,7 +156,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
         topology_spread_constraints: Some(
             requested.topology_spread_constraints.clone().unwrap_or_else(|| spread(names, role)),
         ),
-        ..any(cluster)
+        ..common_spec(cluster)
     };
     share_secrets(&mut spec);
     spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned().chain(front_ends::volume(cluster)));
@@ -162,8 +164,8 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     if !matches!(start, Start::Recover { .. }) {
         spec.containers.extend(requested.sidecars.iter().cloned());
     }
-    if let (Start::Bootstrap { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
-        restore_first(&mut spec, cluster, serial, *token, &begins.restore);
+    if let (Start::Bootstrap { token }, Some(bootstrap)) = (start, &cluster.spec.bootstrap) {
+        restore_first(&mut spec, cluster, serial, *token, &bootstrap.restore);
     }
 
     let mut pod = Pod { metadata, spec: Some(spec), status: None };
@@ -174,8 +176,9 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
 }
 
 /// Returns the settings common to all Pods of a cluster.
-pub(super) fn any(cluster: &ConclaveCluster) -> PodSpec {
-    let (requested, secrets) = (&cluster.spec.pod, &cluster.spec.image.pull_secrets);
+pub(super) fn common_spec(cluster: &ConclaveCluster) -> PodSpec {
+    let requested = &cluster.spec.pod;
+    let secrets = &cluster.spec.image.pull_secrets;
     PodSpec {
         // The Pods never call the Kubernetes API. A cloud provider may still identify them by service account.
         automount_service_account_token: Some(false),
@@ -194,14 +197,14 @@ pub(super) fn any(cluster: &ConclaveCluster) -> PodSpec {
 pub(super) fn image(cluster: &ConclaveCluster) -> (String, String) {
     let image = &cluster.spec.image;
     let repository = if image.repository.is_empty() { REPOSITORY } else { &image.repository };
-    let which =
+    let tag_or_digest =
         image.digest.as_ref().map_or_else(|| format!(":{}", cluster.spec.version), |digest| format!("@{digest}"));
     let policy = match image.pull_policy {
         PullPolicy::IfNotPresent => "IfNotPresent",
         PullPolicy::Always => "Always",
         PullPolicy::Never => "Never",
     };
-    (format!("{repository}{which}"), policy.to_owned())
+    (format!("{repository}{tag_or_digest}"), policy.to_owned())
 }
 
 fn mount(name: &str, path: &str) -> VolumeMount {
@@ -222,12 +225,15 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         mounts.push(VolumeMount { read_only: Some(true), ..mount(CERTIFICATES, CERTIFICATES_DIR) });
     }
     mounts.extend(cluster.spec.pod.volume_mounts.iter().cloned().chain(front_ends::mount(cluster)));
-    let mut env = if Names::of(cluster).has_tls() { for_conclavectl() } else { Vec::new() };
+
+    let mut env = if Names::of(cluster).has_tls() { conclavectl_environment() } else { Vec::new() };
     env.extend(cluster.spec.pod.env.iter().cloned());
     if let Start::Recover { lost } = start {
-        let (name, value) = ("CONCLAVECTL_LOST_CLUSTER_ID".to_owned(), Some(format!("{:x}", lost.0)));
+        let name = "CONCLAVECTL_LOST_CLUSTER_ID".to_owned();
+        let value = Some(format!("{:x}", lost.0));
         env.push(EnvVar { name, value, value_from: None });
     }
+
     let recovers = matches!(start, Start::Recover { .. });
     let probe = |path, period_s, failures| (!recovers).then(|| probe(path, period_s, failures));
     Container {
@@ -267,7 +273,9 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     if matches!(start, Start::Recover { .. }) {
         return ["recover", "--new-cluster", "--yes-the-others-are-gone", &data_dir].map(str::to_owned).into();
     }
-    let (scheme, wildcard) = (names.scheme(), wildcard(cluster));
+
+    let scheme = names.scheme();
+    let wildcard = wildcard(cluster);
     let mut arguments = vec![
         format!("--name={}", names.member(serial)),
         data_dir,
@@ -278,8 +286,9 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
         format!("--listen-metrics-urls=http://{wildcard}:{METRICS_PORT}"),
     ];
     if names.has_tls() {
-        arguments.extend(certified(names));
+        arguments.extend(tls_arguments(names));
     }
+
     match start {
         Start::Bootstrap { token } => {
             arguments.push("--initial-cluster-state=new".to_owned());
@@ -297,17 +306,19 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
         }
         Start::Recover { .. } => unreachable!("this mode builds its own arguments"),
     }
+
     let mut set = |flag: &str, value: Option<String>| arguments.extend(value.map(|value| format!("--{flag}={value}")));
     set("quota-backend-bytes", server.quota_bytes.map(|bytes| bytes.to_string()));
-    if let Some(history) = &server.auto_compaction {
-        let by_number = history.bytes().all(|byte| byte.is_ascii_digit());
+    if let Some(retention) = &server.auto_compaction {
+        let by_number = retention.bytes().all(|byte| byte.is_ascii_digit());
         set("auto-compaction-mode", Some(if by_number { "revision" } else { "periodic" }.to_owned()));
-        set("auto-compaction-retention", Some(history.clone()));
+        set("auto-compaction-retention", Some(retention.clone()));
     }
     set("heartbeat-interval", server.heartbeat_ms.map(|ms| ms.to_string()));
     set("election-timeout", server.election_ms.map(|ms| ms.to_string()));
     set("max-request-bytes", server.max_request_bytes.map(|bytes| bytes.to_string()));
     set("log-level", server.log_level.clone());
+
     arguments.extend(feature_arguments(cluster));
     // The first Pod runs before authentication is enabled, and may hold restored data.
     if matches!(start, Start::Bootstrap { .. }) {
@@ -333,7 +344,7 @@ fn feature_arguments(cluster: &ConclaveCluster) -> Vec<String> {
 
 /// Returns the TLS flags. Both ports use the same certificate and CAs. The peer port still rejects client certificates,
 /// which lack the members' host name.
-fn certified(names: Names<'_>) -> Vec<String> {
+fn tls_arguments(names: Names<'_>) -> Vec<String> {
     let mut arguments = Vec::new();
     for port in ["", "peer-"] {
         arguments.extend([
@@ -350,7 +361,7 @@ fn certified(names: Names<'_>) -> Vec<String> {
 }
 
 /// Returns the environment that points `kubectl exec … -- conclavectl` at the local member.
-fn for_conclavectl() -> Vec<EnvVar> {
+fn conclavectl_environment() -> Vec<EnvVar> {
     let set = |name: &str, value: String| EnvVar {
         name: format!("CONCLAVECTL_{name}"),
         value: Some(value),

@@ -44,7 +44,9 @@ pub fn resources_hash(cluster: &ConclaveCluster) -> u64 {
 #[must_use]
 pub fn pod_resources_hash(pod: &Pod) -> Option<u64> {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_rejected = conditions.iter().any(|one| one.type_ == PENDING && one.reason.as_deref() == Some(INFEASIBLE));
+    let is_rejected = conditions
+        .iter()
+        .any(|condition| condition.type_ == PENDING && condition.reason.as_deref() == Some(INFEASIBLE));
     u64::from_str_radix(pod.annotations().get(RESOURCES_ANNOTATION).filter(|_| !is_rejected)?, 16).ok()
 }
 
@@ -59,10 +61,13 @@ pub(super) fn set_resources_hash(meta: &mut ObjectMeta, cluster: &ConclaveCluste
 #[must_use]
 pub fn resize(cluster: &ConclaveCluster, pod: &Pod) -> Value {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let has = containers.filter(|one| one.name == "conclave").find_map(|one| one.resources.as_ref());
-    let (mut resources, has) = (json!(resources(cluster)), json!(has));
+    let current =
+        containers.filter(|container| container.name == "conclave").find_map(|container| container.resources.as_ref());
+    let current = json!(current);
+    let mut resources = json!(resources(cluster));
     for kind in ["limits", "requests"] {
-        for name in has[kind].as_object().into_iter().flatten().map(|(name, _)| name) {
+        for name in current[kind].as_object().into_iter().flatten().map(|(name, _)| name) {
+            // A missing entry reads as null. The assignment adds it to the patch.
             if resources[kind][name].is_null() {
                 resources[kind][name] = Value::Null;
             }
@@ -71,11 +76,11 @@ pub fn resize(cluster: &ConclaveCluster, pod: &Pod) -> Value {
     json!({ "spec": { "containers": [{ "name": "conclave", "resources": resources }] } })
 }
 
-/// Builds the patch that records a resize on the Pod. `given` is whether Kubernetes accepted it.
+/// Builds the patch that records a resize on the Pod. `accepted` is whether Kubernetes accepted it.
 #[must_use]
-pub fn resized(cluster: &ConclaveCluster, given: bool, now_s: u64) -> Value {
-    let room = if given { format!("{:016x}", resources_hash(cluster)) } else { NOT_RESIZABLE.to_owned() };
-    json!({ "metadata": { "annotations": { RESOURCES_ANNOTATION: room, RESIZED_AT: now_s.to_string() } } })
+pub fn resized(cluster: &ConclaveCluster, accepted: bool, now_s: u64) -> Value {
+    let annotation = if accepted { format!("{:016x}", resources_hash(cluster)) } else { NOT_RESIZABLE.to_owned() };
+    json!({ "metadata": { "annotations": { RESOURCES_ANNOTATION: annotation, RESIZED_AT: now_s.to_string() } } })
 }
 
 /// Returns when the Pod was last resized.

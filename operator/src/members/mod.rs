@@ -18,6 +18,6 @@ pub use change::{Change, change};
 pub use credentials::Credentials;
 pub use loaded::{Loaded, loaded};
 pub use passwords::{PASSWORD_ROLE, set_password};
-pub use permissions::{admit, permissions};
+pub use permissions::{change_access, permissions};
 pub use query::{LeaderView, MemberResponses, QuorumChecks, query_members};
 pub use unreachable::UnreachableSince;

@@ -3,7 +3,7 @@
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use tonic::{Code, Status, transport::Channel};
 
-use super::{Credentials, permissions::reach};
+use super::{Credentials, permissions::auth_client};
 use crate::access::ROOT;
 
 /// A role without permissions. It marks users whose password the operator set, and must therefore revoke.
@@ -25,13 +25,16 @@ pub async fn set_password(
     user: &str,
     password: Option<&str>,
 ) -> Result<(), Status> {
-    let mut client = reach(leader_url, tls).await?;
-    let (name, role) = (|| user.to_owned(), || PASSWORD_ROLE.to_owned());
+    let mut client = auth_client(leader_url, tls).await?;
+    let name = || user.to_owned();
+    let role = || PASSWORD_ROLE.to_owned();
     let change = |password| pb::AuthUserChangePasswordRequest { name: name(), password, ..Default::default() };
     let Some(password) = password else {
         client.user_change_password(change(unguessable())).await?;
         return client.user_revoke_role(pb::AuthUserRevokeRoleRequest { name: name(), role: role() }).await.map(drop);
     };
+
+    // Mark the user first, so that a crash cannot leave a password that is never revoked.
     let mut roles = client.user_get(pb::AuthUserGetRequest { name: name() }).await?.into_inner().roles;
     if !roles.contains(&role()) {
         if !client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles.contains(&role()) {
@@ -40,6 +43,8 @@ pub async fn set_password(
         client.user_grant_role(pb::AuthUserGrantRoleRequest { user: name(), role: role() }).await?;
         roles.push(role());
     }
+
+    // Logging in shows whether the password is already correct. A wrong one is an invalid argument.
     match client.authenticate(pb::AuthenticateRequest { name: name(), password: password.to_owned() }).await {
         Err(status) if status.message().contains("no password user") => recreate(&mut client, user, roles).await?,
         Err(status) if status.code() == Code::InvalidArgument => {}

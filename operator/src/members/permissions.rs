@@ -12,11 +12,11 @@ use super::{
     query::{DEADLINE, connect},
 };
 use crate::{
-    access::{Change, Found, Permissions, RESTORED_ROLE, ROOT, Range, ZOOKEEPER_ROLE, is_ours},
+    access::{Change, ObservedAccess, Permissions, RESTORED_ROLE, ROOT, Range, ZOOKEEPER_ROLE, is_managed_role},
     resource::Access,
 };
 
-pub(super) async fn reach(leader_url: &str, tls: Option<&Credentials>) -> Result<AuthClient<Channel>, Status> {
+pub(super) async fn auth_client(leader_url: &str, tls: Option<&Credentials>) -> Result<AuthClient<Channel>, Status> {
     let channel = connect(leader_url, tls, DEADLINE).await;
     channel.map(AuthClient::new).ok_or_else(|| Status::unavailable("cannot connect to the leader"))
 }
@@ -25,26 +25,26 @@ pub(super) async fn reach(leader_url: &str, tls: Option<&Credentials>) -> Result
 ///
 /// # Errors
 /// Fails if the leader returns an error or does not respond.
-pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<Found, Status> {
-    let mut client = reach(leader_url, tls).await?;
-    let checked = client.auth_status(pb::AuthStatusRequest {}).await?.into_inner().enabled;
-    let mut found = Found { checked, ..Found::default() };
+pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<ObservedAccess, Status> {
+    let mut client = auth_client(leader_url, tls).await?;
+    let auth_enabled = client.auth_status(pb::AuthStatusRequest {}).await?.into_inner().enabled;
+    let mut current = ObservedAccess { auth_enabled, ..ObservedAccess::default() };
     for name in client.user_list(pb::AuthUserListRequest {}).await?.into_inner().users {
         let user = client.user_get(pb::AuthUserGetRequest { name: name.clone() }).await?.into_inner();
-        found.users.insert(name, user.roles.into_iter().collect());
+        current.users.insert(name, user.roles.into_iter().collect());
     }
     for role in client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles {
-        if is_ours(&role) {
+        if is_managed_role(&role) {
             let permits = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
-            found.roles.insert(role, permits.into_iter().map(read).collect::<Permissions>());
+            current.roles.insert(role, permits.into_iter().map(range_and_access).collect::<Permissions>());
         } else if [ZOOKEEPER_ROLE, RESTORED_ROLE].contains(&role.as_str()) {
-            found.roles.insert(role, Permissions::new());
+            current.roles.insert(role, Permissions::new());
         }
     }
-    Ok(found)
+    Ok(current)
 }
 
-fn read(permission: authpb::Permission) -> (Range, Access) {
+fn range_and_access(permission: authpb::Permission) -> (Range, Access) {
     let access = match permission.perm_type() {
         Type::Read => Access::Read,
         Type::Write => Access::Write,
@@ -57,8 +57,8 @@ fn read(permission: authpb::Permission) -> (Range, Access) {
 ///
 /// # Errors
 /// Fails if the leader returns an error or does not respond. Earlier changes remain applied.
-pub async fn admit(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Change>) -> Result<(), Status> {
-    let mut client = reach(leader_url, tls).await?;
+pub async fn change_access(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Change>) -> Result<(), Status> {
+    let mut client = auth_client(leader_url, tls).await?;
     for change in changes {
         match change {
             Change::AddRole(name) => client.role_add(pb::AuthRoleAddRequest { name }).await.map(drop)?,
@@ -94,8 +94,8 @@ pub async fn admit(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Cha
             Change::RevokeRole { user: name, role } => {
                 client.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await.map(drop)?;
             }
-            Change::Check(true) => client.auth_enable(pb::AuthEnableRequest {}).await.map(drop)?,
-            Change::Check(false) => client.auth_disable(pb::AuthDisableRequest {}).await.map(drop)?,
+            Change::SetAuthEnabled(true) => client.auth_enable(pb::AuthEnableRequest {}).await.map(drop)?,
+            Change::SetAuthEnabled(false) => client.auth_disable(pb::AuthDisableRequest {}).await.map(drop)?,
         }
     }
     Ok(())

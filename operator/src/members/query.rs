@@ -15,12 +15,12 @@ use tokio::task::JoinSet;
 use tonic::{Code, Status, transport::Channel};
 
 use super::Credentials;
-use crate::plan::{ClusterId, MemberId};
+use crate::plan::{ClusterId, MemberId, QuorumRisk};
 
 /// Timeout for one call. A healthy member responds within milliseconds.
 pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 /// Connect timeout. Connections to a lost node hang instead of being refused.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Part of the error with which a member rejects calls during its replay.
 const REPLAYING: &str = "replaying its Raft log";
@@ -58,8 +58,8 @@ pub struct LeaderView {
 /// Whether a member may be stopped, and whether it may be removed; or why not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumChecks {
-    pub stop: Result<(), String>,
-    pub remove: Result<(), String>,
+    pub stop: Result<(), QuorumRisk>,
+    pub remove: Result<(), QuorumRisk>,
 }
 
 /// Queries the members at `urls`. `tls` is `None` if TLS is disabled.
@@ -85,7 +85,8 @@ async fn query_member(
     let channel = connect(&url, tls.as_ref(), DEADLINE).await.ok_or_else(|| Status::unavailable("cannot connect"))?;
     let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await?.into_inner();
     let header = status.header.as_ref().ok_or_else(|| Status::internal("the response has no header"))?;
-    let (cluster, member) = (ClusterId(header.cluster_id), MemberId(header.member_id));
+    let cluster = ClusterId(header.cluster_id);
+    let member = MemberId(header.member_id);
     let info = AdminClient::new(channel.clone()).info(admin::InfoRequest {}).await?.into_inner();
     if status.leader != header.member_id {
         return Ok((cluster, member, info, None));
@@ -96,7 +97,7 @@ async fn query_member(
 
 /// `deadline` applies to each call.
 pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Duration) -> Option<Channel> {
-    let endpoint = Channel::from_shared(url.to_owned()).ok()?.connect_timeout(CONNECT).timeout(deadline);
+    let endpoint = Channel::from_shared(url.to_owned()).ok()?.connect_timeout(CONNECT_TIMEOUT).timeout(deadline);
     let endpoint = match tls {
         Some(tls) => endpoint.tls_config(tls.config()).ok()?,
         None => endpoint,
@@ -119,13 +120,16 @@ async fn leader_view(
     let progress = client.progress(admin::ProgressRequest {}).await?.into_inner();
     let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..pb::AlarmRequest::default() };
     let alarms = MaintenanceClient::new(channel.clone()).alarm(get).await?.into_inner().alarms;
+
     let members = listed.into_inner().members;
     let mut quorum_checks = BTreeMap::new();
     for member in &members {
         let stop = client.can_stop(admin::CanStopRequest { id: member.id }).await?.into_inner();
         let remove = client.can_remove(admin::CanRemoveRequest { id: member.id }).await?.into_inner();
-        quorum_checks.insert(MemberId(member.id), QuorumChecks { stop: read(stop), remove: read(remove) });
+        quorum_checks
+            .insert(MemberId(member.id), QuorumChecks { stop: quorum_check(stop), remove: quorum_check(remove) });
     }
+
     let Some(header) = &status.header else { return Ok(None) };
     Ok(Some(LeaderView {
         url,
@@ -145,6 +149,6 @@ async fn leader_view(
     }))
 }
 
-fn read(result: admin::Verdict) -> Result<(), String> {
-    if result.allowed { Ok(()) } else { Err(result.reason) }
+fn quorum_check(verdict: admin::Verdict) -> Result<(), QuorumRisk> {
+    if verdict.allowed { Ok(()) } else { Err(QuorumRisk(verdict.reason)) }
 }

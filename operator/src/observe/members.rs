@@ -3,7 +3,7 @@
 use crate::{
     manifest::Names,
     members::{LeaderView, MemberResponses, UnreachableSince},
-    plan::{Cluster, ListedMember, MemberId, MemberList},
+    plan::{Cluster, ListedMember, MemberId, MemberList, QuorumRisk},
     resource::ConclaveCluster,
 };
 
@@ -21,17 +21,19 @@ pub fn members(
     let Some(leader_view) = &responses.leader_view else {
         return Cluster::Silent { since_s: unreachable.leaderless_since_s().unwrap_or(now_s) };
     };
+
     let names = Names::of(cluster);
     let members = leader_view.members.iter().map(|member| {
         let id = MemberId(member.id);
         let mut listed = listed(leader_view, id, unreachable);
         // A replaying member votes but serves no clients, so a rolling restart waits for it.
         if responses.replaying && responses.infos.contains_key(&id) {
-            listed.stop = Err("another member is replaying its log".to_owned());
+            listed.stop = Err(QuorumRisk("another member is replaying its log".to_owned()));
         }
         let serial = member.peer_ur_ls.iter().find_map(|url| names.member_with_url(url));
         (id, ListedMember { serial, voter: !member.is_learner, started: !member.name.is_empty(), ..listed })
     });
+
     let info = responses.infos.get(&leader_view.leader);
     Cluster::HasLeader(MemberList {
         cluster: leader_view.cluster,
@@ -46,11 +48,10 @@ pub fn members(
 
 /// Returns a member's state without its identity. Values that the leader did not report default to the worst case.
 fn listed(leader_view: &LeaderView, id: MemberId, unreachable: &UnreachableSince) -> ListedMember {
-    let unknown = || Err("the leader has not confirmed it".to_owned());
-    let (stop, remove) = leader_view
-        .quorum_checks
-        .get(&id)
-        .map_or_else(|| (unknown(), unknown()), |message| (message.stop.clone(), message.remove.clone()));
+    let unconfirmed = || Err(QuorumRisk("the leader has not confirmed it".to_owned()));
+    let checks = leader_view.quorum_checks.get(&id);
+    let stop = checks.map_or_else(unconfirmed, |checks| checks.stop.clone());
+    let remove = checks.map_or_else(unconfirmed, |checks| checks.remove.clone());
     ListedMember {
         serial: None,
         voter: false,

@@ -16,7 +16,7 @@ pub use desired::{ROLL_OUT, desired, status};
 pub use disks::{CLUSTER_ID, MEMBER, RETAINED_LABEL, disks};
 pub use members::members;
 pub use objects::Objects;
-pub use operations::{is_forgotten, progress_of};
+pub use operations::{has_outlived_ttl, progress_of};
 pub use pods::{node_of, pods};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

@@ -86,7 +86,9 @@ impl Objects {
         if self.cluster.metadata.deletion_timestamp.is_none() {
             disks::check_origin(Names::of(&self.cluster), &self.claims)?;
         }
-        let (status, mut disks) = (status(&self.cluster)?, disks(&self.claims)?);
+
+        let status = status(&self.cluster)?;
+        let mut disks = disks(&self.claims)?;
         // To adopt a claim that has no cluster ID, take the ID from the member that runs on it.
         if status.stage == Stage::New && responses.clusters.len() == 1 {
             for disk in
@@ -95,6 +97,7 @@ impl Objects {
                 disk.cluster = disk.cluster.or(responses.clusters.first().copied());
             }
         }
+
         Ok(Observed {
             now_s,
             desired: Desired { recovery, requests: requests(self), ..desired(&self.cluster)? },

@@ -13,7 +13,8 @@ use crate::{
 };
 
 /// A request that cannot start within this time expires, because it may no longer be wanted.
-const HOLDS_S: u64 = 3_600;
+const START_TIMEOUT_S: u64 = 3_600;
+const EXPIRED: &str = "the operation could not start within an hour; create a new one if it is still needed";
 
 /// Returns the newest recovery request that is still valid.
 ///
@@ -24,16 +25,19 @@ pub(super) fn recovery(
     operations: &[ConclaveOperation],
     now_s: u64,
 ) -> Result<Option<Recovery>, Unreadable> {
-    let recoveries = operations.iter().filter_map(|one| match &one.spec.task {
-        Task::RecoverQuorum(requested) => Some((one, requested)),
+    let recoveries = operations.iter().filter_map(|operation| match &operation.spec.task {
+        Task::RecoverQuorum(requested) => Some((operation, requested)),
         _ => None,
     });
     // A recovery that has started never expires.
-    let is_open = |one: &ConclaveOperation| match phase(one) {
-        Phase::Pending => !is_old(&one.metadata, now_s),
+    let is_open = |operation: &ConclaveOperation| match phase(operation) {
+        Phase::Pending => !is_expired(&operation.metadata, now_s),
         phase => !phase.is_finished(),
     };
-    let newest = recoveries.filter(|(one, _)| is_open(one)).max_by_key(|(one, _)| created_s(&one.metadata));
+
+    let newest = recoveries
+        .filter(|(operation, _)| is_open(operation))
+        .max_by_key(|(operation, _)| created_s(&operation.metadata));
     let Some((operation, requested)) = newest else { return Ok(None) };
     let Some(survivor) = Names::of(cluster).member_called(&requested.survivor) else { return Ok(None) };
     let request = read_uid(operation.metadata.uid.as_deref().unwrap_or_default())?;
@@ -42,9 +46,10 @@ pub(super) fn recovery(
 
 /// Returns the running requests other than recoveries, oldest first.
 pub(super) fn requests(objects: &Objects) -> Vec<Request> {
-    let mut started: Vec<_> = objects.operations.iter().filter(|one| phase(one) == Phase::Running).collect();
-    started.sort_by_key(|one| (created_s(&one.metadata), one.name_any()));
-    started.into_iter().filter_map(|one| request(one, objects, 0)).collect()
+    let mut started: Vec<_> =
+        objects.operations.iter().filter(|operation| phase(operation) == Phase::Running).collect();
+    started.sort_by_key(|operation| (created_s(&operation.metadata), operation.name_any()));
+    started.into_iter().filter_map(|operation| request(operation, objects, 0)).collect()
 }
 
 /// Converts an operation, or returns `None` if it is handled elsewhere or names no valid member. `newest` is the
@@ -56,9 +61,9 @@ fn request(operation: &ConclaveOperation, objects: &Objects, newest: i64) -> Opt
         Task::MoveLeader(requested) => names.member_called(&requested.to).map(Request::Lead),
         Task::Replace(requested) => names.member_called(&requested.member).map(Request::Replace),
         Task::Restart(requested) => {
-            let is_meant = |name: &str| requested.member.as_ref().is_none_or(|member| member == name);
-            let was_there = |meta: &ObjectMeta| created_s(meta) <= created_s(&operation.metadata);
-            let old = objects.pods.iter().filter(|pod| is_meant(&pod.name_any()) && was_there(&pod.metadata));
+            let is_selected = |name: &str| requested.member.as_ref().is_none_or(|member| member == name);
+            let predates_request = |meta: &ObjectMeta| created_s(meta) <= created_s(&operation.metadata);
+            let old = objects.pods.iter().filter(|pod| is_selected(&pod.name_any()) && predates_request(&pod.metadata));
             Some(Request::Restart(old.filter_map(|pod| serial_of(&pod.metadata)).collect()))
         }
         Task::Compact(requested) => {
@@ -76,16 +81,16 @@ fn created_s(meta: &ObjectMeta) -> u64 {
     meta.creation_timestamp.as_ref().map_or(0, seconds)
 }
 
-fn is_old(meta: &ObjectMeta, now_s: u64) -> bool {
-    now_s.saturating_sub(created_s(meta)) > HOLDS_S
+fn is_expired(meta: &ObjectMeta, now_s: u64) -> bool {
+    now_s.saturating_sub(created_s(meta)) > START_TIMEOUT_S
 }
 
 /// Returns whether a finished operation has outlived its TTL.
 #[must_use]
-pub fn is_forgotten(operation: &ConclaveOperation, now_s: u64) -> bool {
+pub fn has_outlived_ttl(operation: &ConclaveOperation, now_s: u64) -> bool {
     let finished = operation.status.as_ref().and_then(|status| status.finished_at.as_ref());
-    let kept_s = operation.spec.ttl_seconds_after_finished;
-    finished.zip(kept_s).is_some_and(|(at, kept_s)| now_s >= seconds(at) + u64::from(kept_s.unsigned_abs()))
+    let ttl_s = operation.spec.ttl_seconds_after_finished;
+    finished.zip(ttl_s).is_some_and(|(at, ttl_s)| now_s >= seconds(at) + u64::from(ttl_s.unsigned_abs()))
 }
 
 /// Computes an operation's status from an observation of its cluster.
@@ -99,8 +104,8 @@ pub fn progress_of(
 ) -> Result<OperationStatus, Unreadable> {
     let request = request(operation, objects, observed.member_list().map_or(0, |member_list| member_list.revision));
     let (phase, message) = match &operation.spec.task {
-        Task::RecoverQuorum(requested) => recovered(operation, requested, &objects.cluster, observed)?,
-        _ => done(operation, request.as_ref(), observed),
+        Task::RecoverQuorum(requested) => recovery_phase(operation, requested, &objects.cluster, observed)?,
+        _ => request_phase(operation, request.as_ref(), observed),
     };
     let revision = match request {
         Some(Request::Compact(revision)) if phase != Phase::Pending => Some(revision),
@@ -109,7 +114,7 @@ pub fn progress_of(
     Ok(OperationStatus { revision, ..OperationStatus::at(observed.now_s, phase, message) })
 }
 
-fn recovered(
+fn recovery_phase(
     operation: &ConclaveOperation,
     requested: &RecoverQuorum,
     cluster: &ConclaveCluster,
@@ -125,12 +130,13 @@ fn recovered(
     {
         return Ok(reported(Phase::Running, "recovering the cluster from the survivor"));
     }
+
     Ok(if Names::of(cluster).member_called(&requested.survivor).is_none() {
         reported(Phase::Rejected, "the survivor is not a member of this cluster; use the name of its Pod")
     } else if observed.member_list().is_some() {
         reported(Phase::Rejected, "the cluster has a quorum, so there is nothing to recover")
-    } else if is_old(&operation.metadata, observed.now_s) {
-        reported(Phase::Rejected, VOID)
+    } else if is_expired(&operation.metadata, observed.now_s) {
+        reported(Phase::Rejected, EXPIRED)
     } else if observed.desired.recovery.is_some_and(|desired| desired.request != request) {
         reported(Phase::Rejected, "superseded by a newer recovery")
     } else {
@@ -138,15 +144,15 @@ fn recovered(
     })
 }
 
-const VOID: &str = "the operation could not start within an hour; create a new one if it is still needed";
-
-fn done(operation: &ConclaveOperation, request: Option<&Request>, observed: &Observed) -> (Phase, String) {
+fn request_phase(operation: &ConclaveOperation, request: Option<&Request>, observed: &Observed) -> (Phase, String) {
     let Some(request) = request else {
-        let member = "no such member in this cluster; use the name of its Pod";
-        return (Phase::Rejected, member.to_owned());
+        let message = "no such member in this cluster; use the name of its Pod";
+        return (Phase::Rejected, message.to_owned());
     };
     match request_status(observed, request, phase(operation) == Phase::Running) {
-        RequestStatus::Waits(_) if is_old(&operation.metadata, observed.now_s) => (Phase::Rejected, VOID.to_owned()),
+        RequestStatus::Waits(_) if is_expired(&operation.metadata, observed.now_s) => {
+            (Phase::Rejected, EXPIRED.to_owned())
+        }
         RequestStatus::Waits(description) => (Phase::Pending, format!("waiting for {description}")),
         RequestStatus::Rejected(reason) => (Phase::Rejected, reason),
         RequestStatus::Runs => (Phase::Running, request.to_string()),

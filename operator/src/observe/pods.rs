@@ -56,7 +56,7 @@ pub fn node_of(pod: &KubePod) -> Option<&str> {
 fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable> {
     let name = node_of(pod);
     let node = name.and_then(|name| nodes.get(name));
-    let is_off = |node: &Node| {
+    let is_out_of_service = |node: &Node| {
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     };
@@ -72,33 +72,36 @@ fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>
         failing: problem(pod).is_some(),
         needless_auth_guard: has_needless_auth_guard(cluster, pod),
         // An unscheduled Pod has not lost its node.
-        node_gone: name.is_some() && node.is_none_or(is_off),
+        node_gone: name.is_some() && node.is_none_or(is_out_of_service),
         zone: node.and_then(|node| node.labels().get(ZONE)).cloned().unwrap_or_default(),
     })
 }
 
 fn ready_since_s(pod: &KubePod) -> Option<u64> {
     let conditions = pod.status.as_ref()?.conditions.as_deref()?;
-    let ready = conditions.iter().find(|one| one.type_ == "Ready" && one.status == "True")?;
+    let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     Some(ready.last_transition_time.as_ref().map(seconds).max(resized_s(pod)).unwrap_or(0))
 }
 
+/// Returns the Pod's state, and when it entered that state.
 fn state(pod: &KubePod) -> (PodState, u64) {
     let meta = &pod.metadata;
     let created_s = meta.creation_timestamp.as_ref().map_or(0, seconds);
     if let Some(deleted) = &meta.deletion_timestamp {
         return (PodState::Leaving, seconds(deleted));
     }
+
     // The phase comes first: the container statuses of a terminal Pod may be missing or out of date.
     if is_terminal(pod) {
-        return match server(pod).and_then(code_and_time) {
+        return match server(pod).and_then(last_exit) {
             Some((0, at_s)) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
             end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |(_, at_s)| at_s)),
         };
     }
-    if let Some(rejected_s) = not_restored_s(pod) {
+    if let Some(rejected_s) = restore_failed_s(pod) {
         return (PodState::Rejected, rejected_s);
     }
+
     let Some(server) = server(pod) else {
         return (PodState::Waiting, created_s);
     };
@@ -106,7 +109,7 @@ fn state(pod: &KubePod) -> (PodState, u64) {
         return (PodState::Running, running.started_at.as_ref().map_or(created_s, seconds));
     }
     // Between restarts, the last exit decides.
-    match code_and_time(server) {
+    match last_exit(server) {
         // The recovery command reads only its disk, and reports no cause. Higher codes come from signals.
         Some((1..128, at_s)) if mode_of(pod) == Some(Mode::Recover) => (PodState::Rejected, at_s),
         Some((_, at_s)) if rejected_its_disk(server) => (PodState::Rejected, at_s),
@@ -121,14 +124,14 @@ fn rejected_its_disk(server: &ContainerStatus) -> bool {
 }
 
 /// Returns when the restore init container last failed. It counts as failed until a retry succeeds.
-fn not_restored_s(pod: &KubePod) -> Option<u64> {
-    let before = pod.status.as_ref()?.init_container_statuses.as_deref()?;
-    let (code, at_s) = code_and_time(before.iter().find(|container| container.name == RESTORE)?)?;
+fn restore_failed_s(pod: &KubePod) -> Option<u64> {
+    let init_containers = pod.status.as_ref()?.init_container_statuses.as_deref()?;
+    let (code, at_s) = last_exit(init_containers.iter().find(|container| container.name == RESTORE)?)?;
     (code != 0).then_some(at_s)
 }
 
 /// Returns the code and time of the last exit.
-fn code_and_time(container: &ContainerStatus) -> Option<(i32, u64)> {
+fn last_exit(container: &ContainerStatus) -> Option<(i32, u64)> {
     let end = last_end(container)?;
     Some((end.exit_code, end.finished_at.as_ref().map_or(0, seconds)))
 }

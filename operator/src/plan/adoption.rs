@@ -10,19 +10,23 @@ use super::{
     step::{Plan, Reason, Step},
 };
 
+/// Identifies the cluster that the existing disks belong to, and records it as running.
 pub(super) fn adopt(observed: &Observed) -> Plan {
     if observed.disks.values().all(|disk| disk.state == DiskState::Leaving) {
         return Plan::wait("the claims of the earlier cluster to be deleted");
     }
-    let disks = || observed.disks.values().filter(|disk| !disk.retained && disk.member.is_some());
-    if disks().next().is_none() {
+
+    let member_disks = || observed.disks.values().filter(|disk| !disk.retained && disk.member.is_some());
+    if member_disks().next().is_none() {
         return Plan::blocked(
             Reason::DisksOfBefore,
             "claims of an earlier cluster exist, but none belongs to an active member",
             "restore the claims of its members, choose another cluster name, or delete the claims if their data is not needed",
         );
     }
-    let mut ids: BTreeSet<_> = disks().filter_map(|disk| disk.cluster).collect();
+
+    // The disks' labels and the responding members must agree on one cluster.
+    let mut ids: BTreeSet<_> = member_disks().filter_map(|disk| disk.cluster).collect();
     if let Cluster::Split(responding) = &observed.cluster {
         ids.extend(responding);
     }
@@ -34,11 +38,13 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
             "label the claims that should not be used with conclave.dev/kept=true, and delete their Pods",
         );
     }
+
     let Some(&cluster) = ids.first() else {
         // These Pods refuse an empty disk and another member's disk, so starting them is safe.
         let wait = || Plan::wait("the members on the existing disks to report their cluster ID");
-        return maintenance::make_pods(observed, None).unwrap_or_else(wait);
+        return maintenance::ensure_pods(observed, None).unwrap_or_else(wait);
     };
+
     let stage = Stage::Running { cluster, operation: None };
     let status = Status { next_serial: unused_serial(observed), stage, ..observed.status.clone() };
     Plan::act(Step::WriteStatus(status), format!("resuming cluster {:x} from its existing disks", cluster.0))

@@ -10,15 +10,18 @@ use super::{
 /// Chooses the seed of a cluster that has no disks.
 pub(super) fn begin(observed: &Observed) -> Plan {
     let seed = observed.status.next_serial;
-    let (next_serial, stage) = (Serial(seed.0 + 1), Stage::Bootstrapping { seed });
+    let next_serial = Serial(seed.0 + 1);
+    let stage = Stage::Bootstrapping { seed };
     let status = Status { next_serial, stage, ..observed.status.clone() };
     Plan::act(Step::WriteStatus(status), format!("{seed} will bootstrap the cluster; the others join one at a time"))
 }
 
+/// Creates the seed's disk and Pod, and waits for it to lead.
 pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
     if let Some(plan) = maintenance::delete_ended(observed).or_else(|| maintenance::await_backoff(observed)) {
         return plan;
     }
+
     match observed.disks.get(&seed).map(|disk| disk.state) {
         None => {
             let bytes = observed.desired.disk_bytes;
@@ -30,15 +33,16 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         Some(DiskState::Leaving) => return Plan::wait("the first member's disk to be deleted"),
         // The disk never served clients, so no data is lost.
         Some(DiskState::Lost) => {
-            let gone = observed.release_disk(
+            let deletion = observed.release_disk(
                 seed,
                 Retention::Delete,
                 "the first member's disk was lost before the cluster served clients",
             );
-            return gone.unwrap_or_else(|| Plan::wait("the first member's disk to be deleted"));
+            return deletion.unwrap_or_else(|| Plan::wait("the first member's disk to be deleted"));
         }
         Some(DiskState::Intact) => {}
     }
+
     let Some(pod) = observed.pods.get(&seed) else {
         return Plan::act(
             Step::CreatePod { serial: seed, mode: Mode::Bootstrap },
@@ -56,28 +60,29 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
             "check its log; to start over, delete this resource and its claims, then create it again",
         );
     }
-    latch(observed, seed, observed.status.recovered)
+
+    record_cluster(observed, seed, observed.status.recovered)
         .unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))
 }
 
-/// Labels the disk with its member, then records the ID of the cluster in which `only` is the sole voter (a delayed
+/// Labels the disk with its member, then records the ID of the cluster in which `serial` is the sole voter (a delayed
 /// call may have added a learner). After this, the cluster is never bootstrapped again.
-pub(super) fn latch(observed: &Observed, only: Serial, recovered: Option<u128>) -> Option<Plan> {
+pub(super) fn record_cluster(observed: &Observed, serial: Serial, recovered: Option<u128>) -> Option<Plan> {
     let member_list = observed.member_list()?;
-    let Some((id, _)) =
-        member_list.find(only).filter(|_| member_list.voters().all(|(_, voter)| voter.serial == Some(only)))
-    else {
+    let is_sole_voter = member_list.voters().all(|(_, voter)| voter.serial == Some(serial));
+    let Some((id, _)) = member_list.find(serial).filter(|_| is_sole_voter) else {
         return Some(Plan::blocked(
             Reason::NotAlone,
             format!(
-                "{only} should be the only member of a new cluster, but a cluster of {} members responds",
+                "{serial} should be the only member of a new cluster, but a cluster of {} members responds",
                 member_list.members.len()
             ),
             "check whether another cluster uses these addresses (`conclavectl member list`)",
         ));
     };
-    if let Some(mark) = observed.label_disk(only, id) {
-        return Some(mark);
+
+    if let Some(plan) = observed.label_disk(serial, id) {
+        return Some(plan);
     }
     let stage = Stage::Running { cluster: member_list.cluster, operation: None };
     let status = Status { stage, recovered, ..observed.status.clone() };

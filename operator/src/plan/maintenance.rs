@@ -1,9 +1,9 @@
 //! Routine fixes: recreates missing Pods, labels disks, and cleans up after removed members.
 
 use super::{
-    observed::{DiskState, Kind, MemberList, Mode, Observed, PodState, Retention, Serial},
+    observed::{DiskState, MemberList, Mode, Observed, OperationKind, PodState, Retention, Serial},
     rollout,
-    running::Run,
+    running::Context,
     step::{Guard, Plan, Step},
 };
 
@@ -11,19 +11,20 @@ use super::{
 /// become ready. If the membership is unknown, every disk but a read replica's counts.
 ///
 /// Other Pods are created by later rules, so that a quota that rejects them blocks nothing more urgent.
-pub(super) fn make_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
+pub(super) fn ensure_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
     let voters = observed.disks.iter().filter(|(serial, disk)| match member_list {
         Some(member_list) => member_list.find(**serial).is_some_and(|(_, member)| member.voter),
         None => !disk.read_replica,
     });
+
     // The API server may reject Pods of a new revision, which must not keep those of the working one from being created.
-    let steps = voters.filter_map(|(serial, _)| Some((*serial, make_pod(observed, *serial)?)));
+    let steps = voters.filter_map(|(serial, _)| Some((*serial, ensure_pod(observed, *serial)?)));
     let is_updated = |(serial, _): &(Serial, Plan)| Some(observed.revision_for(*serial)) != observed.status.working;
     delete_ended(observed).or_else(|| steps.min_by_key(is_updated).map(|(_, plan)| plan))
 }
 
 /// Ensures that a member with a usable disk has a Pod.
-pub(super) fn make_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
+pub(super) fn ensure_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
     let disk = observed.disks.get(&serial).filter(|disk| disk.state == DiskState::Intact && !disk.retained)?;
     let Some(pod) = observed.pods.get(&serial) else {
         let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
@@ -53,44 +54,52 @@ pub(super) fn await_backoff(observed: &Observed) -> Option<Plan> {
 }
 
 /// Labels each disk with its member before that member is promoted. Later Pods on the disk only resume.
-pub(super) fn label_disks(run: &Run<'_>) -> Option<Plan> {
-    let running = run.member_list.members.iter().filter(|(_, member)| member.started && member.is_reachable());
+pub(super) fn label_disks(context: &Context<'_>) -> Option<Plan> {
+    let running = context.member_list.members.iter().filter(|(_, member)| member.started && member.is_reachable());
     running
         .filter_map(|(id, member)| Some((*id, member.serial?)))
-        .find_map(|(id, serial)| run.observed.label_disk(serial, id))
+        .find_map(|(id, serial)| context.observed.label_disk(serial, id))
 }
 
 /// Removes the Pod and then the disk of each former member. Also removes stray learners added by delayed calls.
-pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
-    let observed = run.observed;
-    let leftover = |serial: &Serial| run.member_list.find(*serial).is_none();
-    let mut pods = observed.pods.keys().copied().filter(leftover);
-    let mut disks =
-        observed.disks.keys().copied().filter(|serial| leftover(serial) && !observed.pods.contains_key(serial));
-    let stop = |serial: Serial| Some((serial, observed.delete_pod(serial, format!("{serial} is no longer a member"))?));
-    let released = |serial: Serial| {
-        let reason = format!("releasing the disk of {serial}, which was removed");
+pub(super) fn remove_leftovers(context: &Context<'_>) -> Option<Plan> {
+    delete_leftover_pod(context).or_else(|| release_leftover_disk(context)).or_else(|| remove_stray_learner(context))
+}
+
+fn delete_leftover_pod(context: &Context<'_>) -> Option<Plan> {
+    let mut unlisted = context.observed.pods.keys().filter(|serial| context.member_list.find(**serial).is_none());
+    unlisted.find_map(|&serial| {
+        let plan = context.observed.delete_pod(serial, format!("{serial} is no longer a member"))?;
+        Some(plan.only_if(Guard::Unlisted(serial)))
+    })
+}
+
+fn release_leftover_disk(context: &Context<'_>) -> Option<Plan> {
+    let observed = context.observed;
+    observed.disks.iter().find_map(|(&serial, disk)| {
+        if context.member_list.find(serial).is_some() || observed.pods.contains_key(&serial) {
+            return None;
+        }
+
         // Data that is not known to be this cluster's is never deleted.
-        let disk = observed.disks.get(&serial)?;
-        let is_ours = disk.member.is_none() || disk.cluster == Some(run.member_list.cluster);
+        let is_ours = disk.member.is_none() || disk.cluster == Some(context.member_list.cluster);
         let retention = if is_ours { observed.desired.when_scaled } else { Retention::Retain };
-        Some((serial, observed.release_disk(serial, retention, reason)?))
-    };
-    if let Some((serial, plan)) = pods.find_map(stop).or_else(|| disks.find_map(released)) {
-        return Some(plan.only_if(Guard::Unlisted(serial)));
-    }
-    let (id, _) = run
-        .member_list
-        .members
-        .iter()
-        .find(|(_, member)| !member.voter && !member.read_replica && member.serial.is_some())?;
-    Some(run.begin(Kind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
+        let reason = format!("releasing the disk of {serial}, which was removed");
+        Some(observed.release_disk(serial, retention, reason)?.only_if(Guard::Unlisted(serial)))
+    })
+}
+
+/// This rule runs only while no member is being added, so no learner of the operator is waiting for promotion.
+fn remove_stray_learner(context: &Context<'_>) -> Option<Plan> {
+    let mut members = context.member_list.members.iter();
+    let (id, _) = members.find(|(_, member)| !member.voter && !member.read_replica && member.serial.is_some())?;
+    Some(context.begin(OperationKind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
 }
 
 /// Expands disks; they never shrink. A storage class that rejects the expansion blocks no other step.
-pub(super) fn grow_disks(run: &Run<'_>) -> Option<Plan> {
-    let bytes = run.observed.desired.disk_bytes;
-    let mut small = run.observed.disks.iter().filter(|(_, disk)| !disk.retained && disk.bytes < bytes);
+pub(super) fn grow_disks(context: &Context<'_>) -> Option<Plan> {
+    let bytes = context.observed.desired.disk_bytes;
+    let mut small = context.observed.disks.iter().filter(|(_, disk)| !disk.retained && disk.bytes < bytes);
     let (serial, disk) = small.find(|(_, disk)| disk.state == DiskState::Intact)?;
     let grow = Plan::act(Step::GrowDisk { serial: *serial, bytes }, format!("expanding the disk of {serial}"));
     Some(grow.only_if(Guard::Disk(*serial, disk.stamp)))

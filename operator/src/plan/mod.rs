@@ -3,6 +3,23 @@
 //! [`plan`] is pure and deterministic, and its only clock is `now_s`. Rules are independent functions, tried in order
 //! until one applies. The cluster is observed again after each step, so no rule relies on an earlier one.
 //!
+//! # Example
+//!
+//! A user raises `replicas` of a cluster with the members 0 to 2. Each row is one call of [`plan`].
+//!
+//! | Observation | Plan |
+//! |---|---|
+//! | Too few voters, and no operation | [`Step::WriteStatus`] records the operation "add member 3" |
+//! | The leader does not list member 3 | [`Step::AddLearner`] |
+//! | It has no disk | [`Step::CreateDisk`] |
+//! | It has no Pod | [`Step::CreatePod`] |
+//! | It runs, and its disk has no label | [`Step::MarkDisk`] |
+//! | It lags | [`Plan::Wait`] |
+//! | It has caught up | [`Step::Promote`] |
+//! | It votes | [`Step::WriteStatus`] ends the operation |
+//!
+//! An operator that crashes between two rows makes the same observation after its restart, and continues there.
+//!
 //! # Invariants
 //! `tests/model_checker.rs` checks these exhaustively for small clusters, with delayed Pods, disks and calls, stale
 //! views and operator crashes.
@@ -26,10 +43,10 @@
 //!
 //! 1. A seed bootstraps the cluster alone (`bootstrap`). The cluster ID is recorded, and the Pod is replaced by one that
 //!    rejects an empty disk.
-//! 2. Members are added one at a time (`sizes`): recorded, added as a learner, given a disk and Pod, labelled and
+//! 2. Members are added one at a time (`scaling`): recorded, added as a learner, given a disk and Pod, labelled and
 //!    promoted (`operation`).
 //! 3. Missing Pods are recreated (`maintenance`), members with lost disks are replaced (`repair`), and outdated Pods are
-//!    replaced, followers first (`sizes`).
+//!    replaced, followers first (`restart`), with the revision that `rollout` chooses.
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
 //! 5. One-off operations run alongside, one at a time (`requests`).
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
@@ -54,15 +71,17 @@ mod read_replicas;
 mod recovery;
 mod repair;
 mod requests;
+mod restart;
 mod rollout;
 mod running;
+mod scaling;
 mod shutdown;
-mod sizes;
 
 pub use budget::min_available;
 pub use observed::{
-    Cluster, ClusterId, Desired, Disk, DiskState, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode, Moved,
-    Observed, Operation, Pod, PodState, Recovery, Request, Retention, Revision, Rollout, Serial, Stage, Stamp, Status,
+    Cluster, ClusterId, Desired, Disk, DiskState, Lifecycle, ListedMember, MemberId, MemberList, Mode, Moved, Observed,
+    Operation, OperationKind, Pod, PodState, QuorumRisk, Recovery, Request, Retention, Revision, Rollout, Serial,
+    Stage, Stamp, Status,
 };
 pub use requests::{RequestStatus, request_status};
 pub use step::{Blocked, Guard, Plan, PlannedStep, Reason, Step};

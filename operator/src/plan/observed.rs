@@ -200,11 +200,11 @@ pub enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Operation {
     pub since_s: u64,
-    pub kind: Kind,
+    pub kind: OperationKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum OperationKind {
     /// Add a member, which replaces the voter `replaces` if that is set.
     Add {
         serial: Serial,
@@ -354,9 +354,14 @@ pub struct ListedMember {
     /// Its data differs from the others' (the alarm CORRUPT).
     pub corrupt: bool,
     /// The leader's responses to `CanStop` and `CanRemove`, with the reason for a rejection.
-    pub stop: Result<(), String>,
-    pub remove: Result<(), String>,
+    pub stop: Result<(), QuorumRisk>,
+    pub remove: Result<(), QuorumRisk>,
 }
+
+/// Why the quorum may need a member, which therefore cannot be stopped or removed now.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[error("{0}")]
+pub struct QuorumRisk(pub String);
 
 impl ListedMember {
     #[must_use]
@@ -380,14 +385,14 @@ impl MemberList {
     ///
     /// # Errors
     /// Returns the reason why it may not.
-    pub fn may_stop(&self, id: MemberId) -> Result<(), String> {
+    pub fn may_stop(&self, id: MemberId) -> Result<(), QuorumRisk> {
         let alone = self.voters().all(|(voter, _)| voter == id);
         self.members.get(&id).map_or(Ok(()), |member| if alone { Ok(()) } else { member.stop.clone() })
     }
 
     /// # Errors
     /// Returns the reason why the member may not be removed.
-    pub fn may_remove(&self, id: MemberId) -> Result<(), String> {
+    pub fn may_remove(&self, id: MemberId) -> Result<(), QuorumRisk> {
         self.members.get(&id).map_or(Ok(()), |member| member.remove.clone())
     }
 }

@@ -6,7 +6,8 @@
 use super::{
     bootstrap, maintenance,
     observed::{
-        Cluster, ClusterId, DiskState, Kind, Mode, Observed, Operation, PodState, Recovery, Retention, Serial, Stage,
+        Cluster, ClusterId, DiskState, Mode, Observed, Operation, OperationKind, PodState, Recovery, Retention, Serial,
+        Stage,
     },
     rollout,
     step::{Guard, Plan, Reason, Step},
@@ -27,7 +28,7 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
         ));
     }
     let stage = Stage::Recovering { recovery, lost, recreated: false };
-    Some(observed.enter(stage, format!("the quorum is lost; recovering from {survivor}")))
+    Some(observed.enter_stage(stage, format!("the quorum is lost; recovering from {survivor}")))
 }
 
 fn is_quorum_lost(observed: &Observed) -> bool {
@@ -43,28 +44,31 @@ fn may_survive(observed: &Observed, serial: Serial) -> bool {
 /// Returns whether to cancel the recovery: the old cluster has a leader, the survivor is lost too, or another recovery
 /// was requested. This is possible until the new cluster is recorded.
 fn should_cancel(observed: &Observed, recovery: Recovery, lost: ClusterId) -> bool {
-    let is_leader = observed.member_list().is_some_and(|member_list| member_list.cluster == lost);
-    let another = observed.desired.recovery.is_some_and(|request| request.request != recovery.request);
-    is_leader || another || !may_survive(observed, recovery.survivor)
+    let has_leader = observed.member_list().is_some_and(|member_list| member_list.cluster == lost);
+    let is_superseded = observed.desired.recovery.is_some_and(|request| request.request != recovery.request);
+    has_leader || is_superseded || !may_survive(observed, recovery.survivor)
 }
 
+/// Converts the survivor's data in one Pod, then starts the new cluster in another. `recreated` is set between the two.
 pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, recreated: bool) -> Plan {
     let survivor = recovery.survivor;
     if should_cancel(observed, recovery, lost) {
         // Pod deletions may still be in flight, so wait before starting another operation.
-        let operation = Some(Operation { since_s: observed.now_s, kind: Kind::Quiet });
+        let operation = Some(Operation { since_s: observed.now_s, kind: OperationKind::Quiet });
         let stage = Stage::Running { cluster: lost, operation };
-        return observed.enter(
+        return observed.enter_stage(
             stage,
             format!("recovery from {survivor} cancelled: the old cluster has a leader, or another survivor is needed"),
         );
     }
+
     if let Some(plan) = stop_others(observed, survivor) {
         return plan;
     }
     if let Some(plan) = maintenance::delete_ended(observed).or_else(|| maintenance::await_backoff(observed)) {
         return plan;
     }
+
     let Some(pod) = observed.pods.get(&survivor) else {
         // An operator that saw a leader may have sent a cancellation, which must not arrive during the conversion.
         if !recreated && !is_quorum_lost(observed) {
@@ -78,11 +82,12 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         };
         return Plan::act(Step::CreatePod { serial: survivor, mode }, reason).only_if(Guard::OnlyPod(survivor));
     };
+
     if let Some(plan) = rollout::replace_stopped(observed, survivor) {
         return plan;
     }
     match (pod.mode, pod.state, recreated) {
-        (Mode::Recover, PodState::Done, false) => observed.enter(
+        (Mode::Recover, PodState::Done, false) => observed.enter_stage(
             Stage::Recovering { recovery, lost, recreated: true },
             format!("the data of {survivor} was converted into a new cluster"),
         ),
@@ -94,7 +99,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         (Mode::Recover, PodState::Waiting | PodState::Running, false) => {
             Plan::wait(format!("the recovery Pod of {survivor} to finish"))
         }
-        (Mode::Resume(None), _, true) => settle(observed, recovery),
+        (Mode::Resume(None), _, true) => finish(observed, recovery),
         _ => {
             let next = observed.delete_pod(survivor, "the next recovery step needs a new Pod");
             next.unwrap_or_else(|| Plan::wait(format!("the Pod of {survivor} to terminate")))
@@ -113,15 +118,19 @@ fn stop_others(observed: &Observed, survivor: Serial) -> Option<Plan> {
     })
 }
 
-fn settle(observed: &Observed, recovery: Recovery) -> Plan {
+/// Retains the other members' disks, then records the new cluster.
+fn finish(observed: &Observed, recovery: Recovery) -> Plan {
     let survivor = recovery.survivor;
+    let wait = || Plan::wait(format!("{survivor} to lead the new cluster"));
     if observed.member_list().is_none() {
-        return Plan::wait(format!("{survivor} to lead the new cluster"));
+        return wait();
     }
-    let mut others = observed.disks.keys().copied().filter(|serial| *serial != survivor);
-    let keep = |serial: Serial| {
-        observed.release_disk(serial, Retention::Retain, format!("keeping the disk of {serial} for inspection"))
-    };
-    let latch = || bootstrap::latch(observed, survivor, Some(recovery.request));
-    others.find_map(keep).or_else(latch).unwrap_or_else(|| Plan::wait(format!("{survivor} to lead the new cluster")))
+
+    for &serial in observed.disks.keys().filter(|serial| **serial != survivor) {
+        let reason = format!("keeping the disk of {serial} for inspection");
+        if let Some(plan) = observed.release_disk(serial, Retention::Retain, reason) {
+            return plan;
+        }
+    }
+    bootstrap::record_cluster(observed, survivor, Some(recovery.request)).unwrap_or_else(wait)
 }

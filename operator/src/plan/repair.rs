@@ -2,14 +2,14 @@
 //! has caught up, so the replacement never weakens the quorum.
 
 use super::{
-    observed::{DiskState, Kind, ListedMember, MemberId, PodState, Serial, Status},
-    running::Run,
+    observed::{DiskState, ListedMember, MemberId, OperationKind, PodState, Serial, Status},
+    running::Context,
     step::{Plan, Reason},
 };
 
 /// Minimum interval between replacements for a suspected loss. The cause of one member's slowness may affect the next,
 /// and each replacement copies all data.
-const BETWEEN_SUSPICIONS_S: u64 = 3_600;
+const SUSPECTED_LOSS_INTERVAL_S: u64 = 3_600;
 
 /// The copy rate assumed for a learner's deadline: a tenth of a slow network's throughput.
 const SLOWEST_COPY_BYTES_PER_S: u64 = 1 << 20;
@@ -21,8 +21,10 @@ pub(super) enum Loss {
     Suspected(String),
 }
 
-pub(super) fn loss(run: &Run<'_>, member: &ListedMember) -> Option<Loss> {
-    let (observed, serial) = (run.observed, member.serial?);
+/// Returns why the member counts as lost, if it does.
+pub(super) fn loss(context: &Context<'_>, member: &ListedMember) -> Option<Loss> {
+    let observed = context.observed;
+    let serial = member.serial?;
     let disk = observed.disks.get(&serial).map(|disk| disk.state);
     if disk != Some(DiskState::Intact) && !member.is_reachable() {
         return Some(Loss::Proven(format!("the disk of {serial} is gone")));
@@ -33,68 +35,80 @@ pub(super) fn loss(run: &Run<'_>, member: &ListedMember) -> Option<Loss> {
     if member.corrupt {
         return Some(Loss::Proven(format!("the data of {serial} differs from the others'")));
     }
+
     member.silent_since_s.filter(|since_s| observed.has_passed(*since_s, observed.desired.lost_after_s))?;
     Some(Loss::Suspected(format!("{serial} has been unreachable for more than {} s", observed.desired.lost_after_s)))
 }
 
-fn may_suspect(run: &Run<'_>) -> bool {
-    let long_ago =
-        run.observed.status.suspected_s.is_none_or(|last_s| run.observed.has_passed(last_s, BETWEEN_SUSPICIONS_S));
-    long_ago && template_works(run)
+fn may_replace_suspect(context: &Context<'_>) -> bool {
+    let has_interval_passed = context
+        .observed
+        .status
+        .suspected_s
+        .is_none_or(|last_s| context.observed.has_passed(last_s, SUSPECTED_LOSS_INTERVAL_S));
+    has_interval_passed && template_works(context)
 }
 
 /// Returns whether a healthy voter runs the working or the desired template. If not, a new member may not start either.
-pub(super) fn template_works(run: &Run<'_>) -> bool {
-    let templates = [run.observed.status.working.map(|working| working.template), Some(run.observed.desired.template)];
-    let is_current = |member| run.pod_of(member).is_some_and(|pod| templates.contains(&Some(pod.template)));
-    run.member_list.voters().any(|(_, member)| run.runs_steadily(member) && is_current(member))
+pub(super) fn template_works(context: &Context<'_>) -> bool {
+    let templates =
+        [context.observed.status.working.map(|working| working.template), Some(context.observed.desired.template)];
+    let is_current = |member| context.pod_of(member).is_some_and(|pod| templates.contains(&Some(pod.template)));
+    context.member_list.voters().any(|(_, member)| context.runs_steadily(member) && is_current(member))
 }
 
-fn is_unproven(run: &Run<'_>, member: &ListedMember) -> bool {
-    member.serial.is_some_and(|serial| run.observed.is_unproven(serial))
+fn is_unproven(context: &Context<'_>, member: &ListedMember) -> bool {
+    member.serial.is_some_and(|serial| context.observed.is_unproven(serial))
 }
 
 /// Replaces lost voters, one at a time.
-pub(super) fn replace_lost(run: &Run<'_>) -> Option<Plan> {
-    if !run.observed.desired.repair {
+pub(super) fn replace_lost(context: &Context<'_>) -> Option<Plan> {
+    if !context.observed.desired.repair {
         return None;
     }
-    run.member_list.voters().find_map(|(id, member)| match loss(run, member)? {
-        Loss::Proven(reason) => Some(run.begin_adding(Some(id), false, format!("{reason}; replacing the member"))),
-        Loss::Suspected(reason) if may_suspect(run) && !is_unproven(run, member) => {
-            Some(run.begin_adding(Some(id), true, format!("{reason}; replacing the member")))
+    context.member_list.voters().find_map(|(id, member)| match loss(context, member)? {
+        Loss::Proven(reason) => Some(context.begin_adding(Some(id), false, format!("{reason}; replacing the member"))),
+        Loss::Suspected(reason) if may_replace_suspect(context) && !is_unproven(context, member) => {
+            Some(context.begin_adding(Some(id), true, format!("{reason}; replacing the member")))
         }
         Loss::Suspected(_) => None,
     })
 }
 
 /// Explains why a lost voter is not being replaced.
-pub(super) fn not_replaced(run: &Run<'_>) -> Option<Plan> {
-    run.member_list.voters().find_map(|(_, member)| match loss(run, member) {
-        Some(Loss::Proven(reason) | Loss::Suspected(reason)) if !run.observed.desired.repair => Some(Plan::blocked(
-            Reason::RepairDisabled,
-            reason,
-            "bring the member back, or set `repair.replace` to true to replace it",
-        )),
-        Some(Loss::Proven(reason) | Loss::Suspected(reason)) if !template_works(run) || is_unproven(run, member) => Some(Plan::blocked(
-            Reason::PodsDoNotStart,
-            format!("{reason}, and no Pod with the current specification is healthy"),
-            "check the Pod's events, and correct the image, resources or scheduling; the other members are left running",
-        )),
-        Some(Loss::Proven(reason) | Loss::Suspected(reason)) => {
-            Some(Plan::wait(format!("the replacement limit: {reason}, but another unreachable member was replaced within the hour")))
+pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
+    context.member_list.voters().find_map(|(_, member)| {
+        let Some(Loss::Proven(reason) | Loss::Suspected(reason)) = loss(context, member) else {
+            let event = "an unreachable member to return, or to exceed `repair.silentSeconds`";
+            return (!member.is_reachable()).then(|| Plan::wait(event));
+        };
+
+        if !context.observed.desired.repair {
+            let remedy = "bring the member back, or set `repair.replace` to true to replace it";
+            return Some(Plan::blocked(Reason::RepairDisabled, reason, remedy));
         }
-        None if member.is_reachable() => None,
-        None => Some(Plan::wait("an unreachable member to return, or to exceed `repair.silentSeconds`")),
+        if !template_works(context) || is_unproven(context, member) {
+            let message = format!("{reason}, and no Pod with the current specification is healthy");
+            let remedy = "check the Pod's events, and correct the image, resources or scheduling; \
+                          the other members are left running";
+            return Some(Plan::blocked(Reason::PodsDoNotStart, message, remedy));
+        }
+        let limit = "another unreachable member was replaced within the hour";
+        Some(Plan::wait(format!("the replacement limit: {reason}, but {limit}")))
     })
 }
 
 /// Removes a learner that misses its catch-up deadline, which grows with the database size.
-pub(super) fn remove_stalled_learner(run: &Run<'_>, serial: Serial, id: MemberId, since_s: u64) -> Option<Plan> {
-    let time_s = run.observed.desired.lost_after_s + run.member_list.db_bytes / SLOWEST_COPY_BYTES_PER_S;
-    (run.observed.has_passed(since_s, time_s) && may_suspect(run)).then(|| {
-        let status = Status { suspected_s: Some(run.observed.now_s), ..run.observed.status.clone() };
-        let reason = format!("{serial} has not caught up in {time_s} s; retrying with a new member");
-        run.set_status(Some(Kind::Remove { member: id }), status, reason)
+pub(super) fn remove_stalled_learner(
+    context: &Context<'_>,
+    serial: Serial,
+    id: MemberId,
+    since_s: u64,
+) -> Option<Plan> {
+    let limit_s = context.observed.desired.lost_after_s + context.member_list.db_bytes / SLOWEST_COPY_BYTES_PER_S;
+    (context.observed.has_passed(since_s, limit_s) && may_replace_suspect(context)).then(|| {
+        let status = Status { suspected_s: Some(context.observed.now_s), ..context.observed.status.clone() };
+        let reason = format!("{serial} has not caught up in {limit_s} s; retrying with a new member");
+        context.record_operation(Some(OperationKind::Remove { member: id }), status, reason)
     })
 }

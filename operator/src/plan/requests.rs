@@ -5,10 +5,11 @@
 
 use super::{
     observed::{
-        Kind, Lifecycle, ListedMember, MemberId, MemberList, Observed, Operation, PodState, Request, Serial, Stage,
+        Lifecycle, ListedMember, MemberId, MemberList, Observed, Operation, OperationKind, PodState, Request, Serial,
+        Stage,
     },
     repair,
-    running::Run,
+    running::Context,
     step::{Guard, Plan, Step},
 };
 
@@ -38,6 +39,7 @@ pub fn request_status(observed: &Observed, request: &Request, started: bool) -> 
     if !started && observed.desired.lifecycle != Lifecycle::Running {
         return RequestStatus::Waits("the cluster to be resumed; it is paused or hibernated".to_owned());
     }
+
     if started && is_done(member_list, operation.as_ref(), request) {
         return RequestStatus::Done;
     }
@@ -52,7 +54,8 @@ fn is_done(member_list: &MemberList, operation: Option<&Operation>, request: &Re
         Request::Lead(serial) => member_list.find(*serial).is_some_and(|(id, _)| id == member_list.leader),
         Request::Restart(old) => {
             // The last member has a new Pod but may not have rejoined yet.
-            old.is_empty() && !operation.is_some_and(|operation| matches!(operation.kind, Kind::Restart { .. }))
+            old.is_empty()
+                && !operation.is_some_and(|operation| matches!(operation.kind, OperationKind::Restart { .. }))
         }
         Request::Replace(serial) => member_list.find(*serial).is_none(),
         Request::Compact(revision) => member_list.compacted >= *revision,
@@ -64,13 +67,13 @@ fn is_done(member_list: &MemberList, operation: Option<&Operation>, request: &Re
 fn check_request(observed: &Observed, member_list: &MemberList, request: &Request) -> Result<(), RequestStatus> {
     let rejected = |reason| Err(RequestStatus::Rejected(reason));
     match request {
-        Request::Lead(serial) => match voter(member_list, *serial).map_err(RequestStatus::Rejected)? {
+        Request::Lead(serial) => match voter(member_list, *serial)? {
             (_, member) if member.is_reachable() => Ok(()),
             _ => rejected(format!("{serial} is unreachable, so it cannot lead")),
         },
         Request::Restart(old) if old.is_empty() => rejected("there is no such Pod".to_owned()),
         Request::Restart(old) => old.iter().try_for_each(|serial| {
-            let (id, _) = member_list.find(*serial).ok_or_else(|| RequestStatus::Rejected(no_member(*serial)))?;
+            let (id, _) = member_list.find(*serial).ok_or_else(|| no_member(*serial))?;
             if observed.pods.get(serial).is_some_and(|pod| pod.state == PodState::Rejected) {
                 return rejected(format!(
                     "{serial} cannot start from its disk, so a restart will not help; replace it"
@@ -80,7 +83,7 @@ fn check_request(observed: &Observed, member_list: &MemberList, request: &Reques
             let needed = |reason| RequestStatus::Waits(format!("a quorum without {serial}: {reason}"));
             member_list.may_stop(id).map_err(needed)
         }),
-        Request::Replace(serial) => voter(member_list, *serial).map(drop).map_err(RequestStatus::Rejected),
+        Request::Replace(serial) => voter(member_list, *serial).map(drop),
         Request::Compact(revision) if *revision > member_list.revision => {
             rejected(format!("the newest revision is {}", member_list.revision))
         }
@@ -88,43 +91,48 @@ fn check_request(observed: &Observed, member_list: &MemberList, request: &Reques
     }
 }
 
-fn voter(member_list: &MemberList, serial: Serial) -> Result<(MemberId, &ListedMember), String> {
+/// Finds the voter that a request names, or returns the request's rejection.
+fn voter(member_list: &MemberList, serial: Serial) -> Result<(MemberId, &ListedMember), RequestStatus> {
     let (id, member) = member_list.find(serial).ok_or_else(|| no_member(serial))?;
     if member.read_replica {
-        return Err(format!("{serial} is a read replica"));
+        return Err(RequestStatus::Rejected(format!("{serial} is a read replica")));
     }
-    if member.voter { Ok((id, member)) } else { Err(format!("{serial} is still a learner")) }
+    if !member.voter {
+        return Err(RequestStatus::Rejected(format!("{serial} is still a learner")));
+    }
+    Ok((id, member))
 }
 
-fn no_member(serial: Serial) -> String {
-    format!("{serial} does not belong to the cluster")
+fn no_member(serial: Serial) -> RequestStatus {
+    RequestStatus::Rejected(format!("{serial} does not belong to the cluster"))
 }
 
 /// Returns a wait if an unfinished request has no possible step.
-pub(super) fn not_done(run: &Run<'_>) -> Option<Plan> {
-    let open = run
+pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
+    let open = context
         .observed
         .desired
         .requests
         .iter()
-        .any(|request| request_status(run.observed, request, true) == RequestStatus::Runs);
+        .any(|request| request_status(context.observed, request, true) == RequestStatus::Runs);
     open.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
 }
 
 /// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Requires a template
 /// that works.
-pub(super) fn replace(run: &Run<'_>) -> Option<Plan> {
-    let (serial, id) = run.observed.desired.requests.iter().find_map(|request| match request {
-        Request::Replace(serial) => Some((*serial, voter(run.member_list, *serial).ok()?.0)),
+pub(super) fn replace(context: &Context<'_>) -> Option<Plan> {
+    let (serial, id) = context.observed.desired.requests.iter().find_map(|request| match request {
+        Request::Replace(serial) => Some((*serial, voter(context.member_list, *serial).ok()?.0)),
         _ => None,
     })?;
     let reason = format!("replacing {serial} on request");
-    (repair::template_works(run) && run.may_lose_endpoint(id)).then(|| run.begin_adding(Some(id), false, reason))
+    (repair::template_works(context) && context.may_lose_endpoint(id))
+        .then(|| context.begin_adding(Some(id), false, reason))
 }
 
-pub(super) fn compact(run: &Run<'_>) -> Option<Plan> {
-    run.observed.desired.requests.iter().find_map(|request| match *request {
-        Request::Compact(revision) if run.member_list.compacted < revision => {
+pub(super) fn compact(context: &Context<'_>) -> Option<Plan> {
+    context.observed.desired.requests.iter().find_map(|request| match *request {
+        Request::Compact(revision) if context.member_list.compacted < revision => {
             Some(Plan::act(Step::Compact { revision }, format!("compacting history before revision {revision}")))
         }
         _ => None,
@@ -132,14 +140,14 @@ pub(super) fn compact(run: &Run<'_>) -> Option<Plan> {
 }
 
 /// Handles only the oldest leadership request, because two would keep undoing each other.
-pub(super) fn lead(run: &Run<'_>) -> Option<Plan> {
-    let serial = run.observed.desired.requests.iter().find_map(|request| match request {
+pub(super) fn lead(context: &Context<'_>) -> Option<Plan> {
+    let serial = context.observed.desired.requests.iter().find_map(|request| match request {
         Request::Lead(serial) => Some(*serial),
         _ => None,
     })?;
-    let (to, _) = voter(run.member_list, serial)
+    let (to, _) = voter(context.member_list, serial)
         .ok()
-        .filter(|(id, member)| *id != run.member_list.leader && member.is_reachable())?;
+        .filter(|(id, member)| *id != context.member_list.leader && member.is_reachable())?;
     let lead = Plan::act(Step::MoveLeader { to }, format!("transferring leadership to {serial} on request"));
     Some(lead.only_if(Guard::LeadershipRequested(serial)))
 }

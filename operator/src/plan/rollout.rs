@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use super::{
     observed::{DiskState, Moved, Observed, PodState, Revision, Rollout, Serial, Status},
-    running::Run,
+    running::Context,
     step::{Guard, Plan, Reason, Step},
 };
 
@@ -51,6 +51,7 @@ impl Observed {
             }
     }
 
+    /// Returns whether the member has been healthy for long enough that the next one may move.
     fn passes_trial(&self, serial: Serial) -> bool {
         self.pods.get(&serial).is_some_and(|pod| match self.member_list() {
             Some(list) => {
@@ -141,38 +142,40 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
 }
 
 /// Makes the desired revision the working one once all voters are ready with it, and forgets an abandoned rollout.
-pub(super) fn record(run: &Run<'_>) -> Option<Plan> {
-    let status = &run.observed.status;
-    let desired = run.observed.desired.revision();
+pub(super) fn record(context: &Context<'_>) -> Option<Plan> {
+    let status = &context.observed.status;
+    let desired = context.observed.desired.revision();
     if status.moved.as_ref().is_some_and(|moved| moved.to != desired) {
         let status = Status { moved: None, ..status.clone() };
         return Some(Plan::act(Step::WriteStatus(status), "the specification changed during its rollout"));
     }
 
-    let voters = || run.member_list.voters().map(|(_, member)| member).filter(|member| member.serial.is_some());
+    let voters = || context.member_list.voters().map(|(_, member)| member).filter(|member| member.serial.is_some());
     let works = match status.working {
-        Some(working) => working != desired && voters().all(|member| run.is_steady(member)),
+        Some(working) => working != desired && voters().all(|member| context.is_steady(member)),
         // There is no better revision to keep.
-        None => voters().any(|member| run.is_serving(member)),
+        None => voters().any(|member| context.is_serving(member)),
     };
-    (works && voters().all(|member| run.pod_of(member).is_some_and(|pod| pod.has(desired)))).then(|| {
+    (works && voters().all(|member| context.pod_of(member).is_some_and(|pod| pod.has(desired)))).then(|| {
         let status = Status { working: Some(desired), moved: None, ..status.clone() };
         Plan::act(Step::WriteStatus(status), "all voters run the current specification")
     })
 }
 
 /// Resizes one running Pod in place, under the rules of a restart: too little memory stops a member as well.
-pub(super) fn resize(run: &Run<'_>) -> Option<Plan> {
-    let observed = run.observed;
+pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
+    let observed = context.observed;
     let desired = observed.desired.revision();
-    let due = run.member_list.members.iter().filter_map(|(id, member)| {
-        let pod = run.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
-        (!pod.has(desired) && !run.needs_new_pod(pod)).then_some((*id, member, member.serial?, pod))
+    let due = context.member_list.members.iter().filter_map(|(id, member)| {
+        let pod = context.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
+        (!pod.has(desired) && !context.needs_new_pod(pod)).then_some((*id, member, member.serial?, pod))
     });
-    let (id, _, serial, pod) = due
-        .min_by_key(|&(id, member, ..)| (member.read_replica, run.is_serving(member), id == run.member_list.leader))?;
+    // `false` sorts first: voters before read replicas, idle members before serving ones, and the leader last.
+    let (id, _, serial, pod) = due.min_by_key(|&(id, member, ..)| {
+        (member.read_replica, context.is_serving(member), id == context.member_list.leader)
+    })?;
 
-    let status = observed.status_after_moving(serial).filter(|_| run.others_can_cover(id))?;
+    let status = observed.status_after_moving(serial).filter(|_| context.others_can_cover(id))?;
     if status != observed.status {
         return Some(Plan::act(Step::WriteStatus(status), format!("the Pod of {serial} is resized next")));
     }
@@ -181,14 +184,14 @@ pub(super) fn resize(run: &Run<'_>) -> Option<Plan> {
 }
 
 /// Finalizes an upgrade on request. That cannot be undone, so no Pod may have, or be recreated with, an older image.
-pub(super) fn finalize(run: &Run<'_>) -> Option<Plan> {
-    let observed = run.observed;
+pub(super) fn finalize(context: &Context<'_>) -> Option<Plan> {
+    let observed = context.observed;
     let desired = observed.desired.revision();
-    let is_upgraded = |member| run.is_steady(member) && run.pod_of(member).is_some_and(|pod| pod.has(desired));
+    let is_upgraded = |member| context.is_steady(member) && context.pod_of(member).is_some_and(|pod| pod.has(desired));
     let is_due = observed.desired.finalize
-        && run.member_list.finalizable
+        && context.member_list.finalizable
         && observed.status.working == Some(desired)
-        && run.member_list.members.values().all(is_upgraded);
+        && context.member_list.members.values().all(is_upgraded);
     is_due.then(|| Plan::act(Step::FinalizeUpgrade, "finalizing the upgrade, as `finalizeVersion` requests"))
 }
 
@@ -197,7 +200,7 @@ pub(super) fn failing_trial(observed: &Observed) -> impl Iterator<Item = Serial>
     observed.pods.keys().copied().filter(|serial| observed.is_on_trial(*serial) && !observed.passes_trial(*serial))
 }
 
-pub(super) fn halted(serial: Serial) -> Plan {
+pub(super) fn report_halt(serial: Serial) -> Plan {
     Plan::blocked(
         Reason::PodsDoNotStart,
         format!("the rollout has stopped, because the updated Pod of {serial} is not ready"),
@@ -206,22 +209,23 @@ pub(super) fn halted(serial: Serial) -> Plan {
 }
 
 /// Explains why the rollout or its finalization is not complete.
-pub(super) fn pending(run: &Run<'_>) -> Option<Plan> {
-    let observed = run.observed;
+pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
+    let observed = context.observed;
     let desired = observed.desired.revision();
     if let Some(serial) = failing_trial(observed).next() {
         let pod = observed.pods.get(&serial)?;
         if pod.ready_since_s.is_none() && observed.has_passed(pod.since_s, observed.desired.lost_after_s) {
-            return Some(halted(serial));
+            return Some(report_halt(serial));
         }
         return Some(Plan::wait(format!("the updated Pod of {serial} to be ready for `update.minReadySeconds`")));
     }
-    if observed.pods.values().any(|pod| run.needs_new_pod(pod) || !pod.has(desired)) {
+
+    if observed.pods.values().any(|pod| context.needs_new_pod(pod) || !pod.has(desired)) {
         return Some(Plan::wait(match &observed.desired.rollout {
             Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
             Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),
         }));
     }
-    (observed.desired.finalize && run.member_list.finalizable)
+    (observed.desired.finalize && context.member_list.finalizable)
         .then(|| Plan::wait("all members to be ready before the upgrade is finalized"))
 }

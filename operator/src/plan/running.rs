@@ -3,15 +3,15 @@
 use super::{
     adoption, maintenance,
     observed::{
-        Cluster, ClusterId, Kind, ListedMember, MemberId, MemberList, Mode, Observed, Operation, Pod, PodState,
-        Rollout, Serial, Stage, Status,
+        Cluster, ClusterId, ListedMember, MemberId, MemberList, Mode, Observed, Operation, OperationKind, Pod,
+        PodState, Rollout, Serial, Stage, Status,
     },
-    operation, read_replicas, recovery, repair, requests, rollout, sizes,
+    operation, read_replicas, recovery, repair, requests, restart, rollout, scaling,
     step::{Plan, Reason, Step},
 };
 
-/// A cluster that has a leader.
-pub(super) struct Run<'a> {
+/// The input of the [`RULES`]: a running cluster whose leader has listed its members.
+pub(super) struct Context<'a> {
     pub(super) observed: &'a Observed,
     pub(super) member_list: &'a MemberList,
     pub(super) operation: Option<&'a Operation>,
@@ -19,52 +19,61 @@ pub(super) struct Run<'a> {
 
 /// The first rule that applies wins. Steps that can fail permanently but harmlessly come last, so that they block no
 /// others.
-const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
-    |run| adoption::check_addresses(run.observed, run.member_list),
+const RULES: &[fn(&Context<'_>) -> Option<Plan>] = &[
+    |context| adoption::check_addresses(context.observed, context.member_list),
     maintenance::label_disks,
-    |run| match operation::advance(run)? {
-        wait @ Plan::Wait(_) => read_replicas::make_pods(run).or(Some(wait)),
-        plan => Some(plan),
-    },
-    maintenance::clear,
-    sizes::shrink,
+    continue_operation,
+    maintenance::remove_leftovers,
+    scaling::shrink,
     repair::replace_lost,
     requests::replace,
     rollout::record,
-    sizes::restart,
-    sizes::grow,
+    restart::begin,
+    scaling::grow,
     requests::compact,
     requests::lead,
     read_replicas::shrink,
     read_replicas::remove_lost,
-    read_replicas::make_pods,
-    read_replicas::make_disks,
+    read_replicas::ensure_pods,
+    read_replicas::ensure_disks,
     rollout::resize,
     rollout::finalize,
     maintenance::grow_disks,
     read_replicas::grow,
 ];
 
+/// While an operation is recorded, this rule always applies, so no later rule can start a second one.
+fn continue_operation(context: &Context<'_>) -> Option<Plan> {
+    match operation::advance(context)? {
+        // A read replica need not stay down until a long operation ends.
+        wait @ Plan::Wait(_) => read_replicas::ensure_pods(context).or(Some(wait)),
+        plan => Some(plan),
+    }
+}
+
 pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option<&Operation>) -> Plan {
     match &observed.cluster {
-        Cluster::Split(ids) => split(cluster, ids),
-        Cluster::HasLeader(member_list) if member_list.cluster != cluster => split(cluster, &[member_list.cluster]),
+        Cluster::Split(ids) => report_split_brain(cluster, ids),
+        Cluster::HasLeader(member_list) if member_list.cluster != cluster => {
+            report_split_brain(cluster, &[member_list.cluster])
+        }
         Cluster::HasLeader(member_list) => {
-            let run = Run { observed, member_list, operation };
-            let next = maintenance::make_pods(observed, Some(member_list))
-                .or_else(|| RULES.iter().find_map(|rule| rule(&run)));
-            next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| run.idle())
+            let context = Context { observed, member_list, operation };
+            let next = maintenance::ensure_pods(observed, Some(member_list))
+                .or_else(|| RULES.iter().find_map(|rule| rule(&context)));
+            next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| context.explain_pending())
         }
         Cluster::Silent { since_s } => {
-            let next = maintenance::make_pods(observed, None)
+            let next = maintenance::ensure_pods(observed, None)
                 .or_else(|| rollout::replace_silent_voter(observed, *since_s))
                 .or_else(|| recovery::begin(observed, cluster));
-            next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| silent(observed, *since_s))
+            next.or_else(|| maintenance::await_backoff(observed))
+                .unwrap_or_else(|| report_no_leader(observed, *since_s))
         }
     }
 }
 
-fn split(cluster: ClusterId, ids: &[ClusterId]) -> Plan {
+fn report_split_brain(cluster: ClusterId, ids: &[ClusterId]) -> Plan {
     let ids = ids.iter().map(|id| format!("{:x}", id.0)).collect::<Vec<_>>().join(", ");
     Plan::blocked(
         Reason::SplitBrain,
@@ -74,25 +83,27 @@ fn split(cluster: ClusterId, ids: &[ClusterId]) -> Plan {
 }
 
 /// Handles a leaderless cluster once no automatic remedy is left.
-fn silent(observed: &Observed, since_s: u64) -> Plan {
+fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
     if !observed.has_passed(since_s, observed.desired.lost_after_s) {
         return Plan::wait("the members to elect a leader");
     }
-    let runs = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
+
+    let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
     // Reverting the specification would restore the quorum without losing data.
-    if let Some(serial) = rollout::failing_trial(observed).next().filter(|_| runs + 1 > voters / 2) {
-        return rollout::halted(serial);
+    if let Some(serial) = rollout::failing_trial(observed).next().filter(|_| running_pods + 1 > voters / 2) {
+        return rollout::report_halt(serial);
     }
+
     let is_outdated = observed.pods.values().any(|pod| !pod.has(observed.desired.revision()));
-    let held = match &observed.desired.rollout {
+    let held_update = match &observed.desired.rollout {
         Rollout::Held(until) if is_outdated => format!(", and an update waits for {until}"),
         _ => String::new(),
     };
     Plan::blocked(
         Reason::QuorumLost,
         format!(
-            "there is no leader, and {runs} of {} Pods are running; membership changes are suspended{held}",
+            "there is no leader, and {running_pods} of {} Pods are running; membership changes are suspended{held_update}",
             observed.disks.len()
         ),
         "bring back the nodes and disks of a majority. Only if they are lost permanently, run the \
@@ -100,8 +111,8 @@ fn silent(observed: &Observed, since_s: u64) -> Plan {
     )
 }
 
-impl Run<'_> {
-    pub(super) fn wants(&self) -> usize {
+impl Context<'_> {
+    pub(super) fn desired_voters(&self) -> usize {
         self.observed.desired.replicas as usize
     }
 
@@ -165,8 +176,9 @@ impl Run<'_> {
         Some(Plan::act(Step::MoveLeader { to }, format!("transferring leadership before member {:x} stops", from.0)))
     }
 
-    pub(super) fn begin(&self, kind: Kind, reason: impl Into<String>) -> Plan {
-        self.set_status(Some(kind), self.observed.status.clone(), reason)
+    /// Records a new operation. Later passes carry it out.
+    pub(super) fn begin(&self, kind: OperationKind, reason: impl Into<String>) -> Plan {
+        self.record_operation(Some(kind), self.observed.status.clone(), reason)
     }
 
     /// Starts adding a member under an unused serial.
@@ -176,21 +188,28 @@ impl Run<'_> {
         if suspected {
             status.suspected_s = Some(self.observed.now_s);
         }
-        self.set_status(Some(Kind::Add { serial, replaces }), status, reason)
+        self.record_operation(Some(OperationKind::Add { serial, replaces }), status, reason)
     }
 
+    /// Clears the recorded operation.
     pub(super) fn end(&self, reason: impl Into<String>) -> Plan {
-        self.set_status(None, self.observed.status.clone(), reason)
+        self.record_operation(None, self.observed.status.clone(), reason)
     }
 
-    pub(super) fn set_status(&self, kind: Option<Kind>, status: Status, reason: impl Into<String>) -> Plan {
+    /// Writes `status` with this operation, or with none.
+    pub(super) fn record_operation(
+        &self,
+        kind: Option<OperationKind>,
+        status: Status,
+        reason: impl Into<String>,
+    ) -> Plan {
         let operation = kind.map(|kind| Operation { since_s: self.observed.now_s, kind });
         let stage = Stage::Running { cluster: self.member_list.cluster, operation };
         Plan::act(Step::WriteStatus(Status { stage, ..status }), reason)
     }
 
     /// When no rule applies, explains any remaining difference from the spec.
-    fn idle(&self) -> Plan {
+    fn explain_pending(&self) -> Plan {
         if let Some((id, _)) = self.member_list.members.iter().find(|(_, member)| member.serial.is_none()) {
             return Plan::blocked(
                 Reason::UnknownMember,
@@ -198,10 +217,10 @@ impl Run<'_> {
                 "remove it with `conclavectl member remove` if it is not needed",
             );
         }
-        if let Some(plan) = repair::not_replaced(self).or_else(|| requests::not_done(self)) {
+        if let Some(plan) = repair::pending(self).or_else(|| requests::pending(self)) {
             return plan;
         }
-        if self.member_list.voters().count() != self.wants() {
+        if self.member_list.voters().count() != self.desired_voters() {
             return Plan::wait("enough members to be healthy before scaling");
         }
         if let Some(plan) = rollout::pending(self).or_else(|| read_replicas::pending(self)) {

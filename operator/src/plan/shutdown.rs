@@ -11,21 +11,23 @@ pub(super) fn hibernate(observed: &Observed) -> Plan {
 }
 
 pub(super) fn tear_down(observed: &Observed) -> Plan {
-    let disks = || {
-        // Retained disks keep their labels, so that a new resource can adopt them. A resource that never adopted
-        // the disks that it found does not own them.
-        if observed.desired.when_deleted == Retention::Retain || observed.status.stage == Stage::New {
-            return None;
-        }
-        let reason = "deleting the disks, as `storage.whenDeleted` requests";
-        let next = observed
-            .disks
-            .keys()
-            .find_map(|serial| observed.release_disk(*serial, observed.desired.when_deleted, reason));
-        let leaving = || observed.disks.iter().find(|(_, disk)| disk.state == DiskState::Leaving);
-        next.or_else(|| leaving().map(|(serial, _)| Plan::wait(format!("the disk of {serial} to be deleted"))))
-    };
-    stop_all(observed, "the cluster is being deleted").or_else(disks).unwrap_or(Plan::Settled)
+    stop_all(observed, "the cluster is being deleted").or_else(|| delete_disks(observed)).unwrap_or(Plan::Settled)
+}
+
+/// Returns `None` once all disks are gone, or if they must stay.
+fn delete_disks(observed: &Observed) -> Option<Plan> {
+    // Retained disks keep their labels, so that a new resource can adopt them. A resource that never adopted
+    // the disks that it found does not own them.
+    if observed.desired.when_deleted == Retention::Retain || observed.status.stage == Stage::New {
+        return None;
+    }
+
+    let reason = "deleting the disks, as `storage.whenDeleted` requests";
+    let deletion = observed.disks.keys().find_map(|serial| observed.release_disk(*serial, Retention::Delete, reason));
+    deletion.or_else(|| {
+        let (serial, _) = observed.disks.iter().find(|(_, disk)| disk.state == DiskState::Leaving)?;
+        Some(Plan::wait(format!("the disk of {serial} to be deleted")))
+    })
 }
 
 /// Deletes the Pods. Returns `None` once all are gone.

@@ -253,7 +253,7 @@ impl Observed {
     }
 
     /// Writes the status with another stage.
-    pub(super) fn enter(&self, stage: Stage, reason: impl Into<String>) -> Plan {
+    pub(super) fn enter_stage(&self, stage: Stage, reason: impl Into<String>) -> Plan {
         Plan::act(Step::WriteStatus(Status { stage, ..self.status.clone() }), reason)
     }
 }

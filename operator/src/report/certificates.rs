@@ -1,5 +1,7 @@
 //! Builds the `CertificatesReady` condition.
 
+use std::fmt::Display;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use super::{ConditionState, condition};
@@ -10,8 +12,12 @@ use crate::{
 
 /// `state` is the certificate status, or the error that blocks progress.
 #[must_use]
-pub fn certificates(cluster: &ConclaveCluster, state: &Result<CertificateState, String>, now: &Time) -> Condition {
-    let said = match state {
+pub fn certificates(
+    cluster: &ConclaveCluster,
+    state: &Result<CertificateState, impl Display>,
+    now: &Time,
+) -> Condition {
+    let ready = match state {
         Ok(CertificateState::Valid { until_s }) => {
             let until = time(*until_s).map_or_else(|| "no expiry".to_owned(), |Time(time)| format!("until {time}"));
             ConditionState::new(true, "Valid", until)
@@ -19,8 +25,8 @@ pub fn certificates(cluster: &ConclaveCluster, state: &Result<CertificateState, 
         Ok(CertificateState::Rotating(description)) => {
             ConditionState::new(true, "Rotating", format!("rotating the CA; waiting for {description}"))
         }
-        Err(reason) => ConditionState::new(false, "Unusable", reason.clone()),
+        Err(error) => ConditionState::new(false, "Unusable", error.to_string()),
     };
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
-    condition("CertificatesReady", said, old, cluster.metadata.generation, now)
+    condition("CertificatesReady", ready, old, cluster.metadata.generation, now)
 }

@@ -60,6 +60,7 @@ pub fn report(
     let leader = leader_view.and_then(|member_list| member_list.members.get(&member_list.leader)?.serial);
     let members = leader_view.into_iter().flat_map(|member_list| member_list.members.values());
     let read_replicas = members.filter(|member| member.read_replica && member.is_reachable()).count();
+
     let progress = progressing(plan, rejected);
     let mut conditions = BTreeMap::from([
         ("Available", available(observed)),
@@ -76,6 +77,7 @@ pub fn report(
         let condition = blocked.reason.condition();
         conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
     }
+
     let summary = match plan {
         Plan::Settled if observed.desired.lifecycle == Lifecycle::Hibernating => "Hibernated".to_owned(),
         Plan::Settled => "Ready".to_owned(),
@@ -85,6 +87,7 @@ pub fn report(
     if !matches!(plan, Plan::Blocked(blocked) if blocked.reason.condition() == "Progressing") {
         conditions.insert("Progressing", progress);
     }
+
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let generation = cluster.metadata.generation;
     ClusterStatus {
@@ -192,13 +195,13 @@ fn degraded(observed: &Observed) -> ConditionState {
             _ => ConditionState::new(true, "NobodyLeads", "no leader with a quorum responds"),
         };
     };
-    let missed: Vec<_> = member_list
+    let unhealthy: Vec<_> = member_list
         .voters()
         .filter(|(_, member)| !member.is_reachable() || member.corrupt)
         .map(|(id, member)| member.serial.map_or_else(|| format!("member {:x}", id.0), |serial| serial.to_string()))
         .collect();
-    if missed.is_empty() {
+    if unhealthy.is_empty() {
         return ConditionState::new(false, "AllHeard", "all voting members are healthy");
     }
-    ConditionState::new(true, "MembersMissed", format!("unreachable or corrupt: {}", missed.join(", ")))
+    ConditionState::new(true, "MembersMissed", format!("unreachable or corrupt: {}", unhealthy.join(", ")))
 }

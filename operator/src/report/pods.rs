@@ -22,7 +22,7 @@ pub(super) fn ready(pods: &[Pod]) -> ConditionState {
 /// Whether Services send traffic to the Pod.
 pub(crate) fn is_ready(pod: &Pod) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    conditions.iter().any(|one| one.type_ == "Ready" && one.status == "True")
+    conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// Returns the problem that keeps a Pod from running, if any.
@@ -36,25 +36,25 @@ pub(crate) fn problem(pod: &Pod) -> Option<String> {
         let scheduled = status.conditions.as_deref()?.iter().find(|condition| condition.type_ == "PodScheduled")?;
         (scheduled.status == "False").then(|| scheduled.message.clone().unwrap_or_else(|| "unschedulable".to_owned()))
     };
-    let held = || {
-        all(pod).find_map(|container| {
-            let waits = container.state.as_ref()?.waiting.as_ref()?;
-            let reason = waits.reason.as_deref().filter(|reason| !TRANSIENT_REASONS.contains(reason))?;
-            Some(waits.message.as_ref().map_or_else(|| reason.to_owned(), |message| format!("{reason}: {message}")))
+    let container_problem = || {
+        container_statuses(pod).find_map(|container| {
+            let waiting = container.state.as_ref()?.waiting.as_ref()?;
+            let reason = waiting.reason.as_deref().filter(|reason| !TRANSIENT_REASONS.contains(reason))?;
+            Some(waiting.message.as_ref().map_or_else(|| reason.to_owned(), |message| format!("{reason}: {message}")))
         })
     };
-    unschedulable().or_else(held)
+    unschedulable().or_else(container_problem)
 }
 
 /// Returns the termination messages of failed containers.
 pub(crate) fn termination_messages(pods: &[Pod]) -> Option<String> {
-    let ends = pods.iter().flat_map(all).filter_map(last_end).filter(|end| end.exit_code != 0);
+    let ends = pods.iter().flat_map(container_statuses).filter_map(last_end).filter(|end| end.exit_code != 0);
     let words: Vec<_> = ends.filter_map(|end| end.message.as_deref()).flat_map(str::split_whitespace).collect();
     (!words.is_empty()).then(|| words.join(" "))
 }
 
 /// Returns all container statuses, in start order.
-fn all(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let status = pod.status.iter();
     status.flat_map(|status| [&status.init_container_statuses, &status.container_statuses]).flatten().flatten()
 }

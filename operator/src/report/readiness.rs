@@ -68,15 +68,14 @@ impl Readiness {
         generation: Option<i64>,
         now: &Time,
     ) -> Vec<Condition> {
-        let all = [("Ready", Self::Ready), ("Reconciling", Self::Reconciling), ("Stalled", Self::Stalled)];
+        let build = |kind, holds| condition(kind, ConditionState::new(holds, reason, message), old, generation, now);
         // By convention, `Reconciling` and `Stalled` are present only while they are true.
-        let present =
-            all.into_iter().filter(|(_, state)| *state == self || (*state == Self::Ready && self != Self::Suspended));
-        present
-            .map(|(kind, state)| {
-                condition(kind, ConditionState::new(state == self, reason, message), old, generation, now)
-            })
-            .collect()
+        match self {
+            Self::Ready => vec![build("Ready", true)],
+            Self::Reconciling => vec![build("Ready", false), build("Reconciling", true)],
+            Self::Stalled => vec![build("Ready", false), build("Stalled", true)],
+            Self::Suspended => Vec::new(),
+        }
     }
 }
 
@@ -96,6 +95,7 @@ pub fn add_readiness(
         .filter(|pod| serial_of(&pod.metadata).is_some() && !pods::is_ready(pod))
         .map(ResourceExt::name_any)
         .min();
+
     let summary = status.summary.get_or_insert_default();
     let (state, reason, message) = if let Some(first) = problems.first() {
         // Work in progress, such as the rollout of a larger quota, may still solve the problem.
@@ -117,6 +117,8 @@ pub fn add_readiness(
     } else {
         (Readiness::Ready, "Serving", "all members serve clients".to_owned())
     };
+
+    // The planner does not see the alarm, so these two conditions may still report a healthy cluster.
     if let Some(problem) = problems.iter().find(|problem| problem.reason == NO_SPACE) {
         for (kind, holds) in [("Degraded", true), ("StorageReady", false)] {
             let new = condition(kind, ConditionState::new(holds, NO_SPACE, &problem.message), old, generation, now);

@@ -29,9 +29,9 @@ pub fn undeclared_users(cluster: &ConclaveCluster, users: &[String], now: &Time)
 
 /// `secret` names the Secret that the operator created for the user.
 #[must_use]
-pub fn user(user: &ConclaveUser, standing: &UserState, secret: Option<String>, now: &Time) -> UserStatus {
+pub fn user(user: &ConclaveUser, user_state: &UserState, secret: Option<String>, now: &Time) -> UserStatus {
     let cluster = &user.spec.cluster;
-    let condition = match (standing, &secret) {
+    let condition = match (user_state, &secret) {
         (UserState::Known, Some(secret)) => {
             ConditionState::new(true, "Known", format!("the permissions apply to the certificate in Secret {secret}"))
         }
@@ -51,10 +51,11 @@ pub fn user(user: &ConclaveUser, standing: &UserState, secret: Option<String>, n
         (UserState::Suspended, _) => {
             ConditionState::new(false, "Suspended", format!("{cluster} is paused or hibernated"))
         }
-        (UserState::Rejected(words), _) => ConditionState::new(false, "Refused", words.clone()),
+        (UserState::Rejected(reason), _) => ConditionState::new(false, "Refused", reason.clone()),
     };
+
     let old = user.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
-    let state = match standing {
+    let state = match user_state {
         UserState::Known => Readiness::Ready,
         UserState::Suspended => Readiness::Suspended,
         _ => Readiness::Reconciling,

@@ -5,7 +5,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{ClusterId, Kind, MemberId, Moved, Operation, Recovery, Revision, Serial, Stage, Stamp, Status};
+use crate::plan::{
+    ClusterId, MemberId, Moved, Operation, OperationKind, Recovery, Revision, Serial, Stage, Stamp, Status,
+};
 
 /// The format version. There is only one so far.
 const FORM: i32 = 1;
@@ -205,32 +207,32 @@ impl Progress {
 impl OperationRecord {
     fn read(&self) -> Result<Operation, Unreadable> {
         let kind = match &self.kind {
-            KindRecord::Add { serial, instead_of } => Kind::Add {
+            KindRecord::Add { serial, instead_of } => OperationKind::Add {
                 serial: Serial(*serial),
                 replaces: instead_of.as_deref().map(read_id).transpose()?.map(MemberId),
             },
-            KindRecord::Remove { member } => Kind::Remove { member: MemberId(read_id(member)?) },
+            KindRecord::Remove { member } => OperationKind::Remove { member: MemberId(read_id(member)?) },
             KindRecord::Restart { serial, pod, version } => {
                 let stamp = Stamp { uid: read_uid(pod)?, version: read_version(version)? };
-                Kind::Restart { serial: Serial(*serial), pod: stamp }
+                OperationKind::Restart { serial: Serial(*serial), pod: stamp }
             }
-            KindRecord::Quiet {} => Kind::Quiet,
+            KindRecord::Quiet {} => OperationKind::Quiet,
         };
         Ok(Operation { since_s: self.since, kind })
     }
 }
 
-impl From<Kind> for KindRecord {
-    fn from(kind: Kind) -> Self {
+impl From<OperationKind> for KindRecord {
+    fn from(kind: OperationKind) -> Self {
         match kind {
-            Kind::Add { serial, replaces } => {
+            OperationKind::Add { serial, replaces } => {
                 Self::Add { serial: serial.0, instead_of: replaces.map(|member| write_id(member.0)) }
             }
-            Kind::Remove { member } => Self::Remove { member: write_id(member.0) },
-            Kind::Restart { serial, pod } => {
+            OperationKind::Remove { member } => Self::Remove { member: write_id(member.0) },
+            OperationKind::Restart { serial, pod } => {
                 Self::Restart { serial: serial.0, pod: write_uid(pod.uid), version: pod.version.to_string() }
             }
-            Kind::Quiet => Self::Quiet {},
+            OperationKind::Quiet => Self::Quiet {},
         }
     }
 }

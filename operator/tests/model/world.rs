@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use conclave_operator::plan::{
-    Cluster, ClusterId, Desired, Disk, DiskState, Guard, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode,
-    Observed, Operation, PlannedStep, Pod, PodState, Retention, Rollout, Serial, Stage, Stamp, Status, Step,
+    Cluster, ClusterId, Desired, Disk, DiskState, Guard, Lifecycle, ListedMember, MemberId, MemberList, Mode, Observed,
+    Operation, OperationKind, PlannedStep, Pod, PodState, QuorumRisk, Retention, Rollout, Serial, Stage, Stamp, Status,
+    Step,
 };
 
 use super::raft::{Member, Raft};
@@ -340,8 +341,9 @@ impl World {
             .iter()
             .filter_map(|call| if let Step::WriteStatus(status) = &call.act.step { Some(status) } else { None });
         for status in self.old.iter().map(|old| &old.status).chain([&self.status]).chain(recorded) {
-            if let Stage::Running { operation: Some(Operation { kind: Kind::Restart { pod, .. }, .. }), .. } =
-                status.stage
+            if let Stage::Running {
+                operation: Some(Operation { kind: OperationKind::Restart { pod, .. }, .. }), ..
+            } = status.stage
             {
                 known.push(pod);
             }
@@ -373,7 +375,7 @@ fn listed(raft: &Raft, id: MemberId, member: &Member) -> ListedMember {
         lag: u64::from(!member.intact),
         ready: !member.voter && member.alive && member.intact,
         corrupt: false,
-        stop: raft.can_miss(id, true),
-        remove: raft.can_miss(id, false),
+        stop: raft.can_miss(id, true).map_err(QuorumRisk),
+        remove: raft.can_miss(id, false).map_err(QuorumRisk),
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use conclave_operator::plan::{
-    Blocked, Cluster, ClusterId, Desired, Disk, DiskState, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode,
-    Observed, Operation, Plan, PlannedStep, Pod, PodState, Reason, Retention, Rollout, Serial, Stage, Stamp, Status,
-    Step, plan,
+    Blocked, Cluster, ClusterId, Desired, Disk, DiskState, Lifecycle, ListedMember, MemberId, MemberList, Mode,
+    Observed, Operation, OperationKind, Plan, PlannedStep, Pod, PodState, Reason, Retention, Rollout, Serial, Stage,
+    Stamp, Status, Step, plan,
 };
 
 pub(crate) const NOW_S: u64 = 1_000_000;
@@ -138,7 +138,7 @@ pub(crate) fn make_unreachable(observed: &mut Observed) {
     observed.cluster = Cluster::Silent { since_s: LONG_AGO_S };
 }
 
-pub(crate) fn operation(observed: &mut Observed, kind: Kind) {
+pub(crate) fn operation(observed: &mut Observed, kind: OperationKind) {
     let operation = Some(Operation { since_s: NOW_S - 1, kind });
     observed.status.stage = Stage::Running { cluster: CLUSTER, operation };
 }
@@ -167,7 +167,7 @@ pub(crate) fn write_status(observed: &mut Observed) {
 
 /// Returns the operation that the planner records as starting.
 #[track_caller]
-pub(crate) fn begins(observed: &Observed) -> Kind {
+pub(crate) fn begins(observed: &Observed) -> OperationKind {
     match step(observed) {
         Step::WriteStatus(Status { stage: Stage::Running { operation: Some(operation), .. }, .. }) => operation.kind,
         other => panic!("it begins nothing: {other:?}"),

@@ -4,8 +4,8 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use conclave_operator::{
-    access::{DesiredAccess, Found, Permissions, changes},
-    members::{Credentials, admit, permissions, set_password},
+    access::{DesiredAccess, ObservedAccess, Permissions, changes},
+    members::{Credentials, change_access, permissions, set_password},
 };
 use conclave_tests::{
     client::Client,
@@ -33,11 +33,11 @@ async fn passwords_are_set_changed_and_revoked() -> Result<()> {
     let tls = Credentials { trusted: trusted?, certificate: certificate?, key: key?, host: "localhost".to_owned() };
     let tls = Some(&tls);
     let desired = DesiredAccess {
-        checked: Some(true),
+        auth_enabled: Some(true),
         users: [("billing".to_owned(), Permissions::new())].into(),
         ..DesiredAccess::default()
     };
-    admit(&url, tls, changes(&desired, &Found::default())).await?;
+    change_access(&url, tls, changes(&desired, &ObservedAccess::default())).await?;
     let users = permissions(&url, tls).await?.users;
 
     let mut anonymous = Client::connect(&url).await?;

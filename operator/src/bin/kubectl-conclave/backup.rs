@@ -64,13 +64,13 @@ pub(crate) struct Point {
 }
 
 impl LocationArgs {
-    async fn location(self, subject: &TargetCluster) -> Done<Place> {
+    async fn location(self, target: &TargetCluster) -> Done<Place> {
         let Self { url, claim, credentials, encryption_key_secret } = self;
         if url.is_some() || claim.is_some() {
             return Ok(Place { url, claim, credentials, encryption_key_secret, ..Place::default() });
         }
-        let schedules = subject.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
-        let ours = schedules.items.into_iter().filter(|schedule| schedule.spec.cluster == subject.name);
+        let schedules = target.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
+        let ours = schedules.items.into_iter().filter(|schedule| schedule.spec.cluster == target.name);
         let mut locations: Vec<_> = ours.map(|schedule| schedule.spec.place).collect();
         locations.dedup();
         match locations.pop() {
@@ -88,14 +88,14 @@ impl LocationArgs {
 ///
 /// # Errors
 /// Returns the reason if the backup fails.
-pub(crate) async fn take(subject: &TargetCluster, to: LocationArgs, waits: bool) -> Done {
+pub(crate) async fn take(target: &TargetCluster, to: LocationArgs, waits: bool) -> Done {
     let spec = BackupSpec {
-        cluster: subject.name.clone(),
-        place: to.location(subject).await?,
+        cluster: target.name.clone(),
+        place: to.location(target).await?,
         keep: None,
         pod: BackupPod::default(),
     };
-    submit(subject, ConclaveBackup::new("", spec), waits, |backup| {
+    submit(target, ConclaveBackup::new("", spec), waits, |backup| {
         Some(request_status(backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?))
     })
     .await
@@ -104,7 +104,7 @@ pub(crate) async fn take(subject: &TargetCluster, to: LocationArgs, waits: bool)
 fn request_status(status: BackupStatus) -> RequestStatus {
     match status.phase {
         BackupPhase::Pending | BackupPhase::Running => RequestStatus::InProgress(status.message),
-        BackupPhase::Failed => RequestStatus::Never(status.message),
+        BackupPhase::Failed => RequestStatus::Failed(status.message),
         BackupPhase::Succeeded => RequestStatus::Done(format!(
             "{}: revision {}, {}",
             status.name.unwrap_or_default(),
@@ -119,24 +119,24 @@ fn request_status(status: BackupStatus) -> RequestStatus {
 /// # Errors
 /// Fails if the name is taken or the cluster cannot start.
 pub(crate) async fn restore(
-    subject: &TargetCluster,
+    target: &TargetCluster,
     name: String,
     from: LocationArgs,
     point: Point,
     waits: bool,
 ) -> Done {
-    let place = from.location(subject).await?;
-    let clusters = subject.api::<ConclaveCluster>();
-    let ConclaveCluster { mut spec, status, .. } = clusters.get(&subject.name).await?;
+    let place = from.location(target).await?;
+    let clusters = target.api::<ConclaveCluster>();
+    let ConclaveCluster { mut spec, status, .. } = clusters.get(&target.name).await?;
     let Point { backup, to_time, to_revision, to_index, to_end, allow_incomplete } = point;
     let mut restore =
         Restore { place, backup, to_time, to_revision, to_index, to_end, allow_incomplete, ..Restore::default() };
     // The location may also hold backups of other clusters. Every version of the image can select by name.
     if restore.backup.is_none() && restore.to_time.is_none() && to_revision.is_none() && to_index.is_none() {
-        let schedules = subject.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
-        if !schedules.iter().any(|one| one.spec.cluster == subject.name && one.spec.continuous.is_some()) {
-            let backups = subject.api::<ConclaveBackup>().list(&ListParams::default()).await?.items;
-            restore.backup = newest(backups, &subject.name, &restore.place);
+        let schedules = target.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
+        if !schedules.iter().any(|one| one.spec.cluster == target.name && one.spec.continuous.is_some()) {
+            let backups = target.api::<ConclaveBackup>().list(&ListParams::default()).await?.items;
+            restore.backup = newest(backups, &target.name, &restore.place);
         }
     }
     if restore.backup.is_none() {
@@ -146,20 +146,20 @@ pub(crate) async fn restore(
     spec.bootstrap = Some(Bootstrap { restore });
     (spec.hibernate, spec.paused) = (false, false);
     let created = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
-    copy_users(subject, &created).await?;
+    copy_users(target, &created).await?;
     if !waits {
         return Ok(());
     }
-    let new = TargetCluster { client: subject.client.clone(), namespace: subject.namespace.clone(), name };
+    let new = TargetCluster { client: target.client.clone(), namespace: target.namespace.clone(), name };
     change::settled(&new, created.metadata.generation).await
 }
 
 /// Declares the cluster's users for its restored copy.
-async fn copy_users(subject: &TargetCluster, restored: &ConclaveCluster) -> Done {
-    let api = subject.api::<ConclaveUser>();
+async fn copy_users(target: &TargetCluster, restored: &ConclaveCluster) -> Done {
+    let api = target.api::<ConclaveUser>();
     let all = api.list(&ListParams::default()).await?.items;
     let cluster = restored.name_any();
-    let originals: Vec<_> = all.iter().filter(|user| user.spec.cluster == subject.name).cloned().collect();
+    let originals: Vec<_> = all.iter().filter(|user| user.spec.cluster == target.name).cloned().collect();
     for (name, original) in declared_users(&originals) {
         if all.iter().any(|user| user.spec.cluster == cluster && user.user_name() == name) {
             continue;

@@ -10,49 +10,56 @@ use crate::{Done, target::TargetCluster};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the cluster may be blocked before the wait fails. A member that just started may be briefly unreachable.
-const BLOCKED: Duration = Duration::from_secs(60);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sets a spec field and, if `waits` is set, waits for the cluster to converge.
 ///
 /// # Errors
 /// Fails if a request fails or the cluster stays blocked.
-pub(crate) async fn change(subject: &TargetCluster, field: &str, value: bool, waits: bool) -> Done {
-    let clusters = subject.api::<ConclaveCluster>();
+pub(crate) async fn change(target: &TargetCluster, field: &str, value: bool, waits: bool) -> Done {
+    let clusters = target.api::<ConclaveCluster>();
     let patch = Patch::Merge(json!({ "spec": { field: value } }));
-    let desired = clusters.patch(&subject.name, &PatchParams::default(), &patch).await?.metadata.generation;
-    if waits { settled(subject, desired).await } else { Ok(()) }
+    let generation = clusters.patch(&target.name, &PatchParams::default(), &patch).await?.metadata.generation;
+    if waits { settled(target, generation).await } else { Ok(()) }
 }
 
-/// Waits until the cluster matches generation `desired` of its resource.
+/// Waits until the cluster matches this generation of its resource.
 ///
 /// # Errors
 /// Fails if a request fails or the cluster stays blocked.
-pub(crate) async fn settled(subject: &TargetCluster, desired: Option<i64>) -> Done {
-    let clusters = subject.api::<ConclaveCluster>();
-    let (mut reported, mut since) = (String::new(), Instant::now());
+pub(crate) async fn settled(target: &TargetCluster, generation: Option<i64>) -> Done {
+    let clusters = target.api::<ConclaveCluster>();
+    let mut reported = String::new();
+    let mut since = Instant::now();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
-        let cluster = clusters.get_opt(&subject.name).await?.ok_or_else(|| subject.missing())?;
+        let cluster = clusters.get_opt(&target.name).await?.ok_or_else(|| target.missing())?;
         let status = cluster.status.unwrap_or_default();
-        let Some(progress) = status.conditions.iter().find(|one| one.type_ == "Progressing") else { continue };
-        if status.observed_generation < desired {
+        let Some(progress) = status.conditions.iter().find(|condition| condition.type_ == "Progressing") else {
+            continue;
+        };
+        if status.observed_generation < generation {
             continue;
         }
+
         // The members can match the spec while a password or a Pod still keeps the cluster from being ready.
-        let unready = status.conditions.iter().find(|one| one.type_ == "Ready" && one.status == "False");
+        let unready =
+            status.conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "False");
         let progress = unready.filter(|_| progress.reason == "Settled").unwrap_or(progress);
         if cluster.spec.paused || progress.reason == "Settled" {
             println!("{}", if cluster.spec.paused { "the cluster is paused" } else { progress.message.as_str() });
             return Ok(());
         }
+
         if progress.message != reported {
             eprintln!("{}", progress.message);
-            (reported, since) = (progress.message.clone(), Instant::now());
+            reported.clone_from(&progress.message);
+            since = Instant::now();
         }
         let needs_manual_action = progress.status == "False";
-        if needs_manual_action && since.elapsed() > BLOCKED {
-            return Err(format!("{reported}; see `kubectl conclave status {}`", subject.name).into());
+        if needs_manual_action && since.elapsed() > BLOCKED_TIMEOUT {
+            return Err(format!("{reported}; see `kubectl conclave status {}`", target.name).into());
         }
     }
 }

@@ -34,10 +34,12 @@ impl StopSignals {
 
 /// Runs `command` to its end and returns its exit code, as a shell reports it.
 pub(crate) async fn run(command: &[String], variables: Vec<(&str, String)>) -> Done<ExitCode> {
-    let (mut stop, mut exits) = (StopSignals::listen()?, signal(SignalKind::child())?);
+    let mut stop = StopSignals::listen()?;
+    let mut exits = signal(SignalKind::child())?;
     let mut launcher = Command::new(std::env::current_exe()?);
     launcher.args(["exec-child", &std::process::id().to_string(), "--"]).args(command).envs(variables);
     let mut child = launcher.spawn()?;
+
     loop {
         if let Some(status) = child.try_wait()? {
             let code = status.code().or_else(|| Some(128 + status.signal()?));

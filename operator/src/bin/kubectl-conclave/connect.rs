@@ -22,16 +22,16 @@ use crate::{
 /// # Errors
 /// Fails if no member is ready or the command cannot start.
 pub(crate) async fn connect(
-    subject: &TargetCluster,
+    target: &TargetCluster,
     port: u16,
     user: Option<&str>,
     command: Vec<String>,
 ) -> Done<ExitCode> {
-    let cluster = subject.api::<ConclaveCluster>().get(&subject.name).await?;
-    let pods = subject.api::<Pod>();
+    let cluster = target.api::<ConclaveCluster>().get(&target.name).await?;
+    let pods = target.api::<Pod>();
     let ours = pods.list(&ListParams::default().labels(&Names::of(&cluster).query())).await?;
     let serving = ours.into_iter().find(is_ready);
-    let name = &subject.name;
+    let name = &target.name;
     let serving = serving.ok_or_else(|| format!("no member is ready; see `kubectl conclave status {name}`"))?;
     let names = Names::of(&cluster);
     let url = names.client_url_at(forward(pods, serving.name_any(), port).await?);
@@ -40,7 +40,7 @@ pub(crate) async fn connect(
     let dir = tempfile::tempdir()?;
     if cluster.spec.tls.mode != TlsMode::Disabled {
         let secret_name = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
-        let secret = subject.api::<Secret>().get(&secret_name).await?;
+        let secret = target.api::<Secret>().get(&secret_name).await?;
         for (variable, key) in [("ETCDCTL_CACERT", TRUSTED), ("ETCDCTL_CERT", CERTIFICATE), ("ETCDCTL_KEY", KEY)] {
             let file = dir.path().join(key);
             let data = secret.data.as_ref().and_then(|data| data.get(key));

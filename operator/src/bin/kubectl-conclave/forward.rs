@@ -22,7 +22,8 @@ pub(crate) async fn forward(pods: Api<Pod>, pod: String, port: u16) -> io::Resul
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (pods, pod) = (pods.clone(), pod.clone());
+            let pods = pods.clone();
+            let pod = pod.clone();
             tokio::spawn(async move {
                 if let Err(error) = relay(&pods, &pod, client).await {
                     eprintln!("cannot reach {pod}: {error}");

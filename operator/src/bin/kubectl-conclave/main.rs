@@ -221,16 +221,16 @@ async fn main() -> ExitCode {
 }
 
 async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
-    let subject = async |cluster: Cluster| TargetCluster::find(context, cluster.cluster).await;
+    let target = async |cluster: Cluster| TargetCluster::find(context, cluster.cluster).await;
     let once = async |cluster: Cluster, task: Task, wait_mode: WaitArgs| {
-        operation::execute(&subject(cluster).await?, task, !wait_mode.no_wait).await
+        operation::execute(&target(cluster).await?, task, !wait_mode.no_wait).await
     };
     let from_now_on = async |args: ChangeArgs, field: &str, value: bool| {
-        change::change(&subject(args.cluster).await?, field, value, !args.wait.no_wait).await
+        change::change(&target(args.cluster).await?, field, value, !args.wait.no_wait).await
     };
     match command {
-        Command::Status(cluster) => print!("{}", status::screen(&subject(cluster).await?.get().await?)),
-        Command::Members(cluster) => print!("{}", status::members(&subject(cluster).await?.get().await?)),
+        Command::Status(cluster) => print!("{}", status::screen(&target(cluster).await?.get().await?)),
+        Command::Members(cluster) => print!("{}", status::members(&target(cluster).await?.get().await?)),
         Command::MoveLeader(Member { cluster, member, wait: wait_mode }) => {
             once(cluster, Task::MoveLeader(MoveLeader { to: member }), wait_mode).await?;
         }
@@ -247,10 +247,10 @@ async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
             once(cluster, Task::RotateAuthority(RotateAuthority { client_seconds }), wait_mode).await?;
         }
         Command::Backup { cluster, to, wait: wait_mode } => {
-            backup::take(&subject(cluster).await?, to, !wait_mode.no_wait).await?;
+            backup::take(&target(cluster).await?, to, !wait_mode.no_wait).await?;
         }
         Command::Restore { cluster, name, point, from, wait: wait_mode } => {
-            backup::restore(&subject(cluster).await?, name, from, point, !wait_mode.no_wait).await?;
+            backup::restore(&target(cluster).await?, name, from, point, !wait_mode.no_wait).await?;
         }
         Command::RecoverQuorum {
             survivor: Member { cluster, member: survivor, wait: wait_mode },
@@ -263,9 +263,9 @@ async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
         Command::Wake(args) => from_now_on(args, "hibernate", false).await?,
         Command::Pause(args) => from_now_on(args, "paused", true).await?,
         Command::Resume(args) => from_now_on(args, "paused", false).await?,
-        Command::Report { cluster, output } => report::write(&subject(cluster).await?, output).await?,
+        Command::Report { cluster, output } => report::write(&target(cluster).await?, output).await?,
         Command::Connect { cluster, port, user, command } => {
-            return connect::connect(&subject(cluster).await?, port, user.as_deref(), command).await;
+            return connect::connect(&target(cluster).await?, port, user.as_deref(), command).await;
         }
         Command::ExecChild { parent, command } => child::exec(parent, &command)?,
         Command::Completion { shell } => {

@@ -29,9 +29,9 @@ pub(crate) fn accepts_data_loss() -> Done<bool> {
         return Err("writes that reached only the lost members will be lost; confirm with `--accept-data-loss`".into());
     }
     eprint!("Writes that reached only the lost members will be lost permanently. To continue, type `{CONSENT}`: ");
-    let mut message = String::new();
-    stdin().read_line(&mut message)?;
-    if message.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    if answer.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
 }
 
 /// The status of a request, as reported by the operator.
@@ -39,25 +39,25 @@ pub(crate) enum RequestStatus {
     InProgress(String),
     Done(String),
     /// The request failed permanently.
-    Never(String),
+    Failed(String),
 }
 
 /// Requests an operation, and waits for it if `waits` is set.
 ///
 /// # Errors
 /// Fails if the operation is rejected or cannot complete.
-pub(crate) async fn execute(subject: &TargetCluster, task: Task, waits: bool) -> Done {
-    let spec = OperationSpec { cluster: subject.name.clone(), task, ttl_seconds_after_finished: Some(RETENTION_S) };
-    let word = |operation: &ConclaveOperation| {
+pub(crate) async fn execute(target: &TargetCluster, task: Task, waits: bool) -> Done {
+    let spec = OperationSpec { cluster: target.name.clone(), task, ttl_seconds_after_finished: Some(RETENTION_S) };
+    let status_of = |operation: &ConclaveOperation| {
         let OperationStatus { phase, message, .. } =
             operation.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?;
         Some(match phase {
             Phase::Pending | Phase::Running => RequestStatus::InProgress(message),
             Phase::Succeeded => RequestStatus::Done(message),
-            Phase::Rejected => RequestStatus::Never(format!("refused: {message}")),
+            Phase::Rejected => RequestStatus::Failed(format!("refused: {message}")),
         })
     };
-    submit(subject, ConclaveOperation::new("", spec), waits, word).await
+    submit(target, ConclaveOperation::new("", spec), waits, status_of).await
 }
 
 /// Creates a request resource with a generated name, and follows its status.
@@ -65,29 +65,32 @@ pub(crate) async fn execute(subject: &TargetCluster, task: Task, waits: bool) ->
 /// # Errors
 /// Fails if the request fails, is deleted or is never processed.
 pub(crate) async fn submit<K>(
-    subject: &TargetCluster,
+    target: &TargetCluster,
     mut requested: K,
     waits: bool,
-    word: impl Fn(&K) -> Option<RequestStatus>,
+    status_of: impl Fn(&K) -> Option<RequestStatus>,
 ) -> Done
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
 {
     let meta = requested.meta_mut();
-    (meta.name, meta.generate_name) = (None, Some(format!("{}-", subject.name)));
-    let requests = subject.api::<K>();
+    meta.name = None;
+    meta.generate_name = Some(format!("{}-", target.name));
+    let requests = target.api::<K>();
     let name = requests.create(&PostParams::default(), &requested).await?.name_any();
-    let namespace = &subject.namespace;
+    let namespace = &target.namespace;
     if !waits {
         println!("requested; follow it with `kubectl get {} {name} --namespace {namespace}`", K::plural(&()));
         return Ok(());
     }
-    let (started, mut reported) = (Instant::now(), String::new());
+
+    let started = Instant::now();
+    let mut reported = String::new();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
         let request = requests.get_opt(&name).await?.ok_or_else(|| format!("{name} was deleted"))?;
-        match word(&request) {
+        match status_of(&request) {
             None if started.elapsed() > OPERATOR_TIMEOUT => {
                 return Err(format!(
                     "no operator has processed {name}; check that one is running and manages {namespace} (`kubectl get \
@@ -95,7 +98,7 @@ where
                 )
                 .into());
             }
-            Some(RequestStatus::Never(reason)) => return Err(reason.into()),
+            Some(RequestStatus::Failed(reason)) => return Err(reason.into()),
             Some(RequestStatus::Done(message)) => {
                 println!("{message}");
                 return Ok(());

@@ -30,14 +30,14 @@ pub(crate) type Part = (String, String);
 
 /// # Errors
 /// Fails if the cluster cannot be read or the file already exists.
-pub(crate) async fn write(subject: &TargetCluster, output: Option<PathBuf>) -> Done {
-    let observation = subject.get().await?;
+pub(crate) async fn write(target: &TargetCluster, output: Option<PathBuf>) -> Done {
+    let observation = target.get().await?;
     let mut parts = known(&observation);
-    parts.extend(fetch_parts(subject, &observation).await);
-    let path = output.unwrap_or_else(|| format!("{}-report.tar.gz", subject.name).into());
+    parts.extend(fetch_parts(target, &observation).await);
+    let path = output.unwrap_or_else(|| format!("{}-report.tar.gz", target.name).into());
     let mut file = File::create_new(&path)
         .map_err(|error| format!("cannot create {}: {error}; choose another file with `--output`", path.display()))?;
-    file.write_all(&pack(&subject.name, &parts)?)?;
+    file.write_all(&pack(&target.name, &parts)?)?;
     println!("{}", path.display());
     Ok(())
 }
@@ -56,18 +56,18 @@ pub(crate) fn known(observation: &Observation) -> Vec<Part> {
 }
 
 /// Fetches the remaining report files. If a request fails, its file contains the error.
-async fn fetch_parts(subject: &TargetCluster, observation: &Observation) -> Vec<Part> {
+async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<Part> {
     let names = Names::of(&observation.objects.cluster);
     let ours = ListParams::default().labels(&names.query());
     let mut parts = vec![
-        listed("services", subject.api::<Service>().list(&ours).await.map(|list| list.items)),
-        listed("budgets", subject.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
+        listed("services", target.api::<Service>().list(&ours).await.map(|list| list.items)),
+        listed("budgets", target.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
     ];
     let is_affected = |event: &Event| {
         let name = event.involved_object.name.as_deref().unwrap_or_default();
-        name == subject.name || names.member_called(name).is_some()
+        name == target.name || names.member_called(name).is_some()
     };
-    let events = subject.api::<Event>().list(&ListParams::default().limit(EVENTS)).await;
+    let events = target.api::<Event>().list(&ListParams::default().limit(EVENTS)).await;
     parts.push(listed("events", events.map(|list| list.items.into_iter().filter(is_affected).collect())));
     for pod in &observation.objects.pods {
         for previous in [false, true] {
@@ -79,7 +79,7 @@ async fn fetch_parts(subject: &TargetCluster, observation: &Observation) -> Vec<
                 timestamps: true,
                 ..LogParams::default()
             };
-            let log = subject.api::<Pod>().logs(&pod.name_any(), &which).await;
+            let log = target.api::<Pod>().logs(&pod.name_any(), &which).await;
             let name = format!("logs/{}{}.log", pod.name_any(), if previous { "-before" } else { "" });
             parts.push((name, log.unwrap_or_else(|error| format!("not read: {error}\n"))));
         }

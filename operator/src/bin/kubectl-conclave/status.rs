@@ -23,13 +23,16 @@ pub(crate) fn screen(observation: &Observation) -> String {
         cluster.spec.version,
         members(observation),
     );
+
     let mut rows = vec![["CONDITION", "STATUS", "REASON", "MESSAGE"].map(str::to_owned).to_vec()];
-    let needs_manual_action = |one: &&Condition| Reason::ALL.iter().any(|reason| format!("{reason:?}") == one.reason);
-    rows.extend(status.conditions.iter().map(|one| {
-        let message = if needs_manual_action(&one) { "see below" } else { one.message.as_str() };
-        [one.type_.as_str(), &one.status, &one.reason, message].map(str::to_owned).to_vec()
+    let needs_manual_action =
+        |condition: &&Condition| Reason::ALL.iter().any(|reason| format!("{reason:?}") == condition.reason);
+    rows.extend(status.conditions.iter().map(|condition| {
+        let message = if needs_manual_action(&condition) { "see below" } else { condition.message.as_str() };
+        [condition.type_.as_str(), &condition.status, &condition.reason, message].map(str::to_owned).to_vec()
     }));
     out += &format!("\n{}", columns(&rows));
+
     let open: Vec<_> = observation.objects.operations.iter().filter_map(in_progress).collect();
     if !open.is_empty() {
         out += &format!("\nIn progress:\n{}", open.concat());
@@ -54,6 +57,7 @@ pub(crate) fn members(observation: &Observation) -> String {
     let disks = observed.disks.iter().filter(|(_, disk)| !disk.retained).map(|(serial, _)| *serial);
     let all: BTreeSet<_> =
         listed.filter_map(|member| member.serial).chain(observed.pods.keys().copied()).chain(disks).collect();
+
     let header = ["MEMBER", "ROLE", "LAG", "VERSION", "DB SIZE", "DISK", "NODE", "ZONE"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(all.into_iter().map(|serial| row(observation, serial)));
@@ -65,12 +69,13 @@ pub(crate) fn members(observation: &Observation) -> String {
 }
 
 fn row(observation: &Observation, serial: Serial) -> Vec<String> {
-    let (objects, observed) = (&observation.objects, &observation.observed);
+    let Observation { objects, observed, .. } = observation;
     let member = observed.member_list().and_then(|member_list| member_list.find(serial));
     let info = member.and_then(|(id, _)| observation.responses.infos.get(&id));
     let lag = member.filter(|(_, member)| member.is_reachable()).map(|(_, member)| member.lag.to_string());
     let pod = objects.pods.iter().find(|pod| serial_of(&pod.metadata) == Some(serial));
     let zone = observed.pods.get(&serial).map(|pod| pod.zone.clone()).filter(|zone| !zone.is_empty());
+
     let known = [
         Some(Names::of(&objects.cluster).member(serial)),
         observed.member_list().map(|member_list| role(member, member_list.leader).to_owned()),

@@ -43,9 +43,9 @@ impl TargetCluster {
         };
         let client = Client::try_from(config)?;
         let namespace = place.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
-        let subject = Self { client, namespace, name };
-        subject.api::<ConclaveCluster>().get_opt(&subject.name).await?.ok_or_else(|| subject.missing())?;
-        Ok(subject)
+        let target = Self { client, namespace, name };
+        target.api::<ConclaveCluster>().get_opt(&target.name).await?.ok_or_else(|| target.missing())?;
+        Ok(target)
     }
 
     pub(crate) fn missing(&self) -> String {
@@ -78,7 +78,7 @@ impl TargetCluster {
         for pod in objects.pods.iter().filter(|pod| runs(pod)) {
             urls.push(names.client_url_at(forward(self.api(), pod.name_any(), 0).await?));
         }
-        Ok(Observation::through(urls, Objects { nodes, secrets, ..objects }, &mut UnreachableSince::default()).await?)
+        Ok(Observation::query(urls, Objects { nodes, secrets, ..objects }, &mut UnreachableSince::default()).await?)
     }
 }
 

@@ -26,7 +26,7 @@ use crate::{
     access::{DesiredAccess, ROOT, UserState, changes},
     certificates::credentials,
     manifest::{Names, pods_rely_on_auth},
-    members::{LeaderView, admit, permissions},
+    members::{LeaderView, change_access, permissions},
     plan::{ClusterId, Stage},
     report,
     resource::{Auth, ConclaveUser, declared_users},
@@ -39,13 +39,13 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The auth state last applied to a cluster. It is rechecked periodically and when the desired state changes.
 #[derive(Clone)]
-pub(super) struct Admitted {
+pub(super) struct AppliedAccess {
     cluster: ClusterId,
     desired: DesiredAccess,
     passwords: Passwords,
-    pub(super) checked: bool,
+    pub(super) auth_enabled: bool,
     pub(super) undeclared_users: Vec<String>,
-    until_s: u64,
+    recheck_at_s: u64,
 }
 
 impl Operator {
@@ -53,19 +53,20 @@ impl Operator {
     ///
     /// # Errors
     /// Fails if a status cannot be written, or `auth` or root's password cannot be applied.
-    pub(super) async fn admit(
+    pub(super) async fn reconcile_users(
         &self,
         observation: &Observation,
-        admitted: &mut Option<Admitted>,
+        applied: &mut Option<AppliedAccess>,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
         // The resource was recreated or the cluster recovered, so the last check may describe other data.
-        admitted.take_if(|_| !matches!(observed.status.stage, Stage::Running { .. }));
+        applied.take_if(|_| !matches!(observed.status.stage, Stage::Running { .. }));
+
         let mut failures = BTreeMap::new();
         let state = match &responses.leader_view {
             _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
             Some(leader_view) if matches!(observed.status.stage, Stage::Running { .. }) => {
-                match self.compare(observation, leader_view, admitted, &mut failures).await {
+                match self.apply_access(observation, leader_view, applied, &mut failures).await {
                     Ok(true) => UserState::Known,
                     Ok(false) => UserState::Unchecked,
                     Err(error) => {
@@ -78,6 +79,7 @@ impl Operator {
             }
             _ => UserState::Rejected("the cluster is not available yet".to_owned()),
         };
+
         let declared = declared_users(&objects.users);
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
             let name = user.user_name();
@@ -95,31 +97,37 @@ impl Operator {
     }
 
     /// Applies the missing changes, and returns whether auth is enabled afterwards.
-    async fn compare(
+    async fn apply_access(
         &self,
         observation: &Observation,
         leader_view: &LeaderView,
-        admitted: &mut Option<Admitted>,
+        applied: &mut Option<AppliedAccess>,
         failures: &mut BTreeMap<String, String>,
     ) -> Result<bool, ReconcileError> {
-        let (cluster, now_s) = (&observation.objects.cluster, observation.observed.now_s);
+        let cluster = &observation.objects.cluster;
+        let now_s = observation.observed.now_s;
         let auth =
             if pods_rely_on_auth(cluster, &observation.objects.pods) { Auth::Enabled } else { cluster.spec.auth };
-        let desired = DesiredAccess::by(auth, &observation.objects.users);
+        let desired = DesiredAccess::declared(auth, &observation.objects.users);
         let declared = Passwords::declared(&observation.objects);
-        admitted.take_if(|last| last.cluster != leader_view.cluster || now_s >= last.until_s);
-        if let Some(last) =
-            admitted.as_ref().filter(|last| last.desired == desired && (!last.checked || last.passwords == declared))
+
+        // Send no request while the last result is recent and nothing was declared since.
+        applied.take_if(|last| last.cluster != leader_view.cluster || now_s >= last.recheck_at_s);
+        if let Some(last) = applied.as_ref()
+            && last.desired == desired
+            && (!last.auth_enabled || last.passwords == declared)
         {
-            return Ok(last.checked);
+            return Ok(last.auth_enabled);
         }
-        let last = admitted.take();
+
+        // If a request below fails, `applied` stays empty and the next pass starts over.
+        let last = applied.take();
         let tls = credentials(&observation.objects, now_s);
-        let found = permissions(&leader_view.url, tls.as_ref()).await?;
-        let changes = changes(&desired, &found);
+        let current = permissions(&leader_view.url, tls.as_ref()).await?;
+        let changes = changes(&desired, &current);
         if !changes.is_empty() {
             let count = changes.len();
-            admit(&leader_view.url, tls.as_ref(), changes).await?;
+            change_access(&leader_view.url, tls.as_ref(), changes).await?;
             self.metrics.record_step("RightsChanged");
             tracing::info!(
                 namespace = cluster.namespace(),
@@ -128,16 +136,23 @@ impl Operator {
                 "changed users and roles"
             );
         }
-        let checked = desired.checked.unwrap_or(found.checked);
-        let (mut passwords, until_s) = last
-            .map_or_else(|| (Passwords::default(), now_s + RECHECK_INTERVAL_S), |last| (last.passwords, last.until_s));
-        if checked {
-            *failures = declared.apply(&mut passwords, &leader_view.url, tls.as_ref(), &found).await;
+
+        let auth_enabled = desired.auth_enabled.unwrap_or(current.auth_enabled);
+        let recheck_at_s = last.as_ref().map_or(now_s + RECHECK_INTERVAL_S, |last| last.recheck_at_s);
+        let mut passwords = last.map(|last| last.passwords).unwrap_or_default();
+        if auth_enabled {
+            *failures = declared.apply(&mut passwords, &leader_view.url, tls.as_ref(), &current).await;
         }
-        let undeclared_users = found.undeclared_users(&desired);
-        *admitted =
-            Some(Admitted { cluster: leader_view.cluster, desired, passwords, checked, undeclared_users, until_s });
-        Ok(checked)
+        let undeclared_users = current.undeclared_users(&desired);
+        *applied = Some(AppliedAccess {
+            cluster: leader_view.cluster,
+            desired,
+            passwords,
+            auth_enabled,
+            undeclared_users,
+            recheck_at_s,
+        });
+        Ok(auth_enabled)
     }
 }
 

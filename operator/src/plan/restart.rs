@@ -1,0 +1,68 @@
+//! Chooses the next Pod of a rolling restart.
+
+use std::cmp::Reverse;
+
+use super::{
+    observed::{ListedMember, MemberId, Mode, OperationKind, Pod, PodState, Serial, Status},
+    running::Context,
+    step::Plan,
+};
+
+/// A running Pod that is outdated, or whose restart was requested.
+struct DueRestart<'a> {
+    id: MemberId,
+    member: &'a ListedMember,
+    serial: Serial,
+    pod: &'a Pod,
+    reason: &'static str,
+    /// The status that selects the revision of the new Pod.
+    status: Status,
+}
+
+/// Restarts one Pod: those that serve no clients first, then by descending lag, the leader last. All other voters must
+/// be healthy, not only a quorum, because a restart can wait. Read replicas follow the voters.
+pub(super) fn begin(context: &Context<'_>) -> Option<Plan> {
+    let due = context.member_list.members.iter().filter_map(|(id, member)| due_restart(context, *id, member));
+    let DueRestart { id, serial, pod, reason, status, .. } = due.min_by_key(|&DueRestart { id, member, .. }| {
+        let is_leader = id == context.member_list.leader;
+        (member.read_replica, context.is_serving(member), is_leader, member.is_reachable(), Reverse(member.lag), id)
+    })?;
+
+    // Scale up a sole member first to avoid downtime. A seed must not have peers.
+    if pod.mode != Mode::Bootstrap && context.is_sole_member(id) && context.desired_voters() > 1 {
+        return None;
+    }
+    if !context.others_can_cover(id) || context.member_list.may_stop(id).is_err() {
+        return None;
+    }
+    Some(context.record_operation(
+        Some(OperationKind::Restart { serial, pod: pod.stamp }),
+        status,
+        format!("{serial} {reason}"),
+    ))
+}
+
+fn due_restart<'a>(context: &'a Context<'_>, id: MemberId, member: &'a ListedMember) -> Option<DueRestart<'a>> {
+    let observed = context.observed;
+    let serial = member.serial?;
+    let pod = context.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
+    let updated_status = if context.needs_new_pod(pod) { observed.status_after_moving(serial) } else { None };
+    let has_abandoned_revision = observed.status.working == Some(observed.revision_for(serial))
+        && observed.is_off_revision(serial)
+        && !pod.has(observed.desired.revision());
+
+    let reason = if pod.mode == Mode::Bootstrap {
+        // This cannot be deferred: no member or client is admitted until the restart.
+        "restarts without its bootstrap flags"
+    } else if observed.should_restart(serial) {
+        "restarts on request"
+    } else if updated_status.is_some() {
+        "restarts because its Pod is outdated"
+    } else if has_abandoned_revision && !context.is_serving(member) {
+        "is not ready, and returns to the last working specification"
+    } else {
+        return None;
+    };
+    let status = updated_status.unwrap_or_else(|| observed.status.clone());
+    Some(DueRestart { id, member, serial, pod, reason, status })
+}
