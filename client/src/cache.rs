@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex as Sync},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -24,7 +24,7 @@ use crate::{Changes, Client, Error, Keys, Listing, Watcher, kv::size, locked};
 /// Interval between progress requests while a caller waits for a revision. Members ignore them if the watcher lags.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before retrying a failed range read.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 pub struct CacheOptions {
@@ -42,14 +42,14 @@ impl Default for CacheOptions {
 #[derive(Clone)]
 pub struct Cache {
     shared: Arc<Shared>,
-    _held: Arc<oneshot::Sender<()>>,
+    _stop_on_drop: Arc<oneshot::Sender<()>>,
 }
 
 struct Shared {
     client: Client,
     keys: Keys,
     max_bytes: usize,
-    copy: Sync<CachedData>,
+    data: Mutex<CachedData>,
     /// Signalled when the revision advances or the cache fails.
     changed: watch::Sender<()>,
     /// The highest revision that a caller is waiting for.
@@ -73,7 +73,8 @@ impl CachedData {
         // Listings are linearizable, so a lower revision means that the cluster was restored.
         self.bytes = listing.kvs.iter().map(size).sum();
         self.kvs = listing.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-        (self.revision, self.changed) = (listing.revision, listing.revision.max(self.changed + 1));
+        self.revision = listing.revision;
+        self.changed = listing.revision.max(self.changed + 1);
     }
 
     fn apply(&mut self, changes: Changes) {
@@ -81,7 +82,8 @@ impl CachedData {
         for event in changes.events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv else { continue };
-            let (key, added) = (kv.key.clone(), if is_put { size(&kv) } else { 0 });
+            let key = kv.key.clone();
+            let added = if is_put { size(&kv) } else { 0 };
             let former = if is_put { self.kvs.insert(key, kv) } else { self.kvs.remove(&key) };
             self.bytes = self.bytes + added - former.as_ref().map_or(0, size);
             self.changed = changed;
@@ -97,51 +99,52 @@ impl Cache {
     /// [`Error::TooLarge`], or any request error.
     pub async fn fill(client: &Client, keys: Keys, options: CacheOptions) -> Result<Self, Error> {
         let listing = client.list_within(&keys, options.max_bytes).await?;
-        let mut copy = CachedData::default();
-        copy.replace(listing);
+        let mut data = CachedData::default();
+        data.replace(listing);
         let shared = Arc::new(Shared {
             client: client.clone(),
             keys,
             max_bytes: options.max_bytes,
-            copy: Sync::new(copy),
+            data: Mutex::new(data),
             changed: watch::Sender::new(()),
             awaited_revision: watch::Sender::new(0),
         });
-        let (held, dropped) = oneshot::channel();
+
+        let (stop, dropped) = oneshot::channel();
         let task = Arc::clone(&shared);
         tokio::spawn(async move {
             tokio::select! {
                 error = task.follow() => {
-                    locked(&task.copy).failed = Some(error);
+                    locked(&task.data).failed = Some(error);
                     task.changed.send_replace(());
                 }
                 _ = dropped => {}
             }
         });
-        Ok(Self { shared, _held: Arc::new(held) })
+        Ok(Self { shared, _stop_on_drop: Arc::new(stop) })
     }
 
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
-        locked(&self.shared.copy).kvs.get(key).cloned()
+        locked(&self.shared.data).kvs.get(key).cloned()
     }
 
     /// Returns all entries in key order, without copying keys or values.
     #[must_use]
     pub fn list(&self) -> Listing {
-        let copy = locked(&self.shared.copy);
-        Listing { kvs: copy.kvs.values().cloned().collect(), revision: copy.revision }
+        let data = locked(&self.shared.data);
+        Listing { kvs: data.kvs.values().cloned().collect(), revision: data.revision }
     }
 
     /// Returns false once the cache has failed and stopped updating.
     pub(crate) fn follows(&self) -> bool {
-        locked(&self.shared.copy).failed.is_none()
+        locked(&self.shared.data).failed.is_none()
     }
 
     /// Returns the revision of the cached data.
     #[must_use]
     pub fn revision(&self) -> i64 {
-        locked(&self.shared.copy).revision
+        locked(&self.shared.data).revision
     }
 
     /// Waits until the cache includes every earlier write, making the next read linearizable. Costs one single-key
@@ -150,8 +153,8 @@ impl Cache {
     /// # Errors
     /// The error that stopped the cache, or any request error.
     pub async fn refresh(&self) -> Result<(), Error> {
-        let present = RangeRequest { key: self.shared.keys.key.clone(), count_only: true, ..Default::default() };
-        let response = self.shared.client.range(present).await?;
+        let request = RangeRequest { key: self.shared.keys.key.clone(), count_only: true, ..Default::default() };
+        let response = self.shared.client.range(request).await?;
         self.wait_for_revision(response.header.unwrap_or_default().revision).await
     }
 
@@ -168,13 +171,14 @@ impl Cache {
             *wanted = revision.max(*wanted);
             is_more
         });
+
         loop {
             {
-                let copy = locked(&shared.copy);
-                if copy.revision >= revision {
+                let data = locked(&shared.data);
+                if data.revision >= revision {
                     return Ok(());
                 }
-                if let Some(error) = &copy.failed {
+                if let Some(error) = &data.failed {
                     return Err(error.clone());
                 }
             }
@@ -203,7 +207,7 @@ impl Cache {
     pub fn subscribe(&self) -> ChangeListener {
         let mut changed = self.shared.changed.subscribe();
         changed.mark_unchanged();
-        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.copy).changed }
+        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.data).changed }
     }
 }
 
@@ -222,12 +226,12 @@ impl ChangeListener {
     pub async fn next(&mut self) -> Result<(), Error> {
         loop {
             {
-                let copy = locked(&self.cache.shared.copy);
-                if copy.changed > self.seen {
-                    self.seen = copy.changed;
+                let data = locked(&self.cache.shared.data);
+                if data.changed > self.seen {
+                    self.seen = data.changed;
                     return Ok(());
                 }
-                if let Some(error) = &copy.failed {
+                if let Some(error) = &data.failed {
                     return Err(error.clone());
                 }
             }
@@ -241,13 +245,13 @@ impl Shared {
     /// Applies changes until a permanent error occurs.
     async fn follow(&self) -> Error {
         loop {
-            let mut watcher = self.client.watch(self.keys.clone(), locked(&self.copy).revision + 1).after_listing();
+            let mut watcher = self.client.watch(self.keys.clone(), locked(&self.data).revision + 1).after_listing();
             loop {
                 match self.next(&mut watcher).await {
                     Ok(changes) => {
-                        let mut copy = locked(&self.copy);
-                        copy.apply(changes);
-                        if copy.bytes > self.max_bytes {
+                        let mut data = locked(&self.data);
+                        data.apply(changes);
+                        if data.bytes > self.max_bytes {
                             return Error::TooLarge { max_bytes: self.max_bytes };
                         }
                     }
@@ -269,7 +273,7 @@ impl Shared {
         loop {
             // Outside the `select!`, which would cancel every attempt whose round trip is longer than its timer.
             watcher.connect().await?;
-            let is_behind = *wanted.borrow_and_update() > locked(&self.copy).revision;
+            let is_behind = *wanted.borrow_and_update() > locked(&self.data).revision;
             if is_behind {
                 watcher.request_progress();
             }
@@ -288,17 +292,17 @@ impl Shared {
         loop {
             match self.client.list_within(&self.keys, self.max_bytes).await {
                 Ok(listing) => {
-                    if listing.revision < locked(&self.copy).revision {
+                    if listing.revision < locked(&self.data).revision {
                         self.awaited_revision.send_replace(0);
                     }
-                    locked(&self.copy).replace(listing);
+                    locked(&self.data).replace(listing);
                     self.changed.send_replace(());
                     return Ok(());
                 }
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) => tracing::warn!(%error, "cache cannot read its range; retrying"),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -320,15 +324,15 @@ mod tests {
 
     #[test]
     fn a_copy_follows_changes() {
-        let mut copy = CachedData::default();
-        copy.replace(Listing { kvs: vec![kv("a", "1"), kv("b", "22")], revision: 5 });
+        let mut data = CachedData::default();
+        data.replace(Listing { kvs: vec![kv("a", "1"), kv("b", "22")], revision: 5 });
         let put = Event { r#type: EventType::Put.into(), kv: Some(kv("a", "333")), prev_kv: None };
         let delete = Event { r#type: EventType::Delete.into(), kv: Some(kv("b", "")), prev_kv: None };
-        copy.apply(Changes { events: vec![put, delete], revision: 7 });
-        assert_eq!((copy.kvs.len(), copy.bytes, copy.revision, copy.changed), (1, 4, 7, 7));
-        copy.apply(Changes { events: Vec::new(), revision: 9 });
-        assert_eq!((copy.revision, copy.changed), (9, 7), "nothing changed, and that is known");
-        copy.replace(Listing { kvs: Vec::new(), revision: 8 });
-        assert_eq!((copy.kvs.len(), copy.revision), (0, 8), "the copy follows a restored cluster");
+        data.apply(Changes { events: vec![put, delete], revision: 7 });
+        assert_eq!((data.kvs.len(), data.bytes, data.revision, data.changed), (1, 4, 7, 7));
+        data.apply(Changes { events: Vec::new(), revision: 9 });
+        assert_eq!((data.revision, data.changed), (9, 7), "nothing changed, and that is known");
+        data.replace(Listing { kvs: Vec::new(), revision: 8 });
+        assert_eq!((data.kvs.len(), data.revision), (0, 8), "the copy follows a restored cluster");
     }
 }

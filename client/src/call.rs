@@ -35,7 +35,7 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// Capacity of a stream's send queue.
-const QUEUE: usize = 64;
+const SEND_QUEUE_CAPACITY: usize = 64;
 
 /// Whether a request with an unknown outcome may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,16 +94,19 @@ impl Client {
         R: Message + Default + 'static,
     {
         self.namespace.add_to(&mut message);
-        let once: [u8; 16] = rand::random();
-        let once = matches!(repeat, Repeat::IfRemembered | Repeat::Deduplicated)
-            .then(|| BinaryMetadataValue::from_bytes(&once));
-        let (mut pause, mut renewed) = (FIRST_PAUSE, false);
+        let idempotency_key: [u8; 16] = rand::random();
+        let idempotency_key = matches!(repeat, Repeat::IfRemembered | Repeat::Deduplicated)
+            .then(|| BinaryMetadataValue::from_bytes(&idempotency_key));
+        let mut pause = FIRST_PAUSE;
+        let mut has_renewed_token = false;
         loop {
             let link = self.link(until).await?;
             let mut request = self.request(message.clone());
-            if let Some(once) = &once {
-                request.metadata_mut().insert_bin("conclave-idempotency-key-bin", once.clone());
+            if let Some(idempotency_key) = &idempotency_key {
+                request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
             }
+
+            // Leave an unhealthy member in the middle of an attempt only if the request may be sent again.
             let abandon = async {
                 self.failover(&link).await;
                 if !Box::pin(self.may_repeat(repeat, until)).await {
@@ -122,13 +125,14 @@ impl Client {
                     return Err(Error::Deadline);
                 }
             };
+
             tracing::debug!(path, endpoint = self.endpoint(link.at), %status, "an attempt failed");
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
-                AttemptOutcome::Unauthenticated if renewed => return Err(Error::rejected(&status)),
+                AttemptOutcome::Unauthenticated if has_renewed_token => return Err(Error::rejected(&status)),
                 AttemptOutcome::Unauthenticated => {
                     self.forget_token();
-                    renewed = true;
+                    has_renewed_token = true;
                     continue;
                 }
                 AttemptOutcome::Lost if !self.may_repeat(repeat, until).await => {
@@ -137,6 +141,7 @@ impl Client {
                 }
                 AttemptOutcome::Lost | AttemptOutcome::NotDone => self.leave(&link, is_broken(&status)),
             }
+
             *retried = true;
             if timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
                 return Err(Error::Deadline);
@@ -172,23 +177,24 @@ impl Client {
         if let Some(known) = self.shared.remembers.get() {
             return *known;
         }
+
         let pauses = [FIRST_PAUSE; 8].into_iter().chain(std::iter::repeat(MAX_PAUSE));
         for pause in pauses {
             let Ok(link) = self.link(until).await else { return false };
-            let request_rx = unary::<_, InfoResponse>(
+            let info = unary::<_, InfoResponse>(
                 link.channel.clone(),
                 "/conclave.admin.v1.Admin/Info",
                 self.request(InfoRequest {}),
             );
-            match timeout_at(until, attempt(request_rx, self.failover(&link))).await {
+            match timeout_at(until, attempt(info, self.failover(&link))).await {
                 Err(_) => return false,
                 Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::Lost | AttemptOutcome::NotDone) => {
                     self.leave(&link, is_broken(&status));
                 }
                 Ok(response) => {
                     // Even a permission error shows that the server implements the method.
-                    let knows = !matches!(&response, Err(status) if status.code() == Code::Unimplemented);
-                    return *self.shared.remembers.get_or_init(|| knows);
+                    let is_conclave = !matches!(&response, Err(status) if status.code() == Code::Unimplemented);
+                    return *self.shared.remembers.get_or_init(|| is_conclave);
                 }
             }
             tokio::time::sleep(pause).await;
@@ -211,6 +217,7 @@ impl Client {
             }
             Some(Credentials::Password { user, password }) => pb::AuthenticateRequest { name: user, password },
         };
+
         let response = unary::<_, pb::AuthenticateResponse>(
             channel.clone(),
             "/etcdserverpb.Auth/Authenticate",
@@ -233,7 +240,7 @@ impl Client {
 
 /// Creates a bounded request stream that starts with `first`.
 pub(crate) fn messages<T>(first: T) -> (ReceiverStream<T>, mpsc::Sender<T>) {
-    let (out, queue) = mpsc::channel(QUEUE);
+    let (out, queue) = mpsc::channel(SEND_QUEUE_CAPACITY);
     out.try_send(first).expect("the queue is empty");
     (ReceiverStream::new(queue), out)
 }
@@ -253,13 +260,14 @@ impl Client {
         let until = Instant::now() + self.options().deadline;
         loop {
             let link = self.link(until).await?;
-            let (messages, kept) = begin();
+            let (messages, companion) = begin();
             let status =
                 match timeout_at(until, attempt(self.stream_at(&link, path, messages), self.failover(&link))).await {
                     Err(_) => return Err(Error::Deadline),
-                    Ok(Ok(responses)) => return Ok((responses, kept, link)),
+                    Ok(Ok(responses)) => return Ok((responses, companion, link)),
                     Ok(Err(status)) => status,
                 };
+
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
                 AttemptOutcome::Unauthenticated => self.forget_token(),

@@ -54,10 +54,10 @@ impl TransportOptions {
     /// # Errors
     /// Returns a description of the failure.
     pub async fn dial(&self, target: &Endpoint) -> Result<Channel, String> {
-        let (endpoint, connector) = self.plan(target)?;
+        let (endpoint, connector) = self.configure(target)?;
         match tokio::time::timeout(self.dial_timeout, endpoint.connect_with_connector(connector)).await {
             Ok(Ok(channel)) => Ok(channel),
-            Ok(Err(error)) => Err(innermost(&error)),
+            Ok(Err(error)) => Err(root_cause(&error)),
             Err(_) => Err(format!("no connection within {:?}", self.dial_timeout)),
         }
     }
@@ -67,11 +67,11 @@ impl TransportOptions {
     /// # Errors
     /// Fails if the address is invalid, or TLS is required but not configured.
     pub fn dial_lazy(&self, target: &Endpoint) -> Result<Channel, String> {
-        let (endpoint, connector) = self.plan(target)?;
+        let (endpoint, connector) = self.configure(target)?;
         Ok(endpoint.connect_timeout(self.dial_timeout).connect_with_connector_lazy(connector))
     }
 
-    fn plan(&self, target: &Endpoint) -> Result<(transport::Endpoint, Connector), String> {
+    fn configure(&self, target: &Endpoint) -> Result<(transport::Endpoint, Connector), String> {
         let tls = match target.tls {
             Encryption::Never => None,
             Encryption::Always | Encryption::IfConfigured => self.tls.clone(),
@@ -95,18 +95,18 @@ impl TransportOptions {
 }
 
 /// Describes the root cause of an error.
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut at = error;
-    while let Some(source) = at.source() {
-        at = source;
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    match at.downcast_ref::<io::Error>() {
+    match cause.downcast_ref::<io::Error>() {
         Some(io) => match io.kind() {
             io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
             io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => "connection closed".to_owned(),
             _ => io.to_string(),
         },
-        None => at.to_string(),
+        None => cause.to_string(),
     }
 }
 
@@ -115,11 +115,11 @@ struct Connector {
     tls: Option<Arc<ClientConfig>>,
 }
 
-trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Bytes>>;
+    type Response = TokioIo<Box<dyn Socket>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
 
@@ -128,13 +128,14 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let (target, tls) = (self.target.clone(), self.tls.clone());
+        let target = self.target.clone();
+        let tls = self.tls.clone();
         Box::pin(async move { connect(&target, tls).await.map(TokioIo::new) })
     }
 }
 
-async fn connect(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Bytes>> {
-    let plain: Box<dyn Bytes> = match &target.place {
+async fn connect(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Socket>> {
+    let plain: Box<dyn Socket> = match &target.place {
         Address::Tcp { host, port } => {
             let stream = TcpStream::connect((host.as_str(), *port)).await?;
             stream.set_nodelay(true)?;

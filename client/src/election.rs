@@ -85,7 +85,8 @@ impl Leader {
     /// # Errors
     /// [`Error::SessionLost`] if leadership was lost.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        let (key, lease) = (self.guard.key().clone(), self.guard.session().id());
+        let key = self.guard.key().clone();
+        let lease = self.guard.session().id();
         self.guard.put_request(PutRequest { key, value: value.into(), lease, ..Default::default() }).await.map(drop)
     }
 
@@ -139,6 +140,7 @@ impl Observer {
                     }
                 }
             };
+
             match responses.message().await {
                 Ok(Some(response)) => {
                     let Some(kv) = response.kv else { continue };

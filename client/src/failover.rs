@@ -78,6 +78,8 @@ impl TransportOptions {
         }
     }
 
+    /// Dials and probes `count` endpoints from index `first`, starting one every [`STAGGER`] or when an attempt ends.
+    /// Returns the first healthy one, or else the best.
     async fn race(
         &self,
         endpoints: &[Endpoint],
@@ -89,7 +91,9 @@ impl TransportOptions {
         let mut best = Err(Error::NoEndpoint);
         loop {
             if let Some(index) = order.next() {
-                let (options, endpoint, is_only) = (self.clone(), endpoints[index].clone(), endpoints.len() == 1);
+                let options = self.clone();
+                let endpoint = endpoints[index].clone();
+                let is_only = endpoints.len() == 1;
                 attempts.spawn(async move {
                     let dialed = options.dial(&endpoint).await;
                     let channel = dialed.map_err(|why| Error::Unreachable { endpoint: endpoint.text, why })?;
@@ -97,6 +101,7 @@ impl TransportOptions {
                     Ok((health, index, channel))
                 });
             }
+
             let rank = |outcome: &Result<(Health, usize, Channel), Error>| outcome.as_ref().ok().map(|found| found.0);
             match timeout(STAGGER, attempts.join_next()).await {
                 Ok(Some(Ok(outcome))) if rank(&outcome) == Some(Health::Healthy) => return outcome,

@@ -15,6 +15,7 @@ pub(crate) fn xxh64(bytes: &[u8], seed: u64) -> u64 {
     let (stripes, rest) = bytes.as_chunks::<32>();
     let started = if stripes.is_empty() { seed.wrapping_add(PRIME_5) } else { lanes(stripes, seed) };
     let mut hash = started.wrapping_add(bytes.len() as u64);
+
     let (words, rest) = rest.as_chunks::<8>();
     for word in words {
         hash ^= round(0, u64::from_le_bytes(*word));
@@ -29,6 +30,7 @@ pub(crate) fn xxh64(bytes: &[u8], seed: u64) -> u64 {
         hash ^= u64::from(*byte).wrapping_mul(PRIME_5);
         hash = hash.rotate_left(11).wrapping_mul(PRIME_1);
     }
+
     hash = (hash ^ (hash >> 33)).wrapping_mul(PRIME_2);
     hash = (hash ^ (hash >> 29)).wrapping_mul(PRIME_3);
     hash ^ (hash >> 32)
@@ -43,8 +45,8 @@ fn lanes(stripes: &[[u8; 32]], seed: u64) -> u64 {
             *lane = round(*lane, u64::from_le_bytes(*word));
         }
     }
-    let turned = lanes.iter().zip([1, 7, 12, 18]).map(|(lane, bits)| lane.rotate_left(bits));
-    let sum = turned.fold(0, u64::wrapping_add);
+    let rotated = lanes.iter().zip([1, 7, 12, 18]).map(|(lane, bits)| lane.rotate_left(bits));
+    let sum = rotated.fold(0, u64::wrapping_add);
     lanes.iter().fold(sum, |hash, lane| (hash ^ round(0, *lane)).wrapping_mul(PRIME_1).wrapping_add(PRIME_4))
 }
 
@@ -64,10 +66,13 @@ pub(crate) fn fraction(hash: u64) -> f64 {
 pub(crate) fn ln(x: f64) -> f64 {
     use std::f64::consts::{LN_2, SQRT_2};
     let bits = x.to_bits();
-    let (mut exponent, mut m) = ((bits >> 52) as f64 - 1023.0, f64::from_bits(bits & ((1 << 52) - 1) | 1023 << 52));
+    let mut exponent = (bits >> 52) as f64 - 1023.0;
+    let mut m = f64::from_bits(bits & ((1 << 52) - 1) | 1023 << 52);
     if m > SQRT_2 {
-        (exponent, m) = (exponent + 1.0, m / 2.0);
+        exponent += 1.0;
+        m /= 2.0;
     }
+
     let s = (m - 1.0) / (m + 1.0);
     // |s| is at most 0.172, so that the first term left out is below the last bit of a float.
     let series = (0..=10).rev().fold(0.0, |sum, k| sum * s * s + 1.0 / f64::from(2 * k + 1));

@@ -81,7 +81,7 @@ mod txn;
 mod watch;
 
 use std::sync::{
-    Arc, Mutex as Sync, PoisonError,
+    Arc, Mutex as StdMutex, PoisonError,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
@@ -145,16 +145,16 @@ pub struct Client {
 pub(crate) struct Shared {
     options: Options,
     endpoints: Vec<Endpoint>,
-    channels: Vec<Sync<Option<transport::Channel>>>,
+    channels: Vec<StdMutex<Option<transport::Channel>>>,
     /// The endpoint in use.
     at: AtomicUsize,
-    token: Sync<Option<AsciiMetadataValue>>,
+    token: StdMutex<Option<AsciiMetadataValue>>,
     /// Whether the servers deduplicate writes.
     pub(crate) remembers: std::sync::OnceLock<bool>,
     /// Serializes dialing, because all calls reconnect at once when a member fails.
     dialing: tokio::sync::Mutex<()>,
     /// Recipe names, including their namespace, that have passed the check for nesting.
-    checked_names: Sync<std::collections::BTreeSet<(store::Layout, String)>>,
+    checked_names: StdMutex<std::collections::BTreeSet<(store::Layout, String)>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -163,7 +163,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-fn locked<T>(mutex: &Sync<T>) -> std::sync::MutexGuard<'_, T> {
+fn locked<T>(mutex: &StdMutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -172,12 +172,12 @@ impl Client {
         Self {
             namespace: namespace::Namespace::default(),
             shared: Arc::new(Shared {
-                checked_names: Sync::default(),
+                checked_names: StdMutex::default(),
                 options,
-                channels: endpoints.iter().map(|_| Sync::new(None)).collect(),
+                channels: endpoints.iter().map(|_| StdMutex::new(None)).collect(),
                 endpoints,
                 at: AtomicUsize::new(0),
-                token: Sync::new(None),
+                token: StdMutex::new(None),
                 remembers: std::sync::OnceLock::new(),
                 dialing: tokio::sync::Mutex::new(()),
             }),

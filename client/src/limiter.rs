@@ -30,10 +30,12 @@ impl Rate {
 
     /// Returns the new `replenished_ns` after taking `permits`, or the milliseconds to wait.
     fn take(self, permits: u32, replenished_ns: u128, now_ms: u64) -> Result<u128, u64> {
-        let (each_ns, now_ns) =
-            ((u128::from(self.per_ms) * 1_000_000).div_ceil(self.permits.into()), u128::from(now_ms) * 1_000_000);
-        let next_ns = replenished_ns.max(now_ns).saturating_add(each_ns * u128::from(permits));
-        match next_ns.saturating_sub(now_ns + each_ns * u128::from(self.burst)) {
+        let permit_ns = (u128::from(self.per_ms) * 1_000_000).div_ceil(self.permits.into());
+        let now_ns = u128::from(now_ms) * 1_000_000;
+
+        // Each permit postpones the time at which the bucket is full again. That time may be at most one burst away.
+        let next_ns = replenished_ns.max(now_ns).saturating_add(permit_ns * u128::from(permits));
+        match next_ns.saturating_sub(now_ns + permit_ns * u128::from(self.burst)) {
             0 => Ok(next_ns),
             early_ns => Err(early_ns.div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)),
         }
@@ -80,10 +82,10 @@ impl RateLimiter {
         require(permits <= self.rate.burst, "cannot acquire more permits than the burst size")?;
         let mut attempts = Attempts::default();
         loop {
-            let (replenished_ns, seen) = self.prefix.get(REPLENISHED_AT).await?;
+            let (replenished_ns, mod_revision) = self.prefix.get(REPLENISHED_AT).await?;
             let taken = self.rate.take(permits, replenished_ns.unwrap_or(0), self.prefix.store.wall_ms());
             let next_ns = taken.map_err(|ms| Error::Limited { retry_in: Duration::from_millis(ms) })?;
-            if self.prefix.swap(REPLENISHED_AT, seen, encode(&next_ns)).await? {
+            if self.prefix.swap(REPLENISHED_AT, mod_revision, encode(&next_ns)).await? {
                 return Ok(());
             }
             attempts.back_off(&*self.prefix.store).await?;

@@ -58,10 +58,15 @@ impl Client {
             let highest =
                 found.kvs.first().and_then(|kv| std::str::from_utf8(&kv.key[prefix.len()..]).ok()?.parse().ok());
             let key = numbered(found.header.unwrap_or_default().revision.max(highest.unwrap_or(0)) + 1);
-            let nobody = Compare { range_end: end.clone(), ..txn::created(&key, CompareResult::Equal, 0) };
+
+            // Retry if another client has created this key or a later one meanwhile.
+            let is_highest = Compare { range_end: end.clone(), ..txn::created(&key, CompareResult::Equal, 0) };
             let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
             let put = RequestOp { request: Some(Request::RequestPut(put)) };
-            if self.txn(TxnRequest { compare: vec![nobody], success: vec![put], failure: Vec::new() }).await?.succeeded
+            if self
+                .txn(TxnRequest { compare: vec![is_highest], success: vec![put], failure: Vec::new() })
+                .await?
+                .succeeded
             {
                 return Ok(key);
             }

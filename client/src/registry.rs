@@ -64,7 +64,8 @@ impl Registry {
 
     /// Lists the services that the user may read.
     pub async fn services(&self) -> Result<Vec<ServiceSummary>, Error> {
-        let (mut request, mut all) = (pb::ListServicesRequest::default(), Vec::new());
+        let mut request = pb::ListServicesRequest::default();
+        let mut all = Vec::new();
         loop {
             let page: pb::ListServicesResponse =
                 self.client.call("/conclave.v1.Registry/ListServices", Repeat::Yes, request.clone()).await?;
@@ -78,8 +79,8 @@ impl Registry {
 
     /// Lists a service's instances in any state, including those that are not managed.
     pub async fn instances(&self, service: &str) -> Result<Vec<ServiceInstance>, Error> {
-        let (mut request, mut all) =
-            (pb::ListInstancesRequest { service: service.into(), ..Default::default() }, Vec::new());
+        let mut request = pb::ListInstancesRequest { service: service.into(), ..Default::default() };
+        let mut all = Vec::new();
         loop {
             let page: pb::ListInstancesResponse =
                 self.client.call("/conclave.v1.Registry/ListInstances", Repeat::Yes, request.clone()).await?;
@@ -142,23 +143,24 @@ impl ManagedInstance {
     /// Reports the status of a TTL check and restarts its timer. `check` may be empty if there is only one.
     pub async fn set_check(&self, check: &str, status: Health, output: &str) -> Result<(), Error> {
         let Self { service, id, node, .. } = self.clone();
-        let (check_id, status, output) = (check.into(), status.into(), output.into());
-        self.update(
-            "/conclave.v1.Registry/SetCheck",
-            pb::SetCheckRequest { service, id, node, check_id, status, output },
-        )
-        .await
+        let request = pb::SetCheckRequest {
+            service,
+            id,
+            node,
+            check_id: check.into(),
+            status: status.into(),
+            output: output.into(),
+        };
+        self.update("/conclave.v1.Registry/SetCheck", request).await
     }
 
     /// Takes the instance out of service for a reason, or puts it back with `None`.
     pub async fn set_maintenance(&self, reason: Option<&str>) -> Result<(), Error> {
         let Self { service, id, node, .. } = self.clone();
-        let (enable, reason) = (reason.is_some(), reason.unwrap_or_default().into());
-        self.update(
-            "/conclave.v1.Registry/SetMaintenance",
-            pb::SetMaintenanceRequest { service, id, node, enable, reason },
-        )
-        .await
+        let enable = reason.is_some();
+        let request =
+            pb::SetMaintenanceRequest { service, id, node, enable, reason: reason.unwrap_or_default().into() };
+        self.update("/conclave.v1.Registry/SetMaintenance", request).await
     }
 
     /// Adds a check, or replaces the one with the same ID.
@@ -186,7 +188,8 @@ impl ManagedInstance {
     }
 
     async fn remove(&self, path: &'static str, request: impl Message + Clone + 'static) -> Result<(), Error> {
-        let (until, mut retried) = (Instant::now() + self.client.options().deadline, false);
+        let until = Instant::now() + self.client.options().deadline;
+        let mut retried = false;
         match self.client.call_counted::<_, pb::RegistryResponse>(path, Repeat::Yes, request, until, &mut retried).await
         {
             // An earlier attempt may have removed it.

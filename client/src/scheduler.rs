@@ -19,7 +19,7 @@ use crate::{
 
 /// How soon a due run is tried again while the session is in jeopardy.
 const JEOPARDY_RETRY_MS: u64 = 100;
-const LAST: &str = "last";
+const LAST_RUN_KEY: &str = "last";
 /// Maximum interval between wall clock checks, in case the clock is adjusted.
 const POLL_INTERVAL_MS: u64 = 60_000;
 
@@ -32,9 +32,9 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parsed = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text);
-        let wrong = |reason: String| Error::BadArgument(format!("invalid schedule {text:?}: {reason}"));
-        let schedule = Self(parsed.map_err(|error| wrong(error.to_string()))?.into());
-        schedule.after(0).map(|_| schedule).ok_or_else(|| wrong("it matches no date".to_owned()))
+        let invalid = |reason: String| Error::BadArgument(format!("invalid schedule {text:?}: {reason}"));
+        let schedule = Self(parsed.map_err(|error| invalid(error.to_string()))?.into());
+        schedule.after(0).map(|_| schedule).ok_or_else(|| invalid("it matches no date".to_owned()))
     }
 }
 
@@ -75,7 +75,7 @@ pub struct Run {
     /// The leadership: provides the fencing token, and [`Shard::run`] to prevent overlapping runs.
     pub office: Shard,
     prefix: KeyPrefix,
-    written: i64,
+    start_revision: i64,
 }
 
 impl Scheduler {
@@ -102,16 +102,21 @@ impl Scheduler {
     pub async fn next(&mut self) -> Result<Run, Error> {
         let prefix = &self.prefix;
         loop {
+            // The leader is the owner of an assigner's only shard.
             let Some(office) = self.member.shards().next().cloned() else {
                 self.member.next().await?;
                 continue;
             };
-            let (last, seen) = prefix.get::<LastRun>(LAST).await?;
+
+            let (last, mod_revision) = prefix.get::<LastRun>(LAST_RUN_KEY).await?;
             let now_s = (prefix.store.wall_ms() / 1_000) as i64;
             let Some(last) = last else {
-                prefix.swap(LAST, seen, encode(&LastRun { time_s: now_s, is_done: true })).await?;
+                // A new scheduler does not catch up on earlier times.
+                prefix.swap(LAST_RUN_KEY, mod_revision, encode(&LastRun { time_s: now_s, is_done: true })).await?;
                 continue;
             };
+
+            // If a run is due, record its start before returning it.
             if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
                 if !office.is_protected() {
                     // The run would be stopped at once, and its scheduled time used up.
@@ -119,16 +124,17 @@ impl Scheduler {
                     prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
                     continue;
                 }
-                let started = vec![txn::put(prefix.key(LAST), encode(&LastRun { time_s, is_done: false }))];
-                if let Some(written) =
-                    prefix.write(vec![office.fence(), txn::written_at(prefix.key(LAST), seen)], started).await?
-                {
+                let started = vec![txn::put(prefix.key(LAST_RUN_KEY), encode(&LastRun { time_s, is_done: false }))];
+                let conditions = vec![office.fence(), txn::written_at(prefix.key(LAST_RUN_KEY), mod_revision)];
+                if let Some(start_revision) = prefix.write(conditions, started).await? {
                     let interrupted = (!last.is_done).then_some(last.time_s);
-                    return Ok(Run { time_s, interrupted, office, prefix: prefix.clone(), written });
+                    return Ok(Run { time_s, interrupted, office, prefix: prefix.clone(), start_revision });
                 }
                 self.member.step().await?;
                 continue;
             }
+
+            // Sleep until the next run, or until the candidates change.
             let (moves, revision) = self.member.step().await?;
             let next_ms = self.schedule.after(now_s).map_or(u64::MAX, |next_s| next_s.unsigned_abs() * 1_000);
             let remaining_ms = next_ms.saturating_sub(prefix.store.wall_ms()).min(POLL_INTERVAL_MS);
@@ -145,8 +151,10 @@ impl Run {
     /// # Errors
     /// [`Error::Fenced`] if a later run has started.
     pub async fn done(self) -> Result<(), Error> {
-        let is_recorded =
-            self.prefix.swap(LAST, self.written, encode(&LastRun { time_s: self.time_s, is_done: true })).await?;
+        let is_recorded = self
+            .prefix
+            .swap(LAST_RUN_KEY, self.start_revision, encode(&LastRun { time_s: self.time_s, is_done: true }))
+            .await?;
         is_recorded.then_some(()).ok_or(Error::Fenced)
     }
 }

@@ -46,6 +46,7 @@ pub struct Stm {
     revision: i64,
     reads: BTreeMap<Bytes, Option<KeyValue>>,
     writes: BTreeMap<Bytes, Option<Bytes>>,
+    /// A read found that revision compacted, so the attempt is repeated whatever the body returns.
     is_compacted: bool,
 }
 
@@ -63,11 +64,16 @@ impl Stm {
     ) -> Result<T, E> {
         let mut attempts = Attempts::default();
         loop {
-            let (reads, writes) = Default::default();
-            let mut stm = Self { prefix: KeyPrefix::new(store, ""), revision: 0, reads, writes, is_compacted: false };
-            let done = body(&mut stm).await;
-            if !stm.is_compacted && (done.is_err() || stm.commit(isolation).await?) {
-                return done;
+            let mut stm = Self {
+                prefix: KeyPrefix::new(store, ""),
+                revision: 0,
+                reads: BTreeMap::new(),
+                writes: BTreeMap::new(),
+                is_compacted: false,
+            };
+            let result = body(&mut stm).await;
+            if !stm.is_compacted && (result.is_err() || stm.commit(isolation).await?) {
+                return result;
             }
             attempts.back_off(store).await?;
         }
@@ -101,11 +107,13 @@ impl Stm {
         self.writes.insert(key.into(), None);
     }
 
+    /// Returns false after a conflict.
     async fn commit(self, isolation: Isolation) -> Result<bool, Error> {
         if self.writes.is_empty() {
             return Ok(true);
         }
         require(self.writes.len() <= MAX_KEYS, "a transaction may write at most 128 keys")?;
+
         let unchanged = |key: &Bytes| match self.reads.get(key) {
             Some(found) => txn::written_at(key.clone(), found.as_ref().map_or(0, |kv| kv.mod_revision)),
             None => txn::none_written_after(Keys::one(key.clone()), self.revision),

@@ -3,10 +3,10 @@
 mod continuity;
 
 use conclave_proto::{
-    conclave::v1 as own,
+    conclave::v1 as native,
     etcdserverpb::{
         WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
-        watch_request::RequestUnion as Asking,
+        watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
@@ -38,17 +38,18 @@ pub struct Watcher {
     next: i64,
     stream: Option<Stream>,
     fail_on_disconnect: bool,
+    /// What earlier streams delivered, to detect a cluster that has gone back.
     observed: Option<Observed>,
 }
 
 /// The request sender for etcd's or Conclave's watch service.
 enum RequestSender {
     Etcd(mpsc::Sender<WatchRequest>),
-    Own(mpsc::Sender<own::WatchRequest>),
+    Native(mpsc::Sender<native::WatchRequest>),
 }
 
 struct Stream {
-    out: RequestSender,
+    requests: RequestSender,
     responses: Streaming<WatchResponse>,
     link: Link,
     /// Whether the server is known to have the history that earlier streams delivered.
@@ -60,12 +61,11 @@ impl Client {
     /// to leave no gap.
     #[must_use]
     pub fn watch(&self, keys: Keys, revision: i64) -> Watcher {
-        let (extra_ranges, keys_only) = (Vec::new(), false);
         Watcher {
             client: self.clone(),
             keys,
-            extra_ranges,
-            keys_only,
+            extra_ranges: Vec::new(),
+            keys_only: false,
             options: WatchCreateRequest::default(),
             next: revision.max(0),
             stream: None,
@@ -156,6 +156,7 @@ impl Watcher {
                     continue;
                 }
             };
+
             self.client.namespace.strip_from(&mut response);
             let revision = response.header.unwrap_or_default().revision;
             if !response.canceled {
@@ -165,6 +166,7 @@ impl Watcher {
                     observed.forget_event();
                 }
             }
+
             if response.canceled {
                 if response.compact_revision > 0 {
                     self.stream = None;
@@ -194,13 +196,13 @@ impl Watcher {
         if let Some(stream) = &self.stream {
             // A full queue already holds the same request.
             let progress = WatchProgressRequest {};
-            match &stream.out {
-                RequestSender::Etcd(out) => {
-                    drop(out.try_send(WatchRequest { request_union: Some(Asking::ProgressRequest(progress)) }))
-                }
-                RequestSender::Own(out) => drop(
-                    out.try_send(own::WatchRequest { request: Some(own::watch_request::Request::Progress(progress)) }),
+            match &stream.requests {
+                RequestSender::Etcd(requests) => drop(
+                    requests.try_send(WatchRequest { request_union: Some(RequestUnion::ProgressRequest(progress)) }),
                 ),
+                RequestSender::Native(requests) => drop(requests.try_send(native::WatchRequest {
+                    request: Some(native::watch_request::Request::Progress(progress)),
+                })),
             }
         }
     }
@@ -223,19 +225,21 @@ impl Watcher {
         let Keys { key, end: range_end } = self.client.namespace.keys(&self.keys);
         let create = WatchCreateRequest { key, range_end, start_revision: self.next, ..self.options.clone() };
         let client = &self.client;
-        let (responses, out, link) = if self.extra_ranges.is_empty() && !self.keys_only {
-            let create = WatchRequest { request_union: Some(Asking::CreateRequest(create)) };
-            let opened = client.stream("/etcdserverpb.Watch/Watch", || messages(create.clone())).await?;
-            (opened.0, RequestSender::Etcd(opened.1), opened.2)
+        let (responses, requests, link) = if self.extra_ranges.is_empty() && !self.keys_only {
+            let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+            let (responses, sender, link) =
+                client.stream("/etcdserverpb.Watch/Watch", || messages(create.clone())).await?;
+            (responses, RequestSender::Etcd(sender), link)
         } else {
             let also = self.extra_ranges.iter().map(|keys| client.namespace.keys(keys));
-            let also = also.map(|keys| own::WatchRange { key: keys.key, range_end: keys.end }).collect();
-            let create = own::WatchCreate { watch: Some(create), also, keys_only: self.keys_only };
-            let create = own::WatchRequest { request: Some(own::watch_request::Request::Create(create)) };
-            let opened = client.stream("/conclave.v1.Watch/Watch", || messages(create.clone())).await?;
-            (opened.0, RequestSender::Own(opened.1), opened.2)
+            let also = also.map(|keys| native::WatchRange { key: keys.key, range_end: keys.end }).collect();
+            let create = native::WatchCreate { watch: Some(create), also, keys_only: self.keys_only };
+            let create = native::WatchRequest { request: Some(native::watch_request::Request::Create(create)) };
+            let (responses, sender, link) =
+                client.stream("/conclave.v1.Watch/Watch", || messages(create.clone())).await?;
+            (responses, RequestSender::Native(sender), link)
         };
-        self.stream = Some(Stream { out, responses, link, is_checked: false });
+        self.stream = Some(Stream { requests, responses, link, is_checked: false });
         Ok(())
     }
 

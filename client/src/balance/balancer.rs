@@ -1,3 +1,5 @@
+//! Splits instances into a local and a remote group, and picks from one of them.
+
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
@@ -59,7 +61,9 @@ impl Balancer {
         if let Some(pair) = instances.windows(2).find(|pair| pair[0].id == pair[1].id) {
             return Err(Error::NamedTwice { id: pair[0].id.clone() });
         }
-        let (mut local, mut remote) = (Vec::new(), Vec::new());
+
+        let mut local = Vec::new();
+        let mut remote = Vec::new();
         for Instance { id, weight, zone, healthy } in instances {
             let group = if self.zone.as_ref().is_none_or(|own| *own == zone) { &mut local } else { &mut remote };
             let known = [&self.local, &self.remote].into_iter().find_map(|group| group.calls(&id));
@@ -79,18 +83,19 @@ impl Balancer {
 
     /// Picks an instance that is not in `tried`, for a retry or hedge. Equal keys also get the same second choice.
     pub fn pick_other(&mut self, key: Option<&[u8]>, tried: &[Pick]) -> Result<Pick, Error> {
-        let index = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
-        // Rehash, because `index` already determines the instance.
-        let stays = fraction(xxh64(&index.to_le_bytes(), 0)) < self.local_share;
+        let position = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
+        // Rehash, because `position` already determines the instance.
+        let stays_local = fraction(xxh64(&position.to_le_bytes(), 0)) < self.local_share;
         let Self { local, remote, rng, .. } = self;
-        let (first, second) = if stays { (local, remote) } else { (remote, local) };
-        let picked = first.pick(tried, index, rng).or_else(|| second.pick(tried, index, rng));
+        let (first, second) = if stays_local { (local, remote) } else { (remote, local) };
+        let picked = first.pick(tried, position, rng).or_else(|| second.pick(tried, position, rng));
         picked.ok_or_else(|| self.no_instance_error(tried.len()))
     }
 
     fn no_instance_error(&self, tried: usize) -> Error {
         let members = || self.local.members.iter().chain(&self.remote.members);
-        let (instances, healthy) = (members().count(), members().filter(|member| member.healthy).count());
+        let instances = members().count();
+        let healthy = members().filter(|member| member.healthy).count();
         if instances == 0 {
             Error::NoInstances
         } else if healthy == 0 {

@@ -1,3 +1,5 @@
+//! A circuit breaker, which fails calls at once while a service keeps failing.
+
 use std::time::{Duration, Instant};
 
 use super::error::{Error, check};

@@ -1,3 +1,5 @@
+//! Limits retries to a fraction of recent calls.
+
 use std::time::{Duration, Instant};
 
 use super::error::{Error, check};
@@ -61,7 +63,8 @@ impl RetryBudget {
     fn advance(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.since).as_nanos() / self.slot.as_nanos();
         if passed >= SLOTS as u128 {
-            (self.slots, self.since) = ([0; SLOTS], now);
+            self.slots = [0; SLOTS];
+            self.since = now;
             return;
         }
         for _ in 0..passed {

@@ -1,3 +1,5 @@
+//! The errors of balancers and their settings.
+
 use std::{ops::RangeInclusive, time::Duration};
 
 /// An error from picking an instance, or from invalid settings or instances.

@@ -1,3 +1,5 @@
+//! Estimates tail latency, to decide when to hedge a call.
+
 use std::{collections::VecDeque, ops::RangeInclusive, time::Duration};
 
 use super::error::{Error, check};
@@ -52,17 +54,19 @@ impl HedgeDelay {
 
     /// Returns how long to wait for a response before hedging.
     pub fn delay(&self) -> Duration {
-        let (shortest, max) = (*self.range.start(), *self.range.end());
+        let min = *self.range.start();
+        let max = *self.range.end();
         if self.latest.len() < MIN_CALLS {
             return max;
         }
+
         let rank = (self.quantile * self.latest.len() as f64).ceil() as u32;
-        let up_to = self.counts.iter().scan(0, |sum, count| {
+        let cumulative = self.counts.iter().scan(0, |sum, count| {
             *sum += u32::from(*count);
             Some(*sum)
         });
-        let bucket = up_to.take_while(|sum| *sum < rank).count();
-        end(bucket).clamp(shortest, max)
+        let bucket = cumulative.take_while(|sum| *sum < rank).count();
+        bucket_end(bucket).clamp(min, max)
     }
 }
 
@@ -75,7 +79,8 @@ fn bucket(time: Duration) -> usize {
 }
 
 /// The time at which the next bucket begins.
-fn end(bucket: usize) -> Duration {
-    let (doublings, step) = (bucket as u64 / STEPS, bucket as u64 % STEPS + 1);
+fn bucket_end(bucket: usize) -> Duration {
+    let doublings = bucket as u64 / STEPS;
+    let step = bucket as u64 % STEPS + 1;
     Duration::from_micros(if doublings == 0 { step } else { (STEPS + step) << (doublings - 1) })
 }

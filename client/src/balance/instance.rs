@@ -1,3 +1,5 @@
+//! Instances, and the count of calls in flight to each.
+
 use std::sync::{
     Arc,
     atomic::{AtomicU32, Ordering},

@@ -1,3 +1,5 @@
+//! The balancing methods, and the interface that they implement.
+
 use rand::rngs::SmallRng;
 
 use super::{

@@ -1,3 +1,5 @@
+//! Temporarily ejects instances that fail.
+
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -84,7 +86,7 @@ struct Record {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum EjectionState {
-    In { since: Instant },
+    Active { since: Instant },
     Ejected { since: Instant, duration: Duration },
 }
 
@@ -111,7 +113,7 @@ impl Outliers {
         self.release(now);
         let is_ejected = |id: &str| self.records.get(id).is_some_and(Record::is_ejected);
         let marked = discovered.iter().cloned();
-        marked.map(|one| Instance { healthy: one.healthy && !is_ejected(&one.id), ..one }).collect()
+        marked.map(|instance| Instance { healthy: instance.healthy && !is_ejected(&instance.id), ..instance }).collect()
     }
 
     /// Records a call's outcome. Returns true if the instance was ejected and the balancer needs an update.
@@ -133,15 +135,17 @@ impl Outliers {
         if now.saturating_duration_since(self.compared) < self.settings.interval {
             return changed;
         }
+
         self.compared = now;
         for id in self.success_rate_outliers() {
             changed |= self.eject(&id, now);
         }
         for record in self.records.values_mut() {
-            (record.calls, record.successes) = (0, 0);
-            let calm = matches!(record.state, EjectionState::In { since }
+            record.calls = 0;
+            record.successes = 0;
+            let stayed_active = matches!(record.state, EjectionState::Active { since }
                 if now.saturating_duration_since(since) >= self.settings.interval);
-            record.ejections = record.ejections.saturating_sub(u32::from(calm));
+            record.ejections = record.ejections.saturating_sub(u32::from(stayed_active));
         }
         changed
     }
@@ -155,6 +159,7 @@ impl Outliers {
         if rates.len() < self.settings.min_instances {
             return Vec::new();
         }
+
         let count = rates.len().max(1) as f64;
         let mean = rates.iter().map(|(rate, _)| rate).sum::<f64>() / count;
         let variance = rates.iter().map(|(rate, _)| (rate - mean).powi(2)).sum::<f64>() / count;
@@ -185,28 +190,31 @@ impl Outliers {
         // Stop counting at the maximum, so that the penalty decays in bounded time.
         record.ejections = if duration < max_ejection { ejections } else { record.ejections };
         record.state = EjectionState::Ejected { since: now, duration };
-        (record.failures_in_a_row, record.calls, record.successes) = (0, 0, 0);
+        record.failures_in_a_row = 0;
+        record.calls = 0;
+        record.successes = 0;
         true
     }
 
     /// Ends expired ejections, and also the oldest ones if the set has shrunk and too many are ejected.
     fn release(&mut self, now: Instant) -> bool {
         let before = self.ejected();
-        let back = EjectionState::In { since: now };
+        let active = EjectionState::Active { since: now };
         for record in self.records.values_mut() {
             if let EjectionState::Ejected { since, duration } = record.state
                 && now.saturating_duration_since(since) >= duration
             {
-                record.state = back;
+                record.state = active;
             }
         }
+
         for _ in self.max_ejections()..self.ejected() {
-            let out = self.records.values_mut().filter_map(|record| match record.state {
+            let ejected = self.records.values_mut().filter_map(|record| match record.state {
                 EjectionState::Ejected { since, .. } => Some((since, record)),
-                EjectionState::In { .. } => None,
+                EjectionState::Active { .. } => None,
             });
-            if let Some((_, max)) = out.min_by_key(|(since, _)| *since) {
-                max.state = back;
+            if let Some((_, oldest)) = ejected.min_by_key(|(since, _)| *since) {
+                oldest.state = active;
             }
         }
         self.ejected() < before
@@ -215,7 +223,7 @@ impl Outliers {
 
 impl Record {
     fn new(now: Instant) -> Self {
-        Self { state: EjectionState::In { since: now }, ejections: 0, failures_in_a_row: 0, calls: 0, successes: 0 }
+        Self { state: EjectionState::Active { since: now }, ejections: 0, failures_in_a_row: 0, calls: 0, successes: 0 }
     }
 
     fn is_ejected(&self) -> bool {

@@ -1,3 +1,5 @@
+//! The methods that choose among instances at random.
+
 use rand::{RngExt, rngs::SmallRng};
 
 use super::{

@@ -1,3 +1,5 @@
+//! Rendezvous hashing: a key goes to the instance with the highest score for it.
+
 use rand::rngs::SmallRng;
 
 use super::{

@@ -1,3 +1,5 @@
+//! Consistent hashing on a ring, optionally with bounded loads.
+
 use rand::rngs::SmallRng;
 
 use super::{
@@ -13,6 +15,7 @@ const POINTS: u64 = 512;
 /// Point j of an instance is XXH64 of its ID with seed j. A key hashes with XXH64 and seed 0, and belongs to the first
 /// point at or after it, wrapping around.
 pub(super) struct Ring {
+    /// The fraction by which an instance's load may exceed its share. `None` sets no bound.
     epsilon: Option<f64>,
     /// Sorted (position, instance index) pairs. Unhealthy instances keep their points and are skipped, so frequent
     /// health changes need no rebuild.
@@ -47,6 +50,7 @@ impl Chooser for Ring {
         if former.len() == members.len() && former.iter().zip(members).all(same) {
             return;
         }
+
         // Scale by the largest weight, rounded up to a power of two. Scaling by the sum would change every instance's
         // points on each join.
         let heaviest = members.iter().map(|member| u64::from(member.weight)).max().unwrap_or(0);

@@ -1,3 +1,5 @@
+//! Picks instances in turn.
+
 use rand::{RngExt, rngs::SmallRng};
 
 use super::{

@@ -1,3 +1,5 @@
+//! Weighted round-robin that interleaves the instances.
+
 use rand::{RngExt, rngs::SmallRng};
 
 use super::{
@@ -19,22 +21,26 @@ pub(super) struct SmoothWeighted {
 impl Chooser for SmoothWeighted {
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng) {
         let total = |members: &[Member]| members.iter().map(Member::open_weight).sum::<u64>();
-        let (before, now) = (total(former), total(members));
+        let old_total = total(former);
+        let new_total = total(members);
+
         // Rescale credit to the new total weight. Otherwise, after a heavy instance left, others would wait for as many
         // calls as it used to get.
-        let scaled = |credit: i64| (i128::from(credit) * i128::from(now) / i128::from(before.max(1))) as i64;
+        let scaled = |credit: i64| (i128::from(credit) * i128::from(new_total) / i128::from(old_total.max(1))) as i64;
         let kept = |member: &Member| {
             let index = find(former, member.id()).filter(|index| former[*index].open_weight() > 0)?;
             Some(scaled(self.credits[index]))
         };
         let mut credits = members.iter().map(|member| kept(member).unwrap_or(0)).collect::<Vec<_>>();
+
         // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
         let open = members.iter().filter(|member| member.open_weight() > 0).count() as i64;
         let sum = credits.iter().zip(members).filter(|(_, member)| member.open_weight() > 0).map(|(credit, _)| credit);
         let surplus = sum.sum::<i64>() / open.max(1);
         credits.iter_mut().for_each(|credit| *credit -= surplus);
         self.credits = credits;
-        if before == 0 {
+
+        if old_total == 0 {
             // Skip a few picks, as Envoy does, so that clients do not all start with the heaviest instance.
             let candidates = Candidates { members, tried: &[] };
             for _ in 0..rng.random_range(0..members.len().clamp(1, MAX_SKIPPED)) {
@@ -50,7 +56,8 @@ impl Chooser for SmoothWeighted {
 
 impl SmoothWeighted {
     fn next_index(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
-        let (mut total, mut best) = (0, None);
+        let mut total = 0;
+        let mut best = None;
         for (index, member) in candidates.free() {
             let weight = i64::from(member.weight);
             self.credits[index] += weight;

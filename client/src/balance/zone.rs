@@ -1,3 +1,5 @@
+//! Decides which share of calls stays in the local zone.
+
 use super::instance::Member;
 
 /// A zone keeps all its calls while this factor times its healthy fraction is at least 1. With Envoy's 1.4, calls spill

@@ -1,11 +1,19 @@
-//! A coordinator's journal. `open/ID` holds an operation's progress, and the leased key `runs/ID` marks its owner.
+//! A coordinator's journal of transactions or sagas, here called operations.
+//!
+//! | Key | Contents |
+//! |---|---|
+//! | `open/ID` | The progress of an unfinished operation |
+//! | `runs/ID` | Its owner's nonce, attached to the owner's lease |
+//! | `void/LEASE` | Nothing. Writing it makes the lease's claims that are still in flight fail |
+//!
+//! The outcome of a finished operation is kept under its ID in [`IdempotencyKeys`].
 
 use conclave_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Error, Keys,
-    store::{KeyPrefix, Lease, MAX_BATCH, Remembered, check_name, decode, encode},
+    store::{IdempotencyKeys, KeyPrefix, Lease, MAX_BATCH, check_name, decode, encode},
     txn,
 };
 
@@ -13,7 +21,7 @@ use crate::{
 const MAX_OPEN: u32 = 1_000;
 /// Maximum size of the initial record, which every step rewrites.
 const MAX_BYTES: usize = 256 << 10;
-const REMEMBER_MS: u64 = 86_400_000;
+const OUTCOME_RETENTION_MS: u64 = 86_400_000;
 /// Delay before retrying a blocked operation.
 const RETRY_DELAY_MS: u64 = 1_000;
 
@@ -32,9 +40,12 @@ pub type Recovered<T> = Vec<(String, Result<T, Error>)>;
 #[derive(Clone)]
 pub(super) struct Journal(pub(super) KeyPrefix);
 
-pub(super) enum Found<T> {
+/// The result of claiming an operation, with its state.
+pub(super) enum ClaimOutcome<T> {
+    /// The claim created the operation.
     New(Entry, T),
-    Left(Entry, T),
+    /// An earlier owner left it unfinished.
+    Resumed(Entry, T),
     Finished(T),
 }
 
@@ -43,51 +54,69 @@ pub(super) struct Entry {
     prefix: KeyPrefix,
     id: String,
     nonce: String,
-    /// The revision at which the operation began. `token` is the revision of this claim.
+    /// The revision at which the operation began.
     start_revision: i64,
+    /// The fencing token: the revision of this claim.
     pub(super) token: i64,
     is_held: bool,
     /// Writes that invalidate an abandoned claim request. A late claim would block the operation with no task running
     /// it.
-    unresolved: Vec<RequestOp>,
+    cancel_claim: Vec<RequestOp>,
 }
 
 impl Journal {
-    /// Claims the operation, creating it from `first` if it is new.
-    pub(super) async fn take<T: Serialize + DeserializeOwned>(
+    /// Claims the operation, creating it from `initial` if it is new.
+    pub(super) async fn claim<T: Serialize + DeserializeOwned>(
         &self,
         lease: &dyn Lease,
         id: &str,
-        first: Option<T>,
-    ) -> Result<Found<T>, Error> {
+        initial: Option<T>,
+    ) -> Result<ClaimOutcome<T>, Error> {
         check_name("an id", id)?;
-        let (prefix, remembered) = (&self.0, Remembered(&self.0));
-        let (open, runs) = (prefix.one(format_args!("open/{id}")), prefix.key(format_args!("runs/{id}")));
-        let reads =
-            [txn::read(open.clone()), remembered.read(id), txn::count(prefix.all("open/")), remembered.read_old()];
-        let ([remaining, finished, all, old], revision) = prefix.read(reads).await?;
-        if let Some(kv) = finished.kvs.first() {
-            return decode(kv).map(Found::Finished);
+        let prefix = &self.0;
+        let outcomes = IdempotencyKeys(prefix);
+        let progress_key = prefix.one(format_args!("open/{id}"));
+        let owner_key = prefix.key(format_args!("runs/{id}"));
+
+        let reads = [
+            txn::read(progress_key.clone()),
+            outcomes.read(id),
+            txn::count(prefix.all("open/")),
+            outcomes.read_expired(),
+        ];
+        let ([progress, outcome, open, expired], revision) = prefix.read(reads).await?;
+        if let Some(kv) = outcome.kvs.first() {
+            return decode(kv).map(ClaimOutcome::Finished);
         }
-        remembered.forget(&old).await?;
-        let (remaining, nonce) = (remaining.kvs.first(), format!("{:016x}", prefix.store.random()));
-        let mut writes = vec![txn::put_on(lease.id(), runs.clone(), nonce.clone())];
-        let state = match (remaining, first) {
+        outcomes.delete_expired(&expired).await?;
+
+        let progress = progress.kvs.first();
+        let nonce = format!("{:016x}", prefix.store.random());
+        let mut writes = vec![txn::put_on(lease.id(), owner_key.clone(), nonce.clone())];
+        let state = match (progress, initial) {
             (Some(kv), _) => decode(kv)?,
             (None, None) => return Err(Error::NoSuch(format!("id {id:?}"))),
-            (None, Some(_)) if all.count >= MAX_OPEN.into() => return Err(Error::Full { most: MAX_OPEN }),
-            (None, Some(first)) => {
-                let value = Some(encode(&first)).filter(|value| value.len() <= MAX_BYTES);
-                writes.push(txn::put(open.key.clone(), value.ok_or(Error::TooLarge { max_bytes: MAX_BYTES })?));
-                first
+            (None, Some(_)) if open.count >= MAX_OPEN.into() => return Err(Error::Full { most: MAX_OPEN }),
+            (None, Some(initial)) => {
+                let value = encode(&initial);
+                if value.len() > MAX_BYTES {
+                    return Err(Error::TooLarge { max_bytes: MAX_BYTES });
+                }
+                writes.push(txn::put(progress_key.key.clone(), value));
+                initial
             }
         };
-        let seen = remaining.map_or(0, |kv| kv.mod_revision);
-        let void = prefix.one(format_args!("void/{:x}", lease.id()));
-        let unresolved = vec![txn::put_on(lease.id(), void.key.clone(), "")];
-        let is_meant = txn::none_written_after(void, revision);
-        let conditions =
-            vec![txn::written_at(open.key, seen), txn::written_at(runs, 0), remembered.is_new(id), is_meant];
+
+        // The operation must be unchanged, unowned and unfinished, and this claim must not have been cancelled.
+        let cancel_key = prefix.one(format_args!("void/{:x}", lease.id()));
+        let cancel_claim = vec![txn::put_on(lease.id(), cancel_key.key.clone(), "")];
+        let conditions = vec![
+            txn::written_at(progress_key.key, progress.map_or(0, |kv| kv.mod_revision)),
+            txn::written_at(owner_key, 0),
+            outcomes.is_new(id),
+            txn::none_written_after(cancel_key, revision),
+        ];
+
         // Create the guard first, so that a cancelled claim is released.
         let mut entry = Entry {
             prefix: prefix.clone(),
@@ -96,17 +125,19 @@ impl Journal {
             start_revision: 0,
             token: 0,
             is_held: true,
-            unresolved,
+            cancel_claim,
         };
-        let taken = prefix.write(conditions, writes).await?;
-        (entry.is_held, entry.unresolved) = (taken.is_some(), Vec::new());
-        entry.token = taken.ok_or(Error::Held)?;
-        entry.start_revision = remaining.map_or(entry.token, |kv| kv.create_revision);
-        Ok(if remaining.is_some() { Found::Left(entry, state) } else { Found::New(entry, state) })
+        let claimed_at = prefix.write(conditions, writes).await?;
+        entry.is_held = claimed_at.is_some();
+        entry.cancel_claim.clear();
+        entry.token = claimed_at.ok_or(Error::Held)?;
+        entry.start_revision = progress.map_or(entry.token, |kv| kv.create_revision);
+        Ok(if progress.is_some() { ClaimOutcome::Resumed(entry, state) } else { ClaimOutcome::New(entry, state) })
     }
 
     pub(super) async fn unfinished<T: DeserializeOwned>(&self) -> Result<Vec<Unfinished<T>>, Error> {
-        let (prefix, mut all) = (&self.0, Vec::<Unfinished<T>>::new());
+        let prefix = &self.0;
+        let mut all = Vec::<Unfinished<T>>::new();
         loop {
             let rest = prefix.between(format_args!("open/{}\0", all.last().map_or("", |last| &last.id)), "open0");
             let ([open, runs], _) = prefix.read([txn::first(rest, MAX_BATCH), txn::read(prefix.all("runs/"))]).await?;
@@ -123,7 +154,7 @@ impl Journal {
     /// Returns the IDs of operations with no owner.
     pub(super) async fn unowned(&self) -> Result<Vec<String>, Error> {
         let all = self.unfinished::<serde::de::IgnoredAny>().await?;
-        Ok(all.into_iter().filter(|one| !one.is_driven).map(|one| one.id).collect())
+        Ok(all.into_iter().filter(|operation| !operation.is_driven).map(|operation| operation.id).collect())
     }
 
     /// Waits until an operation has no owner. Checks at most once a second, and only after a change.
@@ -152,22 +183,23 @@ impl Entry {
     }
 
     /// Saves the state and releases ownership for later recovery.
-    pub(super) async fn leave(self, state: &impl Serialize) -> Result<(), Error> {
+    pub(super) async fn suspend(self, state: &impl Serialize) -> Result<(), Error> {
         let recorded = txn::put(self.key("open").key, encode(state));
-        self.end(vec![recorded]).await
+        self.write_and_release(vec![recorded]).await
     }
 
+    /// Replaces the progress with the final outcome, and releases ownership.
     pub(super) async fn finish(self, state: &impl Serialize) -> Result<(), Error> {
         let mut writes = vec![txn::delete(self.key("open"))];
-        writes.extend(Remembered(&self.prefix).add(&self.id, encode(state), REMEMBER_MS));
-        self.end(writes).await
+        writes.extend(IdempotencyKeys(&self.prefix).add(&self.id, encode(state), OUTCOME_RETENTION_MS));
+        self.write_and_release(writes).await
     }
 
     pub(super) fn blocked(&self, reason: impl std::fmt::Display) -> Error {
         Error::Blocked { id: self.id.clone(), why: reason.to_string() }
     }
 
-    async fn end(mut self, mut writes: Vec<RequestOp>) -> Result<(), Error> {
+    async fn write_and_release(mut self, mut writes: Vec<RequestOp>) -> Result<(), Error> {
         writes.push(txn::delete(self.key("runs")));
         self.write(writes).await?;
         self.is_held = false;
@@ -190,8 +222,13 @@ impl Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_held {
-            let (compare, success) = (self.fence(), vec![txn::delete(self.key("runs"))]);
-            self.prefix.store.give_back(TxnRequest { compare, success, failure: std::mem::take(&mut self.unresolved) });
+            let compare = self.fence();
+            let success = vec![txn::delete(self.key("runs"))];
+            self.prefix.store.give_back(TxnRequest {
+                compare,
+                success,
+                failure: std::mem::take(&mut self.cancel_claim),
+            });
         }
     }
 }

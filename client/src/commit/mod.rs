@@ -35,6 +35,6 @@ pub use resolve_in_doubt as time_out;
 pub type Story = SagaRecord;
 
 /// Truncates an external error message for storage.
-fn truncate_message(words: &str) -> String {
-    words.chars().take(256).collect()
+fn truncate_message(message: &str) -> String {
+    message.chars().take(256).collect()
 }

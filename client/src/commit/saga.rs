@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     Recovered, Unfinished,
-    journal::{Entry, Found, Journal},
+    journal::{ClaimOutcome, Entry, Journal},
     truncate_message,
 };
 use crate::{
@@ -81,7 +81,8 @@ pub struct SagaRecord {
 }
 
 impl SagaRecord {
-    fn step(&self) -> Option<usize> {
+    /// Returns the index of the step to run or undo next, or `None` if the saga has ended.
+    fn next_step(&self) -> Option<usize> {
         let step = if self.failure.is_some() { self.to_undo.checked_sub(1)? } else { self.outputs.len() };
         (step < self.steps.len()).then_some(step)
     }
@@ -159,25 +160,29 @@ impl Saga {
         self.journal.wait_until_unowned(session).await
     }
 
-    async fn drive(&self, session: &dyn Lease, id: &str, first: Option<SagaRecord>) -> Result<SagaRecord, Error> {
-        let (entry, mut record) = match self.journal.take(session, id, first).await? {
-            Found::Finished(record) => return Ok(record),
-            Found::New(entry, record) | Found::Left(entry, record) => (entry, record),
+    /// Claims the saga, and runs or undoes its remaining steps.
+    async fn drive(&self, session: &dyn Lease, id: &str, initial: Option<SagaRecord>) -> Result<SagaRecord, Error> {
+        let (entry, mut record) = match self.journal.claim(session, id, initial).await? {
+            ClaimOutcome::Finished(record) => return Ok(record),
+            ClaimOutcome::New(entry, record) | ClaimOutcome::Resumed(entry, record) => (entry, record),
         };
-        while let Some(step) = record.step() {
-            let outcome = self.attempts(session, &entry, &mut record, step).await?;
+
+        while let Some(step) = record.next_step() {
+            let outcome = self.attempt_step(session, &entry, &mut record, step).await?;
+            let is_undoing = record.failure.is_some();
             record.attempts = 0;
-            match (outcome, record.failure.is_some()) {
+            match (outcome, is_undoing) {
                 (Some(output), false) => record.outputs.push(output),
                 (Some(_), true) => record.to_undo = step,
                 (None, false) => {
-                    (record.failure, record.to_undo) =
-                        (Some(format!("{}: {}", record.steps[step], record.setback)), step + 1)
+                    record.failure = Some(format!("{}: {}", record.steps[step], record.setback));
+                    // The failed step may have partly run, so it is undone too.
+                    record.to_undo = step + 1;
                 }
                 (None, true) => {
                     let blocked =
                         entry.blocked(format_args!("{} cannot be undone: {}", record.steps[step], record.setback));
-                    return entry.leave(&record).await.and(Err(blocked));
+                    return entry.suspend(&record).await.and(Err(blocked));
                 }
             }
             record.setback.clear();
@@ -187,22 +192,26 @@ impl Saga {
     }
 
     /// Runs or undoes a step with retries. Returns `None` if it fails permanently.
-    async fn attempts(
+    async fn attempt_step(
         &self,
         session: &dyn Lease,
         entry: &Entry,
         record: &mut SagaRecord,
         step: usize,
     ) -> Result<Option<Value>, Error> {
-        let (store, known) = (&self.journal.0.store, self.steps.iter().find(|(name, _)| *name == record.steps[step]));
+        let store = &self.journal.0.store;
+        let known = self.steps.iter().find(|(name, _)| *name == record.steps[step]);
         let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", record.steps[step])))?;
+
         while record.attempts < self.options.attempts {
             if record.attempts > 0 {
                 store.pause(millis(self.options.pause) << (record.attempts - 1).min(10)).await;
             }
             // Count the attempt first, so that a step that crashes the process is not retried forever.
-            (record.attempts, record.setback) = (record.attempts + 1, "it did not come to an end".to_owned());
+            record.attempts += 1;
+            record.setback = "it did not come to an end".to_owned();
             entry.record(record).await?;
+
             let key = format!("{}/{name}", entry.name());
             let context = Context { key, token: entry.token, input: &record.input, outputs: &record.outputs };
             let attempt = async {
@@ -218,6 +227,7 @@ impl Saga {
                 Some(Ok(_)) => (format!("its output has more than {MAX_OUTPUT_BYTES} bytes"), true),
                 Some(Err(StepError::Final(reason))) => (reason, true),
                 Some(Err(StepError::Passing(reason))) => (reason, false),
+                // The attempt timed out.
                 None => continue,
             };
             record.setback = truncate_message(&reason);

@@ -58,14 +58,14 @@ impl Sqlite {
         work: impl FnOnce(&Connection) -> SqlResult<T> + Send + 'static,
     ) -> Result<T, String> {
         let connection = Arc::clone(&self.0);
-        let whole = move || -> SqlResult<T> {
+        let in_transaction = move || -> SqlResult<T> {
             let mut connection = locked(&connection);
             let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let done = work(&transaction)?;
+            let output = work(&transaction)?;
             transaction.commit()?;
-            Ok(done)
+            Ok(output)
         };
-        tokio::task::spawn_blocking(|| whole().map_err(|error| error.to_string()))
+        tokio::task::spawn_blocking(|| in_transaction().map_err(|error| error.to_string()))
             .await
             .map_err(|error| error.to_string())?
     }
@@ -73,7 +73,8 @@ impl Sqlite {
 
 impl Participant for Sqlite {
     fn prepare<'a>(&'a self, id: &'a str, work: &'a Value) -> BoxFuture<'a, Result<(), String>> {
-        let (id, work) = (id.to_owned(), work.to_string());
+        let id = id.to_owned();
+        let work = work.to_string();
         Box::pin(self.transact(move |db| {
             match (stage(db, &id)?.0, in_doubt(db)?) {
                 (Stage::Aborted, _) => return Err("it was aborted already".into()),
@@ -81,6 +82,8 @@ impl Participant for Sqlite {
                 (Stage::Begun, None) => {}
                 _ => return Ok(()),
             }
+
+            // Try the statements and roll them back.
             guard_tables(db)?;
             db.execute_batch("SAVEPOINT trial")?;
             execute(db, &work)?;
@@ -116,6 +119,7 @@ fn in_doubt(db: &Connection) -> SqlResult<Option<String>> {
     Ok(db.query_row(IN_DOUBT, [], |row| row.get(0)).optional()?)
 }
 
+/// Returns a transaction's stage and its stored statements.
 fn stage(db: &Connection, id: &str) -> SqlResult<(Stage, String)> {
     let sql = "SELECT stage, ifnull(work, '') FROM conclave_transactions_v1 WHERE id = ?";
     let Some((stage, work)) = db.query_row(sql, [id], |row| Ok((row.get(0)?, row.get(1)?))).optional()? else {
@@ -129,6 +133,7 @@ fn record_stage(db: &Connection, id: &str, stage: Stage, work: &str) -> SqlResul
     Ok(db.execute(sql, (id, json!(stage).as_str(), work, stage.is_final())).map(drop)?)
 }
 
+/// Gives every table triggers that reject writes while a transaction is prepared.
 fn guard_tables(db: &Connection) -> SqlResult<()> {
     let sql = "SELECT name FROM pragma_table_list WHERE type = 'table' AND name NOT GLOB 'sqlite_*' AND name != 'conclave_transactions_v1'";
     let tables = db.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
@@ -162,7 +167,7 @@ fn execute(db: &Connection, work: &str) -> SqlResult<()> {
 fn parameter(value: &Value) -> types::Value {
     match value {
         Value::Null => types::Value::Null,
-        Value::Bool(committed) => (*committed).into(),
+        Value::Bool(boolean) => (*boolean).into(),
         Value::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), types::Value::Integer),
         Value::String(text) => text.clone().into(),
         Value::Array(_) | Value::Object(_) => value.to_string().into(),

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     Participant, Recovered, Stage, Unfinished,
-    journal::{Entry, Found, Journal},
+    journal::{ClaimOutcome, Entry, Journal},
     truncate_message,
 };
 use crate::{
@@ -40,6 +40,13 @@ pub struct Transaction {
     pub why: String,
     /// Participants not yet notified, with the reason. They hold their locks until recovery reaches them.
     pub waiting: BTreeMap<String, String>,
+}
+
+impl Transaction {
+    fn abort(&mut self, reason: impl Into<String>) {
+        self.stage = Stage::Aborted;
+        self.why = reason.into();
+    }
 }
 
 /// A coordinator. Any number of processes may have one of the same name, with the same participants.
@@ -108,19 +115,22 @@ impl TwoPhase {
             "a transaction needs at least one participant, and no duplicates",
         )?;
         sorted.keys().try_for_each(|name| self.participant(name).map(drop))?;
-        let first = Transaction { participants: sorted.keys().cloned().collect(), ..Transaction::default() };
-        let (entry, mut state) = match self.journal.take(session, id, Some(first)).await? {
-            Found::New(entry, state) => (entry, state),
-            found => return self.resume(found).await,
+
+        let initial = Transaction { participants: sorted.keys().cloned().collect(), ..Transaction::default() };
+        let (entry, mut state) = match self.journal.claim(session, id, Some(initial)).await? {
+            ClaimOutcome::New(entry, state) => (entry, state),
+            claimed => return self.resume(claimed).await,
         };
+
+        // Collect the votes. The stage is not logged or sent until all participants have prepared or one has failed.
         state.stage = if self.options.three_phases { Stage::Precommitted } else { Stage::Committed };
         for (name, work) in sorted {
-            if let Err(reason) = self.in_time(self.participant(&name)?.prepare(&entry.name(), work)).await {
-                (state.stage, state.why) = (Stage::Aborted, format!("{name}: {reason}"));
+            if let Err(reason) = self.with_timeout(self.participant(&name)?.prepare(&entry.name(), work)).await {
+                state.abort(format!("{name}: {reason}"));
                 break;
             }
         }
-        decide(&entry, &state).await?;
+        log_decision(&entry, &state).await?;
         self.complete(entry, state).await
     }
 
@@ -131,7 +141,7 @@ impl TwoPhase {
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<Transaction>, Error> {
         let mut all = Vec::new();
         for id in self.journal.unowned().await? {
-            let outcome = async { self.resume(self.journal.take(session, &id, None).await?).await }.await;
+            let outcome = async { self.resume(self.journal.claim(session, &id, None).await?).await }.await;
             all.push((id, outcome));
         }
         Ok(all)
@@ -145,32 +155,36 @@ impl TwoPhase {
         self.journal.wait_until_unowned(session).await
     }
 
-    async fn resume(&self, found: Found<Transaction>) -> Result<Transaction, Error> {
-        let (entry, mut state) = match found {
-            Found::Finished(state) => return Ok(state),
-            Found::New(entry, state) | Found::Left(entry, state) => (entry, state),
+    /// Continues another coordinator's transaction. Without a logged decision, it aborts.
+    async fn resume(&self, claimed: ClaimOutcome<Transaction>) -> Result<Transaction, Error> {
+        let (entry, mut state) = match claimed {
+            ClaimOutcome::Finished(state) => return Ok(state),
+            ClaimOutcome::New(entry, state) | ClaimOutcome::Resumed(entry, state) => (entry, state),
         };
         if state.stage == Stage::Begun {
-            (state.stage, state.why) = (Stage::Aborted, "its coordinator ended before it had decided".to_owned());
-            decide(&entry, &state).await?;
+            state.abort("its coordinator ended before it had decided");
+            log_decision(&entry, &state).await?;
         }
         self.complete(entry, state).await
     }
 
+    /// Delivers the logged decision, after the precommit round if there is one.
     async fn complete(&self, entry: Entry, mut state: Transaction) -> Result<Transaction, Error> {
         if state.stage == Stage::Precommitted {
             // Participants may have timed out by now, and an unreachable one may have decided alone.
             let stages: Vec<_> = self.notify(&entry, &mut state).await.into_values().collect();
             if stages.contains(&Stage::Aborted) && !stages.contains(&Stage::Committed) {
-                (state.stage, state.why) = (Stage::Aborted, "its participants timed out".to_owned());
+                state.abort("its participants timed out");
             } else if stages.contains(&Stage::Committed) || state.waiting.is_empty() {
                 state.stage = Stage::Committed;
             } else {
                 let blocked = entry.blocked(format_args!("waiting for {:?}", state.waiting));
-                return entry.leave(&state).await.and(Err(blocked));
+                return entry.suspend(&state).await.and(Err(blocked));
             }
-            decide(&entry, &state).await?;
+            log_decision(&entry, &state).await?;
         }
+
+        // A participant that reports another stage has decided differently on its own.
         let mut split = None;
         for (participant, stage) in self.notify(&entry, &mut state).await {
             if stage != state.stage {
@@ -178,7 +192,8 @@ impl TwoPhase {
                 split = Some(Error::Split { id: entry.name(), participant });
             }
         }
-        let recorded = if state.waiting.is_empty() { entry.finish(&state).await } else { entry.leave(&state).await };
+
+        let recorded = if state.waiting.is_empty() { entry.finish(&state).await } else { entry.suspend(&state).await };
         if let Err(error) = recorded {
             tracing::debug!(%error, "transaction decision not delivered; will retry");
         }
@@ -191,7 +206,7 @@ impl TwoPhase {
         state.waiting.clear();
         for name in &state.participants {
             let response = match self.participant(name) {
-                Ok(participant) => self.in_time(participant.advance(&entry.name(), state.stage)).await,
+                Ok(participant) => self.with_timeout(participant.advance(&entry.name(), state.stage)).await,
                 Err(unknown) => Err(unknown.to_string()),
             };
             match response {
@@ -206,7 +221,7 @@ impl TwoPhase {
         self.participants.get(name).ok_or_else(|| Error::NoSuch(format!("participant {name:?}")))
     }
 
-    async fn in_time<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, String> {
+    async fn with_timeout<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, String> {
         let response = before(self.journal.0.store.pause(millis(self.options.patience)), response).await;
         response.ok_or("it did not answer in time")?.map_err(|reason| truncate_message(&reason))
     }
@@ -214,7 +229,7 @@ impl TwoPhase {
 
 /// Logs the decision. On failure, no participant may be notified: either this write or another coordinator's may take
 /// effect.
-async fn decide(entry: &Entry, state: &Transaction) -> Result<(), Error> {
+async fn log_decision(entry: &Entry, state: &Transaction) -> Result<(), Error> {
     entry.record(state).await.map_err(|error| match error {
         Error::SessionLost => error,
         _ => entry.blocked(format_args!("its participants hold their locks until the log can be written: {error}")),

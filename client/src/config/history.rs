@@ -21,24 +21,29 @@ fn revision_of(name: &str, kv: &KeyValue) -> Option<i64> {
 
 /// Returns the versions to save before a write: the main value, and the last [`Config`](super::Config) write if another
 /// tool overwrote it.
-fn replaced<'a>(name: &str, now: &'a Listing) -> Vec<&'a KeyValue> {
-    let (last, value) = (find(name, now, "last"), find(name, now, "value"));
+fn replaced<'a>(name: &str, listing: &'a Listing) -> Vec<&'a KeyValue> {
+    let last = find(name, listing, "last");
+    let value = find(name, listing, "value");
     let overwritten = last.filter(|last| value.is_none_or(|value| value.mod_revision != last.mod_revision));
     overwritten.into_iter().chain(value).collect()
 }
 
 /// Returns operations that save the current value and trim the history to `versions`.
-pub(super) fn keep(name: &str, kept: &[KeyValue], now: &Listing, versions: usize) -> Vec<RequestOp> {
-    let replaced = replaced(name, now);
+pub(super) fn keep(name: &str, kept: &[KeyValue], listing: &Listing, versions: usize) -> Vec<RequestOp> {
+    let replaced = replaced(name, listing);
     let mut revisions = kept.iter().filter_map(|kv| revision_of(name, kv)).collect::<Vec<_>>();
     revisions.extend(replaced.iter().map(|kv| kv.mod_revision));
     revisions.sort_unstable();
     revisions.dedup();
-    let dropped = revisions.len().saturating_sub(versions);
-    let first = revisions.get(dropped).map_or(i64::MAX, |first| *first);
-    let puts = replaced.into_iter().filter(|kv| kv.mod_revision >= first);
-    let puts = puts.map(|kv| txn::put(key(name, kv.mod_revision), kv.value.clone()));
-    puts.chain((dropped > 0).then(|| txn::delete(Keys::between(key(name, 0), key(name, first))))).collect()
+
+    let surplus = revisions.len().saturating_sub(versions);
+    let oldest_kept = revisions.get(surplus).copied().unwrap_or(i64::MAX);
+    let to_save = replaced.into_iter().filter(|kv| kv.mod_revision >= oldest_kept);
+    let mut writes: Vec<_> = to_save.map(|kv| txn::put(key(name, kv.mod_revision), kv.value.clone())).collect();
+    if surplus > 0 {
+        writes.push(txn::delete(Keys::between(key(name, 0), key(name, oldest_kept))));
+    }
+    writes
 }
 
 /// Returns previous versions with their original revisions, newest first. `all` lists every key under the name.
@@ -47,6 +52,7 @@ pub(super) fn versions(name: &str, all: &Listing) -> Vec<KeyValue> {
     let present = find(name, all, "value").map(|kv| kv.mod_revision);
     let overwritten = replaced(name, all).into_iter().map(|kv| (kv.mod_revision, kv));
     let overwritten = overwritten.filter(|(revision, _)| Some(*revision) != present);
+
     let versions = kept.chain(overwritten).map(|(mod_revision, kv)| KeyValue { mod_revision, ..kv.clone() });
     let mut versions = versions.collect::<Vec<_>>();
     versions.sort_by_key(|kv| std::cmp::Reverse(kv.mod_revision));

@@ -145,8 +145,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         let reader = Reader::new(name.clone(), options.instance.as_deref(), options.check);
         let first = reader.choose(&cache.list(), &Chosen::default(options.default));
         let (sender, chosen) = watch::channel(first);
-        let (client, versions) = (client.clone(), options.versions);
-        let shared = Arc::new(Shared { client, name, versions, reader, cache, chosen: sender });
+
+        let shared = Arc::new(Shared {
+            client: client.clone(),
+            name,
+            versions: options.versions,
+            reader,
+            cache,
+            chosen: sender,
+        });
         let followed = Arc::clone(&shared);
         tokio::spawn(async move { followed.follow().await });
         Ok(Self { shared, chosen })
@@ -197,7 +204,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// # Errors
     /// Same as [`Config::write`].
     pub async fn stage(&self, value: &T, percent: u8, seen: &Version<T>) -> Result<i64, Error> {
-        let (text, percent) = (self.text(value)?, Bytes::from(percent.min(100).to_string()));
+        let text = self.text(value)?;
+        let percent = Bytes::from(percent.min(100).to_string());
         self.change(Vec::new(), [("next", Some(text)), ("percent", Some(percent))], seen).await
     }
 
@@ -249,10 +257,11 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// Serializes a value and checks that readers would accept it.
     fn text(&self, value: &T) -> Result<Bytes, Error> {
         let text = Bytes::from(serde_json::to_vec(value).map_err(|error| Error::Invalid(error.to_string()))?);
-        self.shared.reader.parse(&text).map_err(Error::Invalid)?;
+        self.shared.reader.parse(&text, Error::Invalid)?;
         Ok(text)
     }
 
+    /// Makes `text` the main value, moves the old one to the history, and ends any rollout.
     async fn replace(&self, text: Bytes, seen: &Version<T>) -> Result<i64, Error> {
         let Shared { client, name, versions, cache, .. } = &*self.shared;
         let Keys { key, end: range_end } = history::keys(name);
@@ -279,20 +288,23 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         let all = choice::keys(name);
         let compare = vec![txn::none_written_after(all.clone(), seen.seen)];
         let response = client.txn_with_retry(TxnRequest { compare, success, failure: vec![txn::read(all)] }).await?;
-        let (done, revision) = (response.succeeded, response.header.unwrap_or_default().revision);
-        let now = Listing { kvs: txn::found(response), revision };
+
+        let succeeded = response.succeeded;
+        let revision = response.header.unwrap_or_default().revision;
+        let stored = Listing { kvs: txn::found(response), revision };
         match cache.wait_for_revision(revision).await {
             Ok(()) => self.shared.refresh(),
             Err(error) => tracing::debug!(%error, "written configuration is not visible yet"),
         }
+
         // An attempt whose response was lost may already have applied the change.
-        let holds = |(key, text): &(&str, Option<Bytes>)| {
-            let found = choice::find(name, &now, key);
+        let is_applied = |(key, text): &(&str, Option<Bytes>)| {
+            let found = choice::find(name, &stored, key);
             found.map(|kv| &kv.value) == text.as_ref()
         };
-        match done {
+        match succeeded {
             true => Ok(revision),
-            false if keys.iter().all(holds) => Ok(choice::written(&now)),
+            false if keys.iter().all(is_applied) => Ok(choice::last_write_revision(&stored)),
             false => Err(Error::Conflict),
         }
     }

@@ -13,7 +13,7 @@
 mod tally;
 
 use std::{
-    sync::{Arc, Mutex as Sync},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::{Client, Error, Keys, Listing, locked, store::Layout, txn};
 
 /// Maximum age of the last read before an addition. Keeps the history needed for recovery recent enough to exist.
-const FRESH: Duration = Duration::from_secs(60);
+const MAX_READ_AGE: Duration = Duration::from_secs(60);
 
 /// A counter that supports concurrent additions.
 ///
@@ -42,7 +42,7 @@ const FRESH: Duration = Duration::from_secs(60);
 pub struct Counter {
     client: Client,
     name: String,
-    seen: Arc<Sync<Option<ObservedState>>>,
+    seen: Arc<Mutex<Option<ObservedState>>>,
 }
 
 /// The last observed state.
@@ -89,7 +89,8 @@ impl Counter {
             };
             match self.client.txn(request).await {
                 Ok(response) => {
-                    let (added, revision) = (response.succeeded, response.header.unwrap_or_default().revision);
+                    let added = response.succeeded;
+                    let revision = response.header.unwrap_or_default().revision;
                     let kvs = txn::found(response);
                     // The response to a deduplicated request omits the read results.
                     if added && !kvs.iter().any(|kv| kv.value == marker) {
@@ -101,8 +102,8 @@ impl Counter {
                     }
                 }
                 Err(Error::Unknown(_)) => {
-                    if let Some(done) = self.find_addition(&marker, seen.revision).await? {
-                        return self.total_at(done).await;
+                    if let Some(revision) = self.find_addition(&marker, seen.revision).await? {
+                        return self.total_at(revision).await;
                     }
                 }
                 Err(error) => return Err(error),
@@ -125,7 +126,7 @@ impl Counter {
 
     async fn observed(&self) -> Result<ObservedState, Error> {
         let seen = *locked(&self.seen);
-        match seen.filter(|seen| seen.at.elapsed() < FRESH) {
+        match seen.filter(|seen| seen.at.elapsed() < MAX_READ_AGE) {
             Some(seen) => Ok(seen),
             None => {
                 self.get().await?;
@@ -146,8 +147,8 @@ impl Counter {
 
     async fn total_at(&self, revision: i64) -> Result<i64, Error> {
         let Keys { key, end: range_end } = self.keys();
-        let then = self.client.range(RangeRequest { key, range_end, revision, ..Default::default() }).await?;
-        Ok(tally::total(&self.name, &then.kvs).0)
+        let response = self.client.range(RangeRequest { key, range_end, revision, ..Default::default() }).await?;
+        Ok(tally::total(&self.name, &response.kvs).0)
     }
 
     /// Returns the revision of an addition sent after `since`, or `None` if it was not and never will be applied.
@@ -155,12 +156,14 @@ impl Counter {
         let success = vec![txn::put(tally::fence(&self.name), "")];
         let fenced = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
         let fenced = fenced.header.unwrap_or_default().revision;
+
+        // The addition can no longer apply, so it is either in the history before the fence or nowhere.
         let mut history = self.client.watch(self.keys(), since + 1);
         loop {
             let changes = history.next().await?;
             let mut kvs = changes.events.iter().filter_map(|event| event.kv.as_ref());
-            if let Some(done) = kvs.find(|kv| kv.value == *marker) {
-                return Ok(Some(done.mod_revision));
+            if let Some(addition) = kvs.find(|kv| kv.value == *marker) {
+                return Ok(Some(addition.mod_revision));
             }
             if changes.revision >= fenced {
                 // Refresh the fence revision.

@@ -12,7 +12,8 @@ pub(super) fn fence(name: &str) -> String {
 
 /// Returns operations that write one key per set bit of `amount`, then read all keys.
 pub(super) fn addition(name: &str, amount: i64, marker: &Bytes) -> Vec<RequestOp> {
-    let (sign, size) = (if amount < 0 { "minus" } else { "plus" }, amount.unsigned_abs());
+    let sign = if amount < 0 { "minus" } else { "plus" };
+    let size = amount.unsigned_abs();
     let powers = (0..u64::BITS).filter(|power| size >> power & 1 == 1);
     let puts = powers.map(|power| txn::put(format!("{name}/{sign}/{power:02}"), marker.clone()));
     puts.chain([txn::read(Keys::prefix(format!("{name}/")))]).collect()
@@ -20,24 +21,25 @@ pub(super) fn addition(name: &str, amount: i64, marker: &Bytes) -> Vec<RequestOp
 
 /// Returns the total, saturated to `i64`, and the fence's revision.
 pub(super) fn total(name: &str, kvs: &[KeyValue]) -> (i64, i64) {
-    let (mut total, mut fenced) = (0_i128, 0);
+    let mut total = 0_i128;
+    let mut fence_revision = 0;
     for kv in kvs {
         let Some(rest) = kv.key.strip_prefix(name.as_bytes()).and_then(|rest| std::str::from_utf8(rest).ok()) else {
             continue;
         };
         // Ignore unrelated keys.
         let power = |text: &str| text.parse::<u32>().ok().filter(|power| *power < u64::BITS);
-        let times = |power| i128::from(kv.version) << power;
+        let contribution = |power| i128::from(kv.version) << power;
         if rest == "/fence" {
-            fenced = kv.mod_revision;
+            fence_revision = kv.mod_revision;
         } else if let Some(power) = rest.strip_prefix("/plus/").and_then(power) {
-            total = total.saturating_add(times(power));
+            total = total.saturating_add(contribution(power));
         } else if let Some(power) = rest.strip_prefix("/minus/").and_then(power) {
-            total = total.saturating_sub(times(power));
+            total = total.saturating_sub(contribution(power));
         }
     }
     let nearest = if total < 0 { i64::MIN } else { i64::MAX };
-    (i64::try_from(total).unwrap_or(nearest), fenced)
+    (i64::try_from(total).unwrap_or(nearest), fence_revision)
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ pub struct DoubleBarrier {
 /// Membership in a round. Dropping it leaves without waiting for the others.
 #[must_use = "dropping this leaves the barrier"]
 pub struct Entered {
-    waiter: MemberKey,
-    all: Cache,
+    member_key: MemberKey,
+    cache: Cache,
 }
 
 impl Session {
@@ -51,16 +51,17 @@ impl DoubleBarrier {
     pub async fn enter(&self) -> Result<Entered, Error> {
         let client = self.session.client();
         client.check_recipe_name(&self.name, Layout::Prefix(&["round"])).await?;
-        let waiter = MemberKey::take(&self.session, &self.name).await?;
-        let all = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
+        let member_key = MemberKey::create(&self.session, &self.name).await?;
+        let cache = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
+
         loop {
-            let step = all.until(|all| Round::of(&self.name, all).enter(&waiter.id, self.members));
+            let step = cache.until(|listing| Round::of(&self.name, listing).enter(&member_key.id, self.members));
             let step = tokio::select! {
                 step = step => step?,
                 () = self.session.ended() => return Err(Error::SessionLost),
             };
             match step {
-                Step::Go => return Ok(Entered { waiter, all }),
+                Step::Go => return Ok(Entered { member_key, cache }),
                 Step::Gone => return Err(Error::SessionLost),
                 Step::Begin { members, after } => {
                     let key = round::key(&self.name);
@@ -71,7 +72,7 @@ impl DoubleBarrier {
                     };
                     let response = client.txn_with_retry(request).await?;
                     // The state has changed even if another member started the round.
-                    all.wait_for_revision(response.header.unwrap_or_default().revision).await?;
+                    cache.wait_for_revision(response.header.unwrap_or_default().revision).await?;
                 }
             }
         }
@@ -85,14 +86,14 @@ impl Entered {
     /// [`Error::SessionLost`] if the others continued without this member, or any request error. The member leaves
     /// regardless.
     pub async fn leave(mut self) -> Result<(), Error> {
-        let (revision, was_there) = self.waiter.release().await?;
+        let (revision, existed) = self.member_key.release().await?;
         // The key is also missing on a retry after a lost response, but then the session is alive.
-        if !was_there && self.waiter.session.state() != State::Alive {
+        if !existed && self.member_key.session.state() != State::Alive {
             return Err(Error::SessionLost);
         }
-        self.all.wait_for_revision(revision).await?;
-        let (name, id) = (self.waiter.name.clone(), self.waiter.id.clone());
-        self.all.until(|all| Round::of(&name, all).is_finished_for(&id).then_some(())).await
+        self.cache.wait_for_revision(revision).await?;
+        let MemberKey { name, id, .. } = &self.member_key;
+        self.cache.until(|listing| Round::of(name, listing).is_finished_for(id).then_some(())).await
     }
 }
 
@@ -101,19 +102,20 @@ struct MemberKey {
     session: Session,
     name: String,
     id: String,
-    is_taken: bool,
+    needs_release: bool,
     /// An abandoned request may create the key again after its deletion.
     may_reappear: bool,
 }
 
 impl MemberKey {
-    async fn take(session: &Session, name: &str) -> Result<Self, Error> {
+    async fn create(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
         // Create the guard first, so that the key is deleted on error or cancellation.
         let mut member_key =
-            Self { session: session.clone(), name: name.to_owned(), id, is_taken: true, may_reappear: true };
+            Self { session: session.clone(), name: name.to_owned(), id, needs_release: true, may_reappear: true };
         let put = PutRequest { key: member_key.key(), lease: session.id(), ..Default::default() };
-        let (until, mut retried) = (tokio::time::Instant::now() + session.client().options().deadline, false);
+        let until = tokio::time::Instant::now() + session.client().options().deadline;
+        let mut retried = false;
         let _: PutResponse = session
             .client()
             .call_counted("/etcdserverpb.KV/Put", Repeat::Deduplicated, put, until, &mut retried)
@@ -128,12 +130,12 @@ impl MemberKey {
 
     /// Deletes the key. Returns the revision and whether the key existed.
     async fn release(&mut self) -> Result<(i64, bool), Error> {
-        let response = self.session.client().txn_with_retry(self.departure()).await?;
-        self.is_taken = false;
+        let response = self.session.client().txn_with_retry(self.deletion()).await?;
+        self.needs_release = false;
         Ok((response.header.unwrap_or_default().revision, response.succeeded))
     }
 
-    fn departure(&self) -> TxnRequest {
+    fn deletion(&self) -> TxnRequest {
         let key = Keys::one(self.key());
         TxnRequest { compare: vec![txn::exists(key.clone())], success: vec![txn::delete(key)], failure: Vec::new() }
     }
@@ -146,14 +148,16 @@ impl Drop for MemberKey {
         if self.may_reappear {
             self.session.retire(self.key());
         }
-        if !self.is_taken {
+        if !self.needs_release {
             return;
         }
-        let (departure, session) = (self.departure(), self.session.clone());
+
+        let deletion = self.deletion();
+        let session = self.session.clone();
         runtime.spawn(async move {
             // Keep retrying: other members wait on this key while the session is alive.
             while session.state() != State::Lost {
-                match session.client().txn_with_retry(departure.clone()).await {
+                match session.client().txn_with_retry(deletion.clone()).await {
                     Ok(_) | Err(Error::Refused { .. }) => return,
                     Err(error) => tracing::debug!(%error, "cannot leave the barrier now; will retry"),
                 }

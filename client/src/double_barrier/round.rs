@@ -26,10 +26,8 @@ pub(super) struct Round<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Start a round with these members, unless another has started since `after`.
-    Begin {
-        members: String,
-        after: i64,
-    },
+    Begin { members: String, after: i64 },
+    /// The member is a participant of the current round, and may proceed.
     Go,
     /// The member's session ended or its key was deleted.
     Gone,
@@ -37,8 +35,8 @@ pub(super) enum Step {
 
 impl<'a> Round<'a> {
     pub(super) fn of(name: &str, all: &'a Listing) -> Self {
-        let (mut present, mut round) =
-            (Vec::new(), Self { present: Vec::new(), members: BTreeSet::new(), start_revision: 0 });
+        let mut present = Vec::new();
+        let mut round = Self { present: Vec::new(), members: BTreeSet::new(), start_revision: 0 };
         for kv in &all.kvs {
             let Some(key) = kv.key.strip_prefix(name.as_bytes()).and_then(|key| std::str::from_utf8(key).ok()) else {
                 continue;
@@ -50,6 +48,7 @@ impl<'a> Round<'a> {
                 round.start_revision = kv.mod_revision;
             }
         }
+
         present.sort_unstable();
         round.present = present.into_iter().map(|(_, id)| id).collect();
         round

@@ -54,9 +54,12 @@ pub struct Owner {
 
 /// All keys of an assigner, at one revision. Workers are known by `NAME#NONCE`.
 pub(super) struct View {
+    /// Each worker's weight.
     pub(super) workers: BTreeMap<String, u32>,
-    /// The plan and each owner are paired with their modification revision.
-    pub(super) plan: (Table, i64),
+    pub(super) plan: Table,
+    /// When the plan was written, or 0 if there is none.
+    pub(super) plan_revision: i64,
+    /// Each owned shard's worker and fencing token.
     pub(super) owners: BTreeMap<u32, (String, i64)>,
     pub(super) revision: i64,
 }
@@ -112,7 +115,14 @@ impl Assigner {
         let prefix = &self.prefix;
         let ([workers, plan, owners], revision) =
             prefix.read([prefix.all("worker/"), prefix.one("plan"), prefix.all("owner/")].map(txn::read)).await?;
-        let mut view = View { workers: BTreeMap::new(), plan: Default::default(), owners: BTreeMap::new(), revision };
+
+        let mut view = View {
+            workers: BTreeMap::new(),
+            plan: Table::default(),
+            plan_revision: 0,
+            owners: BTreeMap::new(),
+            revision,
+        };
         for kv in &workers.kvs {
             view.workers.insert(prefix.suffix(kv).to_owned(), decode(kv)?);
         }
@@ -121,7 +131,8 @@ impl Assigner {
             view.owners.insert(shard, (String::from_utf8_lossy(&kv.value).into_owned(), kv.mod_revision));
         }
         if let Some(kv) = plan.kvs.first() {
-            view.plan = (decode(kv)?, kv.mod_revision);
+            view.plan = decode(kv)?;
+            view.plan_revision = kv.mod_revision;
         }
         Ok(view)
     }
@@ -189,6 +200,7 @@ impl Shard {
                 self.is_lost.store(true, Relaxed);
             }
         };
+        // Whichever comes first: the release, the session's jeopardy, or the loss of the key.
         before(before(self.held.clone().changed(), self.lease.unprotected()), taken).await;
     }
 }

@@ -39,18 +39,20 @@ impl PartitionedCache {
         let mut placement = Placement::default();
         loop {
             placement = self.ring.changed(&placement).await?;
-            let coming: Vec<_> = placement.moves().into_iter().filter(|one| one.to == node).collect();
+            let incoming: Vec<_> = placement.moves().into_iter().filter(|pending| pending.to == node).collect();
             let own = (0..self.ring.slots()).filter(|slot| placement.node(*slot) == Some(node));
-            let wanted: Vec<_> = own.chain(coming.iter().map(|one| one.slot)).collect();
+            let wanted: Vec<_> = own.chain(incoming.iter().map(|pending| pending.slot)).collect();
+
             locked(&self.slots).retain(|slot, _| wanted.contains(slot));
             for slot in wanted {
-                if self.near(slot).is_none() {
+                if self.local_cache(slot).is_none() {
                     let cache = Cache::fill(&self.client, Keys::prefix(self.slot_prefix(slot)), options).await?;
                     locked(&self.slots).insert(slot, cache);
                 }
             }
-            if !coming.is_empty() {
-                match self.ring.moved(&coming).await {
+
+            if !incoming.is_empty() {
+                match self.ring.moved(&incoming).await {
                     Ok(()) | Err(Error::Conflict) => {}
                     Err(error) => return Err(error),
                 }
@@ -90,16 +92,17 @@ impl PartitionedCache {
         }
     }
 
+    /// Returns the key as it is stored, and its slot's cache if the slot is local.
     fn locate(&self, key: &[u8]) -> (Bytes, Option<Cache>) {
         let slot = slot_of(key, self.ring.slots());
-        ([self.slot_prefix(slot).as_bytes(), key].concat().into(), self.near(slot))
+        ([self.slot_prefix(slot).as_bytes(), key].concat().into(), self.local_cache(slot))
     }
 
     fn slot_prefix(&self, slot: u32) -> String {
         format!("{}/{slot:04}/", self.prefix)
     }
 
-    fn near(&self, slot: u32) -> Option<Cache> {
+    fn local_cache(&self, slot: u32) -> Option<Cache> {
         locked(&self.slots).get(&slot).filter(|cache| cache.follows()).cloned()
     }
 }

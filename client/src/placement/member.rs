@@ -31,9 +31,10 @@ pub struct Moves {
     pub revoked: Vec<Shard>,
 }
 
-struct Held {
+struct HeldShard {
     shard: Shard,
     is_revoked: bool,
+    /// Dropping it ends the protection of every clone of the shard.
     _protects: watch::Sender<()>,
 }
 
@@ -42,9 +43,9 @@ pub struct Member {
     assigner: Assigner,
     pub(crate) lease: Arc<dyn Lease>,
     id: String,
-    held: BTreeMap<u32, Held>,
+    held: BTreeMap<u32, HeldShard>,
     /// The last released token of each shard.
-    spent: BTreeMap<u32, i64>,
+    released_tokens: BTreeMap<u32, i64>,
 }
 
 impl Member {
@@ -56,7 +57,7 @@ impl Member {
     ) -> Result<Self, Error> {
         check_name("the name of a worker", name)?;
         let id = format!("{name}#{:016x}", assigner.prefix.store.random());
-        let member = Self { assigner, lease, id, held: BTreeMap::new(), spent: BTreeMap::new() };
+        let member = Self { assigner, lease, id, held: BTreeMap::new(), released_tokens: BTreeMap::new() };
         member.announce(Vec::new(), weight).await?;
         Ok(member)
     }
@@ -86,10 +87,11 @@ impl Member {
     /// [`Error::SessionLost`], after which the worker owns no shards, or any request error.
     pub async fn next(&mut self) -> Result<Moves, Error> {
         loop {
-            let ((moves, revision), prefix) = (self.step().await?, &self.assigner.prefix);
+            let (moves, revision) = self.step().await?;
             if !moves.gained.is_empty() || !moves.revoked.is_empty() {
                 return Ok(moves);
             }
+            let prefix = &self.assigner.prefix;
             prefix.wait(&*self.lease, prefix.all(""), revision, None).await?;
         }
     }
@@ -99,21 +101,27 @@ impl Member {
         self.held.retain(|_, held| !held.is_revoked);
         for _ in 0..MAX_ROUNDS {
             let view = self.assigner.view().await?;
-            let (plan, planned_at) = &view.plan;
+            let plan = &view.plan;
             if !view.workers.contains_key(&self.id) {
                 self.held.clear();
                 return Err(Error::SessionLost);
             }
+
+            // Plan again if the workers or their weights have changed.
             if !view.workers.iter().eq(plan.nodes.iter().map(|(id, weight)| (id, weight))) {
                 // Prefer a shard's current owner to its planned one.
-                let now = |shard| view.owners.get(&shard).map(|(id, _)| id.as_str()).or_else(|| plan.node(shard));
-                let next = Table::balanced(self.assigner.shards, view.workers.clone(), now);
-                self.assigner.prefix.swap("plan", *planned_at, encode(&next)).await?;
+                let current_owner =
+                    |shard| view.owners.get(&shard).map(|(id, _)| id.as_str()).or_else(|| plan.node(shard));
+                let next = Table::balanced(self.assigner.shards, view.workers.clone(), current_owner);
+                self.assigner.prefix.swap("plan", view.plan_revision, encode(&next)).await?;
                 continue;
             }
-            let writes: Vec<_> = (0..self.assigner.shards).filter_map(|shard| self.write_for(shard, &view)).collect();
+
+            // Release and acquire shards. The next round reads which of these writes took effect.
+            let writes: Vec<_> =
+                (0..self.assigner.shards).filter_map(|shard| self.ownership_write(shard, &view)).collect();
             if writes.is_empty() {
-                return Ok((self.take_up(&view), view.revision));
+                return Ok((self.update_held(&view), view.revision));
             }
             for batch in writes.chunks(MAX_BATCH) {
                 self.assigner.prefix.write(vec![txn::exists(Keys::one(self.key()))], batch.to_vec()).await?;
@@ -122,13 +130,17 @@ impl Member {
         Err(Error::Contended)
     }
 
-    fn write_for(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
-        let (owner, token) = view.owners.get(&shard).map_or(("", 0), |(id, token)| (id, *token));
-        let (is_planned, key) = (view.plan.0.node(shard) == Some(&self.id), || self.assigner.owner_key(shard));
-        let write = if self.held.contains_key(&shard) {
+    /// Returns the write that releases or acquires the shard, if the plan calls for one.
+    fn ownership_write(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
+        if self.held.contains_key(&shard) {
             return None;
-        } else if owner == self.id && (!is_planned || self.spent.get(&shard) == Some(&token)) {
-            self.spent.insert(shard, token);
+        }
+
+        let (owner, token) = view.owners.get(&shard).map_or(("", 0), |(id, token)| (id, *token));
+        let is_planned = view.plan.node(shard) == Some(&self.id);
+        let key = || self.assigner.owner_key(shard);
+        let write = if owner == self.id && (!is_planned || self.released_tokens.get(&shard) == Some(&token)) {
+            self.released_tokens.insert(shard, token);
             txn::delete(Keys::one(key()))
         } else if is_planned && !view.workers.contains_key(owner) {
             txn::put_on(self.lease.id(), key(), self.id.clone())
@@ -138,17 +150,19 @@ impl Member {
         Some(txn::when(vec![txn::written_at(key(), token)], vec![write]))
     }
 
-    fn take_up(&mut self, view: &View) -> Moves {
+    /// Revokes the held shards that were lost or planned for another worker, and adds the newly owned ones.
+    fn update_held(&mut self, view: &View) -> Moves {
         let mut moves = Moves::default();
         for (number, held) in &mut self.held {
             let is_active = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
-            if !is_active || view.plan.0.node(*number) != Some(&self.id) {
+            if !is_active || view.plan.node(*number) != Some(&self.id) {
                 held.is_revoked = true;
                 held.shard.is_lost.fetch_or(!is_active, Relaxed);
-                self.spent.insert(*number, held.shard.token);
+                self.released_tokens.insert(*number, held.shard.token);
                 moves.revoked.push(held.shard.clone());
             }
         }
+
         for (&number, &(_, token)) in view.owners.iter().filter(|(_, (id, _))| *id == self.id) {
             self.held.entry(number).or_insert_with(|| {
                 let (protects, held) = watch::channel(());
@@ -161,7 +175,7 @@ impl Member {
                     is_lost: Arc::default(),
                 };
                 moves.gained.push(shard.clone());
-                Held { shard, is_revoked: false, _protects: protects }
+                HeldShard { shard, is_revoked: false, _protects: protects }
             });
         }
         moves

@@ -69,10 +69,10 @@ impl Placement {
     /// Returns the pending moves.
     #[must_use]
     pub fn moves(&self) -> Vec<Move> {
-        let one = |(&slot, from): (_, &String)| {
+        let to_move = |(&slot, from): (_, &String)| {
             Some(Move { slot, from: from.clone(), to: self.goal.node(slot)?.to_owned(), plan: self.plan })
         };
-        self.behind.iter().filter_map(one).collect()
+        self.behind.iter().filter_map(to_move).collect()
     }
 
     /// Returns a revision that rises with each change. Send it with requests so that a node can detect that it or the
@@ -136,9 +136,9 @@ impl Ring {
     /// Same as [`Ring::placement`].
     pub async fn changed(&self, known: &Placement) -> Result<Placement, Error> {
         loop {
-            let (now, revision) = self.read().await?;
-            if now.revision != known.revision {
-                return Ok(now);
+            let (placement, revision) = self.read().await?;
+            if placement.revision != known.revision {
+                return Ok(placement);
             }
             self.prefix.store.changed(self.prefix.one(KEY), revision).await?;
         }
@@ -153,7 +153,7 @@ impl Ring {
         check_slots("nodes", nodes.len().try_into().unwrap_or(0))?;
         require(nodes.values().any(|weight| *weight > 0), "at least one node needs a weight above 0")?;
         nodes.keys().try_for_each(|name| check_name("the name of a node", name))?;
-        Ok(self.change(|now| Ok(now.planned(nodes))).await?.moves())
+        Ok(self.change(|placement| Ok(placement.planned(nodes))).await?.moves())
     }
 
     /// Completes moves whose data has been copied. Idempotent.
@@ -161,13 +161,19 @@ impl Ring {
     /// # Errors
     /// [`Error::Conflict`] if there is a newer plan; nothing is changed.
     pub async fn moved(&self, moves: &[Move]) -> Result<(), Error> {
-        let changed = self.change(|mut now| {
-            moves.iter().for_each(|one| drop(now.behind.remove(&one.slot)));
-            if moves.iter().all(|one| one.plan == now.plan) { Ok(now) } else { Err(Error::Conflict) }
+        let changed = self.change(|mut placement| {
+            for finished in moves {
+                if finished.plan != placement.plan {
+                    return Err(Error::Conflict);
+                }
+                placement.behind.remove(&finished.slot);
+            }
+            Ok(placement)
         });
         changed.await.map(drop)
     }
 
+    /// Updates the placement by compare-and-swap.
     async fn change(&self, change: impl Fn(Placement) -> Result<Placement, Error>) -> Result<Placement, Error> {
         let mut attempts = Attempts::default();
         loop {

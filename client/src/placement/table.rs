@@ -24,17 +24,25 @@ impl Table {
     }
 
     /// Returns the balanced table that is closest to the current assignment.
-    pub(super) fn balanced<'a>(slots: u32, nodes: BTreeMap<String, u32>, now: impl Fn(u32) -> Option<&'a str>) -> Self {
+    pub(super) fn balanced<'a>(
+        slots: u32,
+        nodes: BTreeMap<String, u32>,
+        current_owner: impl Fn(u32) -> Option<&'a str>,
+    ) -> Self {
         let nodes = Vec::from_iter(nodes);
         if nodes.iter().all(|(_, weight)| *weight == 0) {
             return Self { nodes, slots: Vec::new() };
         }
+
+        // A node keeps its slots, up to its new share.
         let index = |name| nodes.binary_search_by_key(&name, |(name, _)| name.as_str()).ok();
-        let mut kept: Vec<_> = (0..slots).map(|slot| index(now(slot)?)).collect();
+        let mut kept: Vec<_> = (0..slots).map(|slot| index(current_owner(slot)?)).collect();
         let mut capacity = shares(&nodes, &kept);
         for node in &mut kept {
             *node = node.filter(|node| capacity[*node] > 0).inspect(|node| capacity[*node] -= 1);
         }
+
+        // The other slots go to nodes that still have capacity.
         let seeds: Vec<_> = nodes.iter().map(|(name, _)| xxh64(name.as_bytes(), 0)).collect();
         let mut choose = |slot: u32| {
             let open = (0..nodes.len()).filter(|node| capacity[*node] > 0);
@@ -50,15 +58,24 @@ impl Table {
 
 /// Returns each node's slot count, rounding up first for nodes that would otherwise lose a slot.
 fn shares(nodes: &[(String, u32)], slots: &[Option<usize>]) -> Vec<u64> {
-    let (all, weights) = (slots.len() as u64, nodes.iter().map(|(_, weight)| u64::from(*weight)));
-    let sum: u64 = weights.clone().sum();
-    let (mut shares, rests): (Vec<_>, Vec<_>) = weights.map(|weight| (all * weight / sum, all * weight % sum)).unzip();
-    let mut has = vec![0; nodes.len()];
-    slots.iter().flatten().for_each(|node| has[*node] += 1);
-    let mut uneven: Vec<_> = (0..nodes.len()).filter(|node| rests[*node] > 0).collect();
-    uneven.sort_by_key(|node| Reverse((has[*node] > shares[*node], rests[*node])));
-    uneven.truncate((all - shares.iter().sum::<u64>()) as usize);
-    uneven.into_iter().for_each(|node| shares[node] += 1);
+    let total_slots = slots.len() as u64;
+    let total_weight: u64 = nodes.iter().map(|(_, weight)| u64::from(*weight)).sum();
+    let scaled = || nodes.iter().map(|(_, weight)| total_slots * u64::from(*weight));
+    let mut shares: Vec<_> = scaled().map(|scaled| scaled / total_weight).collect();
+    let remainders: Vec<_> = scaled().map(|scaled| scaled % total_weight).collect();
+
+    let mut owned = vec![0; nodes.len()];
+    for node in slots.iter().flatten() {
+        owned[*node] += 1;
+    }
+
+    // Hand out the slots that rounding down has left over.
+    let leftover = total_slots - shares.iter().sum::<u64>();
+    let mut rounded_down: Vec<_> = (0..nodes.len()).filter(|node| remainders[*node] > 0).collect();
+    rounded_down.sort_by_key(|node| Reverse((owned[*node] > shares[*node], remainders[*node])));
+    for node in rounded_down.into_iter().take(leftover as usize) {
+        shares[node] += 1;
+    }
     shares
 }
 

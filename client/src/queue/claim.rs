@@ -71,7 +71,8 @@ impl Claim {
         before(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
     }
 
-    /// Comes back when no more than this is left of the visibility time-out, the session is in jeopardy, or the claim was deleted.
+    /// Completes when at most `notice` is left of the visibility timeout, the session is in jeopardy, or the claim was
+    /// deleted.
     pub async fn unprotected_within(&self, notice: Duration) {
         let timed_out = async {
             while let remaining_ms @ 1.. = self.remaining_ms().saturating_sub(millis(notice)) {
@@ -121,7 +122,7 @@ impl Claim {
     }
 
     async fn abandon(&self, reason: &str, delay_ms: u64, max_attempts: u32) -> Result<(), Error> {
-        let next = self.record.clone().failed(&self.queue.prefix, reason, delay_ms, max_attempts);
+        let next = self.record.clone().after_failure(&self.queue.prefix, reason, delay_ms, max_attempts);
         self.write(vec![txn::delete(Keys::one(self.key())), next]).await
     }
 

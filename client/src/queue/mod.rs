@@ -41,7 +41,8 @@ pub use worker::Worker;
 use crate::{
     Error,
     store::{
-        Attempts, KeyPrefix, Lease, MAX_BATCH, MAX_BATCH_BYTES, Remembered, Store, check_name, decode, millis, require,
+        Attempts, IdempotencyKeys, KeyPrefix, Lease, MAX_BATCH, MAX_BATCH_BYTES, Store, check_name, decode, millis,
+        require,
     },
     txn,
 };
@@ -171,6 +172,7 @@ impl Queue {
         for key in jobs.iter().filter_map(|job| job.key.as_deref()) {
             check_name("a key", key).and(require(keys.insert(key), "two jobs in the batch have the same key"))?;
         }
+
         let mut attempts = Attempts::default();
         loop {
             match self.try_put(jobs).await? {
@@ -180,32 +182,42 @@ impl Queue {
         }
     }
 
+    /// Returns `None` after a conflict with another producer.
     async fn try_put(&self, jobs: &[Job]) -> Result<Option<Vec<String>>, Error> {
-        let (prefix, remembered) = (&self.prefix, Remembered(&self.prefix));
-        let mut reads = vec![txn::read(prefix.one("batches")), txn::count(prefix.all("job/")), remembered.read_old()];
-        reads.extend(jobs.iter().filter_map(|job| Some(remembered.read(job.key.as_ref()?))));
-        let mut found = prefix.read_each(reads).await?.0.into_iter();
-        let [batches, present, old] = std::array::from_fn(|_| found.next().unwrap_or_default());
-        remembered.forget(&old).await?;
+        let prefix = &self.prefix;
+        let known_keys = IdempotencyKeys(prefix);
+        let mut reads =
+            vec![txn::read(prefix.one("batches")), txn::count(prefix.all("job/")), known_keys.read_expired()];
+        reads.extend(jobs.iter().filter_map(|job| Some(known_keys.read(job.key.as_ref()?))));
+        let mut responses = prefix.read_each(reads).await?.0.into_iter();
+        let [batches, stored_jobs, expired] = std::array::from_fn(|_| responses.next().unwrap_or_default());
+        known_keys.delete_expired(&expired).await?;
 
-        let (batch, nonce) = (batches.kvs.first().map_or(0, |kv| kv.version), prefix.store.random());
-        let (mut ids, mut conditions, mut writes) = (Vec::new(), Vec::new(), Vec::new());
+        // Every batch writes the key `batches`, so its version numbers the batches and orders the job IDs.
+        let batch = batches.kvs.first().map_or(0, |kv| kv.version);
+        let nonce = prefix.store.random();
+        let mut ids = Vec::new();
+        let mut conditions = Vec::new();
+        let mut writes = Vec::new();
         for (index, job) in jobs.iter().enumerate() {
-            if let Some(known) = job.key.as_ref().and_then(|_| found.next()?.kvs.pop()) {
+            // The remaining responses belong to the jobs that have a key, in order.
+            if let Some(known) = job.key.as_ref().and_then(|_| responses.next()?.kvs.pop()) {
                 ids.push(String::from_utf8_lossy(&known.value).into_owned());
                 continue;
             }
             let record = JobRecord::new(format!("{batch:012x}{nonce:016x}{index:02x}"), job.priority);
-            let mut own =
-                vec![txn::put(self.body(&record.id).key, job.body.clone()), record.waits(prefix, millis(job.delay))];
+            let mut job_writes =
+                vec![txn::put(self.body(&record.id).key, job.body.clone()), record.enqueue(prefix, millis(job.delay))];
             if let Some(key) = &job.key {
-                conditions.push(remembered.is_new(key));
-                own.extend(remembered.add(key, record.id.clone().into(), self.options.remember_ms.into()));
+                conditions.push(known_keys.is_new(key));
+                job_writes.extend(known_keys.add(key, record.id.clone().into(), self.options.remember_ms.into()));
             }
-            writes.push(txn::when(Vec::new(), own));
+            // Nested, so that a job counts as one operation of the outer transaction.
+            writes.push(txn::when(Vec::new(), job_writes));
             ids.push(record.id);
         }
-        let capacity = i64::from(self.options.max_jobs) - present.count - writes.len() as i64;
+
+        let capacity = i64::from(self.options.max_jobs) - stored_jobs.count - writes.len() as i64;
         if writes.is_empty() {
             return Ok(Some(ids));
         } else if capacity < 0 {
@@ -223,8 +235,8 @@ impl Queue {
     /// [`Error::Fenced`] if a claim was lost. That job will run again; the others are completed.
     pub async fn done(&self, claims: &[Claim]) -> Result<(), Error> {
         txn::check_batch(claims.len())?;
-        let each = claims.iter().map(|claim| txn::when(vec![claim.fence()], claim.removal()));
-        let (done, _) = self.prefix.write_each(each.collect()).await?;
+        let removals = claims.iter().map(|claim| txn::when(vec![claim.fence()], claim.removal()));
+        let (done, _) = self.prefix.write_each(removals.collect()).await?;
         if done.contains(&false) { Err(Error::Fenced) } else { Ok(()) }
     }
 
@@ -255,7 +267,7 @@ impl Queue {
     /// # Errors
     /// [`Error::NoSuch`].
     pub async fn revive(&self, id: &str) -> Result<(), Error> {
-        self.replace_dead_letter(id, |dead| JobRecord::new(dead.id, dead.priority).waits(&self.prefix, 0)).await
+        self.replace_dead_letter(id, |dead| JobRecord::new(dead.id, dead.priority).enqueue(&self.prefix, 0)).await
     }
 
     /// Removes a dead letter for good.
@@ -267,11 +279,11 @@ impl Queue {
     }
 
     async fn replace_dead_letter(&self, id: &str, then: impl FnOnce(JobRecord) -> RequestOp) -> Result<(), Error> {
-        let none = || Error::NoSuch(format!("dead letter {id:?}"));
+        let no_such_letter = || Error::NoSuch(format!("dead letter {id:?}"));
         let ([dead], _) = self.prefix.read([txn::read(self.prefix.one(format!("dead/{id}")))]).await?;
-        let kv = dead.kvs.first().ok_or_else(none)?;
+        let kv = dead.kvs.first().ok_or_else(no_such_letter)?;
         let (done, _) = self.prefix.write_each(vec![txn::replace_if_unchanged(kv, vec![then(decode(kv)?)])]).await?;
-        if done == [true] { Ok(()) } else { Err(none()) }
+        if done == [true] { Ok(()) } else { Err(no_such_letter()) }
     }
 
     fn body(&self, id: &str) -> crate::Keys {

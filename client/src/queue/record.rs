@@ -21,11 +21,12 @@ pub(super) struct JobRecord {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) why: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) claim: Option<Terms>,
+    pub(super) claim: Option<ClaimTerms>,
 }
 
+/// The session and the timeout that limit a claim.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Terms {
+pub(super) struct ClaimTerms {
     pub(super) lease: i64,
     /// The timeout that the claiming worker uses, even if the queue's options have changed.
     pub(super) visibility_ms: u32,
@@ -36,7 +37,8 @@ impl JobRecord {
         Self { id, priority, attempts: 0, why: String::new(), claim: None }
     }
 
-    pub(super) fn waits(&self, prefix: &KeyPrefix, delay_ms: u64) -> RequestOp {
+    /// Returns the write that queues the job. Ready jobs sort by descending priority, and delayed ones by due time.
+    pub(super) fn enqueue(&self, prefix: &KeyPrefix, delay_ms: u64) -> RequestOp {
         let key = match delay_ms {
             0 => prefix.key(format_args!("ready/{:03}/{}", u8::MAX - self.priority, self.id)),
             _ => prefix.key(format_args!("later/{:016}/{}", prefix.store.wall_ms() + delay_ms, self.id)),
@@ -49,10 +51,10 @@ impl JobRecord {
     }
 
     /// Returns the write that requeues the job or makes it a dead letter.
-    pub(super) fn failed(self, prefix: &KeyPrefix, reason: &str, delay_ms: u64, max_attempts: u32) -> RequestOp {
+    pub(super) fn after_failure(self, prefix: &KeyPrefix, reason: &str, delay_ms: u64, max_attempts: u32) -> RequestOp {
         let record = Self { why: reason.chars().take(MAX_REASON_CHARS).collect(), claim: None, ..self };
         if record.attempts < max_attempts {
-            return record.waits(prefix, delay_ms);
+            return record.enqueue(prefix, delay_ms);
         }
         txn::put(prefix.key(format_args!("dead/{}", record.id)), encode(&record))
     }

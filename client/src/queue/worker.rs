@@ -10,18 +10,18 @@ use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
 
 use super::{
     Claim, Queue,
-    record::{JobRecord, Terms},
+    record::{ClaimTerms, JobRecord},
 };
 use crate::{
     Error, Keys,
-    store::{Attempts, Lease, MAX_BATCH, decode, encode},
+    store::{Attempts, KeyPrefix, Lease, MAX_BATCH, decode, encode},
     txn,
 };
 
 /// Sweep interval of a busy worker.
 const SWEEP_MS: u64 = 250;
 /// Job records per page of a sweep.
-const PAGE: usize = 1_024;
+const PAGE_RECORDS: usize = 1_024;
 
 /// Claims jobs from a queue. Reuse it: it tracks the age of other workers' claims.
 pub struct Worker {
@@ -33,12 +33,12 @@ pub struct Worker {
 }
 
 /// The worker can sleep for `for_ms` (forever if `None`), unless keys change after `revision`.
-struct Quiet {
+struct IdlePeriod {
     revision: i64,
     for_ms: Option<u64>,
 }
 
-impl Quiet {
+impl IdlePeriod {
     fn at_most(&mut self, ms: u64) {
         self.for_ms = Some(self.for_ms.unwrap_or(ms).min(ms));
     }
@@ -61,12 +61,15 @@ impl Worker {
                 Err(Error::Contended) => {}
                 claimed => return claimed,
             }
+
+            // Sleep until a job is ready. The watched range covers delayed jobs, ready jobs and workers.
             loop {
-                let (quiet, prefix) = (self.sweep().await?, &self.queue.prefix);
-                if quiet.for_ms == Some(0) {
+                let idle = self.sweep().await?;
+                if idle.for_ms == Some(0) {
                     break;
                 }
-                prefix.wait(&*self.lease, prefix.between("later/", "worker0"), quiet.revision, quiet.for_ms).await?;
+                let prefix = &self.queue.prefix;
+                prefix.wait(&*self.lease, prefix.between("later/", "worker0"), idle.revision, idle.for_ms).await?;
             }
         }
     }
@@ -80,13 +83,15 @@ impl Worker {
         if self.queue.prefix.store.steady_ms() >= self.sweep_at_ms {
             self.sweep().await?;
         }
-        let (prefix, mut attempts) = (&self.queue.prefix, Attempts::default());
+
+        let prefix = &self.queue.prefix;
+        let mut attempts = Attempts::default();
         loop {
             let ([ready], _) = prefix.read([txn::first(prefix.all("ready/"), max)]).await?;
             if ready.kvs.is_empty() {
                 return Ok(Vec::new());
             }
-            let claims = self.take(&ready.kvs).await?;
+            let claims = self.claim_jobs(&ready.kvs).await?;
             if !claims.is_empty() {
                 return Ok(claims);
             }
@@ -95,85 +100,113 @@ impl Worker {
     }
 
     /// Claims the jobs in `ready` that no other worker claims first.
-    async fn take(&self, ready: &[KeyValue]) -> Result<Vec<Claim>, Error> {
-        let (Queue { prefix, options }, lease) = (&self.queue, self.lease.id());
+    async fn claim_jobs(&self, ready: &[KeyValue]) -> Result<Vec<Claim>, Error> {
+        let Queue { prefix, options } = &self.queue;
+        let lease = self.lease.id();
         let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
         // A job that crashes its worker fails the whole batch, so last attempts run alone.
         if let Some(last) = records.iter().position(|record| record.attempts >= options.max_attempts.max(2) - 1) {
             records.truncate(last.max(1));
         }
+
         let mut writes = Vec::new();
         for (record, kv) in records.iter_mut().zip(ready) {
             record.attempts = record.attempts.saturating_add(1);
-            record.claim = Some(Terms { lease, visibility_ms: options.visibility_ms });
+            record.claim = Some(ClaimTerms { lease, visibility_ms: options.visibility_ms });
             writes.push(txn::replace_if_unchanged(kv, vec![txn::put(record.claimed_key(prefix), encode(record))]));
         }
         writes.push(txn::put_on(lease, prefix.key(format_args!("worker/{lease:x}")), ""));
         let sent_ms = prefix.store.steady_ms();
         let (won, token) = prefix.write_each(writes).await?;
+
         let won = records.into_iter().zip(won).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
         let claim = |(record, body)| {
-            let (queue, lease) = (self.queue.clone(), Arc::clone(&self.lease));
+            let queue = self.queue.clone();
+            let lease = Arc::clone(&self.lease);
             Claim { body, record, token, since_ms: sent_ms.into(), is_lost: false.into(), queue, lease }
         };
         Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
     }
 
-    async fn sweep(&mut self) -> Result<Quiet, Error> {
+    /// Makes due jobs ready and revokes expired claims. Returns how long there will be nothing more to do.
+    async fn sweep(&mut self) -> Result<IdlePeriod, Error> {
         let prefix = &self.queue.prefix;
-        let due = format!("later/{:016}", prefix.store.wall_ms() + 1);
-        let claims = |keys| [txn::first(keys, PAGE), txn::read(prefix.all("worker/"))];
-        let [claimed, workers] = claims(prefix.all("claimed/"));
-        let (later, ready) = (txn::first(prefix.between(&due, "later0"), 1), txn::first(prefix.all("ready/"), 1));
-        let reads = [txn::first(prefix.between("later/", &due), PAGE), later, ready, claimed, workers];
-        let ([due, later, ready, mut claimed, mut workers], revision) = prefix.read(reads).await?;
+        let first_not_due = format!("later/{:016}", prefix.store.wall_ms() + 1);
+        let reads = [
+            txn::first(prefix.between("later/", &first_not_due), PAGE_RECORDS),
+            txn::first(prefix.between(&first_not_due, "later0"), 1),
+            txn::first(prefix.all("ready/"), 1),
+            txn::first(prefix.all("claimed/"), PAGE_RECORDS),
+            txn::read(prefix.all("worker/")),
+        ];
+        let ([due, next_delayed, ready, mut claimed, mut workers], revision) = prefix.read(reads).await?;
 
-        let mut quiet = Quiet { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
-        if let Some(kv) = later.kvs.first() {
-            let at_ms = prefix.suffix(kv).split('/').next().and_then(|ms| ms.parse::<u64>().ok());
-            quiet.at_most(
-                at_ms
-                    .ok_or_else(|| Error::foreign(kv, "the key has no due time"))?
-                    .saturating_sub(prefix.store.wall_ms()),
-            );
+        let mut idle = IdlePeriod { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
+        if let Some(kv) = next_delayed.kvs.first() {
+            idle.at_most(due_time_ms(prefix, kv)?.saturating_sub(prefix.store.wall_ms()));
         }
-        let due_jobs =
-            due.kvs.iter().map(|kv| Ok(txn::replace_if_unchanged(kv, vec![decode::<JobRecord>(kv)?.waits(prefix, 0)])));
-        let (mut moves, mut seen_ms) = (due_jobs.collect::<Result<Vec<RequestOp>, Error>>()?, BTreeMap::new());
+        let mut moves = Vec::new();
+        for kv in &due.kvs {
+            moves.push(txn::replace_if_unchanged(kv, vec![decode::<JobRecord>(kv)?.enqueue(prefix, 0)]));
+        }
+
+        // Each page of claims is read together with the workers, so that a new worker is not taken for a dead one.
+        let mut seen_ms = BTreeMap::new();
         loop {
-            let (alive, now_ms) =
-                (workers.kvs.iter().map(|kv| kv.lease).collect::<BTreeSet<_>>(), prefix.store.steady_ms());
-            for kv in &claimed.kvs {
-                let record: JobRecord = decode(kv)?;
-                let (terms, since_ms) =
-                    (record.claim.unwrap_or_default(), *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms));
-                seen_ms.insert(kv.mod_revision, since_ms);
-                // Allow for 0.1% clock drift, and for rounding on both clocks.
-                let remaining_ms =
-                    (since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2).saturating_sub(now_ms);
-                let reason = match (alive.contains(&terms.lease), remaining_ms) {
-                    (false, _) => "its worker is gone",
-                    (true, 0) => "it was not done in time",
-                    (true, _) => {
-                        quiet.at_most(remaining_ms);
-                        continue;
-                    }
-                };
-                moves.push(txn::replace_if_unchanged(
-                    kv,
-                    vec![record.failed(prefix, reason, 0, self.queue.options.max_attempts)],
-                ));
-            }
-            for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
+            moves.extend(self.revocations(&claimed.kvs, &workers.kvs, &mut seen_ms, &mut idle)?);
+            for batch in std::mem::claim_jobs(&mut moves).chunks(MAX_BATCH) {
                 prefix.write_each(batch.to_vec()).await?;
-                quiet.at_most(0);
+                idle.at_most(0);
             }
             let Some(last) = claimed.kvs.last().filter(|_| claimed.more) else { break };
             let rest = Keys::between([&last.key[..], &[0]].concat(), prefix.key("claimed0"));
-            [claimed, workers] = prefix.read(claims(rest)).await?.0;
+            [claimed, workers] =
+                prefix.read([txn::first(rest, PAGE_RECORDS), txn::read(prefix.all("worker/"))]).await?.0;
         }
+
         self.sweep_at_ms = if due.more { 0 } else { prefix.store.steady_ms() + SWEEP_MS };
         self.seen_ms = seen_ms;
-        Ok(quiet)
+        Ok(idle)
     }
+
+    /// Returns the writes that revoke expired claims. Notes each claim in `seen_ms`, and ends `idle` at the next expiry.
+    fn revocations(
+        &self,
+        claims: &[KeyValue],
+        workers: &[KeyValue],
+        seen_ms: &mut BTreeMap<i64, u64>,
+        idle: &mut IdlePeriod,
+    ) -> Result<Vec<RequestOp>, Error> {
+        let Queue { prefix, options } = &self.queue;
+        let live_leases: BTreeSet<_> = workers.iter().map(|kv| kv.lease).collect();
+        let now_ms = prefix.store.steady_ms();
+
+        let mut writes = Vec::new();
+        for kv in claims {
+            let record: JobRecord = decode(kv)?;
+            let terms = record.claim.unwrap_or_default();
+            let since_ms = *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms);
+            seen_ms.insert(kv.mod_revision, since_ms);
+
+            // Allow for 0.1% clock drift, and for rounding on both clocks.
+            let expires_ms = since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2;
+            let reason = if !live_leases.contains(&terms.lease) {
+                "its worker is gone"
+            } else if now_ms >= expires_ms {
+                "it was not done in time"
+            } else {
+                idle.at_most(expires_ms - now_ms);
+                continue;
+            };
+            let requeue = record.after_failure(prefix, reason, 0, options.max_attempts);
+            writes.push(txn::replace_if_unchanged(kv, vec![requeue]));
+        }
+        Ok(writes)
+    }
+}
+
+/// Reads the time from a key `later/TIME/ID`.
+fn due_time_ms(prefix: &KeyPrefix, kv: &KeyValue) -> Result<u64, Error> {
+    let time = prefix.suffix(kv).split('/').next().and_then(|ms| ms.parse().ok());
+    time.ok_or_else(|| Error::foreign(kv, "the key has no due time"))
 }

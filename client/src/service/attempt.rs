@@ -23,9 +23,11 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) async fn of(request: Request<Body>) -> Result<Self, Status> {
+    /// Buffers the part of the body that is available without waiting.
+    pub(super) async fn buffer(request: Request<Body>) -> Result<Self, Status> {
         let (parts, mut body) = request.into_parts();
-        let (mut data, mut bytes) = (Vec::new(), 0);
+        let mut data = Vec::new();
+        let mut bytes = 0;
         loop {
             if bytes > MAX_BUFFERED_BYTES {
                 return Ok(Self { parts, data, rest: Some(body) });

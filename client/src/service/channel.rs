@@ -5,7 +5,7 @@ use std::{
     future::{Future, poll_fn},
     ops::RangeInclusive,
     pin::Pin,
-    sync::{Arc, Mutex as Sync},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Interval between calls to [`Outliers::sweep`].
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Which calls may be retried.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub enum Repeatable {
     /// Only calls that were never sent because connecting failed.
     Unsent,
     /// Also idempotent calls, selected by path (`/package.Service/Method`).
-    Calls(Arc<dyn Fn(&str) -> bool + Send + std::marker::Sync>),
+    Calls(Arc<dyn Fn(&str) -> bool + Send + Sync>),
     /// All calls: the whole service is idempotent.
     All,
 }
@@ -83,11 +83,11 @@ impl Default for ChannelOptions {
 #[derive(Clone)]
 pub struct Channel {
     shared: Arc<Shared>,
-    _held: Arc<oneshot::Sender<()>>,
+    _stop_on_drop: Arc<oneshot::Sender<()>>,
 }
 
 struct Shared {
-    state: Sync<State>,
+    state: Mutex<State>,
     repeatable: Repeatable,
     key: Option<&'static str>,
     links: TransportOptions,
@@ -100,8 +100,15 @@ struct State {
     budget: RetryBudget,
     breaker: Option<CircuitBreaker>,
     hedge: Option<HedgeDelay>,
-    /// By id: the address, and the connection to it.
-    links: BTreeMap<String, (String, Result<transport::Channel, String>)>,
+    /// By instance ID.
+    links: BTreeMap<String, Link>,
+}
+
+/// The connection to one instance.
+struct Link {
+    address: String,
+    /// If the address is unusable, the status with which calls fail.
+    channel: Result<transport::Channel, Status>,
 }
 
 type CallResult = Result<Response<Body>, transport::Error>;
@@ -126,25 +133,27 @@ impl Channel {
             hedge: options.hedge.map(|(quantile, range)| HedgeDelay::new(quantile, range)).transpose()?,
             links: BTreeMap::new(),
         };
-        let (repeatable, key, links) = (options.repeatable, options.key, options.links);
-        let shared = Arc::new(Shared { state: Sync::new(state), repeatable, key, links });
+        let ChannelOptions { repeatable, key, links, .. } = options;
+        let shared = Arc::new(Shared { state: Mutex::new(state), repeatable, key, links });
+
         // Subscribe before the first read, so that no change is missed.
         let mut changes = service.subscribe();
-        shared.learn(service);
-        let (held, dropped) = oneshot::channel();
-        let (task, service) = (Arc::clone(&shared), service.clone());
+        shared.refresh_instances(service);
+        let (stop, dropped) = oneshot::channel();
+        let task = Arc::clone(&shared);
+        let service = service.clone();
         tokio::spawn(async move {
             let follow = async {
                 loop {
                     match changes.next().await {
-                        Ok(()) => task.learn(&service),
+                        Ok(()) => task.refresh_instances(&service),
                         Err(error) => return error,
                     }
                 }
             };
             crate::store::before(dropped, maintain(follow, || locked(&task.state).sweep())).await;
         });
-        Ok(Self { shared, _held: Arc::new(held) })
+        Ok(Self { shared, _stop_on_drop: Arc::new(stop) })
     }
 }
 
@@ -155,7 +164,7 @@ async fn maintain(follow: impl Future<Output = crate::Error>, mut sweep: impl Fn
         tracing::error!(%error, "service discovery stopped; keeping the known instances");
     };
     let sweeps = async {
-        let mut ticks = tokio::time::interval(SWEEP);
+        let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         loop {
             ticks.tick().await;
             sweep();
@@ -180,8 +189,9 @@ impl State {
         }
     }
 
-    fn ended(&mut self, id: &str, permit: Option<Permit>, code: Code) {
-        let (now, is_ok) = (Instant::now(), !is_instance_fault(code));
+    fn record_outcome(&mut self, id: &str, permit: Option<Permit>, code: Code) {
+        let now = Instant::now();
+        let is_ok = !is_instance_fault(code);
         if self.outliers.record(id, is_ok, now) {
             tracing::warn!(instance = id, "temporarily ejected a failing instance");
             self.update(now);
@@ -212,7 +222,8 @@ fn classify(reply: &CallResult) -> AttemptOutcome {
         Ok(response) if code_of(response.headers()) == Some(Code::Unavailable) => AttemptOutcome::Lost,
         Ok(_) => AttemptOutcome::Responded,
         Err(error) => {
-            let mut causes = std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |at| at.source());
+            let mut causes =
+                std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |cause| cause.source());
             if causes.any(|cause| cause.is::<ConnectError>()) { AttemptOutcome::Unsent } else { AttemptOutcome::Lost }
         }
     }
@@ -220,33 +231,34 @@ fn classify(reply: &CallResult) -> AttemptOutcome {
 
 impl Shared {
     /// Refreshes instances and connections from discovery.
-    fn learn(&self, service: &Discovery) {
+    fn refresh_instances(&self, service: &Discovery) {
         let (found, rejected) = service.instances();
-        for one in rejected {
-            tracing::warn!("{one}");
+        for record in rejected {
+            tracing::warn!("{record}");
         }
+
         let mut state = locked(&self.state);
         let mut former = std::mem::take(&mut state.links);
-        for one in &found {
-            let known = former.remove(&one.id).filter(|(address, _)| *address == one.record.address);
+        for instance in &found {
+            let known = former.remove(&instance.id).filter(|link| link.address == instance.record.address);
             let link = known.unwrap_or_else(|| {
-                let address = one.record.address.clone();
-                let link = Endpoint::parse(&address).and_then(|endpoint| self.links.dial_lazy(&endpoint));
-                (address, link)
+                let address = instance.record.address.clone();
+                let channel = Endpoint::parse(&address).and_then(|endpoint| self.links.dial_lazy(&endpoint));
+                Link { address, channel: channel.map_err(Status::unavailable) }
             });
-            state.links.insert(one.id.clone(), link);
+            state.links.insert(instance.id.clone(), link);
         }
         state.discovered = found.iter().map(super::DiscoveredInstance::instance).collect();
         state.update(Instant::now());
     }
 
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Status> {
-        let mut call = Outgoing::of(request).await?;
+        let mut call = Outgoing::buffer(request).await?;
         let key = self.key.and_then(|name| call.parts().headers.get(name)).map(|key| key.as_bytes().to_vec());
         let may_repeat = call.is_complete()
             && match &self.repeatable {
                 Repeatable::Unsent => false,
-                Repeatable::Calls(these) => these(call.parts().uri.path()),
+                Repeatable::Calls(is_idempotent) => is_idempotent(call.parts().uri.path()),
                 Repeatable::All => true,
             };
         let permit = {
@@ -255,32 +267,34 @@ impl Shared {
             state.budget.deposit(now);
             state.breaker.as_mut().map(|breaker| breaker.admit(now)).transpose().map_err(reject)?
         };
+
         let mut tried = Vec::new();
         let mut channel = self.choose(key.as_deref(), &mut tried)?;
         loop {
             let started = Instant::now();
             let first = send_request(channel, call.request());
             let delay = if may_repeat { locked(&self.state).hedge.as_ref().map(HedgeDelay::delay) } else { None };
-            let (at, response) = match delay {
+            let (index, response) = match delay {
                 None => (tried.len() - 1, first.await),
                 Some(delay) => self.hedged(first, delay, key.as_deref(), &mut call, &mut tried).await,
             };
             if let Some(hedge) = &mut locked(&self.state).hedge {
                 hedge.record(started.elapsed());
             }
-            let again = match classify(&response) {
+
+            let should_retry = match classify(&response) {
                 AttemptOutcome::Responded => false,
                 AttemptOutcome::Unsent => call.is_complete(),
                 AttemptOutcome::Lost => may_repeat,
             };
-            if again && locked(&self.state).budget.withdraw(Instant::now()) {
-                locked(&self.state).ended(tried[at].id(), None, Code::Unavailable);
+            if should_retry && locked(&self.state).budget.withdraw(Instant::now()) {
+                locked(&self.state).record_outcome(tried[index].id(), None, Code::Unavailable);
                 if let Ok(other) = self.choose(key.as_deref(), &mut tried) {
                     channel = other;
                     continue;
                 }
             }
-            return self.finish(tried.swap_remove(at), permit, response);
+            return self.finish(tried.swap_remove(index), permit, response);
         }
     }
 
@@ -288,9 +302,9 @@ impl Shared {
     fn choose(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
         let mut state = locked(&self.state);
         let pick = state.balancer.pick_other(key, tried).map_err(reject)?;
-        let link = state.links.get(pick.id()).map(|(_, link)| link.clone());
+        let channel = state.links.get(pick.id()).map(|link| link.channel.clone());
         tried.push(pick);
-        link.unwrap_or_else(|| Err("the instance was just deregistered".to_owned())).map_err(Status::unavailable)
+        channel.unwrap_or_else(|| Err(Status::unavailable("the instance was just deregistered")))
     }
 
     /// Races `first` against a hedge sent after `delay`. Returns the winner's index in `tried` and its response.
@@ -302,24 +316,26 @@ impl Shared {
         call: &mut Outgoing,
         tried: &mut Vec<Pick>,
     ) -> (usize, CallResult) {
-        let at = tried.len() - 1;
+        let index = tried.len() - 1;
         tokio::pin!(first);
         tokio::select! {
             biased;
-            response = &mut first => return (at, response),
+            response = &mut first => return (index, response),
             () = tokio::time::sleep(delay) => {}
         }
+
         if !locked(&self.state).budget.withdraw(Instant::now()) {
-            return (at, first.await);
+            return (index, first.await);
         }
-        let Ok(channel) = self.choose(key, tried) else { return (at, first.await) };
+        let Ok(channel) = self.choose(key, tried) else { return (index, first.await) };
         let second = send_request(channel, call.request());
         tokio::select! {
-            response = first => (at, response),
+            response = first => (index, response),
             response = second => (tried.len() - 1, response),
         }
     }
 
+    /// Returns the reply to the caller, and records its outcome as soon as its status is known.
     fn finish(
         self: Arc<Self>,
         pick: Pick,
@@ -329,16 +345,16 @@ impl Shared {
         let response = match reply {
             Ok(response) => response,
             Err(error) => {
-                locked(&self.state).ended(pick.id(), permit, Code::Unavailable);
+                locked(&self.state).record_outcome(pick.id(), permit, Code::Unavailable);
                 return Err(Status::from_error(Box::new(error)));
             }
         };
         // A trailers-only response carries its status in the headers.
         if let Some(code) = code_of(response.headers()) {
-            locked(&self.state).ended(pick.id(), permit, code);
+            locked(&self.state).record_outcome(pick.id(), permit, code);
             return Ok(response);
         }
-        let notify = move |code| locked(&self.state).ended(pick.id(), permit, code);
+        let notify = move |code| locked(&self.state).record_outcome(pick.id(), permit, code);
         Ok(response.map(|body| Body::new(ReportingBody { body, notify: Some(notify) })))
     }
 }
@@ -376,7 +392,7 @@ mod tests {
         tokio::spawn(maintain(async { crate::Error::TooLarge { max_bytes: 0 } }, move || {
             count.send_modify(|count| *count += 1)
         }));
-        let swept = tokio::time::timeout(60 * SWEEP, counted.wait_for(|count| *count >= 2)).await;
+        let swept = tokio::time::timeout(60 * SWEEP_INTERVAL, counted.wait_for(|count| *count >= 2)).await;
         assert!(matches!(swept, Ok(Ok(_))));
     }
 }

@@ -89,8 +89,10 @@ impl Client {
             withdraw_after_ms: millis(withdraw_after),
             remove_after_ms: remove_after.map(millis),
         });
+
         // Members read definitions from one cluster-wide prefix.
-        let (client, key) = (self.without_namespace(), self.namespace.name(&format!("{service}/{}", record.address)));
+        let client = self.without_namespace();
+        let key = self.namespace.name(&format!("{service}/{}", record.address));
         let check_key = format!("{CHECKS_PREFIX}{key}");
         let former = client.get(check_key.clone()).await?;
         let reused = former.as_ref().and_then(own_lease);
@@ -98,6 +100,8 @@ impl Client {
             Some(lease) => lease,
             None => self.grant_lease(LEASE_TTL).await?,
         };
+
+        // Define the check, and wait for the leader to publish the record.
         let registered = async {
             let define = Put::new(check_key.clone(), definition).lease(lease);
             let defined = client.transaction().then(define).commit().await?.revision;
@@ -108,6 +112,8 @@ impl Client {
                     return Ok(lease);
                 }
             }
+
+            // No check passed. Restore the former definition, unless another client has written one since.
             if let Some(former) = former {
                 let restore = Put::new(former.key, former.value).lease(former.lease);
                 client
@@ -139,10 +145,12 @@ impl Client {
     /// # Errors
     /// [`Error::NoSuch`] if the instance has no health check; the errors of any call.
     pub async fn deregister(&self, service: &str, address: &str) -> Result<(), Error> {
-        let (client, key) = (self.without_namespace(), self.namespace.name(&format!("{service}/{address}")));
+        let client = self.without_namespace();
+        let key = self.namespace.name(&format!("{service}/{address}"));
         let definition = client.get(format!("{CHECKS_PREFIX}{key}")).await?;
         let definition =
             definition.ok_or_else(|| Error::NoSuch(format!("checked instance {address:?} of service {service:?}")))?;
+
         client.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(key)).commit().await?;
         match own_lease(&definition) {
             Some(lease) => self.revoke_lease(lease).await,

@@ -44,7 +44,8 @@ impl Discovery {
     /// Returns all instances, including unhealthy and draining ones, in ID order, and any invalid records.
     #[must_use]
     pub fn instances(&self) -> (Vec<DiscoveredInstance>, Vec<RejectedRecord>) {
-        let (mut found, mut rejected) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut rejected = Vec::new();
         for kv in self.cache.list().kvs {
             let id = String::from_utf8_lossy(&kv.key[self.prefix..]).into_owned();
             match Record::decode(&kv.value) {

@@ -9,7 +9,7 @@ use super::Record;
 use crate::{Client, Delete, Error, Field, Session, SessionOptions, store::until_lost};
 
 /// Delay before retrying a failed write.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Keeps an instance discoverable until dropped.
 ///
@@ -20,6 +20,7 @@ pub struct Registration {
     record: watch::Sender<Record>,
     /// The record that others see.
     published: watch::Receiver<Option<Record>>,
+    /// Dropping it tells the task to deregister.
     leave: Option<oneshot::Sender<()>>,
     deregistered: oneshot::Receiver<()>,
 }
@@ -60,7 +61,7 @@ impl Registration {
             RegistrationTask { client: client.clone(), options, service: service.into(), record: receiver, published };
         let session = task.register().await?;
         tokio::spawn(async move {
-            task.keep(session, leaving).await;
+            task.keep_registered(session, leaving).await;
             let _ = gone.send(());
         });
         Ok(Self { service: service.into(), record, published: seen, leave: Some(leave), deregistered })
@@ -129,7 +130,7 @@ impl RegistrationTask {
         self.client.transaction().when(is_ours).then(Delete::key(key)).commit().await.map(drop)
     }
 
-    async fn keep(mut self, mut session: Session, mut leaving: oneshot::Receiver<()>) {
+    async fn keep_registered(mut self, mut session: Session, mut leaving: oneshot::Receiver<()>) {
         loop {
             let key = self.key(&self.record.borrow());
             tokio::select! {
@@ -147,11 +148,12 @@ impl RegistrationTask {
                 () = until_lost(&self.client, key, |_| true) => self.record.mark_changed(),
                 // Ends with the registration, and so does `leaving`.
                 _ = self.record.changed() => {
-                    let (former, record) = (self.published.borrow().clone(), self.record.borrow_and_update().clone());
+                    let former = self.published.borrow().clone();
+                    let record = self.record.borrow_and_update().clone();
                     if let Err(error) = self.publish(&session, former, record).await {
                         tracing::warn!(service = &*self.service, %error, "cannot update instance; retrying");
                         self.record.mark_changed();
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
@@ -166,7 +168,7 @@ impl RegistrationTask {
                     tracing::warn!(service = &*self.service, %error, "cannot register instance; retrying")
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

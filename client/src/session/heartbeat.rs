@@ -23,6 +23,7 @@ pub enum State {
 #[derive(Debug, Default)]
 pub struct Heartbeat {
     number: u64,
+    /// The number and send time of each unacknowledged heartbeat.
     sent: VecDeque<(u64, u64)>,
     /// The session cannot expire before this time.
     safe_until_ms: u64,

@@ -11,7 +11,7 @@ mod table;
 use std::{
     future::pending,
     sync::{
-        Arc, Mutex as Sync,
+        Arc, Mutex as StdMutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -59,7 +59,7 @@ struct Inner {
     id: i64,
     shared: Arc<SessionShared>,
     closing: Arc<Notify>,
-    retired: Sync<Vec<tokio::task::AbortHandle>>,
+    retired: StdMutex<Vec<tokio::task::AbortHandle>>,
     /// Dropped with the last clone: then the session is closed.
     _held: tokio::sync::oneshot::Sender<()>,
 }
@@ -67,8 +67,8 @@ struct Inner {
 /// Session state shared with the keep-alive task.
 struct SessionShared {
     started: Instant,
-    heartbeat: Sync<Heartbeat>,
-    locks: Sync<LockTable>,
+    heartbeat: StdMutex<Heartbeat>,
+    locks: StdMutex<LockTable>,
     /// The current server lacks `LockSession`.
     is_emulated: AtomicBool,
     /// Signalled on each renewal and when the session ends.
@@ -103,8 +103,8 @@ impl Session {
     pub async fn begin(client: &Client, options: SessionOptions) -> Result<Self, Error> {
         let shared = Arc::new(SessionShared {
             started: Instant::now(),
-            heartbeat: Sync::default(),
-            locks: Sync::default(),
+            heartbeat: StdMutex::default(),
+            locks: StdMutex::default(),
             is_emulated: AtomicBool::new(false),
             changed: watch::Sender::new(()),
         });
@@ -112,7 +112,7 @@ impl Session {
         let closing = Arc::<Notify>::default();
         let id = keep_alive::begin(client, options, Arc::clone(&shared), Arc::clone(&closing), dropped).await?;
         let inner =
-            Arc::new(Inner { client: client.clone(), id, shared, closing, retired: Sync::default(), _held: held });
+            Arc::new(Inner { client: client.clone(), id, shared, closing, retired: StdMutex::default(), _held: held });
         Ok(Self { inner })
     }
 

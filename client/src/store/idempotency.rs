@@ -7,9 +7,10 @@ use conclave_proto::etcdserverpb::{Compare, RangeResponse, RequestOp};
 use super::{KeyPrefix, MAX_BATCH};
 use crate::{Error, Keys, txn};
 
-pub(crate) struct Remembered<'a>(pub(crate) &'a KeyPrefix);
+/// The idempotency keys of one recipe.
+pub(crate) struct IdempotencyKeys<'a>(pub(crate) &'a KeyPrefix);
 
-impl Remembered<'_> {
+impl IdempotencyKeys<'_> {
     fn key(&self, key: &str) -> Bytes {
         self.0.key(format_args!("key/{key}"))
     }
@@ -18,28 +19,30 @@ impl Remembered<'_> {
         txn::read(Keys::one(self.key(key)))
     }
 
+    /// Returns the condition that `key` has no recorded outcome.
     pub(crate) fn is_new(&self, key: &str) -> Compare {
         txn::written_at(self.key(key), 0)
     }
 
+    /// Returns the writes that record the outcome and its expiry.
     pub(crate) fn add(&self, key: &str, outcome: Bytes, for_ms: u64) -> [RequestOp; 2] {
         let until_ms = self.0.store.wall_ms() + for_ms;
         [txn::put(self.key(key), outcome), txn::put(self.0.key(format_args!("forget/{until_ms:016}/{key}")), "")]
     }
 
-    /// Reads expired keys for [`Remembered::forget`].
-    pub(crate) fn read_old(&self) -> RequestOp {
+    /// Returns the read whose response [`Self::delete_expired`] takes.
+    pub(crate) fn read_expired(&self) -> RequestOp {
         txn::first(self.0.between("forget/", format_args!("forget/{:016}", self.0.store.wall_ms())), MAX_BATCH)
     }
 
-    pub(crate) async fn forget(&self, old: &RangeResponse) -> Result<(), Error> {
-        if old.kvs.is_empty() {
+    pub(crate) async fn delete_expired(&self, expired: &RangeResponse) -> Result<(), Error> {
+        if expired.kvs.is_empty() {
             return Ok(());
         }
-        let each = old.kvs.iter().map(|kv| {
+        let deletions = expired.kvs.iter().map(|kv| {
             let key = self.key(self.0.suffix(kv).split_once('/').unwrap_or_default().1);
             txn::replace_if_unchanged(kv, vec![txn::delete(Keys::one(key))])
         });
-        self.0.write_each(each.collect()).await.map(drop)
+        self.0.write_each(deletions.collect()).await.map(drop)
     }
 }

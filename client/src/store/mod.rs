@@ -20,7 +20,7 @@ use std::{
 };
 
 use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
-pub(crate) use idempotency::Remembered;
+pub(crate) use idempotency::IdempotencyKeys;
 pub(crate) use nesting::Layout;
 pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, encode, millis, require};
 
@@ -74,7 +74,8 @@ impl Store for Client {
 
     fn give_back(&self, request: TxnRequest) {
         // Without a runtime nothing can be sent; the session ends with its task.
-        let (Ok(runtime), client) = (tokio::runtime::Handle::try_current(), self.clone()) else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let client = self.clone();
         runtime.spawn(async move {
             for _ in 0..RELEASE_ATTEMPTS {
                 if !client.txn_with_retry(request.clone()).await.is_err_and(|error| error.is_transient()) {
@@ -145,6 +146,7 @@ pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&
     const RETRY_MS: u64 = 500;
     /// A watch on a hung member is silent, whereas a read fails over.
     const REREAD_MS: u64 = 5_000;
+
     let key = Keys::one(key);
     store.pause(START_MS).await;
     loop {
@@ -153,10 +155,8 @@ pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&
             if !txn::found(response).first().is_some_and(&is_ours) {
                 return;
             }
-            if before(store.pause(REREAD_MS), store.changed(key.clone(), revision))
-                .await
-                .is_none_or(|woken| woken.is_ok())
-            {
+            let watched = before(store.pause(REREAD_MS), store.changed(key.clone(), revision)).await;
+            if !matches!(watched, Some(Err(_))) {
                 continue;
             }
         }

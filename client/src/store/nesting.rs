@@ -33,11 +33,13 @@ impl Client {
         if locked(&self.shared.checked_names).contains(&entry) {
             return Ok(());
         }
+
         match Box::pin(KeyPrefix::new(self, name).check_undeclared(layout)).await {
             // A user may be allowed to write without reading.
             Ok(()) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => {}
             Err(error) => return Err(error),
         }
+
         let mut checked = locked(&self.shared.checked_names);
         if checked.len() == MAX_CHECKED_NAMES {
             checked.clear();
@@ -58,6 +60,7 @@ impl KeyPrefix {
         if !reads.is_empty() && self.read_each(reads).await?.0.iter().any(|found| !found.kvs.is_empty()) {
             return Ok(());
         }
+
         // A name such as `jobs/paused` is harmless beside the queue `jobs`, and existing programs use such names.
         self.check_ancestors(true).await?;
         match layout {
@@ -66,13 +69,15 @@ impl KeyPrefix {
         }
     }
 
+    /// For the name `a/b/c`, checks that neither `a` nor `a/b` is a recipe. With `only_reserved`, an ancestor counts only
+    /// if the name lies in one of its [`SECTIONS`].
     async fn check_ancestors(&self, only_reserved: bool) -> Result<Vec<Compare>, Error> {
         let mut conditions = Vec::new();
         for (end, _) in self.name.match_indices('/') {
             if only_reserved && !is_reserved(&self.name[end + 1..]) {
                 continue;
             }
-            match self.check_other(&self.name[..end]).await {
+            match self.require_no_recipe(&self.name[..end]).await {
                 // A user may have access to nothing but its own prefix.
                 Err(Error::Refused { code: Code::PermissionDenied, .. }) => {}
                 checked => conditions.push(checked?),
@@ -88,15 +93,17 @@ impl KeyPrefix {
         Ok(conditions)
     }
 
+    /// Checks that no recipe is declared under this name, and returns the condition that this still holds.
     async fn check_descendants(&self) -> Result<Compare, Error> {
-        let (mut rest, mut first_revision) = (self.all(""), None);
+        let mut rest = self.all("");
+        let mut first_revision = None;
         loop {
             let ([page], revision) = self.read([Get::range(rest.clone()).keys_only().limit(PAGE_KEYS).into()]).await?;
             let revision = *first_revision.get_or_insert(revision);
             for kv in &page.kvs {
                 let inner = str::from_utf8(&kv.key).ok().and_then(|key| key.strip_suffix("/about"));
                 if let Some(inner) = inner.filter(|inner| **inner != *self.name) {
-                    self.check_other(inner).await?;
+                    self.require_no_recipe(inner).await?;
                 }
             }
             let Some(last) = page.kvs.last().filter(|_| page.more) else {
@@ -106,7 +113,8 @@ impl KeyPrefix {
         }
     }
 
-    async fn check_other(&self, other: &str) -> Result<Compare, Error> {
+    /// Fails if `other` is a recipe. Otherwise returns the condition that it has not become one.
+    async fn require_no_recipe(&self, other: &str) -> Result<Compare, Error> {
         let key = format!("{other}/about");
         let ([found], _) = self.read([txn::read(Keys::one(key.clone()))]).await?;
         let found = found.kvs.first();

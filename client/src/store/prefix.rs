@@ -26,6 +26,7 @@ pub(super) struct RecipeInfo<T> {
     settings: T,
 }
 
+/// A store and a recipe's name. The methods take keys relative to `NAME/`.
 #[derive(Clone)]
 pub(crate) struct KeyPrefix {
     pub(crate) store: Arc<dyn Store>,
@@ -37,6 +38,7 @@ impl KeyPrefix {
         Self { store: Arc::new(store.clone()), name: name.into() }
     }
 
+    /// Returns the prefix of a recipe that is a part of this one.
     pub(crate) fn below(&self, rest: impl Display) -> Self {
         Self { store: Arc::clone(&self.store), name: format!("{}/{rest}", self.name).into() }
     }
@@ -45,14 +47,17 @@ impl KeyPrefix {
         format!("{}/{rest}", self.name).into()
     }
 
+    /// Returns the range of a single key.
     pub(crate) fn one(&self, rest: impl Display) -> Keys {
         Keys::one(self.key(rest))
     }
 
+    /// Returns the range of all keys that start with `prefix`.
     pub(crate) fn all(&self, prefix: impl Display) -> Keys {
         Keys::prefix(self.key(prefix))
     }
 
+    /// Returns the range from `first` to just before `end`. `0` follows `/`, so `"dead0"` is the end of `"dead/"`.
     pub(crate) fn between(&self, first: impl Display, end: impl Display) -> Keys {
         Keys::between(self.key(first), self.key(end))
     }
@@ -92,19 +97,19 @@ impl KeyPrefix {
     }
 
     /// Replaces a value read by [`KeyPrefix::get`], unless it has changed.
-    pub(crate) async fn swap(&self, rest: &str, seen: i64, value: Bytes) -> Result<bool, Error> {
+    pub(crate) async fn swap(&self, rest: &str, mod_revision: i64, value: Bytes) -> Result<bool, Error> {
         let key = self.key(rest);
-        Ok(self.write(vec![txn::written_at(key.clone(), seen)], vec![txn::put(key, value)]).await?.is_some())
+        Ok(self.write(vec![txn::written_at(key.clone(), mod_revision)], vec![txn::put(key, value)]).await?.is_some())
     }
 
     /// Returns whether each [`txn::when`] succeeded, and the revision.
     pub(crate) async fn write_each(&self, success: Vec<RequestOp>) -> Result<(Vec<bool>, i64), Error> {
         let response = self.store.write(TxnRequest { success, ..Default::default() }).await?;
-        let done = response
+        let succeeded = response
             .responses
             .iter()
             .map(|op| matches!(&op.response, Some(Response::ResponseTxn(one)) if one.succeeded));
-        Ok((done.collect(), response.header.unwrap_or_default().revision))
+        Ok((succeeded.collect(), response.header.unwrap_or_default().revision))
     }
 
     /// Waits until one of the keys changes or `ms` elapses.
@@ -113,9 +118,10 @@ impl KeyPrefix {
         before(lease.ended(), waited).await.ok_or(Error::SessionLost)?.unwrap_or(Ok(()))
     }
 
+    /// Returns the stored settings and their revision. Fails if the name belongs to another kind of recipe or layout.
     async fn recipe_info(&self, recipe: &str) -> Result<(Option<serde_json::Value>, i64), Error> {
         require(!self.name.is_empty(), "the name is empty")?;
-        let (about, seen) = self.get::<RecipeInfo<serde_json::Value>>("about").await?;
+        let (about, mod_revision) = self.get::<RecipeInfo<serde_json::Value>>("about").await?;
         match about {
             Some(about) if about.recipe != recipe => {
                 Err(self.foreign(format!("its recipe is {}, not {recipe}", about.recipe)))
@@ -123,7 +129,7 @@ impl KeyPrefix {
             Some(about) if about.version != VERSION => {
                 Err(self.foreign(format!("its layout has version {}: use a later library", about.version)))
             }
-            about => Ok((about.map(|about| about.settings), seen)),
+            about => Ok((about.map(|about| about.settings), mod_revision)),
         }
     }
 
@@ -146,14 +152,15 @@ impl KeyPrefix {
     ) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         loop {
-            let (former, seen) = self.recipe_info(recipe).await?;
+            let (former, mod_revision) = self.recipe_info(recipe).await?;
             if let (Some(former), Some(field)) = (&former, fixed) {
                 let reason = format!("{:?} has {} {field}, which cannot be changed", self.name, former[field]);
                 require(former[field] == settings[field], &reason)?;
             }
+
             let about = RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
             let mut conditions = if former.is_none() { self.check_nesting().await? } else { Vec::new() };
-            conditions.push(txn::written_at(self.key("about"), seen));
+            conditions.push(txn::written_at(self.key("about"), mod_revision));
             let put = vec![txn::put(self.key("about"), encode(&about))];
             if former.as_ref() == Some(&settings) || self.write(conditions, put).await?.is_some() {
                 return Ok(());
@@ -194,6 +201,7 @@ pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(MAX_MS).min(MAX_MS)
 }
 
+/// Fails with [`Error::BadArgument`] unless the condition holds.
 pub(crate) fn require(holds: bool, otherwise: &str) -> Result<(), Error> {
     if holds { Ok(()) } else { Err(Error::BadArgument(otherwise.to_owned())) }
 }

@@ -26,7 +26,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    fn next(&self) -> u64 {
+    fn next_offset(&self) -> u64 {
         self.committed.unwrap_or(self.kept.start)
     }
 }
@@ -48,7 +48,7 @@ impl Topic {
     /// [`Error::SessionLost`] or [`Error::BadArgument`].
     pub async fn consumer(&self, session: &(impl Lease + Clone), group: &str, name: &str) -> Result<Consumer, Error> {
         let member = self.group(group)?.join(session, name, 1).await?;
-        Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, next_index: 0 })
+        Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, next_partition: 0 })
     }
 
     /// Returns the group's position in each partition.
@@ -56,21 +56,24 @@ impl Topic {
     /// # Errors
     /// [`Error::Foreign`].
     pub async fn progress(&self, group: &str) -> Result<Vec<Progress>, Error> {
-        let (prefix, mut all) = (&self.prefix, vec![Progress::default(); self.options.partitions as usize]);
+        let prefix = &self.prefix;
         let ([extents, offsets], _) =
             prefix.read([prefix.all("extent/"), prefix.all(format!("offset/{group}/"))].map(txn::read)).await?;
         let partition = |kv: &KeyValue| {
-            let number = prefix.suffix(kv).rsplit('/').next().and_then(|number| number.parse::<usize>().ok());
+            let number = prefix.suffix(kv).rsplit('/').next_offset().and_then(|number| number.parse::<usize>().ok());
             number
                 .filter(|number| *number < self.options.partitions as usize)
                 .ok_or_else(|| Error::foreign(kv, "invalid partition number"))
         };
+
+        let mut all = vec![Progress::default(); self.options.partitions as usize];
         for kv in &extents.kvs {
             all[partition(kv)?].kept = decode::<Extent>(kv)?.offsets();
         }
         for kv in &offsets.kvs {
-            let one = &mut all[partition(kv)?];
-            (one.committed, one.committed_at) = (Some(decode(kv)?), kv.mod_revision);
+            let progress = &mut all[partition(kv)?];
+            progress.committed = Some(decode(kv)?);
+            progress.committed_at = kv.mod_revision;
         }
         Ok(all)
     }
@@ -103,7 +106,7 @@ pub struct Consumer {
     group: String,
     member: Member,
     /// The partition to check first.
-    next_index: u32,
+    next_partition: u32,
 }
 
 /// Consecutive records of one partition, redelivered until committed.
@@ -116,8 +119,11 @@ pub struct Batch {
     /// Truncate it to commit only a part.
     pub records: Vec<Record>,
     prefix: KeyPrefix,
+    /// The key of the group's offset.
     key: Bytes,
-    seen: i64,
+    /// The revision of that key when the batch was read.
+    committed_at: i64,
+    /// The original number of records. A commit never advances further.
     returned: usize,
 }
 
@@ -130,37 +136,42 @@ impl Consumer {
     /// [`Error::SessionLost`].
     pub async fn poll(&mut self, max: usize) -> Result<Batch, Error> {
         txn::check_batch(max)?;
-        let (topic, prefix) = (&self.topic, &self.topic.prefix);
+        let topic = &self.topic;
+        let prefix = &topic.prefix;
         loop {
             let (moves, revision) = self.member.step().await?;
             if !moves.revoked.is_empty() {
                 continue;
             }
+
+            // Take the next owned partition that has unread records. The subtraction wraps, which makes it a rotation.
             let progress = topic.progress(&self.group).await?;
             let own = self.member.shards().filter_map(|shard| Some((shard, progress.get(shard.number() as usize)?)));
-            let behind = own.filter(|(_, at)| at.next() < at.kept.end);
-            let Some((shard, at)) = behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_index)) else {
+            let behind = own.filter(|(_, position)| position.next_offset() < position.kept.end);
+            let Some((shard, position)) =
+                behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_partition))
+            else {
                 prefix.wait(&*self.member.lease, prefix.between("extent/", "offset0"), revision, None).await?;
                 continue;
             };
-            self.next_index = shard.number() + 1;
-            let records = topic.read(shard.number(), at.next(), max).await?;
+            self.next_partition = shard.number() + 1;
+
+            let records = topic.read(shard.number(), position.next_offset(), max).await?;
             if records.is_empty() {
                 return Err(Error::NoSuch(format!(
                     "record {} in partition {}: it was deleted by hand",
-                    at.next(),
+                    position.next_offset(),
                     shard.number()
                 )));
             }
-            let (key, seen, returned) = (topic.offset_key(&self.group, shard.number()), at.committed_at, records.len());
             return Ok(Batch {
                 partition: shard.clone(),
-                offset: at.next(),
+                offset: position.next_offset(),
+                returned: records.len(),
                 records,
                 prefix: prefix.clone(),
-                key,
-                seen,
-                returned,
+                key: topic.offset_key(&self.group, shard.number()),
+                committed_at: position.committed_at,
             });
         }
     }
@@ -173,7 +184,7 @@ impl Batch {
     /// [`Error::Fenced`] if the partition was reassigned or its offset changed.
     pub async fn commit(self) -> Result<(), Error> {
         let next = self.offset + self.records.len().min(self.returned) as u64;
-        let conditions = vec![self.partition.fence(), txn::written_at(self.key.clone(), self.seen)];
+        let conditions = vec![self.partition.fence(), txn::written_at(self.key.clone(), self.committed_at)];
         self.prefix.write(conditions, vec![txn::put(self.key, encode(&next))]).await?.map(drop).ok_or(Error::Fenced)
     }
 }

@@ -9,8 +9,10 @@ use super::TopicOptions;
 /// A segment closes at 1/16 of any limit, so there are at most about fifty.
 const SEGMENTS: u64 = 16;
 
+/// The retained records of one partition.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Extent {
+    /// The offset of the oldest record.
     first: u64,
     segments: VecDeque<Segment>,
 }
@@ -28,24 +30,28 @@ impl Extent {
     }
 
     /// Applies retention and appends records. New records are kept even if they alone exceed a limit.
-    pub(super) fn grow(&mut self, records: u64, bytes: u64, now_ms: u64, keep: &TopicOptions) {
+    pub(super) fn grow(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
         let age_ms = |segment: &Segment| now_ms.saturating_sub(segment.began_ms);
         while let Some(oldest) = self.segments.front() {
-            let fits = self.sum(|segment| segment.records).saturating_add(records) <= keep.keep_records
-                && self.sum(|segment| segment.bytes).saturating_add(bytes) <= keep.keep_bytes;
-            if fits && age_ms(oldest) <= keep.keep_ms.saturating_add(keep.keep_ms / SEGMENTS) {
+            let fits = self.sum(|segment| segment.records).saturating_add(records) <= limits.keep_records
+                && self.sum(|segment| segment.bytes).saturating_add(bytes) <= limits.keep_bytes;
+            if fits && age_ms(oldest) <= limits.keep_ms.saturating_add(limits.keep_ms / SEGMENTS) {
                 break;
             }
             self.first = self.first.saturating_add(oldest.records);
             self.segments.pop_front();
         }
+
         let is_open = |last: &Segment| {
-            last.records < keep.keep_records / SEGMENTS
-                && last.bytes <= keep.keep_bytes / SEGMENTS
-                && age_ms(last) <= keep.keep_ms / SEGMENTS
+            last.records < limits.keep_records / SEGMENTS
+                && last.bytes <= limits.keep_bytes / SEGMENTS
+                && age_ms(last) <= limits.keep_ms / SEGMENTS
         };
         match self.segments.back_mut() {
-            Some(last) if is_open(last) => (last.records, last.bytes) = (last.records + records, last.bytes + bytes),
+            Some(last) if is_open(last) => {
+                last.records += records;
+                last.bytes += bytes;
+            }
             _ if records == 0 => {}
             _ => self.segments.push_back(Segment { records, bytes, began_ms: now_ms }),
         }

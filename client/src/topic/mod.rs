@@ -124,7 +124,7 @@ impl Topic {
     /// [`Error::TooLarge`], [`Error::NoSuch`] or [`Error::Contended`]; nothing was appended.
     pub async fn append(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
         txn::check_batch(records.len())?;
-        self.change(partition, records).await
+        self.trim_and_append(partition, records).await
     }
 
     /// Drops expired records. Needed only for idle topics, because each append trims its partition.
@@ -133,32 +133,37 @@ impl Topic {
     /// [`Error::Contended`].
     pub async fn trim(&self) -> Result<(), Error> {
         for partition in 0..self.options.partitions {
-            self.change(partition, &[]).await?;
+            self.trim_and_append(partition, &[]).await?;
         }
         Ok(())
     }
 
-    async fn change(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
+    async fn trim_and_append(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
         let bytes: usize = records.iter().map(|record| record.key.len() + record.value.len()).sum();
         if bytes > MAX_BATCH_BYTES {
             return Err(Error::TooLarge { max_bytes: MAX_BATCH_BYTES });
         }
-        let (prefix, key, mut attempts) = (&self.prefix, self.extent_key(partition)?, Attempts::default());
+
+        let prefix = &self.prefix;
+        let key = self.extent_key(partition)?;
+        let mut attempts = Attempts::default();
         loop {
-            let (extent, seen) = prefix.get::<Extent>(&key).await?;
+            let (extent, mod_revision) = prefix.get::<Extent>(&key).await?;
             let mut extent = extent.unwrap_or_default();
             let before = extent.offsets();
             extent.grow(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &self.options);
             if extent.offsets() == before {
                 return Ok(before.end);
             }
+
+            // The records and the extent change together, unless another producer came first.
             let put =
                 |(offset, record): (_, &Record)| txn::put(self.record_key(partition, offset), record.encode_to_vec());
             let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
             writes.push(txn::put(prefix.key(&key), encode(&extent)));
             let dropped = before.start..extent.offsets().start;
             writes.extend((!dropped.is_empty()).then(|| txn::delete(self.records(partition, dropped))));
-            if prefix.write(vec![txn::written_at(prefix.key(&key), seen)], writes).await?.is_some() {
+            if prefix.write(vec![txn::written_at(prefix.key(&key), mod_revision)], writes).await?.is_some() {
                 return Ok(before.end);
             }
             attempts.back_off(&*prefix.store).await?;
@@ -180,6 +185,7 @@ impl Topic {
         if offset < first {
             return Err(Error::Trimmed { partition, first });
         }
+
         let read = (offset..=u64::MAX).zip(&records.kvs).map(|(offset, kv)| {
             if kv.key != self.record_key(partition, offset) {
                 return Err(Error::foreign(kv, "the record before it was deleted"));

@@ -38,7 +38,9 @@ impl Observed {
             None if response.created && next > 0 => header.revision.min(next - 1),
             None => header.revision,
         };
-        (self.cluster, self.revision, self.keys_only) = (header.cluster_id, delivered.max(self.revision), keys_only);
+        self.cluster = header.cluster_id;
+        self.revision = delivered.max(self.revision);
+        self.keys_only = keys_only;
     }
 
     /// For a filtered watch, where an event that was not delivered may have superseded the last one.
