@@ -80,30 +80,31 @@ struct RawContext {
 impl TryFrom<RawContext> for Context {
     type Error = String;
 
-    fn try_from(stated: RawContext) -> Result<Self, String> {
-        for endpoint in stated.endpoints.iter().flatten() {
+    fn try_from(raw: RawContext) -> Result<Self, String> {
+        for endpoint in raw.endpoints.iter().flatten() {
             Endpoint::parse(endpoint)?;
         }
-        if stated.endpoints.as_ref().is_some_and(Vec::is_empty) {
+        if raw.endpoints.as_ref().is_some_and(Vec::is_empty) {
             return Err("`endpoints` is empty".to_owned());
         }
-        if stated.cert.is_some() != stated.key.is_some() {
+        if raw.cert.is_some() != raw.key.is_some() {
             return Err("`cert` and `key` must be set together".to_owned());
         }
-        if stated.user.as_ref().is_some_and(|user| user.contains(':')) {
+        if raw.user.as_ref().is_some_and(|user| user.contains(':')) {
             return Err("`user` must not include a password; use `password-file` or `password-command`".to_owned());
         }
-        let password = match (stated.password_file, stated.password_command) {
+
+        let password = match (raw.password_file, raw.password_command) {
             (Some(_), Some(_)) => {
                 return Err("`password-file` and `password-command` are mutually exclusive".to_owned());
             }
             (Some(file), None) => Some(Secret::PasswordFile(file)),
             (None, command) => command.map(Secret::PasswordCommand),
         };
-        if password.is_some() && stated.user.is_none() {
+        if password.is_some() && raw.user.is_none() {
             return Err("a password needs a `user`".to_owned());
         }
-        let RawContext { endpoints, cacert, cert, key, user, .. } = stated;
+        let RawContext { endpoints, cacert, cert, key, user, .. } = raw;
         Ok(Self { endpoints, cacert, cert, key, user, password })
     }
 }
@@ -125,6 +126,7 @@ impl Secret {
                 (output, format!("`{command}`"))
             }
         };
+
         let to_failure = |reason: String| Failure::new(code::ERROR, format!("no password from {from}: {reason}"));
         let text = String::from_utf8(input::content(&text.map_err(|error| to_failure(error.to_string()))?).to_vec());
         let text = text.map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
@@ -152,17 +154,17 @@ impl File {
     /// # Errors
     /// Fails with a line number if the file is invalid.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, Failure> {
-        let wrong = |at: Option<usize>, reason: &str| {
-            let line = at.map_or(1, |at| 1 + text[..at.min(text.len())].matches('\n').count());
+        let invalid = |offset: Option<usize>, reason: &str| {
+            let line = offset.map_or(1, |offset| 1 + text[..offset.min(text.len())].matches('\n').count());
             let reason = reason.lines().collect::<Vec<_>>().join(" ");
             Failure::new(code::ERROR, format!("{}, line {line}: {reason}", path.display()))
         };
         let file: Self = toml_edit::de::from_str(text)
-            .map_err(|error| wrong(error.span().map(|span| span.start), error.message()))?;
+            .map_err(|error| invalid(error.span().map(|span| span.start), error.message()))?;
         if let Some(current) = file.current.as_ref().filter(|current| !file.contexts.contains_key(*current)) {
             let document = toml_edit::Document::parse(text).expect("it was parsed before");
-            let at = document.get("current").and_then(toml_edit::Item::span);
-            return Err(wrong(at.map(|span| span.start), &format!("there is no context {current:?}")));
+            let offset = document.get("current").and_then(toml_edit::Item::span);
+            return Err(invalid(offset.map(|span| span.start), &format!("there is no context {current:?}")));
         }
         Ok(file)
     }
@@ -184,19 +186,21 @@ impl File {
 
     /// Applies the context to settings that neither flags nor the environment set.
     fn fill(&self, globals: &mut Globals) -> Result<(), Failure> {
-        let name = if globals.said.contains_key("context") { Some(&globals.context) } else { self.current.as_ref() };
+        let name = if globals.sources.contains_key("context") { Some(&globals.context) } else { self.current.as_ref() };
         let Some(name) = name.filter(|name| !name.is_empty()).cloned() else { return Ok(()) };
         let Context { endpoints, cacert, cert, key, user, password } = self.get(&name)?.clone();
-        let own = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
-        let source = globals.said.get(if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" });
-        let is_explicit =
-            source == Some(&FlagSource::CommandLine) && globals.said.get("context") == Some(&FlagSource::CommandLine);
+
+        // Credentials and endpoints from different sources are combined only on explicit request.
+        let context_endpoints = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
+        let source = globals.sources.get(if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" });
+        let is_explicit = source == Some(&FlagSource::CommandLine)
+            && globals.sources.get("context") == Some(&FlagSource::CommandLine);
         if source.is_none() {
-            if !is_subset(&own, &globals.endpoints) {
+            if !is_subset(&context_endpoints, &globals.endpoints) {
                 drop_etcdctl_credentials(globals, &name);
             }
-            globals.endpoints = own;
-        } else if !is_explicit && !is_subset(&globals.endpoints, &own) {
+            globals.endpoints = context_endpoints;
+        } else if !is_explicit && !is_subset(&globals.endpoints, &context_endpoints) {
             if user.is_some() || cert.is_some() || cacert.is_some() {
                 warn(format_args!(
                     "the credentials of context {name:?} are not used for other endpoints; pass both --context and --endpoints to use them"
@@ -204,19 +208,21 @@ impl File {
             }
             return Ok(());
         }
-        let message = |name: &str| globals.said.contains_key(name);
-        if let Some(cacert) = cacert.filter(|_| !message("cacert")) {
+
+        let is_set = |name: &str| globals.sources.contains_key(name);
+        if let Some(cacert) = cacert.filter(|_| !is_set("cacert")) {
             globals.cacert = cacert;
         }
         if let (Some(cert), Some(key)) = (cert, key)
-            && !message("cert")
-            && !message("key")
+            && !is_set("cert")
+            && !is_set("key")
         {
-            (globals.cert, globals.key) = (cert, key);
+            globals.cert = cert;
+            globals.key = key;
         }
-        if let Some(user) = user.filter(|_| !message("user") && !message("auth-jwt-token")) {
+        if let Some(user) = user.filter(|_| !is_set("user") && !is_set("auth-jwt-token")) {
             globals.user = user;
-            globals.secret = password.filter(|_| !message("password"));
+            globals.secret = password.filter(|_| !is_set("password"));
         }
         Ok(())
     }
@@ -234,12 +240,12 @@ fn is_subset(endpoints: &[String], known: &[String]) -> bool {
 
 /// etcdctl has no contexts, so its variables were not meant for a context's endpoints.
 fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
-    let Globals { user, password, auth_jwt_token, cert, key, said, .. } = globals;
+    let Globals { user, password, auth_jwt_token, cert, key, sources, .. } = globals;
     for (flag, value) in
         [("user", user), ("password", password), ("auth-jwt-token", auth_jwt_token), ("cert", cert), ("key", key)]
     {
-        if said.get(flag) == Some(&FlagSource::EtcdEnvironment) {
-            said.remove(flag);
+        if sources.get(flag) == Some(&FlagSource::EtcdEnvironment) {
+            sources.remove(flag);
             value.clear();
             let name = flag.to_uppercase().replace('-', "_");
             warn(format_args!(
@@ -256,8 +262,8 @@ fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
 pub(crate) fn applied(globals: &Globals) -> Result<Globals, Failure> {
     let mut globals = globals.clone();
     // `--context=` disables contexts.
-    let is_none_wanted = globals.said.contains_key("context") && globals.context.is_empty();
-    if let Some(path) = path().filter(|_| !is_none_wanted) {
+    let is_disabled = globals.sources.contains_key("context") && globals.context.is_empty();
+    if let Some(path) = path().filter(|_| !is_disabled) {
         File::parse(&path, &text(&path)?)?.fill(&mut globals)?;
     }
     Ok(globals)

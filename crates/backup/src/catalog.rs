@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use super::{
     BackupError,
     location::{ListEntry, Location},
-    manifest::{MAX_BYTES, Manifest, Unread},
+    manifest::{MAX_BYTES, Manifest, ManifestError},
     name::{Name, Part},
 };
 
@@ -22,9 +22,20 @@ const MAX_BACKUPS: usize = 100_000;
 pub struct Entry {
     pub name: Name,
     /// The manifest, or a defect found without reading the snapshot.
-    pub state: Result<Manifest, String>,
+    pub state: Result<Manifest, Defect>,
     /// Known if the manifest is readable, even if the snapshot is not.
     pub(super) index: Option<u64>,
+}
+
+/// Why a backup cannot be restored, as far as its manifest and the listing show.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Defect {
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error("its snapshot is missing")]
+    MissingSnapshot,
+    #[error("its snapshot has {actual} bytes instead of {expected}")]
+    WrongSize { actual: u64, expected: u64 },
 }
 
 /// The backups in a location, oldest first.
@@ -71,6 +82,7 @@ pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
             (None, None) => {}
         }
     }
+
     while !waiting.is_empty() || !tasks.is_empty() {
         while tasks.len() < CONCURRENCY
             && let Some((name, snapshot)) = waiting.pop()
@@ -87,17 +99,17 @@ pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
 }
 
 /// Returns the named backup's manifest or defect, or `None` if it does not exist.
-pub async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, String>>, BackupError> {
+pub async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, Defect>>, BackupError> {
     let snapshot_bytes = location.head(&name.object(Part::Snapshot)).await?.map(|object| object.bytes);
     Ok(entry(location, name, snapshot_bytes).await?.map(|entry| entry.state))
 }
 
 /// Reads a manifest and checks it against `snapshot`, the snapshot's size.
 async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Result<Option<Entry>, BackupError> {
-    let unreadable = |reason: Unread| Entry { name: name.clone(), state: Err(reason.to_string()), index: None };
+    let unreadable = |error: ManifestError| Entry { name: name.clone(), state: Err(error.into()), index: None };
     let Some(object) = location.head(&name.object(Part::Manifest)).await? else { return Ok(None) };
     if object.bytes > MAX_BYTES {
-        return Ok(Some(unreadable(Unread::NotOne)));
+        return Ok(Some(unreadable(ManifestError::Invalid)));
     }
     let bytes = if object.bytes == 0 {
         bytes::Bytes::new()
@@ -116,8 +128,8 @@ async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Resul
     let index = Some(manifest.index);
     let state = match snapshot {
         Some(bytes) if bytes == manifest.archive.bytes => Ok(manifest),
-        Some(bytes) => Err(format!("its snapshot has {bytes} bytes instead of {}", manifest.archive.bytes)),
-        None => Err("its snapshot is missing".to_owned()),
+        Some(actual) => Err(Defect::WrongSize { actual, expected: manifest.archive.bytes }),
+        None => Err(Defect::MissingSnapshot),
     };
     Ok(Some(Entry { name: name.clone(), state, index }))
 }

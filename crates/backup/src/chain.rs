@@ -84,9 +84,10 @@ impl Increment {
     }
 
     pub async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), BackupError> {
-        let (location, name) = (location.below(DIR), self.to_string());
-        let stored =
-            location.create(&name, location.keys.sealer().pass(encode_increment(response).into(), true).into()).await;
+        let location = location.below(DIR);
+        let name = self.to_string();
+        let sealed = location.keys.sealer().pass(encode_increment(response).into(), true);
+        let stored = location.create(&name, sealed.into()).await;
         // An attempt with a lost response may have stored it. Equal names imply equal entries, even if the ciphertext
         // differs.
         if stored.is_err() && location.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
@@ -99,23 +100,24 @@ impl Increment {
 
     /// Returns the index of the first entry, and the decrypted contents.
     async fn read(self, location: Location) -> Result<(u64, bytes::Bytes), BackupError> {
-        let bad = |reason: &dyn fmt::Display| self.bad(&location, reason);
+        let damaged = |reason: &dyn fmt::Display| self.damaged(&location, reason);
         let object =
             location.head(&self.to_string()).await?.filter(|object| (1..=MAX_INCREMENT_BYTES).contains(&object.bytes));
-        let object = object.ok_or_else(|| bad(&"it is missing, empty or too large"))?;
+        let object = object.ok_or_else(|| damaged(&"it is missing, empty or too large"))?;
         let stored = location
             .read_chunk(&object, 0, object.bytes)
             .await
             .map_err(|error| location.failed(Operation::Reading, &error))?;
-        let bytes = location.keys.opener().pass(stored, true).map_err(|reason| bad(&reason))?;
-        let entries = decode_increment(&mut &bytes[..]).map_err(|reason| bad(&reason))?.entries;
+
+        let bytes = location.keys.opener().pass(stored, true).map_err(|reason| damaged(&reason))?;
+        let entries = decode_increment(&mut &bytes[..]).map_err(|reason| damaged(&reason))?.entries;
         if entries.last().map(entry_hash) != Some(self.last_entry_hash) {
-            return Err(bad(&"its content does not match its name"));
+            return Err(damaged(&"its content does not match its name"));
         }
         Ok((entries[0].index, bytes))
     }
 
-    fn bad(&self, location: &Location, reason: &dyn fmt::Display) -> BackupError {
+    fn damaged(&self, location: &Location, reason: &dyn fmt::Display) -> BackupError {
         BackupError::new(format!("{self} in {}: {reason}", location.display()))
     }
 }
@@ -147,8 +149,8 @@ impl Chains {
     /// The chain that a backup names.
     pub fn of(&self, backup: &Manifest) -> &[Increment] {
         let chain = backup.chain.as_ref().and_then(|chain| u64::from_str_radix(chain, 16).ok());
-        let from = &self.0[self.0.partition_point(|one| Some(one.chain) < chain)..];
-        &from[..from.partition_point(|one| Some(one.chain) == chain)]
+        let from = &self.0[self.0.partition_point(|increment| Some(increment.chain) < chain)..];
+        &from[..from.partition_point(|increment| Some(increment.chain) == chain)]
     }
 
     /// Returns the increments from `backup` to `until`, which must not precede it.
@@ -157,15 +159,16 @@ impl Chains {
     /// Fails if the chain ends earlier.
     pub fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], BackupError> {
         let chain = self.of(backup);
-        let after = &chain[chain.partition_point(|one| one.last <= backup.index)..];
+        let after = &chain[chain.partition_point(|increment| increment.last <= backup.index)..];
         let reaches = match until {
             Until::End => return Ok(after),
             Until::Index(index) if index == backup.index => return Ok(&[]),
-            Until::Index(index) => after.iter().position(|one| one.last >= index),
+            Until::Index(index) => after.iter().position(|increment| increment.last >= index),
             Until::Revision(revision) if revision.0 == backup.revision => return Ok(&[]),
-            Until::Revision(revision) => after.iter().position(|one| one.revision >= revision.0),
-            Until::Time(ms) => after.iter().position(|one| one.time.timestamp_millis() >= ms),
+            Until::Revision(revision) => after.iter().position(|increment| increment.revision >= revision.0),
+            Until::Time(ms) => after.iter().position(|increment| increment.time.timestamp_millis() >= ms),
         };
+
         reaches.map(|last| &after[..=last]).ok_or_else(|| {
             let end = Base { backup: backup.clone(), chain_end: after.last().copied() }.end();
             let failure = BackupError::new(format!("the data that is restorable from {} ends at {end}", backup.name))
@@ -202,19 +205,20 @@ impl Manifest {
     }
 }
 
-/// Reads, decrypts and verifies the increments after a backup, and passes them to `each` in order.
+/// Reads, decrypts and verifies the increments after a backup, and passes them to `consume` in order.
 pub async fn read_increments<E: From<BackupError>>(
     location: &Location,
     backup: &Manifest,
     increments: &[Increment],
-    mut each: impl FnMut(&[u8]) -> Result<(), E>,
+    mut consume: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut later = increments.iter().map(|one| tokio::spawn(one.read(location.below(DIR))));
-    let mut in_progress = VecDeque::from_iter(later.by_ref().take(CONCURRENCY));
+    // Reads start lazily, so that only `CONCURRENCY` of them are ahead of the consumer.
+    let mut reads = increments.iter().map(|increment| tokio::spawn(increment.read(location.below(DIR))));
+    let mut in_progress = VecDeque::from_iter(reads.by_ref().take(CONCURRENCY));
     let mut reached = backup.index;
-    for one in increments {
+    for increment in increments {
         let explain = |failure: BackupError| {
-            let end = increments.last().unwrap_or(one);
+            let end = increments.last().unwrap_or(increment);
             failure.hint(format!(
                 "Restoring with {} avoids this increment, and leaves out the later writes up to index {} ({:?}).",
                 backup.restore_arguments(Until::Index(reached)),
@@ -222,14 +226,15 @@ pub async fn read_increments<E: From<BackupError>>(
                 end.time
             ))
         };
+
         let next = in_progress.pop_front().expect("each increment is requested before it is needed");
         let (first, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
         if first > reached {
-            return Err(explain(one.bad(location, &"the preceding increment is missing")).into());
+            return Err(explain(increment.damaged(location, &"the preceding increment is missing")).into());
         }
-        reached = one.last;
-        in_progress.extend(later.next());
-        each(&bytes)?;
+        reached = increment.last;
+        in_progress.extend(reads.next());
+        consume(&bytes)?;
     }
     Ok(())
 }

@@ -51,17 +51,17 @@ pub(super) enum DecryptError {
 impl Keys {
     /// Reads one base64 key per line.
     pub fn read(file: &Path) -> Result<Self, BackupError> {
-        let bad = |reason: &dyn fmt::Display| {
+        let invalid = |reason: &dyn fmt::Display| {
             BackupError::invalid_option(format!("--encryption-key-file {}: {reason}", file.display()))
                 .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
         };
-        let text = std::fs::read_to_string(file).map_err(|error| bad(&error))?;
+        let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
         let keys: Option<Arc<[Key]>> = text
             .trim_start_matches('\u{feff}')
             .split_whitespace()
             .map(|key| STANDARD.decode(key).ok()?.try_into().ok())
             .collect();
-        keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| bad(&"each line must be 32 bytes in base64"))
+        keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| invalid(&"each line must be 32 bytes in base64"))
     }
 
     pub(super) fn are_set(&self) -> bool {
@@ -73,19 +73,20 @@ impl Keys {
     }
 
     fn salted(&self, salt: [u8; 32]) -> Sealer {
-        let head = self.0.first().map_or_else(Vec::new, |key| [&MAGIC[..], &name(key), &salt].concat());
-        Sealer { segments: self.0.first().map(|key| Segments::new(key, &head)), head, held: BytesMut::new() }
+        let head = self.0.first().map_or_else(Vec::new, |key| [&MAGIC[..], &key_id(key), &salt].concat());
+        Sealer { segments: self.0.first().map(|key| Segments::new(key, &head)), head, pending: BytesMut::new() }
     }
 
     pub(super) fn opener(&self) -> Opener {
-        Opener { keys: self.clone(), segments: None, held: BytesMut::new() }
+        Opener { keys: self.clone(), segments: None, pending: BytesMut::new() }
     }
 }
 
-fn name(key: &Key) -> Vec<u8> {
+fn key_id(key: &Key) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), MAGIC).as_ref()[..8].to_vec()
 }
 
+/// One object's derived key, and the number of its next segment.
 struct Segments {
     key: LessSafeKey,
     number: u64,
@@ -94,17 +95,18 @@ struct Segments {
 impl Segments {
     fn new(key: &Key, head: &[u8]) -> Self {
         let secret = Salt::new(HKDF_SHA256, head).extract(key);
-        let own = secret.expand(&[], &AES_256_GCM).expect("a key is no longer than one digest");
-        Self { key: LessSafeKey::new(own.into()), number: 0 }
+        let object_key = secret.expand(&[], &AES_256_GCM).expect("a key is no longer than one digest");
+        Self { key: LessSafeKey::new(object_key.into()), number: 0 }
     }
 
-    /// Splits `held` into segments. Keeps one back until `ends`, because it may be the last.
-    fn split(&mut self, held: &mut BytesMut, size: usize, ends: bool) -> Vec<(Nonce, BytesMut)> {
-        let count = held.len().saturating_sub(1) / size + usize::from(ends);
+    /// Splits `pending` into segments. Keeps one back until `is_last`, because it may be the last.
+    fn split(&mut self, pending: &mut BytesMut, size: usize, is_last: bool) -> Vec<(Nonce, BytesMut)> {
+        let count = pending.len().saturating_sub(1) / size + usize::from(is_last);
         let segment = |_| {
-            let (segment, mut nonce) = (held.split_to(size.min(held.len())), [0; 12]);
+            let segment = pending.split_to(size.min(pending.len()));
+            let mut nonce = [0; 12];
             nonce[3..11].copy_from_slice(&self.number.to_be_bytes());
-            nonce[11] = held.is_empty().into();
+            nonce[11] = pending.is_empty().into();
             self.number += 1;
             (Nonce::assume_unique_for_key(nonce), segment)
         };
@@ -116,16 +118,16 @@ impl Segments {
 pub(super) struct Sealer {
     segments: Option<Segments>,
     head: Vec<u8>,
-    held: BytesMut,
+    pending: BytesMut,
 }
 
 impl Sealer {
-    /// Encrypts the next bytes. `ends` marks the last call.
-    pub(super) fn pass(&mut self, bytes: Bytes, ends: bool) -> Bytes {
+    /// Encrypts the next bytes. `is_last` marks the last call.
+    pub(super) fn pass(&mut self, bytes: Bytes, is_last: bool) -> Bytes {
         let Some(segments) = &mut self.segments else { return bytes };
-        self.held.extend_from_slice(&bytes);
+        self.pending.extend_from_slice(&bytes);
         let mut out = std::mem::take(&mut self.head);
-        for (nonce, mut segment) in segments.split(&mut self.held, SEGMENT, ends) {
+        for (nonce, mut segment) in segments.split(&mut self.pending, SEGMENT, is_last) {
             let tag = segments.key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut segment);
             out.extend_from_slice(&segment);
             out.extend_from_slice(tag.expect("a segment is not too long").as_ref());
@@ -138,25 +140,27 @@ impl Sealer {
 pub(super) struct Opener {
     keys: Keys,
     segments: Option<Segments>,
-    held: BytesMut,
+    pending: BytesMut,
 }
 
 impl Opener {
     /// Decrypts the next bytes. The first call must include the whole header.
-    pub(super) fn pass(&mut self, mut bytes: Bytes, ends: bool) -> Result<Bytes, DecryptError> {
+    pub(super) fn pass(&mut self, mut bytes: Bytes, is_last: bool) -> Result<Bytes, DecryptError> {
         let segments = match &mut self.segments {
             Some(segments) => segments,
             None if !self.keys.are_set() => return Ok(bytes),
             None => {
                 let head = bytes.split_to(HEAD.min(bytes.len()));
-                let named = head.strip_prefix(MAGIC).ok_or(DecryptError::Format)?;
-                let key = self.keys.0.iter().find(|key| named.starts_with(&name(key))).ok_or(DecryptError::Key)?;
+                let after_magic = head.strip_prefix(MAGIC).ok_or(DecryptError::Format)?;
+                let key =
+                    self.keys.0.iter().find(|key| after_magic.starts_with(&key_id(key))).ok_or(DecryptError::Key)?;
                 self.segments.insert(Segments::new(key, &head))
             }
         };
-        self.held.extend_from_slice(&bytes);
-        let mut out = Vec::with_capacity(self.held.len());
-        for (nonce, mut segment) in segments.split(&mut self.held, SEGMENT + MAX_TAG_LEN, ends) {
+
+        self.pending.extend_from_slice(&bytes);
+        let mut out = Vec::with_capacity(self.pending.len());
+        for (nonce, mut segment) in segments.split(&mut self.pending, SEGMENT + MAX_TAG_LEN, is_last) {
             out.extend_from_slice(
                 segments.key.open_in_place(nonce, Aad::empty(), &mut segment).map_err(|_| DecryptError::Altered)?,
             );

@@ -50,6 +50,7 @@ impl Access {
                 options = options.with_config(key, value);
             }
         }
+
         if let Some(endpoint) = self.endpoint() {
             let url = Url::parse(endpoint).ok().filter(|_| endpoint.bytes().all(|byte| byte.is_ascii_graphic()));
             match url.as_ref().map(Url::scheme) {
@@ -62,6 +63,7 @@ impl Access {
                 }
             }
         }
+
         if !self.cacert.is_empty() {
             let fail =
                 |reason: String| BackupError::invalid_option(format!("--store-cacert {}: {reason}", self.cacert));

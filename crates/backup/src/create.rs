@@ -74,12 +74,12 @@ impl BackupUpload {
     /// # Errors
     /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
     pub async fn push(&mut self, chunk: Bytes) -> Result<(), BackupError> {
-        self.validator.push(&chunk, &mut |records| self.census.add_block(&records)).map_err(broken)?;
+        self.validator.push(&chunk, &mut |records| self.census.add_block(&records)).map_err(invalid_snapshot)?;
         self.store(chunk, false).await
     }
 
-    async fn store(&mut self, chunk: Bytes, ends: bool) -> Result<(), BackupError> {
-        let chunk = self.sealer.pass(chunk, ends);
+    async fn store(&mut self, chunk: Bytes, is_last: bool) -> Result<(), BackupError> {
+        let chunk = self.sealer.pass(chunk, is_last);
         self.digest.update(&chunk);
         self.bytes += chunk.len() as u64;
         self.upload.write(chunk).await
@@ -98,13 +98,14 @@ impl BackupUpload {
             Ok(meta) => meta,
             Err(reason) => {
                 self.upload.abort().await;
-                return Err(broken(reason));
+                return Err(invalid_snapshot(reason));
             }
         };
         if (meta.cluster.0, meta.revision.0) != (self.source.cluster, self.source.revision) {
             self.upload.abort().await;
-            return Err(broken(InvalidSnapshot::Another));
+            return Err(invalid_snapshot(InvalidSnapshot::Another));
         }
+
         self.upload.finish().await?;
         let manifest = Manifest::new(
             &self.name,
@@ -126,6 +127,8 @@ impl BackupUpload {
                 serializable: self.source.serializable,
             },
         );
+
+        // The manifest makes the backup visible, so it is written last.
         let existing = self.location.head(&self.name.object(Part::Snapshot)).await?;
         if existing.is_none_or(|object| object.bytes != self.bytes) {
             let text = format!("the upload to {} is missing or has the wrong size", self.location.display());
@@ -154,7 +157,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn broken(reason: InvalidSnapshot) -> BackupError {
+fn invalid_snapshot(reason: InvalidSnapshot) -> BackupError {
     let failure = BackupError::new(format!("the member sent an invalid snapshot: {reason}"));
     match reason {
         InvalidSnapshot::Version(_) => failure.hint("Use the conclavectl of the member's version."),

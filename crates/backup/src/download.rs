@@ -6,7 +6,7 @@ use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
 use ring::digest::{Context, SHA256};
 
 use super::{
-    BackupError,
+    BackupError, Defect,
     create::hex,
     location::{Location, Object},
     manifest::Manifest,
@@ -17,60 +17,61 @@ use super::{
 /// Bytes per request. The next chunk is prefetched during verification.
 pub(super) const CHUNK_BYTES: u64 = 8 << 20;
 
-/// Streams a backup to `each`, verifies it against the manifest and counts its data. The bytes are valid only if this
+/// Streams a backup to `consume`, verifies it against the manifest and counts its data. The bytes are valid only if this
 /// succeeds.
 ///
 /// # Errors
-/// Fails if the backup is missing, corrupt or differs from its manifest, or if `each` fails.
+/// Fails if the backup is missing, corrupt or differs from its manifest, or if `consume` fails.
 pub async fn read<E: From<BackupError>>(
     location: &Location,
     manifest: &Manifest,
-    mut each: impl FnMut(&[u8], u64) -> Result<(), E>,
+    mut consume: impl FnMut(&[u8], u64) -> Result<(), E>,
 ) -> Result<Counts, E> {
     location.may_read(manifest)?;
     let name = manifest.parsed_name();
-    let bad = |reason: &str| {
+    let damaged = |reason: &dyn std::fmt::Display| {
         BackupError::new(format!("{name} in {}: {reason}", location.display()))
             .hint("Do not restore it. Take another backup, and keep the older ones.")
     };
-    let object = location.head(&name.object(Part::Snapshot)).await?.ok_or_else(|| bad("its snapshot is missing"))?;
+    let object = location.head(&name.object(Part::Snapshot)).await?.ok_or_else(|| damaged(&Defect::MissingSnapshot))?;
     if object.bytes != manifest.archive.bytes {
-        return Err(
-            bad(&format!("its snapshot has {} bytes instead of {}", object.bytes, manifest.archive.bytes)).into()
-        );
+        return Err(damaged(&Defect::WrongSize { actual: object.bytes, expected: manifest.archive.bytes }).into());
     }
 
     let mut validator = StreamValidator::new();
     let mut digest = Context::new(&SHA256);
     let mut census = Census::default();
-    let mut ahead = fetch(location, &object, 0);
-    let (mut at, mut opener) = (0, location.keys.opener());
-    while at < object.bytes {
-        let chunk = ahead.await.expect("the task neither panics nor is aborted");
+    let mut prefetch = fetch(location, &object, 0);
+    let mut opener = location.keys.opener();
+    let mut offset = 0;
+    while offset < object.bytes {
+        let chunk = prefetch.await.expect("the task neither panics nor is aborted");
         let chunk = chunk.map_err(|error| location.failed(Operation::Reading, &error))?;
-        at += chunk.len() as u64;
-        ahead = fetch(location, &object, at);
+        offset += chunk.len() as u64;
+        prefetch = fetch(location, &object, offset);
         digest.update(&chunk);
-        let chunk = opener.pass(chunk, at == object.bytes).map_err(|reason| bad(&reason.to_string()))?;
-        validator.push(&chunk, &mut |records| census.add_block(&records)).map_err(|reason| bad(&reason.to_string()))?;
-        each(&chunk, object.bytes - at)?;
+        let chunk = opener.pass(chunk, offset == object.bytes).map_err(|error| damaged(&error))?;
+        validator.push(&chunk, &mut |records| census.add_block(&records)).map_err(|error| damaged(&error))?;
+        consume(&chunk, object.bytes - offset)?;
     }
-    ahead.abort();
-    let meta =
-        validator.finish(&mut |records| census.add_block(&records)).map_err(|reason| bad(&reason.to_string()))?;
+    prefetch.abort();
+
+    let meta = validator.finish(&mut |records| census.add_block(&records)).map_err(|error| damaged(&error))?;
     if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
-        return Err(bad("its snapshot does not match the manifest's SHA-256").into());
+        return Err(damaged(&"its snapshot does not match the manifest's SHA-256").into());
     }
     let declared = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
     let cluster = format!("{:016x}", meta.cluster.0);
     if declared != (cluster.as_str(), meta.revision.0, meta.index.0, meta.term.0, census.keys) {
-        return Err(bad(&InvalidSnapshot::Another.to_string()).into());
+        return Err(damaged(&InvalidSnapshot::Another).into());
     }
     Ok(census.counts())
 }
 
 /// Starts fetching the chunk at `from`. It is empty at the end of the object.
 fn fetch(location: &Location, object: &Object, from: u64) -> tokio::task::JoinHandle<object_store::Result<Bytes>> {
-    let (location, object, to) = (location.clone(), object.clone(), (from + CHUNK_BYTES).min(object.bytes));
+    let location = location.clone();
+    let object = object.clone();
+    let to = (from + CHUNK_BYTES).min(object.bytes);
     tokio::spawn(async move { if from < to { location.read_chunk(&object, from, to).await } else { Ok(Bytes::new()) } })
 }

@@ -101,11 +101,13 @@ impl History {
 
     /// Whether `backup` lacks writes that were stored before it was taken, although it should contain them.
     fn is_rolled_back_in(&self, backup: &Manifest, chains: &Chains) -> bool {
-        let (newest, is_related) = (self.newest(), self.shares_lineage(backup));
+        let newest = self.newest();
+        let is_related = self.shares_lineage(backup);
         let shares_chain = backup.chain.is_some() && backup.chain == newest.chain;
         if is_related && (backup.serializable || shares_chain) {
             return false;
         }
+
         let before = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
         let lacks_increments = self.bases.iter().rfind(|base| base.chain_end.is_some()).is_some_and(|base| {
             base.backup.chain != backup.chain
@@ -121,10 +123,10 @@ impl History {
 
 /// Returns the earliest time at which `chain` is known to have held a write that `backup` lacks.
 fn time_of_first_missing(chain: &[Increment], backup: &Manifest) -> Option<DateTime<Utc>> {
-    let is_included = |one: &Increment| one.last <= backup.index && one.revision <= backup.revision;
+    let is_included = |increment: &Increment| increment.last <= backup.index && increment.revision <= backup.revision;
     let (included, missing) = chain.split_at(chain.partition_point(is_included));
     // An increment that repeats its predecessor's time may have been written much later.
-    missing.iter().map(|one| one.time).find(|time| included.last().is_none_or(|last| last.time != *time))
+    missing.iter().map(|increment| increment.time).find(|time| included.last().is_none_or(|last| last.time != *time))
 }
 
 impl Inventory {
@@ -137,18 +139,22 @@ impl Inventory {
     pub(super) fn new(catalog: Catalog, chains: Chains) -> Self {
         let mut backups: Vec<_> = catalog.good().cloned().collect();
         backups.sort_by_key(|backup| (backup.created, backup.index));
-        let (mut histories, mut chain_owners) = (Vec::<History>::new(), BTreeMap::new());
+
+        // Each backup joins the latest history that it can continue, or starts a new one.
+        let mut histories = Vec::<History>::new();
+        let mut chain_owners = BTreeMap::new();
         for (position, mut backup) in backups.into_iter().enumerate() {
-            let at = match histories.iter().rposition(|history| history.may_include(&backup)) {
-                Some(at) if !histories[at].is_rolled_back_in(&backup, &chains) => at,
+            let owner = match histories.iter().rposition(|history| history.may_include(&backup)) {
+                Some(owner) if !histories[owner].is_rolled_back_in(&backup, &chains) => owner,
                 similar => {
                     histories.push(History { boundary: similar.map(|_| backup.name.clone()), ..History::default() });
                     histories.len() - 1
                 }
             };
+
             // A schedule can name its old chain in a backup before it notices that the cluster was replaced.
-            backup.chain.take_if(|chain| *chain_owners.entry(chain.clone()).or_insert(at) != at);
-            let history = &mut histories[at];
+            backup.chain.take_if(|chain| *chain_owners.entry(chain.clone()).or_insert(owner) != owner);
+            let history = &mut histories[owner];
             history.position = position;
             history.lineage.extend(backup.lineage.iter().cloned());
             let slot = history.bases.partition_point(|base| base.backup.index <= backup.index);

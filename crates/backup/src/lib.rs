@@ -42,7 +42,7 @@ mod schedule;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-pub use catalog::{Catalog, Entry, catalog, named};
+pub use catalog::{Catalog, Defect, Entry, catalog, named};
 pub use chain::{Chains, Increment, read_increments};
 pub use cipher::Keys;
 pub use cloud::Access;
@@ -51,7 +51,7 @@ pub use download::read;
 pub use error::{BackupError, ErrorKind};
 pub use inventory::{Base, History, Inventory, Point};
 pub use location::Location;
-pub use manifest::{Manifest, SnapshotInfo};
+pub use manifest::{Manifest, ManifestError, SnapshotInfo};
 pub use name::Name;
 pub use progress::Progress;
 pub use retention::{KeepReason, Plan, Rules, Scope, plan, sweep};

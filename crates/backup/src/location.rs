@@ -68,6 +68,7 @@ impl Location {
                 path.ok_or_else(|| invalid_location(url).hint("Use an absolute path, as in file:///var/backups."))?;
             return Self::directory(url, path);
         }
+
         // Two dependencies need a default crypto provider when several are compiled in.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -75,6 +76,7 @@ impl Location {
         if bucket.is_empty() || bucket.contains(['@', '?', '#']) {
             return Err(invalid_location(url).hint("Use the form s3://bucket/prefix, without credentials."));
         }
+
         let options = |prefix| access.options(prefix, std::env::vars_os());
         let (kind, built) = match scheme {
             "s3" | "s3a" => {
@@ -90,6 +92,7 @@ impl Location {
             ),
             _ => return Err(invalid_location(url).hint("The supported schemes are file, s3, gs and az.")),
         };
+
         let display = url.trim_end_matches('/').to_owned();
         let failed = |error| store_error::failed(kind, &display, Operation::Opening, &error);
         Ok(Self { store: built.map_err(failed)?, prefix, kind, display, dir: None, keys: Keys::default() })
@@ -116,8 +119,14 @@ impl Location {
 
     #[cfg(test)]
     pub(super) fn of(store: Arc<dyn ObjectStore>) -> Self {
-        let (prefix, display) = (Path::from("pre/fix"), "memory".to_owned());
-        Self { store, prefix, kind: Kind::S3, display, dir: None, keys: Keys::default() }
+        Self {
+            store,
+            prefix: Path::from("pre/fix"),
+            kind: Kind::S3,
+            display: "memory".to_owned(),
+            dir: None,
+            keys: Keys::default(),
+        }
     }
 
     /// Returns the location for display, without a trailing slash.
@@ -131,19 +140,20 @@ impl Location {
 
     /// Returns a subdirectory.
     pub(super) fn below(&self, dir: &str) -> Self {
-        let (prefix, display) = (self.prefix.clone().join(dir), format!("{}/{dir}", self.display));
+        let prefix = self.prefix.clone().join(dir);
+        let display = format!("{}/{dir}", self.display);
         Self { prefix, display, dir: self.dir.as_ref().map(|path| path.join(dir)), ..self.clone() }
     }
 
     /// Checks that the backup is encrypted exactly if keys are given. An attacker with write access could plant an
     /// unencrypted one.
     pub fn may_read(&self, backup: &Manifest) -> Result<(), BackupError> {
-        let (is, hint) = match (backup.is_encrypted(), self.keys.are_set()) {
+        let (state, hint) = match (backup.is_encrypted(), self.keys.are_set()) {
             (true, false) => ("is encrypted", "Pass its key with --encryption-key-file."),
             (false, true) => ("is not encrypted", "If you expect that, omit --encryption-key-file."),
             _ => return Ok(()),
         };
-        Err(BackupError::new(format!("{} in {} {is}", backup.name, self.display)).hint(hint))
+        Err(BackupError::new(format!("{} in {} {state}", backup.name, self.display)).hint(hint))
     }
 
     pub(super) fn path(&self, name: &str) -> Path {
@@ -205,7 +215,7 @@ impl Location {
             let options = PutOptions { mode, ..PutOptions::default() };
             self.store.put_opts(&path, payload.clone(), options).await
         };
-        let done = match put(PutMode::Create).await {
+        let result = match put(PutMode::Create).await {
             // Some stores lack conditional writes. Names are practically unique, so an existence check suffices.
             Err(error) if store_error::is_unsupported(&error) => match self.head(name).await? {
                 None => put(PutMode::Overwrite).await,
@@ -214,16 +224,17 @@ impl Location {
                     source: "the name is taken".into(),
                 }),
             },
-            done => done,
+            result => result,
         };
-        let Err(error) = done else { return Ok(()) };
-        let existing = match self.find_after_error(name).await {
+
+        let Err(error) = result else { return Ok(()) };
+        let is_stored = match self.find_after_error(name).await {
             Some(object) if object.bytes == payload.content_length() as u64 => {
-                self.read_chunk(&object, 0, object.bytes).await.is_ok_and(|bytes| bytes == flat(&payload))
+                self.read_chunk(&object, 0, object.bytes).await.is_ok_and(|bytes| bytes == contiguous(&payload))
             }
             _ => false,
         };
-        if existing { Ok(()) } else { Err(self.failed(Operation::Writing, &error)) }
+        if is_stored { Ok(()) } else { Err(self.failed(Operation::Writing, &error)) }
     }
 
     /// Deletes an object and returns whether it existed.
@@ -236,7 +247,7 @@ impl Location {
     }
 }
 
-fn flat(payload: &PutPayload) -> Bytes {
+fn contiguous(payload: &PutPayload) -> Bytes {
     payload.clone().into()
 }
 

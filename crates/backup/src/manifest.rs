@@ -76,13 +76,13 @@ pub(super) struct ManifestInputs {
 
 /// Why a manifest cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unread {
+pub enum ManifestError {
     #[error("its manifest is not valid")]
-    NotOne,
+    Invalid,
     #[error("its manifest has version {0}, and this program reads version {VERSION}")]
     Version(u32),
     #[error("its manifest describes another backup")]
-    Another,
+    OtherBackup,
 }
 
 impl Manifest {
@@ -126,7 +126,7 @@ impl Manifest {
     ///
     /// # Errors
     /// Fails if it is invalid, too new or describes another backup.
-    pub(super) fn decode(name: &Name, bytes: &[u8]) -> Result<Self, Unread> {
+    pub(super) fn decode(name: &Name, bytes: &[u8]) -> Result<Self, ManifestError> {
         /// Fields common to all versions.
         #[derive(Deserialize)]
         struct Head {
@@ -134,17 +134,17 @@ impl Manifest {
             version: u32,
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-        let head: Head = serde_json::from_slice(bytes).map_err(|_| Unread::NotOne)?;
+        let head: Head = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
         if head.format != FORMAT || head.version == 0 {
-            return Err(Unread::NotOne);
+            return Err(ManifestError::Invalid);
         }
         if head.version > VERSION {
-            return Err(Unread::Version(head.version));
+            return Err(ManifestError::Version(head.version));
         }
-        let manifest: Self = serde_json::from_slice(bytes).map_err(|_| Unread::NotOne)?;
+        let manifest: Self = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
         // Reject references to other objects, which could hold unrelated data.
         let own = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Snapshot);
-        if own { Ok(manifest) } else { Err(Unread::Another) }
+        if own { Ok(manifest) } else { Err(ManifestError::OtherBackup) }
     }
 }
 
@@ -210,21 +210,21 @@ mod tests {
         let more = GOLDEN.replacen('{', "{\n  \"compressed\": true,", 1);
         assert!(Manifest::decode(&name, more.as_bytes()).is_ok());
         let newer = GOLDEN.replace("\"version\": 1", "\"version\": 3");
-        assert_eq!(Manifest::decode(&name, newer.as_bytes()), Err(Unread::Version(3)));
+        assert_eq!(Manifest::decode(&name, newer.as_bytes()), Err(ManifestError::Version(3)));
     }
 
     #[test]
     fn invalid_or_mismatched_manifests_are_rejected() {
         let (name, _) = sample();
         for (text, reason) in [
-            (String::new(), Unread::NotOne),
-            ("{}".to_owned(), Unread::NotOne),
-            (GOLDEN[..GOLDEN.len() / 2].to_owned(), Unread::NotOne),
-            (GOLDEN.replace("conclave-backup", "another-backup"), Unread::NotOne),
-            (GOLDEN.replace("\"version\": 1", "\"version\": 0"), Unread::NotOne),
-            (GOLDEN.replace("\"keys\": 9000", "\"keys\": -1"), Unread::NotOne),
-            (GOLDEN.replace("77e5.archive", "77e6.archive"), Unread::Another),
-            (GOLDEN.replace("77e5\"", "77e6\""), Unread::Another),
+            (String::new(), ManifestError::Invalid),
+            ("{}".to_owned(), ManifestError::Invalid),
+            (GOLDEN[..GOLDEN.len() / 2].to_owned(), ManifestError::Invalid),
+            (GOLDEN.replace("conclave-backup", "another-backup"), ManifestError::Invalid),
+            (GOLDEN.replace("\"version\": 1", "\"version\": 0"), ManifestError::Invalid),
+            (GOLDEN.replace("\"keys\": 9000", "\"keys\": -1"), ManifestError::Invalid),
+            (GOLDEN.replace("77e5.archive", "77e6.archive"), ManifestError::OtherBackup),
+            (GOLDEN.replace("77e5\"", "77e6\""), ManifestError::OtherBackup),
         ] {
             assert_eq!(Manifest::decode(&name, text.as_bytes()), Err(reason), "{text}");
         }

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// An upload or a chain that has had no manifest for this long is abandoned.
-const UNFINISHED: TimeDelta = TimeDelta::days(1);
+const ABANDONED_AFTER: TimeDelta = TimeDelta::days(1);
 /// A chain that was extended this recently may still catch up with a newer full backup.
 const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
 
@@ -91,16 +91,17 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
     // For each chain, the lowest Raft index that must stay.
     let mut needed = BTreeMap::new();
     for history in &inventory.histories {
-        let (is_in_scope, mut seen_chains) = (scope.includes(inventory, history), BTreeSet::new());
+        let is_in_scope = scope.includes(inventory, history);
+        let mut seen_chains = BTreeSet::new();
         // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
         let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
-        for (newer, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
+        for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_chain_base = seen_chains.insert(&backup.chain) && chain_end.is_some_and(is_live);
-            let reason = match newer {
+            let reason = match newer_backups {
                 _ if !is_in_scope => KeepReason::OutOfScope,
                 0 => KeepReason::Newest,
                 _ if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) => KeepReason::ChainBase,
-                _ if newer < rules.last => KeepReason::Last,
+                _ if newer_backups < rules.last => KeepReason::Last,
                 _ if now - backup.created < TimeDelta::days(rules.days.into()) => KeepReason::Recent,
                 _ if history.boundary.as_ref() == Some(&backup.name) => KeepReason::Boundary,
                 _ => {
@@ -115,19 +116,22 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
             }
         }
     }
+
     let damaged = inventory.catalog.backups.iter().filter(|entry| entry.state.is_err());
     plan.keep.extend(damaged.map(|entry| (entry.name.clone(), KeepReason::Damaged)));
     // A damaged backup may be repaired, and its chain is unknown.
     if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
         for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
             // A new chain starts before its first backup is stored.
-            let first = needed.get(&end).copied().unwrap_or(if now - end.time >= UNFINISHED { u64::MAX } else { 0 });
-            plan.increments.extend(chain.iter().take_while(|one| one.last < first));
+            let first_needed =
+                needed.get(&end).copied().unwrap_or(if now - end.time >= ABANDONED_AFTER { u64::MAX } else { 0 });
+            plan.increments.extend(chain.iter().take_while(|increment| increment.last < first_needed));
         }
     }
+
     plan.keep.sort_by(|a, b| a.0.cmp(&b.0));
     plan.delete.sort();
-    let abandoned = inventory.catalog.unfinished.iter().filter(|(_, changed)| now - changed >= UNFINISHED);
+    let abandoned = inventory.catalog.unfinished.iter().filter(|(_, changed)| now - changed >= ABANDONED_AFTER);
     plan.unfinished = abandoned.map(|(name, _)| name.clone()).collect();
     plan
 }
@@ -156,6 +160,7 @@ pub async fn sweep<E: From<BackupError>>(
         }
     }
     location.clear_staged().await;
+
     let mut count = 0;
     for increment in &plan.increments {
         count += usize::from(increment.delete(location).await?);
@@ -177,7 +182,8 @@ impl Location {
                 Name::of_object(object)
             });
             let changed = entry.metadata().and_then(|meta| meta.modified());
-            if ours.is_some() && changed.is_ok_and(|changed| Utc::now() - DateTime::<Utc>::from(changed) >= UNFINISHED)
+            if ours.is_some()
+                && changed.is_ok_and(|changed| Utc::now() - DateTime::<Utc>::from(changed) >= ABANDONED_AFTER)
             {
                 let _ = std::fs::remove_file(entry.path());
             }

@@ -53,6 +53,8 @@ impl Inventory {
         let mut candidates =
             self.histories_of(cluster).filter_map(|history| Some((history, self.base_for(history, until)?)));
         let Some((history, base)) = candidates.next() else { return Err(self.unreachable(cluster, until)) };
+
+        // Another history is an omission if it has the same cluster ID and could be the one that the user means.
         let mut omissions = if until == Until::End { self.unusable_after(history) } else { Vec::new() };
         let mut warnings = Vec::new();
         for other in self.histories.iter().filter(|other| !std::ptr::eq(*other, history)) {
@@ -110,13 +112,15 @@ impl Inventory {
         };
 
         let damaged = self.catalog.backups.iter().filter_map(|entry| {
-            let (reason, (time, revision)) = (entry.state.as_ref().err()?, entry.name.time_and_revision());
+            let reason = entry.state.as_ref().err()?;
+            let (time, revision) = entry.name.time_and_revision();
             is_later(entry.index, revision, time)
                 .then(|| format!("the damaged backup {} at revision {revision} ({reason})", entry.name))
         });
-        let based: BTreeSet<_> = self.bases().filter_map(|base| base.chain_end).collect();
+
+        let ends_with_backup: BTreeSet<_> = self.bases().filter_map(|base| base.chain_end).collect();
         let orphans = self.chains.ends().filter(|last| {
-            !based.contains(last)
+            !ends_with_backup.contains(last)
                 && (last.last, last.revision) != (end.index, end.revision)
                 && is_later(Some(last.last), last.revision, last.time)
         });

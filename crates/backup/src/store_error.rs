@@ -51,22 +51,23 @@ pub(super) fn is_unsupported(error: &object_store::Error) -> bool {
 /// Formats the error chain on one line, without repetition or request signatures.
 fn text(error: &object_store::Error) -> String {
     let mut output = error.to_string();
-    let mut at = error.source();
-    while let Some(error) = at {
+    let mut cause = error.source();
+    while let Some(error) = cause {
         let part = error.to_string();
         if !output.contains(&part) {
             output = format!("{output}: {part}");
         }
-        at = error.source();
+        cause = error.source();
     }
+
     // All three clouds put the real error in an XML body.
     if let (Some(code), Some(message)) = (element(&output, "Code"), element(&output, "Message")) {
         output = format!("{code}: {message}");
     }
+
     let mut line = output.split_whitespace().map(without_signature).collect::<Vec<_>>().join(" ");
     if line.len() > MAX_MESSAGE_BYTES {
-        let cut = (0..=MAX_MESSAGE_BYTES).rev().find(|at| line.is_char_boundary(*at)).unwrap_or_default();
-        line.truncate(cut);
+        line.truncate(line.floor_char_boundary(MAX_MESSAGE_BYTES));
         line.push('…');
     }
     line
@@ -113,6 +114,7 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
         "redential",
     ];
     let connect_errors = ["error sending request", "onnection refused", "dns error", "timed out", "tcp connect error"];
+
     if kind == Kind::Directory {
         return match error {
             E::AlreadyExists { .. } => {

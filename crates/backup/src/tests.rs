@@ -187,7 +187,7 @@ async fn corruption_is_detected() {
     let older = take_at(&location, &whole, -60).await;
     store.put(&path, whole[..whole.len() - 1].to_vec().into()).await.unwrap();
     let catalog = catalog(&location).await.unwrap();
-    assert!(catalog.backups.iter().any(|entry| entry.state.as_ref().is_err_and(|reason| reason.contains("bytes"))));
+    assert!(catalog.backups.iter().any(|entry| matches!(entry.state, Err(Defect::WrongSize { .. }))));
     assert_eq!(newest(&location).await.unwrap(), Some(older));
 }
 

@@ -91,7 +91,9 @@ fn without_foreign_keys(page: &str) -> String {
 
 /// Works on text, because stores emit control characters that XML parsers reject. A `<` in a key is always escaped.
 fn remove_elements(mut xml: &str, tag: &str, remove: impl Fn(&str) -> bool) -> String {
-    let (open, close, mut kept) = (format!("<{tag}>"), format!("</{tag}>"), String::new());
+    let open = format!("<{tag}>");
+    let close = format!("</{tag}>");
+    let mut kept = String::new();
     while let Some((before, rest)) = xml.split_once(&open)
         && let Some((content, after)) = rest.split_once(&close)
     {

@@ -26,11 +26,11 @@ const MAX_IN_FLIGHT: usize = 2;
 pub(super) struct Upload {
     location: Location,
     name: Name,
-    part: usize,
-    filling: PutPayloadMut,
+    part_bytes: usize,
+    buffer: PutPayloadMut,
     /// Set once the first part is full. Smaller objects use a single conditional request.
     parts: Option<Parts>,
-    sent: u64,
+    parts_sent: u64,
 }
 
 struct Parts {
@@ -44,24 +44,24 @@ pub(super) fn part_for(estimate: u64) -> u64 {
 }
 
 impl Upload {
-    pub(super) fn new(location: Location, name: Name, part: u64) -> Self {
-        let part = usize::try_from(part).expect("below the largest part");
-        Self { location, name, part, filling: PutPayloadMut::new(), parts: None, sent: 0 }
+    pub(super) fn new(location: Location, name: Name, part_bytes: u64) -> Self {
+        let part_bytes = usize::try_from(part_bytes).expect("below the largest part");
+        Self { location, name, part_bytes, buffer: PutPayloadMut::new(), parts: None, parts_sent: 0 }
     }
 
     /// Appends bytes, waiting if too many parts are in flight.
     pub(super) async fn write(&mut self, mut bytes: Bytes) -> Result<(), BackupError> {
         while !bytes.is_empty() {
-            let capacity = self.part - self.filling.content_length();
-            self.filling.push(bytes.split_to(capacity.min(bytes.len())));
-            if self.filling.content_length() == self.part {
-                self.send().await?;
+            let capacity = self.part_bytes - self.buffer.content_length();
+            self.buffer.push(bytes.split_to(capacity.min(bytes.len())));
+            if self.buffer.content_length() == self.part_bytes {
+                self.send_part().await?;
             }
         }
         Ok(())
     }
 
-    async fn send(&mut self) -> Result<(), BackupError> {
+    async fn send_part(&mut self) -> Result<(), BackupError> {
         let location = self.location.clone();
         let failed = |error: object_store::Error| location.failed(Operation::Writing, &error);
         if self.parts.is_none() {
@@ -69,43 +69,45 @@ impl Upload {
             let upload = location.store.put_multipart(&path).await.map_err(failed)?;
             self.parts = Some(Parts { upload, tasks: JoinSet::new() });
         }
+
         let parts = self.parts.as_mut().expect("it was just made");
-        if self.sent == MAX_PARTS {
-            let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.part);
+        if self.parts_sent == MAX_PARTS {
+            let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.part_bytes);
             return Err(BackupError::new(text)
                 .hint("The snapshot is much larger than the member's estimate. Retry the backup."));
         }
         while parts.tasks.len() >= MAX_IN_FLIGHT {
-            parts.joined().await.map_err(failed)?;
+            parts.join_next().await.map_err(failed)?;
         }
-        let part = std::mem::take(&mut self.filling).freeze();
+        let part = std::mem::take(&mut self.buffer).freeze();
         parts.tasks.spawn(parts.upload.put_part(part));
-        self.sent += 1;
+        self.parts_sent += 1;
         Ok(())
     }
 
     /// Completes the upload.
     pub(super) async fn finish(mut self) -> Result<(), BackupError> {
         if self.parts.is_none() {
-            let payload = std::mem::take(&mut self.filling).freeze();
+            let payload = std::mem::take(&mut self.buffer).freeze();
             return self.location.create(&self.name.object(Part::Snapshot), payload).await;
         }
-        let done = self.completed().await;
+        let done = self.complete_parts().await;
         if done.is_err() {
             self.abort().await;
         }
         done
     }
 
-    async fn completed(&mut self) -> Result<(), BackupError> {
-        if self.filling.content_length() > 0 {
-            self.send().await?;
+    async fn complete_parts(&mut self) -> Result<(), BackupError> {
+        if self.buffer.content_length() > 0 {
+            self.send_part().await?;
         }
         let failed = |error: object_store::Error| self.location.failed(Operation::Writing, &error);
         let Some(parts) = &mut self.parts else { return Ok(()) };
         while !parts.tasks.is_empty() {
-            parts.joined().await.map_err(failed)?;
+            parts.join_next().await.map_err(failed)?;
         }
+
         let Err(error) = parts.upload.complete().await else { return Ok(()) };
         // If only the response was lost, the retry fails because the upload has ended. The caller checks the size.
         self.location.find_after_error(&self.name.object(Part::Snapshot)).await.map(drop).ok_or_else(|| failed(error))
@@ -121,7 +123,7 @@ impl Upload {
 }
 
 impl Parts {
-    async fn joined(&mut self) -> object_store::Result<()> {
+    async fn join_next(&mut self) -> object_store::Result<()> {
         match self.tasks.join_next().await {
             Some(Ok(done)) => done,
             Some(Err(error)) => Err(error.into()),

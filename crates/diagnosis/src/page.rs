@@ -95,6 +95,7 @@ fn number(text: &str) -> Option<f64> {
     text.parse().ok()
 }
 
+/// Parses a line of the form `name{label="value"} 1.5`.
 fn sample(line: &str) -> Option<(&str, Labels, f64)> {
     if line.starts_with('#') {
         return None;
@@ -118,7 +119,8 @@ fn labels(mut rest: &str) -> Option<(Labels, &str)> {
             return Some((labels, after));
         }
         let (name, value) = rest.split_once("=\"")?;
-        let (mut text, mut chars) = (String::new(), value.char_indices());
+        let mut text = String::new();
+        let mut chars = value.char_indices();
         let end = loop {
             match chars.next()? {
                 (at, '"') => break at,

@@ -1,6 +1,6 @@
 //! The input and output of a diagnosis.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt};
 
 use conclave_wire::etcdserverpb as pb;
 use serde::Serialize;
@@ -32,11 +32,39 @@ pub struct ClusterReport {
     pub inspection: DeepInspection,
 }
 
+/// Why a member or endpoint did not report its status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeError(String);
+
+impl ProbeError {
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self(reason.into())
+    }
+
+    /// Returns whether a server answered with an error, and is therefore reachable.
+    pub fn is_rejection(&self) -> bool {
+        self.0.starts_with("etcdserver: ")
+    }
+
+    pub fn is_about_certificate(&self) -> bool {
+        self.0.contains("certificate")
+    }
+}
+
+impl fmt::Display for ProbeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ProbeError {}
+
 #[derive(Debug)]
 pub struct MemberReport {
     pub member: pb::Member,
     /// The member's status, or the error.
-    pub status: Result<pb::StatusResponse, String>,
+    pub status: Result<pb::StatusResponse, ProbeError>,
+    /// Its metrics, if they were collected.
     pub page: Option<Page>,
     /// Lower and upper bounds on how far its clock is ahead, in seconds.
     pub clock_offset: Option<(f64, f64)>,
@@ -65,7 +93,7 @@ pub struct DeepInspection {
 pub struct EndpointProbe {
     pub endpoint: String,
     /// The responding cluster and member IDs, or the error.
-    pub response: Result<(u64, u64), String>,
+    pub response: Result<(u64, u64), ProbeError>,
     /// The scheme that the endpoint uses, if it differs from the configured one.
     pub other_scheme: Option<&'static str>,
     /// The endpoint has `http://` although certificates were given.
@@ -113,12 +141,13 @@ pub struct Finding {
     pub todo: String,
 }
 
+/// Returns the member's name, or its ID if it has never started.
 pub fn name(member: &pb::Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }
 
 impl MemberReport {
-    pub fn new(member: pb::Member, status: Result<pb::StatusResponse, String>) -> Self {
+    pub fn new(member: pb::Member, status: Result<pb::StatusResponse, ProbeError>) -> Self {
         Self { member, status, page: None, clock_offset: None, certificate: None }
     }
 }

@@ -108,7 +108,7 @@ pub(crate) struct Globals {
 
     /// The flags that were set explicitly, without their dashes.
     #[arg(skip)]
-    pub(crate) said: BTreeMap<String, FlagSource>,
+    pub(crate) sources: BTreeMap<String, FlagSource>,
 
     /// The source of the password for `user`, if the context has one.
     #[arg(skip)]

@@ -42,7 +42,7 @@ pub(crate) fn read(
     let sources = check_environment(&command, &matches, environment, warn)?;
     match Cli::from_arg_matches_mut(&mut matches) {
         Ok(mut cli) => {
-            cli.globals.said = sources;
+            cli.globals.sources = sources;
             Ok(Read::Run(Box::new(cli)))
         }
         Err(error) => explain(&error),
@@ -51,29 +51,31 @@ pub(crate) fn read(
 
 /// All commands, with flags that behave like Go's.
 pub(crate) fn tree() -> Command {
-    help::with_examples(shape(Cli::command()))
+    help::with_examples(with_go_syntax(Cli::command()))
 }
 
 /// Reads a line of an interactive command, which has no global flags.
 pub(crate) fn read_line<T: Parser>(words: &[OsString]) -> Result<T, clap::Error> {
-    let mut matches = shape(T::command()).try_get_matches_from(words)?;
+    let mut matches = with_go_syntax(T::command()).try_get_matches_from(words)?;
     T::from_arg_matches_mut(&mut matches)
 }
 
-fn shape(command: Command) -> Command {
-    command.mut_args(shape_argument).mut_subcommands(shape)
+fn with_go_syntax(command: Command) -> Command {
+    command.mut_args(argument_with_go_syntax).mut_subcommands(with_go_syntax)
 }
 
-fn shape_argument(argument: Arg) -> Arg {
+fn argument_with_go_syntax(argument: Arg) -> Arg {
     if argument.get_long().is_none() {
         return argument;
     }
-    let own = argument.get_id().clone();
+    let id = argument.get_id().clone();
     // The last value of a repeated flag wins, except for lists.
     let argument = match argument.get_action() {
         ArgAction::Append => argument,
-        _ => argument.overrides_with(own),
+        _ => argument.overrides_with(id),
     };
+
+    // A switch also accepts `--flag=false`, and any other flag a value that starts with a hyphen.
     match argument.get_action() {
         ArgAction::SetTrue => argument
             .action(ArgAction::Set)
@@ -136,19 +138,21 @@ fn check_environment(
             return Err(Failure::new(
                 code::ERROR,
                 format!(
-                    "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
+                    "conflicting environment variable is shadowed set_by corresponding command-line flag (either unset \
                      environment variable or disable flag): {variable}"
                 ),
             ));
         }
+
         let source = |variable: &str| {
             if variable.starts_with("ETCDCTL_") { FlagSource::EtcdEnvironment } else { FlagSource::Environment }
         };
-        let by = lookup(environment, name)
+        let set_by = lookup(environment, name)
             .map(|(variable, _)| source(&variable))
             .or(given.then_some(FlagSource::CommandLine));
-        sources.extend(by.map(|by| (argument.get_long().unwrap_or_default().to_owned(), by)));
+        sources.extend(set_by.map(|set_by| (argument.get_long().unwrap_or_default().to_owned(), set_by)));
     }
+
     for (variable, _) in environment {
         let Some(full) = variable.to_str() else { continue };
         let Some(name) = PREFIXES.iter().find_map(|prefix| full.strip_prefix(prefix)) else { continue };
@@ -172,7 +176,8 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
         }
         ErrorKind::UnknownArgument => Failure::new(code::ERROR, unknown(&text(ContextKind::InvalidArg))),
         ErrorKind::ValueValidation => {
-            let (flag, value) = (flag_name(&text(ContextKind::InvalidArg)), text(ContextKind::InvalidValue));
+            let flag = flag_name(&text(ContextKind::InvalidArg));
+            let value = text(ContextKind::InvalidValue);
             let reason = error.source().map(ToString::to_string).unwrap_or_default();
             Failure::new(code::ERROR, format!("invalid argument {value:?} for {flag:?} flag: {reason}"))
         }
@@ -185,6 +190,7 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
             Failure::new(code::ERROR, first.trim_start_matches("error: "))
         }
     };
+
     let similar = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg].map(text).concat();
     let failure = if similar.is_empty() { failure } else { failure.hint(format!("Did you mean `{similar}`?")) };
     Err(failure.hint("Run `conclavectl help` to list the commands, or `conclavectl help COMMAND` for details."))

@@ -156,7 +156,8 @@ impl Fault {
 
 /// Formats a status: etcd's errors as bare text, others with their code.
 pub(crate) fn status_text(status: &Status) -> String {
-    let (code, message) = (status.code(), status.message());
+    let code = status.code();
+    let message = status.message();
     if is_broken(status) {
         return format!("rpc error: code = Unavailable desc = {}", broken_text(status));
     }
@@ -178,10 +179,10 @@ fn is_broken(status: &Status) -> bool {
 
 fn broken_text(status: &Status) -> String {
     let mut text = status.message().to_owned();
-    let mut at = status.source();
-    while let Some(error) = at {
+    let mut cause = status.source();
+    while let Some(error) = cause {
         text = error.to_string();
-        at = error.source();
+        cause = error.source();
     }
     format!("connection lost: {text}")
 }
@@ -203,7 +204,9 @@ impl Client {
             let status = format!("trying to send message larger than max ({size} vs. {})", self.config.max_send);
             return Err(Fault::Status(Status::resource_exhausted(status)));
         }
-        let (mut attempt, mut renewed) = (0, false);
+
+        let mut attempt = 0;
+        let mut has_renewed_token = false;
         loop {
             attempt += 1;
             let channel = self.connected(deadline).await?;
@@ -219,22 +222,26 @@ impl Client {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
+
             let endpoint = self.endpoint().to_owned();
             self.debug(|| format!("{endpoint}: attempt {attempt}: {}", status_text(&status)));
             if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
                 return Err(Fault::Deadline { connect_error: None });
             }
-            if !renewed && self.can_reauthenticate(status.message()) {
-                (self.token, self.channel, renewed) = (None, None, true);
+            if !has_renewed_token && self.can_reauthenticate(status.message()) {
+                self.token = None;
+                self.channel = None;
+                has_renewed_token = true;
                 continue;
             }
-            renewed = false;
-            let failed = is_broken(&status) || status.code() == Code::Unavailable;
-            if failed {
+            has_renewed_token = false;
+
+            let is_member_down = is_broken(&status) || status.code() == Code::Unavailable;
+            if is_member_down {
                 self.disconnect();
             }
-            let again = repeat == Repeat::Yes && failed;
-            if !again || attempt >= MAX_ATTEMPTS || deadline.has_expired() {
+            let should_retry = repeat == Repeat::Yes && is_member_down;
+            if !should_retry || attempt >= MAX_ATTEMPTS || deadline.has_expired() {
                 return Err(Fault::Status(status));
             }
             tokio::time::sleep(FIRST_PAUSE).await;
@@ -250,7 +257,7 @@ impl Client {
         tokio::select! {
             biased;
             response = response => response,
-            _ = self.config.links.failover(&self.config.targets, self.at, channel) => {
+            _ = self.config.links.failover(&self.config.targets, self.current, channel) => {
                 Err(Status::unavailable("the member does not respond or has no leader"))
             }
         }
@@ -292,7 +299,7 @@ impl Client {
             }
             self.connect_error = Some((endpoint, reason));
             if deadline.limit(tokio::time::sleep(pause)).await.is_none() {
-                return Err(self.out_of_time());
+                return Err(self.deadline_fault());
             }
             pause = (pause * 2).min(MAX_PAUSE);
         }
@@ -300,31 +307,34 @@ impl Client {
 
     /// Connects and logs in. After a transient failure, returns the endpoint and the reason.
     async fn dial(&mut self, deadline: Deadline) -> Result<Option<(String, String)>, Fault> {
-        let dialed = deadline.limit(self.config.links.dial_any(&self.config.targets, self.at)).await;
-        let (at, channel) = match dialed.ok_or_else(|| self.out_of_time())? {
+        let dialed = deadline.limit(self.config.links.dial_any(&self.config.targets, self.current)).await;
+        let (current, channel) = match dialed.ok_or_else(|| self.deadline_fault())? {
             Err(conclave_client::Error::Unreachable { endpoint, why }) => return Ok(Some((endpoint, why))),
             dialed => dialed?,
         };
-        self.at = at;
+        self.current = current;
         self.debug(|| format!("connected to {}", self.endpoint()));
+
         let config = self.config.clone();
         let login = tokio::select! {
             login = self.authenticate(&channel, deadline) => login,
-            _ = config.links.failover(&config.targets, at, &channel) => Err(Fault::Login(Status::unavailable("no response to the login"))),
+            _ = config.links.failover(&config.targets, current, &channel) => Err(Fault::Login(Status::unavailable("no response to the login"))),
         };
         match login {
             Err(Fault::Login(status)) if is_broken(&status) || status.code() == Code::Unavailable => {
                 self.disconnect();
-                return Ok(Some((config.targets[at].text.clone(), status_text(&status))));
+                return Ok(Some((config.targets[current].text.clone(), status_text(&status))));
             }
             login => login?,
         }
-        config.preferred.store(at, Relaxed);
-        (self.channel, self.connect_error) = (Some(channel), None);
+
+        config.preferred.store(current, Relaxed);
+        self.channel = Some(channel);
+        self.connect_error = None;
         Ok(None)
     }
 
-    fn out_of_time(&self) -> Fault {
+    fn deadline_fault(&self) -> Fault {
         Fault::Deadline { connect_error: self.connect_error.clone() }
     }
 
@@ -346,7 +356,7 @@ impl Client {
                 let request = self.request(pb::AuthenticateRequest { name: user, password }, deadline);
                 let reply = deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await;
                 match reply {
-                    None => Err(self.out_of_time()),
+                    None => Err(self.deadline_fault()),
                     Some(Ok(response)) => {
                         self.token = Some(ascii(response.into_inner().token)?);
                         Ok(())
@@ -361,7 +371,7 @@ impl Client {
     /// Drops the connection. The next request tries the next endpoint first.
     fn disconnect(&mut self) {
         self.channel = None;
-        self.at = (self.at + 1) % self.config.targets.len();
+        self.current = (self.current + 1) % self.config.targets.len();
     }
 
     /// Prepares to reopen a broken stream: the next request connects and logs in again.

@@ -35,7 +35,7 @@ impl Config {
     ///
     /// # Errors
     /// Fails if the connection settings are invalid.
-    pub(crate) fn visitor(&self, target: &Endpoint) -> Result<HttpClient, String> {
+    pub(crate) fn http_client(&self, target: &Endpoint) -> Result<HttpClient, String> {
         let tls = match target.tls {
             Encryption::Never => None,
             Encryption::Always | Encryption::IfConfigured => self.links.tls.as_deref(),
@@ -54,7 +54,7 @@ impl Config {
         match (encrypted, response) {
             (true, Ok(_)) => Some("http"),
             // A TLS alert, such as for a missing client certificate, also proves TLS.
-            (false, Ok(visit)) if visit.certificate.is_some() => Some("https"),
+            (false, Ok(page)) if page.certificate.is_some() => Some("https"),
             (false, Err(reason)) if reason.contains("received fatal alert") => Some("https"),
             _ => None,
         }
@@ -85,6 +85,7 @@ impl HttpClient {
         if !response.status().is_success() && path == METRICS {
             return Err(format!("{path} returned {}", response.status()));
         }
+
         let mut body = Vec::new();
         while let Some(part) = response.chunk().await.map_err(|error| innermost(&error))? {
             if body.len() + part.len() > MAX_BODY_BYTES {
@@ -124,10 +125,11 @@ fn validity(der: &[u8]) -> Option<Validity> {
     Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
 }
 
+/// Describes the root cause of an error.
 pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut at = error;
-    while let Some(source) = at.source() {
-        at = source;
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    at.to_string()
+    cause.to_string()
 }

@@ -13,6 +13,9 @@
 //! The library's `TransportOptions::dial_any` chooses the member, and its `failover` decides when a read moves to
 //! another. Watches and renewals that outlive a connection are in `commands`, and error messages in `failure`.
 //!
+//! The retry loop is not the library's, because scripts depend on etcdctl's behaviour: the library sends a write again
+//! and hides the last status behind a timeout, whereas etcdctl fails at once and prints that status.
+//!
 //! References: etcd's `client/v3` retry rules, gRPC's connection backoff.
 
 mod call;
@@ -78,6 +81,7 @@ impl Config {
         if targets.is_empty() {
             return Err(Failure::new(code::BAD_CONNECTION, "etcdclient: no available endpoints"));
         }
+
         let size = |bytes: i64, default| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default);
         let max_send = size(globals.max_request_bytes, MAX_SEND);
         let max_recv = size(globals.max_recv_bytes, i32::MAX as usize);
@@ -89,6 +93,7 @@ impl Config {
                 ),
             ));
         }
+
         Ok(Self {
             targets,
             links: TransportOptions {
@@ -162,8 +167,8 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
 pub(crate) struct Client {
     pub(crate) config: Arc<Config>,
     channel: Option<Channel>,
-    /// The endpoint in use.
-    at: usize,
+    /// The index of the endpoint in use.
+    current: usize,
     token: Option<AsciiMetadataValue>,
     /// The endpoint and the error of the last attempt to connect, if it failed.
     connect_error: Option<(String, String)>,
@@ -171,13 +176,13 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(config: Config) -> Self {
-        let at = config.preferred.load(Relaxed);
-        Self { config: Arc::new(config), channel: None, at, token: None, connect_error: None }
+        let current = config.preferred.load(Relaxed);
+        Self { config: Arc::new(config), channel: None, current, token: None, connect_error: None }
     }
 
     /// The endpoint in use, as it was given.
     pub(crate) fn endpoint(&self) -> &str {
-        &self.config.targets[self.at].text
+        &self.config.targets[self.current].text
     }
 
     pub(crate) fn deadline(&self) -> Deadline {

@@ -1,4 +1,4 @@
-//! `alarm`.
+//! `alarm`: lists and clears alarms.
 
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 

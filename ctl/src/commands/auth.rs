@@ -1,4 +1,4 @@
-//! `auth`.
+//! `auth`: enables or disables authentication, and shows its state.
 
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 

@@ -21,23 +21,22 @@ use crate::{
     print::{emit, quote, shell_word},
 };
 
-/// Write rate and client count of each load, run for [`MINUTE`].
+/// Write rate and client count of each load, run for [`PERF_DURATION`].
 const PERF: [(&str, f64, usize); 4] =
     [("s", 150.0, 50), ("m", 1_000.0, 200), ("l", 8_000.0, 500), ("xl", 15_000.0, 1_000)];
 /// Key and client counts of each load.
 const DATASCALE: [(&str, u64, usize); 4] =
     [("s", 10_000, 50), ("m", 100_000, 200), ("l", 1_000_000, 500), ("xl", 3_000_000, 1_000)];
-const MINUTE: Duration = Duration::from_secs(60);
+const PERF_DURATION: Duration = Duration::from_secs(60);
 /// More connections would use file descriptors without adding throughput.
-const CONNECTIONS: usize = 200;
+const MAX_CONNECTIONS: usize = 200;
 /// Timeout for compaction and defragmentation.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fraction of the target write rate that must be exceeded.
-const THROUGHPUT: f64 = 0.9;
-/// In seconds.
-const SLOWEST: f64 = 0.5;
-const DEVIATION: f64 = 0.1;
+const MIN_THROUGHPUT: f64 = 0.9;
+const MAX_LATENCY_S: f64 = 0.5;
+const MAX_DEVIATION_S: f64 = 0.1;
 
 pub(super) async fn run(globals: &Globals, command: Check) -> Result<(), Failure> {
     match command {
@@ -50,7 +49,7 @@ pub(super) async fn run(globals: &Globals, command: Check) -> Result<(), Failure
 }
 
 /// Looks up a load by its short or long name.
-fn measure<T: Copy>(all: [(&str, T, usize); 4], load: &str) -> Result<(T, usize), Failure> {
+fn find_load<T: Copy>(all: [(&str, T, usize); 4], load: &str) -> Result<(T, usize), Failure> {
     let short = match load {
         "small" => "s",
         "medium" => "m",
@@ -59,7 +58,7 @@ fn measure<T: Copy>(all: [(&str, T, usize); 4], load: &str) -> Result<(T, usize)
         short => short,
     };
     let found = all.into_iter().find(|(name, ..)| *name == short);
-    found.map(|(_, much, clients)| (much, clients)).ok_or_else(|| {
+    found.map(|(_, amount, clients)| (amount, clients)).ok_or_else(|| {
         Failure::new(code::BAD_FEATURE, format!("unknown load option {load}")).hint("--load is one of s, m, l and xl.")
     })
 }
@@ -103,13 +102,14 @@ async fn require_empty_prefix(client: &mut Client, prefix: &str) -> Result<(), F
 }
 
 async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Failure> {
-    let (rate, clients) = measure(PERF, &run.load)?;
+    let (rate, clients) = find_load(PERF, &run.load)?;
     let mut stop = Stop::new()?;
-    let clients = load::clients(session, clients, clients.min(CONNECTIONS)).await?;
+    let clients = load::clients(session, clients, clients.min(MAX_CONNECTIONS)).await?;
     let mut client = clients[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
+
     let writers = Writer::all(clients, prefix, 256, 1024);
-    let load = load::run(Pacer::new(Some(rate), Some(MINUTE), None), writers, &mut stop).await;
+    let load = load::run(Pacer::new(Some(rate), Some(PERF_DURATION), None), writers, &mut stop).await;
     match load::clean(&mut client, prefix.as_bytes()).await {
         Ok(revision) => clean_up(session, &mut client, run, revision).await?,
         Err(fault) => emit(format!("FAIL: Cleanup failed during key deletion: ERROR({})\n", fault.text()).as_bytes())?,
@@ -117,6 +117,7 @@ async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Fai
     if load.stopped {
         return Err(interrupted());
     }
+
     let (text, passed) = evaluate(&load, rate);
     emit(text.as_bytes())?;
     if passed { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
@@ -126,6 +127,7 @@ fn interrupted() -> Failure {
     Failure::new(code::INTERRUPTED, "the check was interrupted; its keys were deleted")
 }
 
+/// Returns the report, and whether all thresholds were met.
 fn evaluate(load: &Load, rate: f64) -> (String, bool) {
     let mut text = errors(load);
     let per_second = load.per_second();
@@ -134,19 +136,22 @@ fn evaluate(load: &Load, rate: f64) -> (String, bool) {
         passed &= good;
         text += if good { &pass } else { &fail };
     };
-    let (whole, slowest, deviation) = (per_second as u64 + 1, load.service.max(), load.service.deviation());
+
+    let rounded_up = per_second as u64 + 1;
+    let slowest = load.service.max();
+    let deviation = load.service.deviation();
     checker(
-        per_second / rate > THROUGHPUT,
-        format!("PASS: Throughput is {whole} writes/s\n"),
-        format!("FAIL: Throughput too low: {whole} writes/s\n"),
+        per_second / rate > MIN_THROUGHPUT,
+        format!("PASS: Throughput is {rounded_up} writes/s\n"),
+        format!("FAIL: Throughput too low: {rounded_up} writes/s\n"),
     );
     checker(
-        slowest <= SLOWEST,
+        slowest <= MAX_LATENCY_S,
         format!("PASS: Slowest request took {slowest:.6}s\n"),
         format!("Slowest request took too long: {slowest:.6}s\n"),
     );
     checker(
-        deviation <= DEVIATION,
+        deviation <= MAX_DEVIATION_S,
         format!("PASS: Stddev is {deviation:.6}s\n"),
         format!("Stddev too high: {deviation:.6}s\n"),
     );
@@ -174,7 +179,7 @@ async fn clean_up(session: &Session, client: &mut Client, run: &CheckRun, revisi
             let name = quote(target.text.as_bytes());
             emit(format!("Defragmenting {name}\n").as_bytes())?;
             let mut client = endpoint::member_client(session, target);
-            let (client, deadline) = (&mut client, Deadline::after(CLEANUP_TIMEOUT));
+            let deadline = Deadline::after(CLEANUP_TIMEOUT);
             rpc!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {})?;
             emit(format!("Defragmented {name}\n").as_bytes())?;
         }
@@ -188,13 +193,14 @@ async fn datascale(
     prefix: &str,
     metrics_endpoints: &[Endpoint],
 ) -> Result<(), Failure> {
-    let (keys, clients) = measure(DATASCALE, &run.load)?;
+    let (keys, clients) = find_load(DATASCALE, &run.load)?;
     let mut stop = Stop::new()?;
     // Measure one member: the first metrics URL, or else the first endpoint.
     let endpoint = metrics_endpoints.first().unwrap_or(&session.config.targets[0]).clone();
-    let all = load::clients(session, clients, clients.min(CONNECTIONS)).await?;
+    let all = load::clients(session, clients, clients.min(MAX_CONNECTIONS)).await?;
     let mut client = all[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
+
     let before = memory(session, &endpoint, "before").await?;
     let text = format!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
@@ -207,6 +213,7 @@ async fn datascale(
     if load.stopped {
         return Err(interrupted());
     }
+
     let used = (after? - before) / f64::from(1 << 20);
     clean_up(session, &mut client, run, revision).await?;
     if !load.errors.is_empty() {
@@ -219,9 +226,9 @@ async fn datascale(
 /// Returns the member's resident memory in bytes.
 async fn memory(session: &Session, endpoint: &Endpoint, when: &str) -> Result<f64, Failure> {
     const NAME: &str = "process_resident_memory_bytes";
-    let page = async { session.config.visitor(endpoint)?.get(METRICS).await };
+    let page = async { session.config.http_client(endpoint)?.get(METRICS).await };
     let reason = match page.await {
-        Ok(visit) => match Page::parse(&visit.text).value(NAME) {
+        Ok(response) => match Page::parse(&response.text).value(NAME) {
             Some(bytes) => return Ok(bytes),
             None => format!("could not find: {NAME}"),
         },
@@ -261,9 +268,9 @@ mod tests {
 
     #[test]
     fn loads_accept_short_and_long_names() {
-        assert_eq!(measure(PERF, "xLarge").unwrap(), (15_000.0, 1_000));
-        assert_eq!(measure(DATASCALE, "m").unwrap(), (100_000, 200));
-        let rejected = measure(PERF, "huge").unwrap_err();
+        assert_eq!(find_load(PERF, "xLarge").unwrap(), (15_000.0, 1_000));
+        assert_eq!(find_load(DATASCALE, "m").unwrap(), (100_000, 200));
+        let rejected = find_load(PERF, "huge").unwrap_err();
         assert_eq!((rejected.code, rejected.text()), (code::BAD_FEATURE, "unknown load option huge"));
     }
 }

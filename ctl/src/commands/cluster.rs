@@ -50,11 +50,11 @@ pub(super) fn session(globals: &Globals) -> Result<Session, Failure> {
 }
 
 /// How long to look for a leader: an election with etcd's timers takes a second or two.
-const ELECTION: Duration = Duration::from_secs(3);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects to the leader, found through any endpoint. Only it knows the followers' progress.
 async fn leader(session: &Session) -> Result<Client, Failure> {
-    let until = Instant::now() + ELECTION;
+    let until = Instant::now() + ELECTION_TIMEOUT;
     loop {
         for target in endpoint::targets(session, true).await? {
             let mut client = endpoint::member_client(session, target);
@@ -68,7 +68,7 @@ async fn leader(session: &Session) -> Result<Client, Failure> {
             return Err(Failure::new(code::ERROR, "no member reports being the leader")
                 .hint("`conclavectl status` shows the state of each member."));
         }
-        tokio::time::sleep(ELECTION / 20).await;
+        tokio::time::sleep(ELECTION_TIMEOUT / 20).await;
     }
 }
 
@@ -76,6 +76,7 @@ async fn progress(session: &Session) -> Result<(), Failure> {
     let mut leader = leader(session).await?;
     let response = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
     let replicas = member::read_replicas(&mut leader).await?;
+
     let word = |yes: bool, word: &str| if yes { word.to_owned() } else { String::new() };
     let row = |member: &admin::MemberProgress| {
         let is_replica = replicas.contains(&member.id);
@@ -111,10 +112,12 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
             "cluster replace needs 2 arguments: the id of the old member and of the new one",
         ));
     };
-    let (old_id, new_id) = (member::id(std::slice::from_ref(old))?, member::id(std::slice::from_ref(new))?);
+    let old_id = member::id(std::slice::from_ref(old))?;
+    let new_id = member::id(std::slice::from_ref(new))?;
     let session = session(globals)?;
     let request = admin::ReplaceRequest { old_id, new_id };
     let response = rpc!(session.client(), Repeat::No, AdminClient.replace, request)?;
+
     let name = |member: &pb::Member| format!("{:x} {}\n", member.id, escaped(&member.name));
     let members: String = response.members.iter().map(name).collect();
     emit(format!("Member {new_id:16x} has replaced {old_id:16x}. The members are\n{members}").as_bytes())
@@ -126,38 +129,49 @@ async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
     };
     let mut client = endpoint::member_client(session, target.clone());
     let response = rpc!(client, Repeat::No, AdminClient.drain, admin::DrainRequest { undo })?;
+
     let id = response.header.unwrap_or_default().member_id;
-    let is_leader = if response.leader == 0 {
+    let leader_text = if response.leader == 0 {
         "the leader is unknown".to_owned()
     } else {
         format!("the leader is {:x}", response.leader)
     };
-    let is = if undo { "serves clients again" } else { "is ready to be stopped" };
-    emit(format!("Member {id:16x} {is}; {is_leader}\n").as_bytes())
+    let state = if undo { "serves clients again" } else { "is ready to be stopped" };
+    emit(format!("Member {id:16x} {state}; {leader_text}\n").as_bytes())
 }
 
 async fn certificates(session: &Session) -> Result<(), Failure> {
-    let (mut rows, mut faults) = (Vec::new(), String::new());
+    let mut rows = Vec::new();
+    let mut warnings = String::new();
     for target in session.config.targets.clone() {
         let mut client = endpoint::member_client(session, target);
         let response = rpc!(client, Repeat::Yes, AdminClient.certificates, admin::CertificatesRequest {})?;
-        for one in response.certificates {
-            let ends = chrono::DateTime::from_timestamp(one.not_after, 0);
-            let ends = ends.map_or_else(String::new, |ends| ends.format("%Y-%m-%d %H:%M UTC").to_string());
-            let fingerprint: Vec<_> = one.sha256.iter().map(|byte| format!("{byte:02X}")).collect();
-            let is = if one.authority { "trusted" } else { "shown" };
-            if !one.trouble.is_empty() && !one.authority {
-                faults += &format!(
+        for certificate in response.certificates {
+            let expiry = chrono::DateTime::from_timestamp(certificate.not_after, 0);
+            let expiry = expiry.map_or_else(String::new, |expiry| expiry.format("%Y-%m-%d %H:%M UTC").to_string());
+            let fingerprint: Vec<_> = certificate.sha256.iter().map(|byte| format!("{byte:02X}")).collect();
+            let usage = if certificate.authority { "trusted" } else { "shown" };
+            if !certificate.trouble.is_empty() && !certificate.authority {
+                warnings += &format!(
                     "{} {}: cannot load the current certificate files: {}\n",
                     client.endpoint(),
-                    one.door,
-                    escaped(&one.trouble)
+                    certificate.door,
+                    escaped(&certificate.trouble)
                 );
             }
-            let row = [client.endpoint(), &one.door, is, &one.subject, &ends, &one.file, &fingerprint.join(":")];
+            let row = [
+                client.endpoint(),
+                &certificate.door,
+                usage,
+                &certificate.subject,
+                &expiry,
+                &certificate.file,
+                &fingerprint.join(":"),
+            ];
             rows.push(row.map(str::to_owned).to_vec());
         }
     }
+
     let table = draw(&["ENDPOINT", "PORT", "USE", "SUBJECT", "VALID UNTIL", "FILE", "SHA256"], &rows);
-    emit((table + &faults).as_bytes())
+    emit((table + &warnings).as_bytes())
 }

@@ -1,4 +1,4 @@
-//! `compaction`.
+//! `compaction`: discards the history before a revision.
 
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 

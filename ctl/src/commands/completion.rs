@@ -1,4 +1,4 @@
-//! `completion`.
+//! `completion`: prints a shell's completion script.
 
 use clap_complete::{Shell, generate};
 

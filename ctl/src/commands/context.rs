@@ -1,4 +1,4 @@
-//! `context`.
+//! `context`: manages the saved endpoints and credentials.
 
 use std::path::{Path, PathBuf};
 
@@ -104,7 +104,8 @@ fn absolute(path: &str) -> String {
 
 fn of_flags(globals: &Globals) -> Result<Settings, Failure> {
     let mut settings = Settings::new();
-    for flag in globals.said.iter().filter(|(_, by)| **by == FlagSource::CommandLine).map(|(flag, _)| flag.as_str()) {
+    for flag in globals.sources.iter().filter(|(_, by)| **by == FlagSource::CommandLine).map(|(flag, _)| flag.as_str())
+    {
         let Some(name) = STORED_FLAGS.into_iter().find(|name| *name == flag) else {
             if OF_COMMAND.contains(&flag) {
                 continue;

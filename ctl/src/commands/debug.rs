@@ -134,7 +134,8 @@ fn with_state(
 }
 
 fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> Result<(), Failure> {
-    let (mut count, mut displayed) = (0, Ok(()));
+    let mut count = 0;
+    let mut displayed = Ok(());
     state.records(family, &mut |key, value| {
         count += 1;
         let key = inspect::key(family, key);

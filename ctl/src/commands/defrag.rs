@@ -1,4 +1,4 @@
-//! `defrag`.
+//! `defrag`: asks members to reclaim unused space.
 
 use std::time::Instant;
 
@@ -18,9 +18,10 @@ pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure>
     let mut failed = false;
     for target in endpoint::targets(&session, args.cluster).await? {
         let mut client = endpoint::member_client(&session, target);
-        let begin = Instant::now();
+        let started = Instant::now();
         let response = rpc!(client, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});
-        let (name, elapsed) = (client.endpoint(), duration(begin.elapsed()));
+        let elapsed = duration(started.elapsed());
+        let name = client.endpoint();
         match response {
             Ok(_) => emit(format!("Finished defragmenting etcd member[{name}]. took {elapsed}\n").as_bytes())?,
             Err(fault) => {

@@ -1,4 +1,4 @@
-//! `del`.
+//! `del`: deletes a key or a range.
 
 use std::{os::unix::ffi::OsStrExt, time::Duration};
 
@@ -29,7 +29,8 @@ pub(super) fn request(args: Del) -> Result<pb::DeleteRangeRequest, Failure> {
     }
     let span = Span::of(args.prefix, args.from_key)?;
     let mut words = args.args.into_iter();
-    let (key, end) = (words.next().expect("counted above"), words.next());
+    let key = words.next().expect("counted above");
+    let end = words.next();
     if let (Some(end), Span::Given, false) = (&end, span, args.range) {
         eprintln!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to \

@@ -23,15 +23,17 @@ use crate::{
 };
 
 /// Time limit for finding a minimal diff, after which an approximation is used.
-const SEARCH: Duration = Duration::from_millis(500);
+const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     let (old, new) = revisions(&args.args)?;
     let session = Session::new(globals)?;
-    let (format, hex) = (session.printer.format, session.printer.hex);
+    let format = session.printer.format;
+    let hex = session.printer.hex;
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
+
     let span = Span::Prefix.range(args.prefix, None)?;
     let side = |revision| Pages::new(&session, span.clone(), revision, true);
     let mut sides = Sides::new(side(old), side(new)).await?;
@@ -39,8 +41,8 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     let palette = Palette::new();
     while let Some((mut old, mut new)) = sides.next().await? {
         if !args.keys_only {
-            read(&mut client, sides.old.revision(), &mut old).await?;
-            read(&mut client, sides.new.revision(), &mut new).await?;
+            load_value(&mut client, sides.old.revision(), &mut old).await?;
+            load_value(&mut client, sides.new.revision(), &mut new).await?;
         }
         let change = Change { old, new };
         let text = match format {
@@ -67,7 +69,7 @@ fn revisions(words: &[String]) -> Result<(i64, i64), Failure> {
 }
 
 /// Loads the value of a key from a keys-only listing.
-async fn read(client: &mut Client, revision: i64, kv: &mut Option<KeyValue>) -> Result<(), Failure> {
+async fn load_value(client: &mut Client, revision: i64, kv: &mut Option<KeyValue>) -> Result<(), Failure> {
     let Some(kv) = kv else { return Ok(()) };
     let request = pb::RangeRequest { key: kv.key.clone(), revision, ..Default::default() };
     let response = rpc!(client, by client.deadline(), Repeat::Yes, KvClient.range, request)?;
@@ -96,20 +98,22 @@ struct Sides<K> {
 
 impl<K: Keys> Sides<K> {
     async fn new(mut old: K, mut new: K) -> Result<Self, Failure> {
-        let (next_old, next_new) = (old.next().await?, new.next().await?);
+        let next_old = old.next().await?;
+        let next_new = new.next().await?;
         Ok(Self { old, new, next_old, next_new })
     }
 
     /// Returns the old and new state of the next changed key.
     async fn next(&mut self) -> Result<Option<(Option<KeyValue>, Option<KeyValue>)>, Failure> {
         loop {
-            let (is_old, is_new) = match (&self.next_old, &self.next_new) {
+            // Advance the side with the smaller key, or both if the keys are equal.
+            let (advance_old, advance_new) = match (&self.next_old, &self.next_new) {
                 (None, None) => return Ok(None),
                 (Some(old), Some(new)) => (old.key <= new.key, new.key <= old.key),
                 (old, new) => (old.is_some(), new.is_some()),
             };
-            let old = if is_old { mem::replace(&mut self.next_old, self.old.next().await?) } else { None };
-            let new = if is_new { mem::replace(&mut self.next_new, self.new.next().await?) } else { None };
+            let old = if advance_old { mem::replace(&mut self.next_old, self.old.next().await?) } else { None };
+            let new = if advance_new { mem::replace(&mut self.next_new, self.new.next().await?) } else { None };
             if old.as_ref().map(|kv| kv.mod_revision) != new.as_ref().map(|kv| kv.mod_revision) {
                 return Ok(Some((old, new)));
             }
@@ -168,15 +172,18 @@ impl Change {
         };
         let heads = format!("--- {}\n+++ {}\n", head(&self.old), head(&self.new));
         let mut out: String = heads.lines().map(|line| palette.paint(Paint::Strong, line) + "\n").collect();
+
         let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
-        let (old, new) = (value(&self.old), value(&self.new));
+        let old = value(&self.old);
+        let new = value(&self.new);
         let (Some(old_text), Some(new_text)) = (text(&old), text(&new)) else {
             let sizes = [&old, &new].map(|value| humanize(value.len() as u64));
             return out + &format!("Binary values: {} before, {} after\n", sizes[0], sizes[1]);
         };
+
         // Most values have no final newline, so mention it only if that changed.
         let hint = !old.is_empty() && !new.is_empty() && old.ends_with(b"\n") != new.ends_with(b"\n");
-        let diff = TextDiff::configure().timeout(SEARCH).diff_lines(old_text, new_text);
+        let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old_text, new_text);
         for line in diff.unified_diff().missing_newline_hint(hint).to_string().lines() {
             let paint = match line.as_bytes().first() {
                 Some(b'+') => Some(Paint::Green),

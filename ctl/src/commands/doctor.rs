@@ -18,6 +18,7 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
         return Err(session.printer.format.not_supported());
     }
     let metrics_urls = metrics_endpoints(&args.metrics.metrics_urls)?;
+
     let inspected = collect(&session).await;
     let (mut cluster_report, failure) = match inspected {
         Ok(cluster_report) => (cluster_report, None),
@@ -27,13 +28,13 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
         Err(failure) => (ClusterReport::default(), Some(failure)),
     };
     inspect_deeply(&session, globals, &metrics_urls, &mut cluster_report).await;
+
     // A member that rejects the request is reachable, but needs credentials.
-    let responses = |request: &EndpointProbe| {
-        request.response.as_ref().map_or_else(|reason| reason.starts_with("etcdserver: "), |_| true)
-    };
-    if let Some(failure) = failure.filter(|_| cluster_report.inspection.probes.iter().any(responses)) {
+    let is_reachable = |probe: &EndpointProbe| probe.response.as_ref().err().is_none_or(|error| error.is_rejection());
+    if let Some(failure) = failure.filter(|_| cluster_report.inspection.probes.iter().any(is_reachable)) {
         return Err(failure);
     }
+
     let findings = findings(&cluster_report);
     let text = if session.printer.format == Format::Json {
         json(&cluster_report, &findings)
@@ -52,21 +53,24 @@ fn is_healthy(findings: &[Finding]) -> bool {
 fn report(report: &ClusterReport, findings: &[Finding]) -> String {
     let mut out = if report.members.is_empty() { "No member responds.\n".to_owned() } else { report.headline() };
     for finding in findings {
-        let word = match finding.weight {
+        let label = match finding.weight {
             Severity::Wrong => "ERROR",
             Severity::Soon => "WARN",
             Severity::Note => "NOTE",
         };
-        let (description, consequence, todo) =
-            (escaped(&finding.what), escaped(&finding.consequence), escaped(&finding.todo));
-        out += &format!("\n{word:5}  {description}\n       {consequence}\n     → {todo}\n");
+        let description = escaped(&finding.what);
+        let consequence = escaped(&finding.consequence);
+        let remedy = escaped(&finding.todo);
+        out += &format!("\n{label:5}  {description}\n       {consequence}\n     → {remedy}\n");
     }
+
     if !report.inspection.unseen.is_empty() {
         out += "\nNot checked:\n";
     }
     for unseen in &report.inspection.unseen {
         out += &format!("  - {}\n", escaped(unseen));
     }
+
     let count = |weight| findings.iter().filter(|finding| finding.weight == weight).count();
     out += &match (count(Severity::Wrong), count(Severity::Soon), count(Severity::Note)) {
         (0, 0, 0) => "\nNo problems found.\n".to_owned(),
@@ -102,13 +106,16 @@ fn json(cluster_report: &ClusterReport, findings: &[Finding]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::diagnose::tests::{member_report, report_of, status};
+    use crate::commands::diagnose::{
+        ProbeError,
+        tests::{member_report, report_of, status},
+    };
 
     #[test]
     fn a_report_names_evidence_consequence_and_remedy() {
         let mut cluster_report = report_of((1..=3).map(|id| member_report(id, status(id, 2, 100))).collect());
         assert!(report(&cluster_report, &[]).ends_with("\nNo problems found.\n"));
-        cluster_report.members[0].status = Err("connection refused".to_owned());
+        cluster_report.members[0].status = Err(ProbeError::new("connection refused"));
         cluster_report.inspection.unseen.push("users: permission denied".to_owned());
         let findings = findings(&cluster_report);
         let displayed = report(&cluster_report, &findings);

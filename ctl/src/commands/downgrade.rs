@@ -1,4 +1,4 @@
-//! `downgrade`.
+//! `downgrade`: validates, enables or cancels a downgrade.
 
 use conclave_wire::etcdserverpb::{
     self as pb, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,

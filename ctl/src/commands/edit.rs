@@ -34,6 +34,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let Ok([key]) = <[_; 1]>::try_from(args.args) else {
         return Err(Failure::bad_args("edit takes one argument: the key"));
     };
+
     let key = bytes(key);
     let session = Session::new(globals)?;
     let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
@@ -44,10 +45,11 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let text = form.write(&value).ok_or_else(|| {
         Failure::new(code::ERROR, format!("the value of {name} is not text")).hint("--hex edits it in hexadecimal.")
     })?;
+
     let file = file(&key, &text)
         .map_err(|error| Failure::new(code::ERROR, format!("cannot create a temporary file: {error}")))?;
-    let done = async {
-        open(file.path())?;
+    let edited = async {
+        run_editor(file.path())?;
         let written = fs::read(file.path())
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the edited file: {error}")))?;
         let written = crate::input::without_editor_additions(&text, &written);
@@ -60,7 +62,8 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
         let response = put(&mut session.client(), key, old.as_ref(), new).await?;
         session.print(&Printable::Put(response))
     };
-    let Err(failure) = done.await else { return Ok(()) };
+
+    let Err(failure) = edited.await else { return Ok(()) };
     if fs::read(file.path()).is_ok_and(|written| written == text) {
         return Err(failure);
     }
@@ -160,7 +163,7 @@ fn file(key: &[u8], text: &[u8]) -> io::Result<NamedTempFile> {
 }
 
 /// Runs the editor and waits for it to exit.
-fn open(path: &Path) -> Result<(), Failure> {
+fn run_editor(path: &Path) -> Result<(), Failure> {
     let env_var = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let editor = env_var("VISUAL").or_else(|| env_var("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     // The variable may hold arguments, as in `code --wait`.

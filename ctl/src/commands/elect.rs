@@ -1,4 +1,4 @@
-//! `elect`.
+//! `elect`: campaigns in an election, or follows its leader.
 
 use std::ffi::OsString;
 
@@ -10,7 +10,7 @@ use conclave_wire::{
 
 use super::{
     Session, bytes, rpc,
-    session::{Held, Stop, warn_if_foreign},
+    session::{Holder, Stop, warn_if_foreign},
 };
 use crate::{
     cli::{Elect, Globals},
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Seconds that a leader's lease lives at most after its last renewal, as in etcdctl.
-const TTL: i64 = 60;
+const TTL_S: i64 = 60;
 
 pub(super) async fn run(globals: &Globals, args: Elect) -> Result<(), Failure> {
     let listen = args.listen;
@@ -42,28 +42,29 @@ pub(super) async fn run(globals: &Globals, args: Elect) -> Result<(), Failure> {
 }
 
 async fn campaign(session: &Session, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    let mut held = Held::new(session, TTL).await?;
-    let done = lead(session, &mut held, name, proposal).await;
-    held.close().await;
+    let mut holder = Holder::new(session, TTL_S).await?;
+    let done = lead(session, &mut holder, name, proposal).await;
+    holder.close().await;
     done
 }
 
-async fn lead(session: &Session, held: &mut Held, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    let (guard, found) = held.acquire(session, &bytes(name), bytes(proposal)).await?;
+async fn lead(session: &Session, holder: &mut Holder, name: OsString, proposal: OsString) -> Result<(), Failure> {
+    let (guard, found) = holder.acquire(session, &bytes(name), bytes(proposal)).await?;
     session.print(&Printable::Get(found))?;
-    held.hold(&guard, "elect: session expired").await
+    holder.hold(&guard, "elect: session expired").await
 }
 
 /// Prints each leader until stopped, reconnecting as needed.
 async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
     let mut client = session.client();
     let request = LeaderRequest { name: bytes(name) };
-    let (mut last, mut backoff) = (None, Backoff::default());
+    let mut last = None;
+    let mut backoff = Backoff::default();
     loop {
         let fault = match follow(session, &mut client, &request, &mut last).await {
             Ok(()) => Fault::Status(tonic::Status::unavailable("the stream ended")),
-            Err(Ended::Faulty(fault)) => fault,
-            Err(Ended::Failed(failure)) => return Err(failure),
+            Err(ObserveError::Stream(fault)) => fault,
+            Err(ObserveError::Output(failure)) => return Err(failure),
         };
         if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) {
             return Err(fault.into());
@@ -74,30 +75,31 @@ async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
     }
 }
 
-enum Ended {
-    Faulty(Fault),
-    Failed(Failure),
+enum ObserveError {
+    Stream(Fault),
+    Output(Failure),
 }
 
+/// Prints the leaders of one stream. `last` holds the key and revision that were printed last.
 async fn follow(
     session: &Session,
     client: &mut Client,
     request: &LeaderRequest,
     last: &mut Option<(bytes::Bytes, i64)>,
-) -> Result<(), Ended> {
+) -> Result<(), ObserveError> {
     let deadline = Deadline::NEVER;
-    let seen = rpc!(client, by deadline, Repeat::Yes, ElectionClient.observe, request.clone());
-    let mut seen = seen.map_err(Ended::Faulty)?;
+    let leaders = rpc!(client, by deadline, Repeat::Yes, ElectionClient.observe, request.clone());
+    let mut leaders = leaders.map_err(ObserveError::Stream)?;
     while let Some(LeaderResponse { header, kv }) =
-        seen.message().await.map_err(|status| Ended::Faulty(Fault::Status(status)))?
+        leaders.message().await.map_err(|status| ObserveError::Stream(Fault::Status(status)))?
     {
         // A new stream starts with the current leader, which may already have been printed.
-        let now = kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
-        if now != *last {
-            *last = now;
+        let leader = kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
+        if leader != *last {
+            *last = leader;
             kv.iter().for_each(|kv| warn_if_foreign(&request.name, kv));
             let response = pb::RangeResponse { header, kvs: kv.into_iter().collect(), ..Default::default() };
-            session.print(&Printable::Get(response)).map_err(Ended::Failed)?;
+            session.print(&Printable::Get(response)).map_err(ObserveError::Output)?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `endpoint`.
+//! `endpoint`: the health, status or hash of each member.
 
 use std::time::Instant;
 
@@ -49,12 +49,13 @@ pub(super) fn member_client(session: &Session, target: Endpoint) -> Client {
 async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
     let tasks: Vec<_> = targets
         .into_iter()
-        .map(|target| tokio::task::spawn_local(one_health(member_client(session, target))))
+        .map(|target| tokio::task::spawn_local(check_health(member_client(session, target))))
         .collect();
     let mut all = Vec::new();
     for task in tasks {
         all.push(task.await.expect("the task neither panics nor is aborted"));
     }
+
     let unhealthy = all.iter().any(|health| !health.error.is_empty());
     session.print(&Printable::Health(all))?;
     if unhealthy {
@@ -64,13 +65,15 @@ async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure
     Ok(())
 }
 
-async fn one_health(mut client: Client) -> Health {
+async fn check_health(mut client: Client) -> Health {
     let endpoint = client.endpoint().to_owned();
-    let (deadline, begin) = (client.deadline(), Instant::now());
+    let deadline = client.deadline();
+    let started = Instant::now();
     let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
     // A successful read of any key proves that there is a quorum.
     let read = rpc!(client, by deadline, Repeat::Yes, KvClient.range, request);
-    let elapsed = duration(begin.elapsed());
+    let elapsed = duration(started.elapsed());
+
     let error = match read {
         Err(fault) if fault.text() != "etcdserver: permission denied" => fault.text(),
         _ => match alarms(&mut client, deadline).await {
@@ -98,7 +101,8 @@ pub(super) async fn status(client: &mut Client, deadline: Deadline) -> Result<pb
 }
 
 async fn statuses(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
-    let (mut all, mut failed) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut failed = None;
     for target in targets {
         let mut client = member_client(session, target);
         let deadline = client.deadline();
@@ -110,12 +114,14 @@ async fn statuses(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failu
             }
         }
     }
+
     session.print(&Printable::Status(all))?;
     if failed.is_some() { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
 async fn hashes(session: &Session, targets: Vec<Endpoint>, revision: i64) -> Result<(), Failure> {
-    let (mut all, mut failed) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut failed = None;
     for target in targets {
         let mut client = member_client(session, target);
         let reply = rpc!(client, Repeat::Yes, MaintenanceClient.hash_kv, pb::HashKvRequest { revision });
@@ -127,6 +133,7 @@ async fn hashes(session: &Session, targets: Vec<Endpoint>, revision: i64) -> Res
             }
         }
     }
+
     session.print(&Printable::HashKv(all))?;
     failed.map_or(Ok(()), |fault| Err(fault.failure(code::ERROR)))
 }

@@ -1,4 +1,4 @@
-//! `get`.
+//! `get`: reads a key or a range.
 
 use std::ffi::OsString;
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
-    let (stream, count_only, values_only) = (args.stream, args.count_only, args.print_value_only);
+    let Get { stream, count_only, print_value_only: values_only, .. } = args;
     let request = request(args)?;
     let mut session = Session::new(globals)?;
     let mut client = session.client();
@@ -28,6 +28,7 @@ pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
         fetch_all(&mut client, deadline, request).await
     };
     let response = sent?;
+
     if count_only && session.printer.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
@@ -81,8 +82,9 @@ pub(super) fn request(args: Get) -> Result<pb::RangeRequest, Failure> {
     let end: Option<OsString> = words.next();
     let (key, range_end) = span.range(key, end)?;
     let (sort_order, sort_target) = sorting(&args.order, &args.sort_by)?;
-    bounds("Create", args.min_create_rev, args.max_create_rev)?;
-    bounds("Mod", args.min_mod_rev, args.max_mod_rev)?;
+    check_bounds("Create", args.min_create_rev, args.max_create_rev)?;
+    check_bounds("Mod", args.min_mod_rev, args.max_mod_rev)?;
+
     Ok(pb::RangeRequest {
         key,
         range_end,
@@ -127,7 +129,7 @@ fn sorting(order: &str, by: &str) -> Result<(SortOrder, SortTarget), Failure> {
     Ok((sort_order, target))
 }
 
-fn bounds(description: &str, min: i64, max: i64) -> Result<(), Failure> {
+fn check_bounds(description: &str, min: i64, max: i64) -> Result<(), Failure> {
     if max > 0 && min > max {
         let text = format!("getMin{description}Rev(={min}) > getMax{description}Rev(={max})");
         return Err(Failure::new(code::BAD_FEATURE, text));

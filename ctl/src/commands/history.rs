@@ -41,18 +41,20 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
+
     let style = Style { is_json: format == Format::Json, hex: session.printer.hex, palette: Palette::new() };
-    let mut past = Past { client: session.client(), key: bytes(key), remaining: args.limit };
-    let end = match past.print_since_creation(&style).await? {
+    let mut reader = HistoryReader { client: session.client(), key: bytes(key), remaining: args.limit };
+    let end = match reader.print_since_creation(&style).await? {
         Reached::End(end) => end,
         Reached::Beginning { until } => {
-            let mut found = VecDeque::new();
-            let end = past.before(until, &mut found).await?;
-            found.iter().rev().try_for_each(|previous| style.show(previous))?;
-            let is_empty = found.is_empty() && past.remaining == args.limit;
+            let mut entries = VecDeque::new();
+            let end = reader.collect_earlier(until, &mut entries).await?;
+            entries.iter().rev().try_for_each(|entry| style.show(entry))?;
+            let is_empty = entries.is_empty() && reader.remaining == args.limit;
             if is_empty && end == End::Complete { End::Never } else { end }
         }
     };
+
     eprintln!(
         "{}",
         match end {
@@ -81,6 +83,7 @@ enum End {
     Never,
 }
 
+/// Where the walk back through a key's versions stopped.
 enum Reached {
     End(End),
     /// The key was not there at `until`.
@@ -89,7 +92,7 @@ enum Reached {
     },
 }
 
-struct Past {
+struct HistoryReader {
     client: Client,
     key: Bytes,
     /// How many may still be shown.
@@ -100,9 +103,9 @@ fn is_compacted(fault: &Fault) -> bool {
     matches!(fault, Fault::Status(status) if status.message() == "etcdserver: mvcc: required revision has been compacted")
 }
 
-impl Past {
+impl HistoryReader {
     /// The key at a revision, 0 for now; and the revision of the store.
-    async fn at(&mut self, revision: i64) -> Result<(Option<KeyValue>, i64), Fault> {
+    async fn read_at(&mut self, revision: i64) -> Result<(Option<KeyValue>, i64), Fault> {
         let request = pb::RangeRequest { key: self.key.clone(), revision, ..Default::default() };
         let response = rpc!(self.client, Repeat::Yes, KvClient.range, request)?;
         Ok((response.kvs.into_iter().next(), response.header.unwrap_or_default().revision))
@@ -110,9 +113,9 @@ impl Past {
 
     /// Prints versions from the latest back to the key's creation.
     async fn print_since_creation(&mut self, style: &Style) -> Result<Reached, Failure> {
-        let (mut now, newest) = self.at(0).await?;
+        let (mut current, newest) = self.read_at(0).await?;
         let mut until = newest;
-        while let Some(kv) = now {
+        while let Some(kv) = current {
             let version = kv.version;
             until = kv.mod_revision - 1;
             style.show(&HistoryEntry::Put(kv))?;
@@ -123,7 +126,7 @@ impl Past {
             if version == 1 {
                 break;
             }
-            now = match self.at(until).await {
+            current = match self.read_at(until).await {
                 Ok((before, _)) => before,
                 Err(fault) if is_compacted(&fault) => return Ok(Reached::End(End::Compacted)),
                 Err(fault) => return Err(fault.into()),
@@ -133,52 +136,54 @@ impl Past {
     }
 
     /// Collects the latest entries up to `until`, oldest first.
-    async fn before(&mut self, until: i64, found: &mut VecDeque<HistoryEntry>) -> Result<End, Failure> {
+    async fn collect_earlier(&mut self, until: i64, entries: &mut VecDeque<HistoryEntry>) -> Result<End, Failure> {
         let mut end = End::Complete;
         let mut from = 1;
-        while let Some(compacted) = self.watched(from, until, found).await? {
+        while let Some(compacted) = self.collect_events(from, until, entries).await? {
             end = End::Compacted;
             if compacted > until {
                 return Ok(end);
             }
             // The value at the compaction revision is still readable, but not as an event.
-            let (oldest, _) = self.at(compacted).await?;
-            found.clear();
-            found.extend(oldest.filter(|kv| kv.mod_revision < compacted).map(HistoryEntry::Put));
+            let (oldest, _) = self.read_at(compacted).await?;
+            entries.clear();
+            entries.extend(oldest.filter(|kv| kv.mod_revision < compacted).map(HistoryEntry::Put));
             from = compacted;
         }
-        if found.len() > self.remaining {
-            found.drain(..found.len() - self.remaining);
+        if entries.len() > self.remaining {
+            entries.drain(..entries.len() - self.remaining);
             end = End::Limit;
         }
         Ok(end)
     }
 
     /// Collects past events. Returns the compaction revision if `from` was compacted.
-    async fn watched(
+    async fn collect_events(
         &mut self,
         from: i64,
         until: i64,
-        found: &mut VecDeque<HistoryEntry>,
+        entries: &mut VecDeque<HistoryEntry>,
     ) -> Result<Option<i64>, Failure> {
         let timed_out = Fault::Deadline { connect_error: None };
-        let (request, mut responses) = self.watch(from).await?;
+        let (requests, mut responses) = self.watch(from).await?;
         let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
         let limit = self.client.config.command_timeout;
         let mut timeout = Box::pin(tokio::time::sleep(limit));
+
         loop {
             let response = tokio::select! {
                 response = responses.message() => response.map_err(Fault::Status)?,
                 _ = ticker.tick() => {
                     // If the queue is full, the next tick retries.
                     let query = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                    let _ = request.try_send(pb::WatchRequest { request_union: Some(query) });
+                    let _ = requests.try_send(pb::WatchRequest { request_union: Some(query) });
                     continue;
                 }
                 () = &mut timeout => return Err(timed_out.into()),
             };
             let Some(response) = response else { return Err(timed_out.into()) };
-            timeout.as_mut().reset(tokio::time::Instant::now() + limit);
+            timeout.as_mut().reset(tokio::time::Instant::current() + limit);
+
             if response.canceled {
                 return match response.compact_revision {
                     0 => Err(Fault::Rejected(response.cancel_reason).into()),
@@ -196,10 +201,10 @@ impl Past {
                     return Ok(None);
                 }
                 // Keep one extra entry to detect truncation.
-                if found.len() > self.remaining {
-                    found.pop_front();
+                if entries.len() > self.remaining {
+                    entries.pop_front();
                 }
-                found.push_back(if is_put {
+                entries.push_back(if is_put {
                     HistoryEntry::Put(kv)
                 } else {
                     HistoryEntry::Deleted { revision: kv.mod_revision }
@@ -214,14 +219,14 @@ impl Past {
     ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>), Fault> {
         let deadline = self.client.deadline();
         let channel = self.client.connected(deadline).await?;
-        let (requesting, queue) = mpsc::channel(1);
+        let (requests, queue) = mpsc::channel(1);
         let create = pb::WatchCreateRequest { key: self.key.clone(), start_revision: from, ..Default::default() };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        requesting.try_send(create).expect("the queue is new");
+        requests.try_send(create).expect("the queue is new");
         let request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
         let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
         let opened = deadline.limit(stub.watch(request)).await.ok_or(Fault::Deadline { connect_error: None })?;
-        Ok((requesting, opened.map_err(Fault::Status)?.into_inner()))
+        Ok((requests, opened.map_err(Fault::Status)?.into_inner()))
     }
 }
 
@@ -232,13 +237,13 @@ struct Style {
 }
 
 impl Style {
-    fn show(&self, previous: &HistoryEntry) -> Result<(), Failure> {
-        emit(format!("{}\n", if self.is_json { json(previous).to_string() } else { self.line(previous) }).as_bytes())
+    fn show(&self, entry: &HistoryEntry) -> Result<(), Failure> {
+        emit(format!("{}\n", if self.is_json { json(entry).to_string() } else { self.line(entry) }).as_bytes())
     }
 
-    fn line(&self, previous: &HistoryEntry) -> String {
+    fn line(&self, entry: &HistoryEntry) -> String {
         let Self { palette, .. } = self;
-        match previous {
+        match entry {
             HistoryEntry::Deleted { revision } => {
                 format!("revision {revision}  {}", palette.paint(Paint::Red, "deleted"))
             }
@@ -263,8 +268,8 @@ impl Style {
     }
 }
 
-fn json(previous: &HistoryEntry) -> serde_json::Value {
-    match previous {
+fn json(entry: &HistoryEntry) -> serde_json::Value {
+    match entry {
         HistoryEntry::Deleted { revision } => json!({ "mod_revision": revision, "deleted": true }),
         HistoryEntry::Put(kv) => json!({
             "mod_revision": kv.mod_revision,

@@ -21,6 +21,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
         return Err(Failure::new(code::ERROR, format!("{} is a snapshot in Conclave's format", file.display()))
             .hint("Restore it with `conclavectl snapshot restore FILE --data-dir=NEW_DIR`."));
     }
+
     // A member that never started has no name.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
     let named = voters.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
@@ -33,14 +34,14 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
 /// Returns this member's name, which is optional for a single member, and the member list.
 fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember>), Failure> {
     let pairs: Vec<_> = all.split(',').filter_map(|pair| pair.split_once('=')).collect();
-    let alone = pairs.first().filter(|first| pairs.iter().all(|pair| pair.0 == first.0));
-    let name = name.or(alone.map(|pair| pair.0.to_owned())).unwrap_or_default();
-    let own: Vec<_> = pairs.iter().filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
-    if own.is_empty() {
+    let sole_member = pairs.first().filter(|first| pairs.iter().all(|pair| pair.0 == first.0));
+    let name = name.or(sole_member.map(|pair| pair.0.to_owned())).unwrap_or_default();
+    let own_urls: Vec<_> = pairs.iter().filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
+    if own_urls.is_empty() {
         return Err(Failure::bad_args(format!("--name must be one of these members: {all}"))
             .hint("To use different members than those in the file, set --initial-cluster."));
     }
-    let initial = restore::initial(&name, all, &own.join(","))?;
+    let initial = restore::initial(&name, all, &own_urls.join(","))?;
     Ok((name, initial))
 }
 
@@ -54,8 +55,10 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
         failed(&"the member's log has unapplied entries that may have been acknowledged")
             .hint("Start it, and use `conclavectl snapshot save FILE`.")
     })?;
-    let (revision, export, mut part) =
-        (point.revision, state.export(point, &file.with_file_name(".")), Part::begin(file)?);
+
+    let revision = point.revision;
+    let export = state.export(point, &file.with_file_name("."));
+    let mut part = Part::begin(file)?;
     let bytes = export.bytes();
     export.write(&mut part.file).map_err(|error| failed(&format_args!("{}: {error}", file.display())))?;
     part.finish()?;

@@ -1,4 +1,4 @@
-//! `lease`.
+//! `lease`: grants, revokes, lists and renews leases.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::{
 /// TTL assumed until the first response, as in etcd's client.
 const FIRST_TTL: Duration = Duration::from_secs(5);
 /// Delay before trying the next endpoint, as in etcd's client.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, command: Lease) -> Result<(), Failure> {
     match command {
@@ -87,6 +87,7 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
         }
         return session.print(&Printable::KeepAlive(response));
     }
+
     renew_until_expired(&mut client, id, &mut |response| session.print(&Printable::KeepAlive(response))).await?;
     if session.printer.format == Format::Simple {
         emit(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
@@ -98,26 +99,27 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
 async fn renew_until_expired(
     client: &mut Client,
     id: i64,
-    renewed: &mut dyn FnMut(pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
+    on_renewal: &mut dyn FnMut(pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut end = Instant::now() + FIRST_TTL;
+    let mut expiry = Instant::now() + FIRST_TTL;
     loop {
         let mut renewals =
-            match Renewals::open(client, Deadline::after(end.saturating_duration_since(Instant::now()))).await {
+            match Renewals::open(client, Deadline::after(expiry.saturating_duration_since(Instant::now()))).await {
                 Ok(renewals) => renewals,
                 Err(Fault::Deadline { .. }) => return Ok(()),
                 Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
             };
+
         loop {
-            let remaining = Deadline::after(end.saturating_duration_since(Instant::now()));
+            let remaining = Deadline::after(expiry.saturating_duration_since(Instant::now()));
             let renewal = client.with_failover(async { Ok(renewals.renew(id, remaining).await) }).await;
             match renewal.unwrap_or_else(|status| Err(Fault::Status(status))) {
                 Ok(response) if response.ttl <= 0 => return Ok(()),
                 Ok(response) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-                    end = Instant::now() + ttl;
-                    renewed(response)?;
-                    tokio::time::sleep((ttl / 3).max(PAUSE)).await;
+                    expiry = Instant::now() + ttl;
+                    on_renewal(response)?;
+                    tokio::time::sleep((ttl / 3).max(RETRY_DELAY)).await;
                 }
                 Err(Fault::Deadline { .. }) => return Ok(()),
                 // Only connection, election and stale token errors are retried.
@@ -128,7 +130,7 @@ async fn renew_until_expired(
             }
         }
         client.leave();
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -156,16 +158,16 @@ impl Renewals {
     }
 
     async fn renew(&mut self, id: i64, deadline: Deadline) -> Result<pb::LeaseKeepAliveResponse, Fault> {
-        let over = || Fault::Status(tonic::Status::unavailable("the stream of renewals ended"));
+        let stream_ended = || Fault::Status(tonic::Status::unavailable("the stream of renewals ended"));
         // A closed stream is reported on the response side.
         let _ = self.requests.send(pb::LeaseKeepAliveRequest { id }).await;
         let response = deadline.limit(async {
             if let Responses::Opening(opening) = &mut self.responses {
-                let open = opening.await.map_err(|_| over())?.map_err(Fault::Status)?;
+                let open = opening.await.map_err(|_| stream_ended())?.map_err(Fault::Status)?;
                 self.responses = Responses::Open(Box::new(open));
             }
             let Responses::Open(open) = &mut self.responses else { unreachable!("it was just opened") };
-            open.message().await.map_err(Fault::Status)?.ok_or_else(over)
+            open.message().await.map_err(Fault::Status)?.ok_or_else(stream_ended)
         });
         response.await.unwrap_or(Err(Fault::Deadline { connect_error: None }))
     }

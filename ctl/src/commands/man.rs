@@ -29,17 +29,20 @@ pub(super) fn run(args: &[String]) -> Result<(), Failure> {
 }
 
 /// The pages of a command and of all below it.
-fn write(command: &Command, dir: &Path, is_first: bool) -> io::Result<()> {
+fn write(command: &Command, dir: &Path, is_main_page: bool) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(command.get_name());
-    fs::write(dir.join(format!("{name}.1")), page(command, is_first)?)?;
-    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write(below, dir, false))
+    fs::write(dir.join(format!("{name}.1")), page(command, is_main_page)?)?;
+    command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set())
+        .try_for_each(|subcommand| write(subcommand, dir, false))
 }
 
 /// Renders one page. Global options appear only on the main page.
-fn page(command: &Command, is_first: bool) -> io::Result<Vec<u8>> {
+fn page(command: &Command, is_main_page: bool) -> io::Result<Vec<u8>> {
     let examples = command.get_after_help().map(ToString::to_string);
     let command = command.clone().mut_args(|argument| {
-        let is_elsewhere = !is_first && argument.get_help_heading() == Some(GLOBAL);
+        let is_elsewhere = !is_main_page && argument.get_help_heading() == Some(GLOBAL);
         let is_hidden = argument.is_hide_set() || is_elsewhere;
         argument.hide(is_hidden)
     });
@@ -47,6 +50,7 @@ fn page(command: &Command, is_first: bool) -> io::Result<Vec<u8>> {
     let has_commands = command.has_subcommands();
     let source = format!("conclavectl {}", env!("CARGO_PKG_VERSION"));
     let man = Man::new(command).source(source).manual("Conclave");
+
     let mut out = Vec::new();
     man.render_title(&mut out)?;
     man.render_name_section(&mut out)?;
@@ -58,12 +62,13 @@ fn page(command: &Command, is_first: bool) -> io::Result<Vec<u8>> {
     if has_commands {
         man.render_subcommands_section(&mut out)?;
     }
+
     let mut rest = Roff::new();
     if let Some(examples) = examples {
         // Its lines are laid out by hand.
         rest.control("SH", ["NOTES"]).control("nf", []).text([roman(examples)]).control("fi", []);
     }
-    if !is_first {
+    if !is_main_page {
         rest.control("SH", ["SEE ALSO"]).text([roman("conclavectl(1), which has the options of every command")]);
     }
     rest.to_writer(&mut out)?;

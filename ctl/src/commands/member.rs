@@ -1,4 +1,4 @@
-//! `member`.
+//! `member`: lists and changes the cluster's members.
 
 use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},

@@ -46,10 +46,6 @@ mod zookeeper;
 
 mod alarm;
 mod backup;
-mod backup_list;
-mod backup_restore;
-mod backup_run;
-mod backup_ship;
 mod bench;
 mod check;
 mod cluster;

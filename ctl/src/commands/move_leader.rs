@@ -1,4 +1,4 @@
-//! `move-leader`.
+//! `move-leader`: transfers leadership to another voter.
 
 use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     run_marker::RunMarker,
-    session::{Held, Holding},
+    session::{Holder, Holding},
 };
 use crate::{
     failure::{Failure, code},
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// # Errors
 /// With [`code::UNPROTECTED`] if it was stopped because `holding` was lost or about to be.
 pub(super) async fn supervise(
-    held: &mut Held,
+    holder: &mut Holder,
     resource: &[u8],
     holding: &Holding<'_>,
     words: &[OsString],
@@ -41,16 +41,17 @@ pub(super) async fn supervise(
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
     // Lease IDs are not namespaced.
-    let resource = [&held.session().key_prefix()[..], resource].concat();
-    let mut marker = RunMarker::new(&held.term.client, &resource, held.term.ttl);
+    let resource = [&holder.session().key_prefix()[..], resource].concat();
+    let mut marker = RunMarker::new(&holder.term.client, &resource, holder.term.ttl);
     tokio::select! {
         biased;
-        signal = held.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),
-        () = held.term.at_risk(holding, TERM_FRACTION) => return Err(unprotected(words, "not started")),
+        signal = holder.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),
+        () = holder.term.at_risk(holding, TERM_FRACTION) => return Err(unprotected(words, "not started")),
         () = marker.acquire() => {}
     }
+
     let ended = tokio::select! {
-        ended = run(held, holding, words, kill_after, prepare) => ended,
+        ended = run(holder, holding, words, kill_after, prepare) => ended,
         never = marker.keep() => match never {},
     };
     marker.release().await;
@@ -58,7 +59,7 @@ pub(super) async fn supervise(
 }
 
 async fn run(
-    held: &mut Held,
+    holder: &mut Holder,
     holding: &Holding<'_>,
     words: &[OsString],
     kill_after: Duration,
@@ -67,20 +68,23 @@ async fn run(
     let name = quote(words[0].as_encoded_bytes());
     let to_failure = |error: io::Error| Failure::new(code::ERROR, format!("cannot run {name}: {error}"));
     let mut tree = Tree::spawn(words, prepare).map_err(to_failure)?;
-    let mut at_risk = pin!(held.term.at_risk(holding, TERM_FRACTION));
-    let (mut signalled, mut polls_since_exit) = (None::<Instant>, 0_u64);
+
+    let mut at_risk = pin!(holder.term.at_risk(holding, TERM_FRACTION));
+    let mut signalled = None::<Instant>;
+    let mut polls_since_exit = 0_u64;
     loop {
         let has_started = tree.has_started();
         tokio::select! {
             biased;
             ended = tree.wait() => return ended.map_err(to_failure),
             () = &mut at_risk => break,
-            signal = held.stop.next(), if has_started => {
+            signal = holder.stop.next(), if has_started => {
                 tree.signal(signal);
                 signalled.get_or_insert_with(Instant::now);
             }
             () = sleep(POLL_INTERVAL) => {}
         }
+
         if !kill_after.is_zero() && signalled.is_some_and(|at| at.elapsed() >= kill_after) {
             let ended = tree.kill().await;
             warn(format_args!("{name} did not stop within --kill-after and was killed"));
@@ -91,12 +95,14 @@ async fn run(
             warn(format_args!("{name} has exited; waiting for its background processes"));
         }
     }
+
+    // The lock is at risk: ask the program to stop, and kill it before another holder can start.
     tree.signal(Signal::TERM);
     let outcome = tokio::select! {
         _ = tree.wait() => "stopped",
-        () = held.term.at_risk(holding, KILL_FRACTION) => "killed",
+        () = holder.term.at_risk(holding, KILL_FRACTION) => "killed",
         // The session may recover, but the decision to stop stands.
-        () = sleep(held.term.ttl / TERM_FRACTION) => "killed",
+        () = sleep(holder.term.ttl / TERM_FRACTION) => "killed",
     };
     tree.kill().await.map_err(to_failure)?;
     Err(unprotected(words, outcome))

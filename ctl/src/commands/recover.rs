@@ -20,15 +20,17 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Not a flag, because the operator also sets it for older images, which reject unknown flags.
 const LOST_CLUSTER_ID: &str = "CONCLAVECTL_LOST_CLUSTER_ID";
 
-pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failure> {
-    let Some(data_dir) = given.data_dir.as_ref().filter(|_| given.new_cluster) else {
+pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure> {
+    let Some(data_dir) = args.data_dir.as_ref().filter(|_| args.new_cluster) else {
         return Err(
             Failure::bad_args("recover requires --new-cluster and --data-dir").hint("See `conclavectl help recover`.")
         );
     };
+
     let lost = lost_cluster()?;
     let mut recovery = Recovery::open(data_dir).map_err(|error| failure(&error))?;
-    let (old, status) = (recovery.identity().clone(), recovery.indexes());
+    let old = recovery.identity().clone();
+    let indexes = recovery.indexes();
     if recovery.is_resumed() {
         eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");
     } else if old.origin.is_some_and(|origin| origin.how == OriginKind::Recovered && Some(origin.cluster) == lost) {
@@ -38,7 +40,7 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
     } else {
         let known = statuses(globals, recovery.members(), old.member).await?;
         let peers = recovery.check_peers(&known).map_err(|error| failure(&error))?;
-        if !peers.is_empty() && !given.yes_the_others_are_gone {
+        if !peers.is_empty() && !args.yes_the_others_are_gone {
             let failure = Failure::new(code::ERROR, format!("no leader of cluster {:x} is reachable", old.cluster.0));
             return Err(peers.iter().map(ToString::to_string).fold(failure, Failure::hint).hint(
                 "Nothing was changed. If the other members will never return, pass --yes-the-others-are-gone. If they \
@@ -46,13 +48,14 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
             ));
         }
     }
-    let recovered = recovery.run(given.bump_revision).map_err(|error| failure(&error))?;
+
+    let recovered = recovery.run(args.bump_revision).map_err(|error| failure(&error))?;
     let Recovered { cluster, member, origin } = &recovered;
     let mut text = format!(
         "member {:x} of cluster {:x} is now member {:x}, the only one of the new cluster {:x}\n",
         old.member.0, old.cluster.0, member.0, cluster.0
     );
-    if let Some((last, applied)) = status.filter(|(last, applied)| last > applied) {
+    if let Some((last, applied)) = indexes.filter(|(last, applied)| last > applied) {
         text += &format!(
             "log entries {} to {last} were applied, although they were not known to be committed\n",
             applied.next()
@@ -103,7 +106,8 @@ async fn statuses(
         if targets.is_empty() {
             continue;
         }
-        let (id, config) = (member.id, session.config.clone());
+        let id = member.id;
+        let config = session.config.clone();
         tasks.spawn_local(async move {
             let mut client = Client::new(config.to(targets));
             let deadline = client.deadline();

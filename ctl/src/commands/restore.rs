@@ -1,4 +1,4 @@
-//! `snapshot restore`.
+//! `snapshot restore`, and the options and reports that `backup restore` and `import` share with it.
 
 use std::path::Path;
 
@@ -127,6 +127,7 @@ fn simple(source: &str, restored: &Restored, work: &Restore) -> String {
             format!("; the backup was of cluster {:x}", origin.cluster.0)
         },
     );
+
     if origin.began == origin.revision {
         text += &format!("revision {}, with its history\n", origin.began);
     } else {

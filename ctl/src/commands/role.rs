@@ -1,4 +1,4 @@
-//! `role`.
+//! `role`: manages roles and their permissions.
 
 use std::ffi::OsString;
 
@@ -9,7 +9,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use super::{Session, bytes, rpc, user::one};
+use super::{Session, bytes, rpc, user::single_argument};
 use crate::{
     cli::{Globals, Role, RoleSpan},
     client::Repeat,
@@ -20,21 +20,24 @@ use crate::{
 pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure> {
     let (session, users) = match command {
         Role::Add { args } => {
-            let name = one(args, "role add command requires role name as its argument")?;
-            let (session, message) = (Session::new(globals)?, format!("Role {name} created"));
+            let name = single_argument(args, "role add command requires role name as its argument")?;
+            let session = Session::new(globals)?;
+            let message = format!("Role {name} created");
             let response = rpc!(session.client(), Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name })?;
             (session, Users::Changed(response.header, message))
         }
         Role::Delete { args } => {
-            let role = one(args, "role delete command requires role name as its argument")?;
-            let (session, message) = (Session::new(globals)?, format!("Role {role} deleted"));
+            let role = single_argument(args, "role delete command requires role name as its argument")?;
+            let session = Session::new(globals)?;
+            let message = format!("Role {role} deleted");
             let request = pb::AuthRoleDeleteRequest { role };
             let response = rpc!(session.client(), Repeat::No, AuthClient.role_delete, request)?;
             (session, Users::Changed(response.header, message))
         }
         Role::Get { args } => {
-            let role = one(args, "role get command requires role name as its argument")?;
-            let (session, request) = (Session::new(globals)?, pb::AuthRoleGetRequest { role: role.clone() });
+            let role = single_argument(args, "role get command requires role name as its argument")?;
+            let session = Session::new(globals)?;
+            let request = pb::AuthRoleGetRequest { role: role.clone() };
             let response = rpc!(session.client(), Repeat::Yes, AuthClient.role_get, request)?;
             (session, Users::Role(role, response))
         }
@@ -59,8 +62,8 @@ async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result
         ));
     }
     let mut words = args.into_iter().map(bytes);
-    let mut word = || words.next().unwrap_or_default();
-    let (name, kind) = (text(&word()), text(&word()));
+    let name = text(&words.next().unwrap_or_default());
+    let kind = text(&words.next().unwrap_or_default());
     let perm_type = match kind.to_uppercase().as_str() {
         "READ" => Type::Read,
         "WRITE" => Type::Write,
@@ -68,7 +71,9 @@ async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result
         _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
     };
     let (key, range_end) = range(words.collect(), span)?;
-    let (session, message) = (Session::new(globals)?, format!("Role {name} updated"));
+
+    let session = Session::new(globals)?;
+    let message = format!("Role {name} updated");
     let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name, perm };
     let response = rpc!(session.client(), Repeat::No, AuthClient.role_grant_permission, request)?;
@@ -92,6 +97,7 @@ async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Resul
         [0] => format!("Permission of range [{given}, <open ended> is revoked from role {role}"),
         end => format!("Permission of range [{given}, {}) is revoked from role {role}", text(end)),
     };
+
     let session = Session::new(globals)?;
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
     let response = rpc!(session.client(), Repeat::No, AuthClient.role_revoke_permission, request)?;
@@ -105,20 +111,22 @@ fn text(bytes: &[u8]) -> String {
 /// Builds a range from the key, end and flags, validating in etcdctl's order.
 fn range(words: Vec<Bytes>, span: RoleSpan) -> Result<(Bytes, Bytes), Failure> {
     let mut words = words.into_iter();
-    let (key, end) = (words.next().unwrap_or_default(), words.next());
-    let both = "--from-key and --prefix flags are mutually exclusive";
-    let open = Bytes::from_static(b"\0");
+    let key = words.next().unwrap_or_default();
+    let end = words.next();
+    let conflict = "--from-key and --prefix flags are mutually exclusive";
+    let open_end = Bytes::from_static(b"\0");
     let RoleSpan { prefix, from_key } = span;
     if key.is_empty() {
         if prefix && from_key {
-            return Err(Failure::bad_args(both));
+            return Err(Failure::bad_args(conflict));
         }
-        return Ok((open.clone(), if prefix || from_key { open } else { Bytes::new() }));
+        return Ok((open_end.clone(), if prefix || from_key { open_end } else { Bytes::new() }));
     }
+
     let range_end = match end {
-        None if prefix && from_key => return Err(Failure::bad_args(both)),
+        None if prefix && from_key => return Err(Failure::bad_args(conflict)),
         None if prefix => state::prefix_end(&key),
-        None if from_key => open,
+        None if from_key => open_end,
         None => Bytes::new(),
         Some(_) if prefix => return Err(Failure::bad_args("unexpected endkey argument with --prefix flag")),
         Some(_) if from_key => return Err(Failure::bad_args("unexpected endkey argument with --from-key flag")),

@@ -24,12 +24,13 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 const CHECKED_KEYS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) struct Held {
+/// A command's current session, and the signals that stop it.
+pub(super) struct Holder {
     pub(super) term: Term,
     pub(super) stop: Stop,
 }
 
-/// One session.
+/// One session, from its start until it is lost or closed.
 pub(super) struct Term {
     pub(super) client: conclave_client::Client,
     session: conclave_client::Session,
@@ -100,14 +101,15 @@ fn is_foreign(name: &[u8], kv: &KeyValue) -> bool {
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
 pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
     if is_foreign(name, kv) {
-        let (key, name) = (display(&kv.key, false), display(name, false));
+        let key = display(&kv.key, false);
+        let name = display(name, false);
         warn(format_args!(
             "{key} is not a lock key of {name}, but counts as its holder; use a name with no other keys under it"
         ));
     }
 }
 
-impl Held {
+impl Holder {
     /// Opens a session that ends at most `ttl` seconds after this process.
     pub(super) async fn new(session: &Session, ttl: i64) -> Result<Self, Failure> {
         // First, so that a signal never leaves a session behind.
@@ -125,12 +127,14 @@ impl Held {
         &mut self,
         mut work: impl AsyncFnMut(&mut Self) -> Result<T, Failure>,
     ) -> Result<Option<T>, Failure> {
-        let (mut stop, mut backoff) = (Stop::new()?, Backoff::default());
+        let mut stop = Stop::new()?;
+        let mut backoff = Backoff::default();
         loop {
             let mut failure = match work(self).await {
                 Ok(done) => return Ok(Some(done)),
                 Err(failure) => failure,
             };
+
             self.term = loop {
                 if !failure.is_retryable {
                     return Err(failure);

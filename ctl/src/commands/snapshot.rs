@@ -1,4 +1,4 @@
-//! `snapshot`.
+//! `snapshot`: saves a member's state to a file, and inspects such files.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The size of the digest at a file's end.
-const DIGEST: usize = 32;
+const DIGEST_BYTES: usize = 32;
 /// The data before the digest is a multiple of this size.
 const ALIGNMENT: u64 = 512;
 /// Maximum unsynced bytes, so that members on the same disk do not stall on a large sync.
@@ -81,7 +81,7 @@ impl Drop for Part<'_> {
     }
 }
 
-async fn save(globals: &Globals, path: &Path, snapshot: bool) -> Result<(), Failure> {
+async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Failure> {
     let session = Session::new(globals)?;
     if session.config.targets.len() != 1 {
         let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
@@ -89,11 +89,13 @@ async fn save(globals: &Globals, path: &Path, snapshot: bool) -> Result<(), Fail
         return Err(failed(format!("snapshot must be requested to one selected node, not multiple [{given}]"))
             .hint("Pass one member in --endpoints, preferably a follower to avoid loading the leader."));
     }
+
     let mut part = Part::begin(path)?;
     // Yield the CPU: this often runs next to a member, and hashing uses a full core.
     lower_priority();
-    let version = fetch(&session, snapshot, &mut part.file).await?;
+    let version = fetch(&session, as_archive, &mut part.file).await?;
     part.finish()?;
+
     let mut text = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
         text += &format!("Server version {version}\n");
@@ -102,18 +104,19 @@ async fn save(globals: &Globals, path: &Path, snapshot: bool) -> Result<(), Fail
 }
 
 /// Returns the server's version.
-async fn fetch(session: &Session, snapshot: bool, file: &mut File) -> Result<String, Failure> {
+async fn fetch(session: &Session, as_archive: bool, file: &mut File) -> Result<String, Failure> {
     let mut client = session.client();
     // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
     client.connected(deadline).await.map_err(|fault| fault.failure(code::INTERRUPTED))?;
-    let parts = if snapshot {
+    let parts = if as_archive {
         rpc!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {})
     } else {
         rpc!(client, by Deadline::NEVER, Repeat::Yes, MaintenanceClient.snapshot, pb::SnapshotRequest {})
     };
     let mut parts = parts.map_err(|fault| fault.failure(code::INTERRUPTED))?;
-    let mut written = HashingWriter::new(file);
+
+    let mut writer = HashingWriter::new(file);
     let mut version = String::new();
     let mut progress = Progress::new();
     loop {
@@ -125,11 +128,11 @@ async fn fetch(session: &Session, snapshot: bool, file: &mut File) -> Result<Str
         if version.is_empty() {
             version = part.version;
         }
-        written.add(&part.blob)?;
-        progress.show(written.bytes, part.remaining_bytes);
+        writer.add(&part.blob)?;
+        progress.show(writer.bytes, part.remaining_bytes);
     }
     progress.end();
-    written.finish()?;
+    writer.finish()?;
     Ok(version)
 }
 
@@ -137,6 +140,7 @@ async fn fetch(session: &Session, snapshot: bool, file: &mut File) -> Result<Str
 struct HashingWriter<'a> {
     file: &'a mut File,
     digest: Context,
+    /// The last bytes written, which are not hashed yet because they may be the digest.
     tail: Vec<u8>,
     bytes: u64,
     unsynced: usize,
@@ -156,15 +160,16 @@ impl<'a> HashingWriter<'a> {
             self.file.sync_data().map_err(to_failure)?;
             self.unsynced = 0;
         }
+
         self.tail.extend_from_slice(blob);
-        let ready = self.tail.len().saturating_sub(DIGEST);
+        let ready = self.tail.len().saturating_sub(DIGEST_BYTES);
         self.digest.update(&self.tail[..ready]);
         self.tail.drain(..ready);
         Ok(())
     }
 
     fn finish(self) -> Result<(), Failure> {
-        if self.bytes % ALIGNMENT != DIGEST as u64 {
+        if self.bytes % ALIGNMENT != DIGEST_BYTES as u64 {
             return Err(failed(format!("sha256 checksum not found [bytes: {}]", self.bytes)));
         }
         if self.digest.finish().as_ref() != self.tail.as_slice() {
@@ -181,19 +186,23 @@ fn show(globals: &Globals, args: &[PathBuf], verify: bool) -> Result<(), Failure
         return Err(Failure::bad_args(format!("snapshot {name} requires exactly one argument")));
     };
     let Held { meta, keys, counts, bytes, hash, version, .. } = restore::check(path, false)?.held;
-    let (revision, size) = (meta.revision.0, humanize(bytes));
+    let revision = meta.revision.0;
+    let size = humanize(bytes);
     if verify {
-        let (index, term, path) = (meta.index.0, meta.term.0, path.display());
-        let of = if meta.cluster.0 == 0 {
+        let index = meta.index.0;
+        let term = meta.term.0;
+        let path = path.display();
+        let origin = if meta.cluster.0 == 0 {
             "in etcd's format".to_owned()
         } else {
             format!("of cluster {:x}", meta.cluster.0)
         };
         return emit(
-            format!("{path} is sound: revision {revision} {of}, entry {index} of term {term}, {keys} keys, {counts}, {size}\n")
+            format!("{path} is sound: revision {revision} {origin}, entry {index} of term {term}, {keys} keys, {counts}, {size}\n")
                 .as_bytes(),
         );
     }
+
     let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), size, version.clone()];
     let text = match Format::parse(&globals.write_out)? {
         Format::Simple => row.join(", ") + "\n",

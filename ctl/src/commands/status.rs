@@ -72,7 +72,10 @@ fn row(report: &ClusterReport, seen: &MemberReport, release: Option<&String>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::diagnose::tests::{member_report, report_of, status};
+    use crate::commands::diagnose::{
+        ProbeError,
+        tests::{member_report, report_of, status},
+    };
 
     #[test]
     fn a_healthy_cluster_is_summarized() {
@@ -86,7 +89,7 @@ mod tests {
     #[test]
     fn errors_are_listed_before_notes() {
         let mut report = report_of((1..=4).map(|id| member_report(id, status(id, 2, 100))).collect());
-        report.members[0].status = Err("connection refused".to_owned());
+        report.members[0].status = Err(ProbeError::new("connection refused"));
         let screen = screen(&report, &BTreeMap::new(), &findings(&report));
         let index = |text: &str| screen.find(text).unwrap_or_else(|| panic!("{text}: {screen}"));
         assert!(index("Errors:\n  - m1 does not respond") < index("Notes:\n  - 4 voters"));

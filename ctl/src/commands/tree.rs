@@ -31,24 +31,26 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
+
     let depth = if args.depth == 0 { MAX_DEPTH } else { args.depth.min(MAX_DEPTH) };
-    let mut grown = Grown::new(depth, args.limit);
+    let mut builder = TreeBuilder::new(depth, args.limit);
     let mut pages =
         Pages::new(&session, Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), !args.sizes);
     let prefix = bytes(prefix);
     while let Some(kv) = pages.next().await? {
-        grown.add(&kv.key[prefix.len()..], &separator, kv.value.len() as u64);
+        builder.add(&kv.key[prefix.len()..], &separator, kv.value.len() as u64);
     }
+
     if format == Format::Json {
-        let mut tree = json(&grown.root, args.sizes);
+        let mut tree = json(&builder.root, args.sizes);
         tree["name"] = STANDARD.encode(&prefix).into();
         tree["revision"] = pages.revision().into();
         return emit(format!("{tree}\n").as_bytes());
     }
     let style = Style { palette: Palette::new(), hex: session.printer.hex, sizes: args.sizes };
     let name = if prefix.is_empty() { "all keys".to_owned() } else { display(&prefix, style.hex) };
-    emit(style.draw(&name, &grown.root).as_bytes())?;
-    if grown.is_truncated {
+    emit(style.draw(&name, &builder.root).as_bytes())?;
+    if builder.is_truncated {
         eprintln!(
             "Truncated at {} lines. Narrow the output with --depth or a longer PREFIX, or raise --limit.",
             args.limit
@@ -71,23 +73,25 @@ struct Branch {
     is_key: bool,
 }
 
-struct Grown {
+/// Builds the tree from sorted keys, within the limits on depth and lines.
+struct TreeBuilder {
     root: Branch,
     depth: usize,
     lines_left: usize,
     is_truncated: bool,
 }
 
-impl Grown {
+impl TreeBuilder {
     fn new(depth: usize, limit: usize) -> Self {
         Self { root: Branch::default(), depth, lines_left: limit, is_truncated: false }
     }
 
     /// Adds the next key. `path` excludes the common prefix.
     fn add(&mut self, path: &[u8], separator: &[u8], bytes: u64) {
-        let mut at = &mut self.root;
-        at.keys += 1;
-        at.bytes += bytes;
+        let mut branch = &mut self.root;
+        branch.keys += 1;
+        branch.bytes += bytes;
+
         let mut rest = Some(path);
         for _ in 0..self.depth {
             let Some(path) = rest else { break };
@@ -95,18 +99,18 @@ impl Grown {
             let (name, tail) = path.split_at(end.map_or(path.len(), |end| end + separator.len()));
             // A key that ends with a separator is a nameless one in its own branch.
             rest = end.map(|_| tail);
-            if at.branches.last().is_none_or(|last| last.name != name || last.is_key) {
+            if branch.branches.last().is_none_or(|last| last.name != name || last.is_key) {
                 if self.lines_left == 0 {
-                    at.unlisted += 1;
+                    branch.unlisted += 1;
                     self.is_truncated = true;
                     return;
                 }
                 self.lines_left -= 1;
-                at.branches.push(Branch { name: name.to_owned(), is_key: end.is_none(), ..Branch::default() });
+                branch.branches.push(Branch { name: name.to_owned(), is_key: end.is_none(), ..Branch::default() });
             }
-            at = at.branches.last_mut().expect("the node was inserted above");
-            at.keys += 1;
-            at.bytes += bytes;
+            branch = branch.branches.last_mut().expect("the node was inserted above");
+            branch.keys += 1;
+            branch.bytes += bytes;
         }
     }
 }
@@ -133,26 +137,26 @@ struct Style {
 
 impl Style {
     fn draw(&self, name: &str, root: &Branch) -> String {
-        let mut out = format!("{}{}\n", self.palette.paint(Paint::Strong, name), self.measure(root));
-        self.below(root, "", &mut out);
+        let mut out = format!("{}{}\n", self.palette.paint(Paint::Strong, name), self.totals(root));
+        self.draw_children(root, "", &mut out);
         out
     }
 
-    fn below(&self, branch: &Branch, indent: &str, out: &mut String) {
+    fn draw_children(&self, branch: &Branch, indent: &str, out: &mut String) {
         for (n, inner) in branch.branches.iter().enumerate() {
             let is_last = n + 1 == branch.branches.len() && branch.unlisted == 0;
             let (corner, line) = if is_last { ("└── ", "    ") } else { ("├── ", "│   ") };
             let name = if inner.name.is_empty() { "(itself)".to_owned() } else { display(&inner.name, self.hex) };
             let name = if inner.is_key { name } else { self.palette.paint(Paint::Strong, &name) };
-            *out += &format!("{indent}{corner}{name}{}\n", self.measure(inner));
-            self.below(inner, &format!("{indent}{line}"), out);
+            *out += &format!("{indent}{corner}{name}{}\n", self.totals(inner));
+            self.draw_children(inner, &format!("{indent}{line}"), out);
         }
         if branch.unlisted > 0 {
             *out += &format!("{indent}└── … {} more\n", count(branch.unlisted));
         }
     }
 
-    fn measure(&self, branch: &Branch) -> String {
+    fn totals(&self, branch: &Branch) -> String {
         let keys = (!branch.is_key).then(|| count(branch.keys));
         let size = self.sizes.then(|| humanize(branch.bytes));
         let words: Vec<String> = keys.into_iter().chain(size).collect();
@@ -173,7 +177,7 @@ mod tests {
     use super::*;
 
     fn tree(keys: &[&str], depth: usize, limit: usize) -> (String, bool) {
-        let mut grown = Grown::new(depth, limit);
+        let mut grown = TreeBuilder::new(depth, limit);
         keys.iter().for_each(|key| grown.add(key.as_bytes(), b"/", 10));
         let style = Style { palette: Palette::none(), hex: false, sizes: true };
         (style.draw("all", &grown.root), grown.is_truncated)

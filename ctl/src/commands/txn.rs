@@ -22,6 +22,7 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
     if !args.args.is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
+
     let session = Session::new(globals)?;
     let prompt = |text: &str| if args.interactive { emit(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let mut input = io::stdin().lock();
@@ -32,6 +33,7 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
     prompt("failure requests (get, put, del):")?;
     let failure = list(&mut input, operation)?;
     drop(input);
+
     let request = pb::TxnRequest { compare, success, failure };
     let reads = |ops: &[pb::RequestOp]| ops.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
     let repeat = if reads(&request.success) && reads(&request.failure) { Repeat::Yes } else { Repeat::No };
@@ -92,6 +94,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Failure> {
                 .hint("A comparison is TARGET(\"KEY\") OP \"VALUE\", as in version(\"key\") = \"0\"."));
         }
     };
+
     let number = |radix| {
         let value = String::from_utf8_lossy(&value);
         int64_in(&value, radix).map_err(|_| invalid(format!("invalid txn compare request: {text}")))
@@ -124,16 +127,16 @@ type Operands = (Vec<u8>, Vec<u8>, Vec<u8>);
 
 /// Parses the key, operator and value after the parenthesis. On error, returns the parts parsed so far.
 fn operands(text: &[u8]) -> Result<Operands, [Vec<u8>; 3]> {
-    let mut found = [Vec::new(), Vec::new(), Vec::new()];
-    let Some((key, length)) = words::quoted(text.trim_ascii_start()) else { return Err(found) };
+    let mut parsed = [Vec::new(), Vec::new(), Vec::new()];
+    let Some((key, length)) = words::quoted(text.trim_ascii_start()) else { return Err(parsed) };
     let rest = &text.trim_ascii_start()[length..];
-    found[0] = key;
-    let Some(rest) = rest.strip_prefix(b")") else { return Err(found) };
+    parsed[0] = key;
+    let Some(rest) = rest.strip_prefix(b")") else { return Err(parsed) };
     let rest = rest.trim_ascii_start();
     let length = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    found[1] = rest[..length].to_vec();
-    let Some((value, _)) = words::quoted(rest[length..].trim_ascii_start()) else { return Err(found) };
-    let [key, op, _] = found;
+    parsed[1] = rest[..length].to_vec();
+    let Some((value, _)) = words::quoted(rest[length..].trim_ascii_start()) else { return Err(parsed) };
+    let [key, op, _] = parsed;
     Ok((key, op, value))
 }
 

@@ -1,4 +1,4 @@
-//! `user`.
+//! `user`: manages users, their passwords and their roles.
 
 use conclave_wire::{
     authpb::UserAddOptions,
@@ -15,21 +15,23 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure> {
-    let reply = match command {
+    let (session, users) = match command {
         User::Add { args, interactive, new_user_password, no_password } => {
             let request = new_user(args, interactive, new_user_password, no_password)?;
-            let (session, name) = (Session::new(globals)?, request.name.clone());
+            let session = Session::new(globals)?;
+            let name = request.name.clone();
             let response = rpc!(session.client(), Repeat::No, AuthClient.user_add, request)?;
             (session, Users::Changed(response.header, format!("User {name} created")))
         }
         User::Delete { args } => {
-            let name = one(args, "user delete command requires user name as its argument")?;
-            let (session, request) = (Session::new(globals)?, pb::AuthUserDeleteRequest { name: name.clone() });
+            let name = single_argument(args, "user delete command requires user name as its argument")?;
+            let session = Session::new(globals)?;
+            let request = pb::AuthUserDeleteRequest { name: name.clone() };
             let response = rpc!(session.client(), Repeat::No, AuthClient.user_delete, request)?;
             (session, Users::Changed(response.header, format!("User {name} deleted")))
         }
         User::Get { args, detail } => {
-            let name = one(args, "user get command requires user name as its argument")?;
+            let name = single_argument(args, "user get command requires user name as its argument")?;
             return get(globals, name, detail).await;
         }
         User::List { args } => {
@@ -41,7 +43,7 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             (session, Users::All(response))
         }
         User::Passwd { args, interactive } => {
-            let name = one(args, "user passwd command requires user name as its argument")?;
+            let name = single_argument(args, "user passwd command requires user name as its argument")?;
             let password = password(&name, interactive)?;
             let session = Session::new(globals)?;
             let mut client = session.client();
@@ -54,7 +56,8 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             let missing = "user grant command requires user name and role name as its argument";
             let [user, role] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
             let message = format!("Role {role} is granted to user {user}");
-            let (session, request) = (Session::new(globals)?, pb::AuthUserGrantRoleRequest { user, role });
+            let session = Session::new(globals)?;
+            let request = pb::AuthUserGrantRoleRequest { user, role };
             let response = rpc!(session.client(), Repeat::No, AuthClient.user_grant_role, request)?;
             (session, Users::Changed(response.header, message))
         }
@@ -62,12 +65,12 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             let missing = "user revoke-role requires user name and role name as its argument";
             let [name, role] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
             let message = format!("Role {role} is revoked from user {name}");
-            let (session, request) = (Session::new(globals)?, pb::AuthUserRevokeRoleRequest { name, role });
+            let session = Session::new(globals)?;
+            let request = pb::AuthUserRevokeRoleRequest { name, role };
             let response = rpc!(session.client(), Repeat::No, AuthClient.user_revoke_role, request)?;
             (session, Users::Changed(response.header, message))
         }
     };
-    let (session, users) = reply;
     session.print(&Printable::Users(users))
 }
 
@@ -85,9 +88,9 @@ async fn ensure_accepts_password(client: &mut Client, name: &str) -> Result<(), 
     }
 }
 
-pub(super) fn one(args: Vec<String>, missing: &str) -> Result<String, Failure> {
-    let [one] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
-    Ok(one)
+pub(super) fn single_argument(args: Vec<String>, missing: &str) -> Result<String, Failure> {
+    let [argument] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
+    Ok(argument)
 }
 
 fn new_user(
@@ -96,7 +99,7 @@ fn new_user(
     given: String,
     no_password: bool,
 ) -> Result<pb::AuthUserAddRequest, Failure> {
-    let name = one(args, "user add command requires user name as its argument")?;
+    let name = single_argument(args, "user add command requires user name as its argument")?;
     let (name, password) = if no_password {
         (name, String::new())
     } else if !given.is_empty() {
@@ -115,7 +118,7 @@ fn new_user(
 }
 
 fn password(name: &str, interactive: bool) -> Result<String, Failure> {
-    let send = |prompt: &str| {
+    let ask = |prompt: &str| {
         prompt_password(prompt).map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
     };
     if !interactive {
@@ -123,11 +126,12 @@ fn password(name: &str, interactive: bool) -> Result<String, Failure> {
         let line = prompt_password("").unwrap_or_default();
         return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
     }
-    let password = send(&format!("Password of {name}: "))?;
+
+    let password = ask(&format!("Password of {name}: "))?;
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
-    if send(&format!("Type password of {name} again for confirmation: "))? != password {
+    if ask(&format!("Type password of {name} again for confirmation: "))? != password {
         return Err(Failure::bad_args("given passwords are different"));
     }
     Ok(password)
@@ -140,6 +144,7 @@ async fn get(globals: &Globals, name: String, detail: bool) -> Result<(), Failur
     if !detail {
         return session.print(&Printable::Users(Users::User(name, response)));
     }
+
     emit(format!("User: {name}\n").as_bytes())?;
     for role in response.roles {
         emit(b"\n")?;

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{
     Session, Span,
-    watcher::{self, Order, WatchOptions},
+    watcher::{self, WatchCommand, WatchOptions},
     words,
 };
 use crate::{
@@ -21,22 +21,23 @@ use crate::{
 };
 
 /// Capacity of the input queue. A script blocks when it is full.
-const LINES: usize = 16;
+const QUEUED_COMMANDS: usize = 16;
 
 pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     let environment = Environment::read()?;
     if args.interactive {
         let session = Session::new(globals)?;
-        let (orders, queue) = mpsc::channel(LINES);
-        thread::spawn(move || read_orders(&environment, &orders));
+        let (commands, queue) = mpsc::channel(QUEUED_COMMANDS);
+        thread::spawn(move || read_commands(&environment, &commands));
         return watcher::follow(&session, queue).await;
     }
-    let separator = std::env::args_os().next_back().is_some_and(|last| last == "--");
-    let options = watch_options(args, &environment, separator).map_err(Failure::bad_args)?;
+
+    let ends_with_separator = std::env::args_os().next_back().is_some_and(|last| last == "--");
+    let options = watch_options(args, &environment, ends_with_separator).map_err(Failure::bad_args)?;
     let session = Session::new(globals)?;
-    let (orders, queue) = mpsc::channel(1);
-    orders.send(Order::Watch(Box::new(options))).await.expect("the queue has capacity for one request");
-    drop(orders);
+    let (commands, queue) = mpsc::channel(1);
+    commands.send(WatchCommand::Watch(Box::new(options))).await.expect("the queue has capacity for one request");
+    drop(commands);
     watcher::follow(&session, queue).await?;
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))
 }
@@ -54,7 +55,8 @@ impl Environment {
                 .iter()
                 .find_map(|prefix| std::env::var_os(format!("{prefix}{name}")).filter(|value| !value.is_empty()))
         };
-        let (key, end) = (variable("WATCH_KEY"), variable("WATCH_RANGE_END"));
+        let key = variable("WATCH_KEY");
+        let end = variable("WATCH_RANGE_END");
         if let (None, Some(end)) = (&key, &end) {
             let end = quote(end.as_bytes());
             return Err(Failure::bad_args(format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}")));
@@ -64,8 +66,12 @@ impl Environment {
 }
 
 /// Builds the watch options, validating as etcdctl does.
-fn watch_options(args: Watch, environment: &Environment, separator: bool) -> Result<WatchOptions, &'static str> {
-    if separator && args.exec.is_empty() {
+fn watch_options(
+    args: Watch,
+    environment: &Environment,
+    ends_with_separator: bool,
+) -> Result<WatchOptions, &'static str> {
+    if ends_with_separator && args.exec.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
     }
     let mut words = args.args;
@@ -75,6 +81,7 @@ fn watch_options(args: Watch, environment: &Environment, separator: bool) -> Res
         }
         words = [Some(key.clone()), environment.end.clone()].into_iter().flatten().collect();
     }
+
     let (key, end) = match words.as_slice() {
         [key] => (key.clone(), None),
         [_, _] if args.prefix => return Err("`range_end` and `--prefix` are mutually exclusive"),
@@ -94,30 +101,30 @@ fn watch_options(args: Watch, environment: &Environment, separator: bool) -> Res
 }
 
 /// Reads commands until EOF, which ends the program, as in etcdctl.
-fn read_orders(environment: &Environment, orders: &mpsc::Sender<Order>) {
+fn read_commands(environment: &Environment, commands: &mpsc::Sender<WatchCommand>) {
     let mut input = io::stdin().lock();
     loop {
         let mut line = Vec::new();
         let read = input.read_until(b'\n', &mut line);
-        let order = if read.is_err() || !line.ends_with(b"\n") {
+        let command = if read.is_err() || !line.ends_with(b"\n") {
             let text = "error reading watch request line: EOF";
-            Order::End(Failure::new(code::INVALID_INPUT, text))
+            WatchCommand::End(Failure::new(code::INVALID_INPUT, text))
         } else {
-            match order(crate::input::content(&line), environment) {
-                Ok(Some(order)) => order,
+            match parse_command(crate::input::content(&line), environment) {
+                Ok(Some(command)) => command,
                 Ok(None) => continue,
-                Err(failure) => Order::End(failure),
+                Err(failure) => WatchCommand::End(failure),
             }
         };
-        let last = matches!(order, Order::End(_));
-        if orders.blocking_send(order).is_err() || last {
+        let last = matches!(command, WatchCommand::End(_));
+        if commands.blocking_send(command).is_err() || last {
             return;
         }
     }
 }
 
 /// Parses a command. Returns `None` after printing a warning for an invalid one.
-fn order(line: &[u8], environment: &Environment) -> Result<Option<Order>, Failure> {
+fn parse_command(line: &[u8], environment: &Environment) -> Result<Option<WatchCommand>, Failure> {
     let text = String::from_utf8_lossy(line).into_owned();
     let words = words::split(line)?;
     let Some(first) = words.first() else {
@@ -125,19 +132,19 @@ fn order(line: &[u8], environment: &Environment) -> Result<Option<Order>, Failur
         return Ok(None);
     };
     match first.as_bytes() {
-        b"progress" => Ok(Some(Order::Progress)),
+        b"progress" => Ok(Some(WatchCommand::Progress)),
         b"watch" if words.len() < 2 && environment.key.is_none() => {
             eprintln!("Invalid command {text} (command type or key is not provided)");
             Ok(None)
         }
         b"watch" => {
-            let separator = words.last().is_some_and(|last| last == "--");
+            let ends_with_separator = words.last().is_some_and(|last| last == "--");
             let parsed: WatchLine = read_line(&words[1..]).map_err(|error| {
                 let first = error.render().to_string().lines().next().unwrap_or_default().to_owned();
                 Failure::bad_args(first.trim_start_matches("error: "))
             })?;
-            let options = watch_options(parsed.watch, environment, separator).map_err(Failure::bad_args)?;
-            Ok(Some(Order::Watch(Box::new(options))))
+            let options = watch_options(parsed.watch, environment, ends_with_separator).map_err(Failure::bad_args)?;
+            Ok(Some(WatchCommand::Watch(Box::new(options))))
         }
         _ => {
             eprintln!("Invalid command {text} (only support watch)");
@@ -155,8 +162,8 @@ mod tests {
     const EMPTY_ENVIRONMENT: Environment = Environment { key: None, end: None };
 
     fn parse_options(line: &str, environment: &Environment) -> Result<WatchOptions, String> {
-        match order(line.as_bytes(), environment).map_err(|failure| failure.text().to_owned())? {
-            Some(Order::Watch(options)) => Ok(*options),
+        match parse_command(line.as_bytes(), environment).map_err(|failure| failure.text().to_owned())? {
+            Some(WatchCommand::Watch(options)) => Ok(*options),
             _ => panic!("no watch"),
         }
     }
@@ -174,9 +181,10 @@ mod tests {
         assert_eq!(rejected("watch a --"), "bad number of arguments (found separator --, but no commands)");
         assert_eq!(rejected("watch a b --prefix"), "`range_end` and `--prefix` are mutually exclusive");
         assert!(
-            order(b"hum", &EMPTY_ENVIRONMENT).unwrap().is_none() && order(b"", &EMPTY_ENVIRONMENT).unwrap().is_none()
+            parse_command(b"hum", &EMPTY_ENVIRONMENT).unwrap().is_none()
+                && parse_command(b"", &EMPTY_ENVIRONMENT).unwrap().is_none()
         );
-        assert!(matches!(order(b"progress", &EMPTY_ENVIRONMENT), Ok(Some(Order::Progress))));
+        assert!(matches!(parse_command(b"progress", &EMPTY_ENVIRONMENT), Ok(Some(WatchCommand::Progress))));
     }
 
     #[test]

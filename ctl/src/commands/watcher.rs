@@ -1,4 +1,7 @@
 //! Runs watches across reconnects, resuming each after its last printed revision.
+//!
+//! The library's `Watcher` cannot serve here. As in etcdctl, all watches share one stream, and the output includes each
+//! response's header, compaction revision and cancel reason.
 
 use std::{
     collections::VecDeque,
@@ -25,9 +28,9 @@ use crate::{
 };
 
 /// Capacity of a stream's queue of create and progress requests.
-const REQUESTS: usize = 16;
+const REQUEST_QUEUE_CAPACITY: usize = 16;
 /// The watch id that means all watches of the stream.
-const ALL: i64 = -1;
+const ALL_WATCHES: i64 = -1;
 
 /// A watch's options, and the command to run for each event.
 pub(super) struct WatchOptions {
@@ -39,7 +42,8 @@ pub(super) struct WatchOptions {
     pub(super) exec: Vec<OsString>,
 }
 
-pub(super) enum Order {
+/// An instruction from the command line or from interactive input.
+pub(super) enum WatchCommand {
     Watch(Box<WatchOptions>),
     /// Request a progress notification.
     Progress,
@@ -47,39 +51,40 @@ pub(super) enum Order {
 }
 
 /// Runs until all watches have ended and no more can be requested.
-pub(super) async fn follow(session: &Session, mut orders: mpsc::Receiver<Order>) -> Result<(), Failure> {
-    let mut following = WatchSession {
+pub(super) async fn follow(session: &Session, mut commands: mpsc::Receiver<WatchCommand>) -> Result<(), Failure> {
+    let mut state = WatchSession {
         session,
         client: session.client(),
         watches: Vec::new(),
         stream: None,
         backoff: Backoff::default(),
     };
-    let mut more = true;
+    let mut accepts_commands = true;
     loop {
-        if following.stream.is_none() && !following.watches.is_empty() {
-            following.open().await?;
+        if state.stream.is_none() && !state.watches.is_empty() {
+            state.open().await?;
         }
-        if !more && following.watches.is_empty() {
+        if !accepts_commands && state.watches.is_empty() {
             return Ok(());
         }
+
         let response = async {
-            match &mut following.stream {
+            match &mut state.stream {
                 Some(stream) => stream.responses.message().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            order = orders.recv(), if more => match order {
-                Some(Order::Watch(options)) => following.begin(*options).await,
-                Some(Order::Progress) => following.request_progress().await,
-                Some(Order::End(failure)) => return Err(failure),
-                None => more = false,
+            command = commands.recv(), if accepts_commands => match command {
+                Some(WatchCommand::Watch(options)) => state.add_watch(*options).await,
+                Some(WatchCommand::Progress) => state.request_progress().await,
+                Some(WatchCommand::End(failure)) => return Err(failure),
+                None => accepts_commands = false,
             },
             response = response => match response {
-                Ok(Some(response)) => following.take(response).await?,
-                Ok(None) => following.broken(&Status::unavailable("the stream ended")).await?,
-                Err(status) => following.broken(&status).await?,
+                Ok(Some(response)) => state.on_response(response).await?,
+                Ok(None) => state.on_disconnect(&Status::unavailable("the stream ended")).await?,
+                Err(status) => state.on_disconnect(&status).await?,
             },
         }
     }
@@ -96,7 +101,7 @@ struct WatchSession<'a> {
 struct Watch {
     options: WatchOptions,
     /// The revision to resume from, or 0 if unknown.
-    next: i64,
+    next_revision: i64,
     /// The watch ID on the current stream.
     id: Option<i64>,
 }
@@ -113,7 +118,7 @@ impl Watch {
         let create = pb::WatchCreateRequest {
             key: self.options.key.clone(),
             range_end: self.options.range_end.clone(),
-            start_revision: self.next,
+            start_revision: self.next_revision,
             progress_notify: self.options.progress_notify,
             prev_kv: self.options.prev_kv,
             ..Default::default()
@@ -128,7 +133,7 @@ impl WatchSession<'_> {
         loop {
             self.watches.iter_mut().for_each(|watch| watch.id = None);
             let channel = self.client.connected(Deadline::NEVER).await.map_err(|f| f.failure(code::BAD_CONNECTION))?;
-            let (requests, queue) = mpsc::channel(REQUESTS);
+            let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
             // A server may not respond before the first request.
             requests.send(self.watches[0].request()).await.expect("the queue is new");
             let mut request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
@@ -141,7 +146,7 @@ impl WatchSession<'_> {
                     return Ok(());
                 }
                 Err(status) => {
-                    self.broken(&status).await?;
+                    self.on_disconnect(&status).await?;
                     if self.watches.is_empty() {
                         return Ok(());
                     }
@@ -150,9 +155,9 @@ impl WatchSession<'_> {
         }
     }
 
-    async fn begin(&mut self, options: WatchOptions) {
-        let next = options.revision;
-        self.watches.push(Watch { options, next, id: None });
+    async fn add_watch(&mut self, options: WatchOptions) {
+        let next_revision = options.revision;
+        self.watches.push(Watch { options, next_revision, id: None });
         let index = self.watches.len() - 1;
         let Some(stream) = &mut self.stream else { return };
         stream.waiting.push_back(index);
@@ -169,27 +174,30 @@ impl WatchSession<'_> {
         }
     }
 
-    async fn take(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
+    /// Prints a response for each watch that it concerns, and advances their resume points.
+    async fn on_response(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
         if response.canceled && self.client.can_reauthenticate(&response.cancel_reason) {
-            return self.broken(&Status::unauthenticated(response.cancel_reason)).await;
+            return self.on_disconnect(&Status::unauthenticated(response.cancel_reason)).await;
         }
         if response.created {
-            return self.created(&response).await;
+            return self.on_created(&response).await;
         }
+
         let header = response.header.unwrap_or_default();
         let affected: Vec<usize> = (0..self.watches.len())
-            .filter(|index| response.watch_id == ALL || self.watches[*index].id == Some(response.watch_id))
+            .filter(|index| response.watch_id == ALL_WATCHES || self.watches[*index].id == Some(response.watch_id))
             .collect();
         // Iterate in reverse, because a cancellation shifts later indices.
         for index in affected.into_iter().rev() {
             let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
             let progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
             let watch = &mut self.watches[index];
-            watch.next = watch.next.max(last.map_or(0, |last| last + 1));
+            watch.next_revision = watch.next_revision.max(last.map_or(0, |last| last + 1));
             if progress {
-                watch.next = watch.next.max(header.revision + 1);
+                watch.next_revision = watch.next_revision.max(header.revision + 1);
                 emit(format!("progress notify: {}\n", header.revision).as_bytes())?;
             }
+
             let watched = Watched {
                 header,
                 events: (!response.events.is_empty()).then(|| response.events.clone()),
@@ -198,7 +206,7 @@ impl WatchSession<'_> {
                 cancel_reason: response.cancel_reason.clone(),
             };
             if response.canceled {
-                self.ended(index, &reason(&response), &watched)?;
+                self.remove_cancelled(index, &reason(&response), &watched)?;
             } else {
                 self.session.print(&Printable::Watch(watched))?;
                 for event in &response.events {
@@ -210,27 +218,28 @@ impl WatchSession<'_> {
     }
 
     /// Handles the create response for the first pending watch.
-    async fn created(&mut self, response: &pb::WatchResponse) -> Result<(), Failure> {
+    async fn on_created(&mut self, response: &pb::WatchResponse) -> Result<(), Failure> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         let Some(index) = stream.waiting.pop_front() else { return Ok(()) };
         if let Some(next) = stream.waiting.front() {
             let _ = stream.requests.send(self.watches[*next].request()).await;
         }
+
         if response.canceled {
             let watched = Watched { canceled: true, ..Default::default() };
-            return self.ended(index, &response.cancel_reason, &watched);
+            return self.remove_cancelled(index, &response.cancel_reason, &watched);
         }
         let watch = &mut self.watches[index];
         watch.id = Some(response.watch_id);
-        if watch.next == 0 {
+        if watch.next_revision == 0 {
             // Pin the start revision, so that a reconnect resumes from it.
-            watch.next = response.header.unwrap_or_default().revision + 1;
+            watch.next_revision = response.header.unwrap_or_default().revision + 1;
         }
         Ok(())
     }
 
     /// Removes one cancelled watch.
-    fn ended(&mut self, index: usize, reason: &str, watched: &Watched) -> Result<(), Failure> {
+    fn remove_cancelled(&mut self, index: usize, reason: &str, watched: &Watched) -> Result<(), Failure> {
         eprintln!("watch was canceled ({reason})");
         self.watches.remove(index);
         if let Some(stream) = &mut self.stream {
@@ -240,7 +249,7 @@ impl WatchSession<'_> {
     }
 
     /// Handles a broken stream: reconnects, or cancels all watches.
-    async fn broken(&mut self, status: &Status) -> Result<(), Failure> {
+    async fn on_disconnect(&mut self, status: &Status) -> Result<(), Failure> {
         self.stream = None;
         let fault = Fault::Status(status.clone());
         if fault.is_unavailable() || self.client.can_reauthenticate(status.message()) {
@@ -250,7 +259,7 @@ impl WatchSession<'_> {
             return Ok(());
         }
         while !self.watches.is_empty() {
-            self.ended(0, &fault.text(), &Watched { canceled: true, ..Default::default() })?;
+            self.remove_cancelled(0, &fault.text(), &Watched { canceled: true, ..Default::default() })?;
         }
         Ok(())
     }
@@ -284,10 +293,12 @@ async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> 
             .env("ETCD_WATCH_KEY", quote(&kv.key))
             .env("ETCD_WATCH_VALUE", quote(&kv.value));
     };
+
     let words = command.to_vec();
     let run = move || crate::supervisor::run(&words, prepare).map(|output| output.status);
     // Use a blocking thread, so that the connection is still driven.
     let ended = tokio::task::spawn_blocking(run).await.expect("the task neither panics nor is aborted");
+
     let reason = match ended {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => match status.code() {

@@ -11,8 +11,8 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
     let mut rest = line;
     while let Some(first) = rest.first() {
         let word = match first {
-            b'"' => closed(rest, true).map(|length| (length, unquote(&rest[..length]))),
-            b'\'' => closed(rest, false).map(|length| (length, Some(rest[1..length - 1].to_vec()))),
+            b'"' => quoted_length(rest, true).map(|length| (length, unquote(&rest[..length]))),
+            b'\'' => quoted_length(rest, false).map(|length| (length, Some(rest[1..length - 1].to_vec()))),
             byte if byte.is_ascii_whitespace() => None,
             _ => {
                 let length = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
@@ -32,7 +32,7 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
 }
 
 /// The length of the quoted text that begins here, with its quotes.
-fn closed(text: &[u8], escapes: bool) -> Option<usize> {
+fn quoted_length(text: &[u8], escapes: bool) -> Option<usize> {
     let quote = text[0];
     let mut at = 1;
     while at < text.len() {
@@ -50,25 +50,27 @@ pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, usize)> {
     if text.first() != Some(&b'"') {
         return None;
     }
-    let length = closed(text, true)?;
+    let length = quoted_length(text, true)?;
     Some((unquote(&text[..length])?, length))
 }
 
 /// Go's `strconv.Unquote` of a double-quoted text.
 fn unquote(text: &[u8]) -> Option<Vec<u8>> {
     let inner = text.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
-    let (mut out, mut at) = (Vec::with_capacity(inner.len()), 0);
+    let mut out = Vec::with_capacity(inner.len());
+    let mut at = 0;
     while at < inner.len() {
         if inner[at] != b'\\' {
             out.push(inner[at]);
             at += 1;
             continue;
         }
+
         let number = |from: usize, digits: usize, radix: u32| {
             let text = inner.get(from..from + digits)?;
             u32::from_str_radix(std::str::from_utf8(text).ok()?, radix).ok()
         };
-        let (plain, taken): (u32, usize) = match *inner.get(at + 1)? {
+        let (byte, escape_length): (u32, usize) = match *inner.get(at + 1)? {
             b'a' => (7, 2),
             b'b' => (8, 2),
             b'f' => (12, 2),
@@ -88,8 +90,8 @@ fn unquote(text: &[u8]) -> Option<Vec<u8>> {
             }
             _ => return None,
         };
-        out.push(u8::try_from(plain).ok()?);
-        at += taken;
+        out.push(u8::try_from(byte).ok()?);
+        at += escape_length;
     }
     Some(out)
 }

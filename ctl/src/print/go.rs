@@ -16,36 +16,26 @@ pub(crate) fn display(bytes: &[u8], hex: bool) -> String {
 
 /// `%v` of a duration.
 pub(crate) fn duration(duration: Duration) -> String {
+    const SECOND: u128 = 1_000_000_000;
+    const MINUTE: u128 = 60 * SECOND;
+    const HOUR: u128 = 60 * MINUTE;
+
     let nanos = duration.as_nanos();
-    let scaled = |unit: u128, name: &str| {
-        let (whole, part) = (nanos / unit, nanos % unit);
-        let digits = unit.ilog10() as usize;
-        let part = if part == 0 { String::new() } else { format!(".{part:0digits$}") };
-        let part = if part.is_empty() { part } else { part.trim_end_matches('0').to_owned() };
-        format!("{whole}{part}{name}")
-    };
+    let seconds = decimal(nanos % MINUTE, SECOND);
     match nanos {
         0 => "0s".to_owned(),
         1..1_000 => format!("{nanos}ns"),
-        1_000..1_000_000 => scaled(1_000, "µs"),
-        1_000_000..1_000_000_000 => scaled(1_000_000, "ms"),
-        _ => {
-            let minutes = nanos / 60_000_000_000;
-            if minutes == 0 {
-                return scaled(1_000_000_000, "s");
-            }
-            let pause = Duration::from_nanos(u64::try_from(nanos % 60_000_000_000).expect("less than a minute"));
-            let pause = if pause.is_zero() {
-                "0s".to_owned()
-            } else {
-                let part = format!("{:09}", pause.subsec_nanos());
-                let part = part.trim_end_matches('0');
-                if part.is_empty() { format!("{}s", pause.as_secs()) } else { format!("{}.{part}s", pause.as_secs()) }
-            };
-            match minutes / 60 {
-                0 => format!("{minutes}m{pause}"),
-                hours => format!("{hours}h{}m{pause}", minutes % 60),
-            }
-        }
+        1_000..1_000_000 => format!("{}µs", decimal(nanos, 1_000)),
+        1_000_000..SECOND => format!("{}ms", decimal(nanos, 1_000_000)),
+        SECOND..MINUTE => format!("{seconds}s"),
+        MINUTE..HOUR => format!("{}m{seconds}s", nanos / MINUTE),
+        _ => format!("{}h{}m{seconds}s", nanos / HOUR, nanos % HOUR / MINUTE),
     }
+}
+
+/// Formats `value / unit` exactly, without trailing zeros. `unit` is a power of ten.
+fn decimal(value: u128, unit: u128) -> String {
+    let digits = unit.ilog10() as usize;
+    let text = format!("{}.{:0digits$}", value / unit, value % unit);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

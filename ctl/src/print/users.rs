@@ -60,7 +60,8 @@ impl Users {
         match self {
             Self::Changed(..) => Some(String::new()),
             Self::Role(_, response) => Some(response.perm.iter().fold(String::new(), |mut text, permission| {
-                let (key, end) = (quote(&permission.key), quote(&permission.range_end));
+                let key = quote(&permission.key);
+                let end = quote(&permission.range_end);
                 let kind = permission.perm_type().as_str_name();
                 // etcdctl prints two spaces on the `PermType` line.
                 let _ = write!(text, "\"PermType\" :  {kind}\n\"Key\" : {key}\n\"RangeEnd\" : {end}\n");

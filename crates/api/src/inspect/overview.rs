@@ -1,7 +1,9 @@
 //! Overview: turns the members' samples into a cluster report, and diagnoses it.
 
 use bytes::Bytes;
-use conclave_diagnosis::{ClusterReport, DeepInspection, Finding, LONG_HISTORY, MemberReport, Page, Severity, Users};
+use conclave_diagnosis::{
+    ClusterReport, DeepInspection, Finding, LONG_HISTORY, MemberReport, Page, ProbeError, Severity, Users,
+};
 use conclave_state::{
     auth::{self, Access, PermittedRanges},
     members::Member,
@@ -102,7 +104,7 @@ fn inspect_store(store: &ReadView, root: bool) -> DeepInspection {
 fn member_reports(cluster: &ClusterSample) -> Vec<MemberReport> {
     let members = cluster::listed(cluster.members.iter().map(|(member, _)| member.clone()));
     let report = |(member, (_, probed)): (_, &(Member, Probed))| match probed {
-        Err(reason) => MemberReport::new(member, Err(reason.clone())),
+        Err(reason) => MemberReport::new(member, Err(ProbeError::new(reason.clone()))),
         // The member is up, and nothing more is known. No rule objects to this status.
         Ok(None) => {
             let status = StatusResponse {
@@ -128,7 +130,7 @@ fn encode_member((member, probed): &(Member, Probed), report: MemberReport) -> p
     let sample = probed.as_ref().ok().and_then(Option::as_ref);
     pb::MemberOverview {
         member: Some(report.member),
-        error: report.status.err().unwrap_or_default(),
+        error: report.status.err().map(|error| error.to_string()).unwrap_or_default(),
         details: sample.zip(report.page).map(|(sample, page)| details(sample, &page)),
         read_replica: member.read_replica,
     }

@@ -45,7 +45,7 @@ impl Location {
         });
         let damaged = self.damaged.iter().map(|name| Entry {
             name: name.clone(),
-            state: Err("truncated".to_owned()),
+            state: Err(Defect::MissingSnapshot),
             index: None,
         });
         let catalog = Catalog { backups: good.chain(damaged).collect(), unfinished: Vec::new() };
@@ -230,7 +230,7 @@ fn unusable_newer_data_needs_a_flag() {
     location.damaged.push(Name::new(at(location.now), 20, 0));
     location.increment(8, 30);
     let rejected = format!("{:?}", location.inventory().select(Until::End).unwrap().confirm(false).unwrap_err());
-    for part in ["at revision 20 (truncated)", "increments up to revision 30", "--allow-incomplete"] {
+    for part in ["at revision 20 (its snapshot is missing)", "increments up to revision 30", "--allow-incomplete"] {
         assert!(rejected.contains(part), "{rejected}");
     }
 }

@@ -10,15 +10,16 @@ use super::{
 };
 
 /// Tolerated clock skew in seconds, as in etcd.
-const DRIFT: f64 = 1.0;
+const MAX_SKEW_S: f64 = 1.0;
 
 pub(super) fn leader(report: &ClusterReport) -> Vec<Finding> {
-    let (voters, up) = (report.voters().count(), report.voters().filter(|member| member.status.is_ok()).count());
+    let voters = report.voters().count();
+    let responding = report.voters().filter(|member| member.status.is_ok()).count();
     if voters == 0 || report.has_quorum() {
         return Vec::new();
     }
 
-    let remedy = if up > voters / 2 {
+    let remedy = if responding > voters / 2 {
         "check the network between the members, and their logs"
     } else {
         "start the members that do not respond, and check the network between them. If they are permanently lost, stop \
@@ -28,14 +29,14 @@ pub(super) fn leader(report: &ClusterReport) -> Vec<Finding> {
     vec![finding(
         "no-leader",
         Severity::Wrong,
-        format!("no leader with a quorum: {up} of {voters} voters respond, {} are needed", voters / 2 + 1),
+        format!("no leader with a quorum: {responding} of {voters} voters respond, {} are needed", voters / 2 + 1),
         "writes and linearizable reads fail",
         remedy,
     )]
 }
 
 pub(super) fn alarms(report: &ClusterReport) -> Vec<Finding> {
-    let of = |alarm: &pb::AlarmMember| {
+    let describe = |alarm: &pb::AlarmMember| {
         let member = report.members.iter().find(|member_report| member_report.member.id == alarm.member_id);
         let member =
             member.map_or_else(|| format!("{:x}", alarm.member_id), |member_report| name(&member_report.member));
@@ -64,7 +65,7 @@ pub(super) fn alarms(report: &ClusterReport) -> Vec<Finding> {
             ),
         }
     };
-    report.alarms.iter().map(of).collect()
+    report.alarms.iter().map(describe).collect()
 }
 
 pub(super) fn versions(report: &ClusterReport) -> Vec<Finding> {
@@ -98,7 +99,7 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
     if voters % 2 == 1 && voters > 1 || voters == 0 {
         return Vec::new();
     }
-    let todo =
+    let steps =
         "`conclavectl member add NAME --peer-urls=URL --learner`, start it, then `conclavectl member promote ID`";
     vec![if voters == 1 {
         finding(
@@ -106,7 +107,7 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
             Severity::Note,
             "one voter: the cluster is unavailable if it fails",
             "three voters survive the loss of one",
-            format!("add two members; for each: {todo}"),
+            format!("add two members; for each: {steps}"),
         )
     } else {
         finding(
@@ -114,18 +115,19 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
             Severity::Note,
             format!("{voters} voters tolerate no more failures than {}", voters - 1),
             "the extra voter slows writes without adding fault tolerance; use an odd number",
-            needing_quorum(report, format!("remove one, or add one: {todo}")),
+            needing_quorum(report, format!("remove one, or add one: {steps}")),
         )
     }]
 }
 
 pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {
+    // Each offset is an interval. The highest lower bound and the lowest upper bound give the skew that is certain.
     let clocks = report.members.iter().filter_map(|member| Some((&member.member, member.clock_offset?)));
     let first = clocks.clone().max_by(|(_, (a, _)), (_, (b, _))| a.total_cmp(b));
     let last = clocks.min_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
     let (Some((first, (ahead, _))), Some((last, (_, behind)))) = (first, last) else { return Vec::new() };
     let apart = ahead - behind;
-    if apart <= DRIFT {
+    if apart <= MAX_SKEW_S {
         return Vec::new();
     }
     vec![finding(

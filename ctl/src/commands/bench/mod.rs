@@ -33,6 +33,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     let clients = load::clients(&session, args.clients, args.connections).await?;
     let mut cleaner = clients[0].clone();
     eprintln!("Test keys are written under {} and deleted at the end.", shared.prefix);
+
     let mut leases = Vec::new();
     let load = async {
         if kind == Kind::Get {
@@ -48,7 +49,9 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
         Ok::<_, Failure>(load::run(pacer, bench_clients, &mut stop).await)
     };
     let load = load.await;
-    let ended = workload::end_leases(&mut cleaner, leases).await;
+
+    // Clean up even if the load failed, and print the report even if the clean-up failed.
+    let revoked = workload::end_leases(&mut cleaner, leases).await;
     let cleaned = load::clean(&mut cleaner, shared.prefix.as_bytes()).await.map_err(|fault| {
         Failure::from(fault)
             .hint(format!("Test keys remain; delete them with `conclavectl del --prefix {}`", shared.prefix))
@@ -57,7 +60,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     let report = Report::new(args, &load);
     emit(if session.printer.format == Format::Json { report.json() } else { report.text() }.as_bytes())?;
     cleaned?;
-    ended?;
+    revoked?;
     match (load.stopped, load.service.count()) {
         (true, _) => Err(Failure::silent(code::INTERRUPTED)),
         (false, 0) => Err(Failure::new(code::ERROR, "no request succeeded")),
@@ -72,6 +75,7 @@ fn check(args: &Bench) -> Result<Kind, Failure> {
     };
     let kind =
         Kind::parse(name).ok_or_else(|| Failure::bad_args(format!("unknown request type {name:?}")).hint(names()))?;
+
     let digits = args.keys.saturating_sub(1).to_string().len();
     let wrong = [
         (args.clients == 0 || args.clients > MAX_CLIENTS, format!("--clients must be from 1 to {MAX_CLIENTS}")),
@@ -114,16 +118,22 @@ struct Latency {
     max: f64,
 }
 
-fn thousandth(value: f64) -> f64 {
+fn round_to_thousandths(value: f64) -> f64 {
     (value * 1e3).round() / 1e3
 }
 
 impl Latency {
     fn new(times: &Times) -> Self {
-        let of = |seconds: f64| thousandth(seconds * 1e3);
-        let part = |part| of(times.quantile(part));
-        let (mean, max) = (of(times.mean()), of(times.max()));
-        Self { mean, p50: part(0.5), p90: part(0.9), p99: part(0.99), p999: part(0.999), max }
+        let ms = |seconds: f64| round_to_thousandths(seconds * 1e3);
+        let quantile = |fraction| ms(times.quantile(fraction));
+        Self {
+            mean: ms(times.mean()),
+            p50: quantile(0.5),
+            p90: quantile(0.9),
+            p99: quantile(0.99),
+            p999: quantile(0.999),
+            max: ms(times.max()),
+        }
     }
 }
 
@@ -134,9 +144,9 @@ impl<'a> Report<'a> {
             clients: args.clients,
             connections: args.connections.min(args.clients),
             rate: (args.rate > 0.0).then_some(args.rate),
-            seconds: thousandth(load.seconds),
+            seconds: round_to_thousandths(load.seconds),
             requests: load.service.count(),
-            per_second: thousandth(load.per_second()),
+            per_second: round_to_thousandths(load.per_second()),
             failed: load.failed(),
             errors: &load.errors,
             latency_ms: Latency::new(&load.latency),

@@ -149,7 +149,8 @@ impl BenchClient {
                 Kind::Get => Workload::Get,
                 Kind::Txn => Workload::Txn,
                 Kind::Watch => {
-                    let (key, deadline) = (shared.key(number as u64), client.deadline());
+                    let key = shared.key(number as u64);
+                    let deadline = client.deadline();
                     let traffic = Traffic::open(&mut client, (key.clone(), Bytes::new()), deadline).await?;
                     Workload::Watch(key, Box::new((traffic, Tally::default())))
                 }
@@ -184,7 +185,8 @@ pub(super) async fn end_leases(client: &mut Client, leases: Vec<i64>) -> Result<
 
 impl Worker for BenchClient {
     async fn once(&mut self) -> Result<(), Fault> {
-        let (client, shared) = (&mut self.client, &*self.shared);
+        let client = &mut self.client;
+        let shared = &*self.shared;
         match &mut self.workload {
             Workload::Put => shared.put(client, shared.any_key()).await.map(drop),
             Workload::Get => {
@@ -241,6 +243,7 @@ async fn txn(client: &mut Client, shared: &Shared) -> Result<(), Fault> {
         success: vec![pb::RequestOp { request: Some(Request::RequestPut(write)) }],
         failure: vec![pb::RequestOp { request: Some(Request::RequestRange(read)) }],
     };
+
     let reply = rpc!(*client, Repeat::No, KvClient.txn, request)?;
     let newest = match reply.responses.into_iter().next().and_then(|response| response.response) {
         Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),

@@ -7,7 +7,7 @@ use conclave_wire::{
     etcdserverpb as pb,
 };
 
-use super::{ClusterReport, DeepInspection, MemberReport};
+use super::{ClusterReport, DeepInspection, MemberReport, ProbeError};
 use crate::{
     client::{Client, Config, Endpoint, Repeat},
     commands::{Session, endpoint, member, rpc, upgrade},
@@ -25,12 +25,12 @@ pub(in crate::commands) struct ClusterPoller {
     config: Config,
     pub(in crate::commands) client: Client,
     /// Clients keyed by each member's client URLs.
-    each: BTreeMap<Vec<String>, Client>,
+    member_clients: BTreeMap<Vec<String>, Client>,
 }
 
 impl ClusterPoller {
     pub(in crate::commands) fn new(config: Config) -> Self {
-        Self { client: Client::new(config.clone()), config, each: BTreeMap::new() }
+        Self { client: Client::new(config.clone()), config, member_clients: BTreeMap::new() }
     }
 
     /// # Errors
@@ -49,9 +49,12 @@ impl ClusterPoller {
         let has_learners = list.members.iter().any(|member| member.is_learner);
         let read_replicas =
             if has_learners { member::read_replicas(&mut self.client).await.unwrap_or_default() } else { Vec::new() };
-        let (mut tasks, mut before) = (Vec::new(), std::mem::take(&mut self.each));
+
+        // Query the members concurrently. Connections to former members are dropped.
+        let mut tasks = Vec::new();
+        let mut known_clients = std::mem::take(&mut self.member_clients);
         for member in list.members {
-            let known = before.remove(&member.client_ur_ls);
+            let known = known_clients.remove(&member.client_ur_ls);
             let client = match known {
                 Some(client) => Ok(client),
                 None => targets(&member).map(|targets| Client::new(self.config.to(targets))),
@@ -63,15 +66,17 @@ impl ClusterPoller {
                 }
             }));
         }
+
         let deadline = self.client.deadline();
         let alarms =
             endpoint::alarms(&mut self.client, deadline).await.map(|response| response.alarms).unwrap_or_default();
         let mut members = Vec::new();
         for task in tasks {
             let (member_report, client) = task.await.expect("the task neither panics nor is aborted");
-            self.each.extend(client.map(|client| (member_report.member.client_ur_ls.clone(), client)));
+            self.member_clients.extend(client.map(|client| (member_report.member.client_ur_ls.clone(), client)));
             members.push(member_report);
         }
+
         let cluster = list.header.unwrap_or_default().cluster_id;
         Ok(ClusterReport {
             cluster,
@@ -86,7 +91,7 @@ impl ClusterPoller {
 
     /// Returns the connection to a member of the last report.
     pub(in crate::commands) fn client_of(&mut self, member: &pb::Member) -> Option<&mut Client> {
-        self.each.get_mut(&member.client_ur_ls)
+        self.member_clients.get_mut(&member.client_ur_ls)
     }
 
     /// Returns the Conclave release of each member that reports one, by ID. A status has only the version of etcd's API.
@@ -101,9 +106,11 @@ impl ClusterPoller {
     }
 }
 
-fn targets(member: &pb::Member) -> Result<Vec<Endpoint>, String> {
-    let targets: Vec<_> = member.client_ur_ls.iter().map(|url| Endpoint::parse(url)).collect::<Result<_, _>>()?;
-    if targets.is_empty() { Err("it has not published its client URLs".to_owned()) } else { Ok(targets) }
+fn targets(member: &pb::Member) -> Result<Vec<Endpoint>, ProbeError> {
+    if member.client_ur_ls.is_empty() {
+        return Err(ProbeError::new("it has not published its client URLs"));
+    }
+    member.client_ur_ls.iter().map(|url| Endpoint::parse(url).map_err(ProbeError::new)).collect()
 }
 
 /// Returns the member's first client URL.
@@ -111,7 +118,7 @@ pub(super) fn target(member: &pb::Member) -> Option<Endpoint> {
     targets(member).ok()?.into_iter().next()
 }
 
-async fn fetch_status(client: &mut Client) -> Result<pb::StatusResponse, String> {
+async fn fetch_status(client: &mut Client) -> Result<pb::StatusResponse, ProbeError> {
     let deadline = client.deadline();
-    endpoint::status(client, deadline).await.map_err(|fault| fault.reason())
+    endpoint::status(client, deadline).await.map_err(|fault| ProbeError::new(fault.reason()))
 }

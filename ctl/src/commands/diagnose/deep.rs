@@ -6,19 +6,20 @@ use bytes::Bytes;
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 
 use super::{
-    ClusterReport, EndpointProbe, Keys, LONG_HISTORY, Pages, Tally, Traffic, Users, attach_pages, traffic::ALL_KEYS,
+    ClusterReport, EndpointProbe, Keys, LONG_HISTORY, Pages, ProbeError, Tally, Traffic, Users, attach_pages,
+    traffic::ALL_KEYS,
 };
 use crate::{
     cli::Globals,
-    client::{Client, Endpoint, Repeat},
+    client::{Client, Endpoint, Fault, Repeat},
     commands::{Session, endpoint, rpc},
 };
 
 /// How long changes are followed.
-const FOLLOWED: Duration = Duration::from_secs(2);
-/// The scan for large values stops at this many keys or `BYTES_READ`.
-const KEYS_READ: u64 = 10_000;
-const BYTES_READ: u64 = 32 << 20;
+const WATCH_DURATION: Duration = Duration::from_secs(2);
+/// The scan for large values stops at this many keys or `MAX_BYTES_READ`.
+const MAX_KEYS_READ: u64 = 10_000;
+const MAX_BYTES_READ: u64 = 32 << 20;
 /// Target response size.
 const PAGE_BYTES: u64 = 1 << 20;
 const PAGE_KEYS: u64 = 1_000;
@@ -36,36 +37,38 @@ pub(in crate::commands) async fn inspect_deeply(
 ) {
     if report.members.is_empty() {
         // No member responded.
-        report.inspection.probes = endpoints(session, globals).await;
+        report.inspection.probes = probe_endpoints(session, globals).await;
         return;
     }
+
     let revision = report.revision();
-    let all = Pages::new(&session.config, metrics_endpoints, &report.members);
-    let (probe, pages, old, users, keys, changes) = tokio::join!(
-        endpoints(session, globals),
-        all.visit(),
+    let scraper = Pages::new(&session.config, metrics_endpoints, &report.members);
+    let (probes, pages, old, users, keys, changes) = tokio::join!(
+        probe_endpoints(session, globals),
+        scraper.scrape(),
         old_revision(session, revision),
         users(session),
         keys(session),
         changes(session),
     );
+
     report.inspection.now = chrono::Utc::now().timestamp();
     report.inspection.unchecked = globals.insecure_skip_tls_verify;
-    report.inspection.probes = probe;
+    report.inspection.probes = probes;
     attach_pages(report, pages);
     let unseen = &mut report.inspection.unseen;
-    report.inspection.old_revision = keep(unseen, "the length of history", old).flatten();
-    report.inspection.users = keep(unseen, "users", users);
-    report.inspection.keys = keep(unseen, "sizes of values", keys);
-    report.inspection.changes = keep(unseen, "which keys change", changes);
+    report.inspection.old_revision = or_note_failure(unseen, "the length of history", old).flatten();
+    report.inspection.users = or_note_failure(unseen, "users", users);
+    report.inspection.keys = or_note_failure(unseen, "sizes of values", keys);
+    report.inspection.changes = or_note_failure(unseen, "which keys change", changes);
 }
 
-fn keep<T>(unseen: &mut Vec<String>, description: &str, member: Result<T, String>) -> Option<T> {
-    member.map_err(|reason| unseen.push(format!("{description}: {reason}"))).ok()
+fn or_note_failure<T>(unseen: &mut Vec<String>, description: &str, result: Result<T, Fault>) -> Option<T> {
+    result.map_err(|fault| unseen.push(format!("{description}: {}", fault.reason()))).ok()
 }
 
 /// Probes each of `--endpoints` separately, as given.
-async fn endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
+async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
     let certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
     let mut tasks = Vec::new();
     for target in session.config.targets.clone() {
@@ -73,7 +76,8 @@ async fn endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
         tasks.push(tokio::task::spawn_local(async move {
             let mut client = Client::new(config.clone());
             let deadline = client.deadline();
-            let response = endpoint::status(&mut client, deadline).await.map_err(|fault| fault.reason());
+            let response =
+                endpoint::status(&mut client, deadline).await.map_err(|fault| ProbeError::new(fault.reason()));
             let response = response.map(|status| {
                 let header = status.header.unwrap_or_default();
                 (header.cluster_id, header.member_id)
@@ -83,36 +87,38 @@ async fn endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
             EndpointProbe { endpoint: target.text, response, other_scheme, bare }
         }));
     }
-    let mut requested = Vec::new();
+    let mut probes = Vec::new();
     for task in tasks {
-        requested.push(task.await.expect("the task neither panics nor is aborted"));
+        probes.push(task.await.expect("the task neither panics nor is aborted"));
     }
-    requested
+    probes
 }
 
 /// An old revision, if it can still be read.
-async fn old_revision(session: &Session, newest: i64) -> Result<Option<i64>, String> {
+async fn old_revision(session: &Session, newest: i64) -> Result<Option<i64>, Fault> {
     let revision = (newest - LONG_HISTORY).max(1);
     let request = pb::RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
     match rpc!(session.client(), Repeat::Yes, KvClient.range, request) {
         Ok(_) => Ok(Some(revision)),
         Err(fault) if fault.text().contains("has been compacted") => Ok(None),
-        Err(fault) => Err(fault.reason()),
+        Err(fault) => Err(fault),
     }
 }
 
-async fn users(session: &Session) -> Result<Users, String> {
+async fn users(session: &Session) -> Result<Users, Fault> {
     let mut client = session.client();
-    let status = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {}).map_err(|f| f.reason())?;
-    let list = rpc!(client, Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {}).map_err(|f| f.reason())?;
+    let status = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?;
+    let list = rpc!(client, Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
     Ok(Users { enabled: status.enabled, names: list.users })
 }
 
 /// Samples keys from the start, sizing each page by the average entry size so far.
-async fn keys(session: &Session) -> Result<Keys, String> {
+async fn keys(session: &Session) -> Result<Keys, Fault> {
     let mut client = session.client();
-    let (mut keys, mut bytes, mut from) = (Keys::default(), 0, Bytes::from_static(b"\0"));
-    while keys.read < KEYS_READ && bytes < BYTES_READ {
+    let mut keys = Keys::default();
+    let mut bytes = 0;
+    let mut from = Bytes::from_static(b"\0");
+    while keys.read < MAX_KEYS_READ && bytes < MAX_BYTES_READ {
         let fitting = if keys.read == 0 { FIRST_PAGE } else { PAGE_BYTES * keys.read / bytes.max(1) };
         let request = pb::RangeRequest {
             key: from,
@@ -121,7 +127,8 @@ async fn keys(session: &Session) -> Result<Keys, String> {
             serializable: true,
             ..Default::default()
         };
-        let response = rpc!(client, Repeat::Yes, KvClient.range, request).map_err(|fault| fault.reason())?;
+        let response = rpc!(client, Repeat::Yes, KvClient.range, request)?;
+
         keys.all = keys.read + u64::try_from(response.count).unwrap_or_default();
         for kv in &response.kvs {
             keys.read += 1;
@@ -136,13 +143,14 @@ async fn keys(session: &Session) -> Result<Keys, String> {
     Ok(keys)
 }
 
-async fn changes(session: &Session) -> Result<Tally, String> {
+async fn changes(session: &Session) -> Result<Tally, Fault> {
     let mut client = session.client();
     let deadline = client.deadline();
-    let mut traffic = Traffic::open(&mut client, ALL_KEYS, deadline).await.map_err(|fault| fault.reason())?;
-    let (mut tally, started) = (Tally::default(), Instant::now());
+    let mut traffic = Traffic::open(&mut client, ALL_KEYS, deadline).await?;
+    let mut tally = Tally::default();
+    let started = Instant::now();
     // It ends early if the stream does.
-    let _ = tokio::time::timeout(FOLLOWED, async { while traffic.next(&mut tally).await {} }).await;
+    let _ = tokio::time::timeout(WATCH_DURATION, async { while traffic.next(&mut tally).await {} }).await;
     tally.seconds = started.elapsed().as_secs_f64();
     Ok(tally)
 }

@@ -16,7 +16,9 @@ mod pages;
 mod traffic;
 
 pub(super) use collect::{ClusterPoller, collect};
-pub(super) use conclave_diagnosis::{ClusterReport, EndpointProbe, Finding, MemberReport, Page, Severity, Tally, name};
+pub(super) use conclave_diagnosis::{
+    ClusterReport, EndpointProbe, Finding, MemberReport, Page, ProbeError, Severity, Tally, name,
+};
 use conclave_diagnosis::{DeepInspection, Keys, LONG_HISTORY, Users, Validity};
 pub(super) use deep::inspect_deeply;
 pub(super) use pages::{Pages, attach_pages, metrics_endpoints};

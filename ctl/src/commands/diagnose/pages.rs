@@ -15,17 +15,17 @@ struct MetricsEndpoint {
     text: String,
     /// The member ID, if known before scraping.
     member: Option<u64>,
-    visitor: Result<HttpClient, String>,
+    http_client: Result<HttpClient, String>,
 }
 
 /// The result of one scrape.
 pub(in crate::commands) struct Scrape {
     endpoint: String,
     member: Option<u64>,
-    found: Result<Found, String>,
+    metrics: Result<ScrapedMetrics, String>,
 }
 
-struct Found {
+struct ScrapedMetrics {
     member: u64,
     page: Page,
     clock_offset: Option<(f64, f64)>,
@@ -44,23 +44,23 @@ pub(in crate::commands) fn metrics_endpoints(urls: &[String]) -> Result<Vec<Endp
 impl Pages {
     /// Uses `metrics_endpoints`, or the members' client URLs if it is empty.
     pub(in crate::commands) fn new(config: &Config, metrics_endpoints: &[Endpoint], members: &[MemberReport]) -> Self {
-        let own = members
+        let client_urls = members
             .iter()
             .filter_map(|member_report| Some((Some(member_report.member.id), target(&member_report.member)?)));
         let targets: Vec<_> = if metrics_endpoints.is_empty() {
-            own.collect()
+            client_urls.collect()
         } else {
             metrics_endpoints.iter().map(|endpoint| (None, endpoint.clone())).collect()
         };
         let endpoint = |(member, target): (_, Endpoint)| {
-            let visitor = config.visitor(&target);
-            MetricsEndpoint { text: target.text, member, visitor }
+            let http_client = config.http_client(&target);
+            MetricsEndpoint { text: target.text, member, http_client }
         };
         Self(targets.into_iter().map(endpoint).collect())
     }
 
-    pub(in crate::commands) async fn visit(&self) -> Vec<Scrape> {
-        let tasks: Vec<_> = self.0.iter().map(|endpoint| tokio::task::spawn_local(visit(endpoint.clone()))).collect();
+    pub(in crate::commands) async fn scrape(&self) -> Vec<Scrape> {
+        let tasks: Vec<_> = self.0.iter().map(|endpoint| tokio::task::spawn_local(scrape(endpoint.clone()))).collect();
         let mut all = Vec::new();
         for task in tasks {
             all.push(task.await.expect("the task neither panics nor is aborted"));
@@ -69,28 +69,29 @@ impl Pages {
     }
 }
 
-async fn visit(endpoint: MetricsEndpoint) -> Scrape {
-    let found = async {
-        let visit = endpoint.visitor?.get(METRICS).await?;
-        let page = Page::parse(&visit.text);
+async fn scrape(endpoint: MetricsEndpoint) -> Scrape {
+    let metrics = async {
+        let response = endpoint.http_client?.get(METRICS).await?;
+        let page = Page::parse(&response.text);
         let member = endpoint.member.or_else(|| page.member()).ok_or("the page has no member ID")?;
-        Ok(Found { member, page, clock_offset: visit.clock_offset, certificate: visit.certificate })
+        Ok(ScrapedMetrics { member, page, clock_offset: response.clock_offset, certificate: response.certificate })
     };
-    Scrape { endpoint: endpoint.text, member: endpoint.member, found: found.await }
+    Scrape { endpoint: endpoint.text, member: endpoint.member, metrics: metrics.await }
 }
 
 /// Attaches scrape results to their members.
-pub(in crate::commands) fn attach_pages(report: &mut ClusterReport, visited: Vec<Scrape>) {
-    for Scrape { endpoint, member, found } in visited {
-        let reason = match found {
-            Ok(found) => {
-                match report.members.iter_mut().find(|member_report| member_report.member.id == found.member) {
+pub(in crate::commands) fn attach_pages(report: &mut ClusterReport, scrapes: Vec<Scrape>) {
+    for Scrape { endpoint, member, metrics } in scrapes {
+        let reason = match metrics {
+            Ok(metrics) => {
+                match report.members.iter_mut().find(|member_report| member_report.member.id == metrics.member) {
                     Some(member_report) => {
-                        (member_report.page, member_report.clock_offset, member_report.certificate) =
-                            (Some(found.page), found.clock_offset, found.certificate);
+                        member_report.page = Some(metrics.page);
+                        member_report.clock_offset = metrics.clock_offset;
+                        member_report.certificate = metrics.certificate;
                         continue;
                     }
-                    None => format!("the page belongs to {:x}, which is not a member", found.member),
+                    None => format!("the page belongs to {:x}, which is not a member", metrics.member),
                 }
             }
             // An unreachable member is reported separately.

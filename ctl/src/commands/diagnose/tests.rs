@@ -5,7 +5,7 @@ use conclave_wire::etcdserverpb as pb;
 
 use super::*;
 
-pub(in crate::commands) fn status(member: u64, leader: u64, applied: u64) -> Result<pb::StatusResponse, String> {
+pub(in crate::commands) fn status(member: u64, leader: u64, applied: u64) -> Result<pb::StatusResponse, ProbeError> {
     Ok(pb::StatusResponse {
         header: Some(pb::ResponseHeader { member_id: member, revision: 7, ..Default::default() }),
         version: "3.7.1".to_owned(),
@@ -19,7 +19,7 @@ pub(in crate::commands) fn status(member: u64, leader: u64, applied: u64) -> Res
     })
 }
 
-pub(in crate::commands) fn member_report(id: u64, status: Result<pb::StatusResponse, String>) -> MemberReport {
+pub(in crate::commands) fn member_report(id: u64, status: Result<pb::StatusResponse, ProbeError>) -> MemberReport {
     let member = pb::Member {
         id,
         name: format!("m{id}"),
@@ -60,7 +60,7 @@ fn a_healthy_cluster_has_no_findings() {
 #[test]
 fn findings_include_a_remedy() {
     let mut report = healthy_report();
-    report.members[0].status = Err("connection refused".to_owned());
+    report.members[0].status = Err(ProbeError::new("connection refused"));
     report.members[2].status = status(3, 2, 10);
     report.alarms.push(pb::AlarmMember { member_id: 2, alarm: pb::AlarmType::Nospace as i32 });
     let found = findings(&report);
@@ -78,7 +78,7 @@ fn findings_include_a_remedy() {
 
 #[test]
 fn a_missing_leader_is_reported_first() {
-    let mut all: Vec<_> = (1..=3).map(|id| member_report(id, Err("connection refused".to_owned()))).collect();
+    let mut all: Vec<_> = (1..=3).map(|id| member_report(id, Err(ProbeError::new("connection refused")))).collect();
     all[0].status = status(1, 0, 5);
     let mut report = report_of(all);
     report.is_linearizable = false;
@@ -91,7 +91,7 @@ fn a_missing_leader_is_reported_first() {
 fn membership_problems_are_reported() {
     let register = |learner| {
         after(|report| {
-            report.members.push(member_report(4, Err("it has not published its client URLs".to_owned())));
+            report.members.push(member_report(4, Err(ProbeError::new("it has not published its client URLs"))));
             (report.members[3].member.name, report.members[3].member.is_learner) = (String::new(), learner);
         })
     };
@@ -218,7 +218,7 @@ fn history_size_and_user_problems_are_reported() {
 fn endpoint_probe(endpoint: &str, response: Result<(u64, u64), &str>) -> EndpointProbe {
     EndpointProbe {
         endpoint: endpoint.to_owned(),
-        response: response.map_err(str::to_owned),
+        response: response.map_err(ProbeError::new),
         other_scheme: None,
         bare: false,
     }
@@ -246,7 +246,7 @@ fn client_setting_problems_are_reported() {
 #[test]
 fn findings_are_not_duplicated() {
     let found = after(|report| {
-        report.members[0].status = Err("connection refused".to_owned());
+        report.members[0].status = Err(ProbeError::new("connection refused"));
         let responses = [Err("connection refused"), Ok((0xc1, 2))];
         report.inspection.probes =
             vec![endpoint_probe("m1:2379", responses[0]), endpoint_probe("m2:2379", responses[1])];

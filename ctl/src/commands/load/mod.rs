@@ -35,13 +35,13 @@ pub(super) use pacer::Pacer;
 pub(super) use times::Times;
 
 /// Interval between progress updates.
-const EACH: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Timer lateness that is not counted as latency.
-const TIMER: Duration = Duration::from_millis(2);
+const TIMER_SLACK: Duration = Duration::from_millis(2);
 /// Maximum distinct errors tracked.
-const ERRORS: usize = 20;
+const MAX_ERRORS: usize = 20;
 /// Timeout for deleting the written keys.
-const CLEANING: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends requests sequentially.
 pub(super) trait Worker {
@@ -71,7 +71,7 @@ impl Load {
             }
             Err(fault) => {
                 let text = fault.text();
-                let known = self.errors.len() < ERRORS || self.errors.contains_key(&text);
+                let known = self.errors.len() < MAX_ERRORS || self.errors.contains_key(&text);
                 *self.errors.entry(if known { text } else { "others".to_owned() }).or_default() += 1;
             }
         }
@@ -88,7 +88,9 @@ impl Load {
 
 /// Runs the workers until the schedule ends or a stop signal arrives, then waits for in-flight requests.
 pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop: &mut Stop) -> Load {
-    let (pacer, load, started) = (Rc::new(RefCell::new(pacer)), Rc::new(RefCell::new(Load::default())), Instant::now());
+    let pacer = Rc::new(RefCell::new(pacer));
+    let load = Rc::new(RefCell::new(Load::default()));
+    let started = Instant::now();
     pacer.borrow_mut().begin(started);
     let tasks: Vec<_> =
         workers.into_iter().map(|worker| tokio::task::spawn_local(work(worker, pacer.clone(), load.clone()))).collect();
@@ -98,7 +100,9 @@ pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop
         }
     };
     tokio::pin!(all);
-    let (mut progress, mut ticks) = (Progress::new(), tokio::time::interval(EACH));
+
+    let mut progress = Progress::new();
+    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
             () = &mut all => break,
@@ -108,12 +112,14 @@ pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop
             }
             _ = ticks.tick() => progress.report(|| {
                 let load = load.borrow();
-                let (far, done) = (pacer.borrow().progress(started.elapsed()), load.service.count());
-                format!("{far}, {done} done, {} failed", load.failed())
+                let position = pacer.borrow().progress(started.elapsed());
+                let done = load.service.count();
+                format!("{position}, {done} done, {} failed", load.failed())
             }),
         }
     }
     progress.end();
+
     let mut load = load.take();
     load.seconds = started.elapsed().as_secs_f64();
     load
@@ -125,14 +131,15 @@ async fn work<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: Rc<RefC
         let Some(mut due) = next else { return };
         let idle = due > Instant::now();
         while due > Instant::now() && !pacer.borrow().is_finished() {
-            tokio::time::sleep_until(due.min(Instant::now() + EACH).into()).await;
+            tokio::time::sleep_until(due.min(Instant::now() + PROGRESS_INTERVAL).into()).await;
         }
-        if idle && due.elapsed() < TIMER {
+        if idle && due.elapsed() < TIMER_SLACK {
             due = Instant::now();
         }
         if pacer.borrow().is_finished() {
             return;
         }
+
         let sent = Instant::now();
         let response = worker.once().await;
         load.borrow_mut().add(due, sent, response);
@@ -161,7 +168,7 @@ pub(super) async fn clients(session: &Session, clients: usize, connections: usiz
 pub(super) async fn clean(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
     let key = Bytes::copy_from_slice(prefix);
     let request = pb::DeleteRangeRequest { range_end: state::prefix_end(&key), key, prev_kv: false };
-    let deadline = Deadline::after(CLEANING);
+    let deadline = Deadline::after(CLEANUP_TIMEOUT);
     // Safe to retry.
     let response = rpc!(client, by deadline, Repeat::Yes, KvClient.delete_range, request)?;
     Ok(response.header.unwrap_or_default().revision)

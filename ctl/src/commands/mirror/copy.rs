@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// Progress report interval, as in etcdctl.
-const REPORT: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Keys of one page.
-const PAGE: i64 = 1_000;
+const PAGE_KEYS: i64 = 1_000;
 
 pub(super) struct Mirror {
     pub(super) source: Client,
@@ -33,9 +33,9 @@ pub(super) struct Mirror {
     pub(super) renamed: Bytes,
 }
 
-fn below(prefix: &Bytes) -> RangeRequest {
+fn first_page(prefix: &Bytes) -> RangeRequest {
     let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
-    RangeRequest { key, range_end: state::prefix_end(prefix), limit: PAGE, ..Default::default() }
+    RangeRequest { key, range_end: state::prefix_end(prefix), limit: PAGE_KEYS, ..Default::default() }
 }
 
 /// Where the next page begins, if there is one.
@@ -46,9 +46,9 @@ fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
 impl Mirror {
     /// Returns the source's header, and whether the destination has keys.
     pub(super) async fn observe(&self) -> Result<(pb::ResponseHeader, bool), Error> {
-        let count = |prefix| RangeRequest { count_only: true, ..below(prefix) };
-        let here = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
-        Ok((here, self.destination.client.range(count(&self.renamed)).await?.count > 0))
+        let count = |prefix| RangeRequest { count_only: true, ..first_page(prefix) };
+        let header = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
+        Ok((header, self.destination.client.range(count(&self.renamed)).await?.count > 0))
     }
 
     /// `make-mirror` repeats the step that failed. `mirror` starts again from its checkpoint, which it validates first.
@@ -62,12 +62,14 @@ impl Mirror {
 
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
     pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
-        let mut here = RangeRequest { revision, ..below(&self.prefix) };
-        let (mut destination, mut progress) = (below(&self.renamed), Progress::new());
+        let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
+        let mut destination_range = first_page(&self.renamed);
+        let mut progress = Progress::new();
         self.destination.write(Changes::new(), revision).await?;
+
         let mut backoff = Backoff::default();
         loop {
-            let page = match self.source.range(here.clone()).await {
+            let page = match self.source.range(source_range.clone()).await {
                 Err(error) if self.retries_in_place(&error) => {
                     back_off(&mut backoff, &error).await;
                     continue;
@@ -75,9 +77,10 @@ impl Mirror {
                 page => page?,
             };
             progress.report(|| format!("{} keys to go", page.count));
-            if here.revision == 0 {
-                here.revision = page.header.unwrap_or_default().revision;
+            if source_range.revision == 0 {
+                source_range.revision = page.header.unwrap_or_default().revision;
             }
+
             let next = next_page_start(&page);
             let lease = |id| if leases.is_some() { id } else { 0 };
             let mut wanted = page
@@ -89,24 +92,29 @@ impl Mirror {
                 let rejected = |fault: Fault| Error::Refused { code: tonic::Code::Unknown, text: fault.text() };
                 leases.grant(&mut wanted).await.map_err(rejected)?;
             }
+
+            // Compare this page with the part of the destination that it covers, and write the differences.
             let range_end =
-                next.as_ref().map_or_else(|| destination.range_end.clone(), |next| self.destination_key(next));
+                next.as_ref().map_or_else(|| destination_range.range_end.clone(), |next| self.destination_key(next));
             if self.destination.is_claimed() {
-                self.compare(RangeRequest { range_end: range_end.clone(), ..destination.clone() }, &mut wanted).await?;
+                self.compare(RangeRequest { range_end: range_end.clone(), ..destination_range.clone() }, &mut wanted)
+                    .await?;
             }
-            self.destination.write(wanted, if next.is_some() { revision } else { here.revision }).await?;
+            self.destination.write(wanted, if next.is_some() { revision } else { source_range.revision }).await?;
             let Some(next) = next else { break };
-            (here.key, destination.key) = (next, range_end);
+            source_range.key = next;
+            destination_range.key = range_end;
         }
         progress.end();
-        Ok(here.revision)
+        Ok(source_range.revision)
     }
 
     /// Deletes stray destination keys in `range`, and removes matching keys from `wanted`.
     async fn compare(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
         loop {
             let page = self.destination.client.range(range.clone()).await?;
-            let (next, mut stray) = (next_page_start(&page), Changes::new());
+            let next = next_page_start(&page);
+            let mut stray = Changes::new();
             for kv in page.kvs {
                 match wanted.get(&kv.key) {
                     None => drop(stray.insert(kv.key, None)),
@@ -127,7 +135,7 @@ impl Mirror {
             watcher = watcher.fail_on_disconnect();
         }
         let mut backoff = Backoff::default();
-        let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT, REPORT);
+        let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         loop {
             tokio::select! {
                 changes = watcher.next() => {
@@ -139,7 +147,7 @@ impl Mirror {
                         changes => changes?,
                     };
                     // Batch the events that arrived during the last write.
-                    while changes.events.len() < PAGE as usize
+                    while changes.events.len() < PAGE_KEYS as usize
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
                     {
                         let more = match more {
@@ -163,15 +171,15 @@ impl Mirror {
     async fn write(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let mut buffered = Changes::new();
-        for together in events.chunk_by(|a, b| revision(a) == revision(b)) {
+        for same_revision in events.chunk_by(|a, b| revision(a) == revision(b)) {
             let change = |event: &Event| {
                 let kv = event.kv.as_ref()?;
                 Some((self.destination_key(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
             };
             // The last change to a key wins.
-            let mut more = together.iter().filter_map(change).collect();
+            let mut more = same_revision.iter().filter_map(change).collect();
             if !self.destination.is_claimed() || !self.destination.fits(&buffered, &more) {
-                self.destination.write(std::mem::take(&mut buffered), revision(&together[0]) - 1).await?;
+                self.destination.write(std::mem::take(&mut buffered), revision(&same_revision[0]) - 1).await?;
             }
             buffered.append(&mut more);
         }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MAX_BYTES: usize = 1 << 20;
 /// Maximum attempts of a transaction with an unknown outcome.
-const ATTEMPTS: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// Value and lease by destination key, or `None` for a deletion.
 pub(super) type Changes = BTreeMap<Bytes, Option<(Bytes, i64)>>;
@@ -63,11 +63,12 @@ pub(super) struct Destination {
     pub(super) client: Client,
     /// Maximum changes per transaction.
     max_changes: usize,
+    /// The checkpoint's key and last known value. `make-mirror` has none.
     checkpoint: Option<(Bytes, Checkpoint)>,
     pub(super) copied: u64,
 }
 
-fn weight((key, change): (&Bytes, &Option<(Bytes, i64)>)) -> usize {
+fn change_bytes((key, change): (&Bytes, &Option<(Bytes, i64)>)) -> usize {
     key.len() + change.as_ref().map_or(0, |(value, _)| value.len())
 }
 
@@ -88,7 +89,9 @@ impl Destination {
     pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
         let value = checkpoint.value();
         self.client.put(key.clone(), value.clone()).await?;
-        (self.checkpoint, self.max_changes) = (Some((key, checkpoint)), self.max_changes.saturating_sub(1));
+        self.checkpoint = Some((key, checkpoint));
+        // From now on, one operation of each transaction writes the checkpoint.
+        self.max_changes = self.max_changes.saturating_sub(1);
         Ok(value)
     }
 
@@ -108,15 +111,17 @@ impl Destination {
 
     /// Returns whether both sets fit in one transaction.
     pub(super) fn fits(&self, some: &Changes, more: &Changes) -> bool {
-        some.len() + more.len() <= self.max_changes && some.iter().chain(more).map(weight).sum::<usize>() <= MAX_BYTES
+        some.len() + more.len() <= self.max_changes
+            && some.iter().chain(more).map(change_bytes).sum::<usize>() <= MAX_BYTES
     }
 
     /// Writes changes in as few transactions as possible. The last sets the checkpoint to `revision`.
     pub(super) async fn write(&mut self, mut changes: Changes, revision: i64) -> Result<(), Error> {
         changes.retain(|key, _| self.checkpoint.as_ref().is_none_or(|(own, _)| key != own));
         while !changes.is_empty() || (self.is_claimed() && self.revision() != revision) {
-            let (mut success, mut size) = (Vec::new(), 0);
-            while let Some(next) = changes.first_key_value().map(weight)
+            let mut success = Vec::new();
+            let mut size = 0;
+            while let Some(next) = changes.first_key_value().map(change_bytes)
                 && (success.is_empty() || (success.len() < self.max_changes && size + next <= MAX_BYTES))
             {
                 size += next;
@@ -130,7 +135,8 @@ impl Destination {
     }
 
     async fn commit(&mut self, success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
-        let (mut attempts, mut backoff) = (1..ATTEMPTS, Backoff::default());
+        let mut attempts = 1..MAX_ATTEMPTS;
+        let mut backoff = Backoff::default();
         loop {
             match self.attempt(success.clone(), revision).await {
                 // `make-mirror` has no checkpoint to resume from, so it must not lose this write.
@@ -144,20 +150,24 @@ impl Destination {
     }
 
     async fn attempt(&mut self, mut success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
-        let Some((key, position)) = &mut self.checkpoint else {
+        let Some((key, checkpoint)) = &mut self.checkpoint else {
             return self.client.txn(TxnRequest { success, ..Default::default() }).await.map(drop);
         };
-        let next = Checkpoint { revision, writes: position.writes + 1, ..position.clone() };
+
+        let next = Checkpoint { revision, writes: checkpoint.writes + 1, ..checkpoint.clone() };
         success.push(operation((key.clone(), Some((next.value(), 0)))));
-        let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(position.value())));
+        let target = CompareTarget::Value.into();
+        let target_union = Some(TargetUnion::Value(checkpoint.value()));
         let compare = vec![Compare { key: key.clone(), target, target_union, ..Default::default() }];
         if self.client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?.succeeded {
-            *position = next;
+            *checkpoint = next;
             return Ok(());
         }
+
+        // The checkpoint has moved: through a delayed attempt of this run, or through another mirror.
         let found =
             self.client.get(key.clone()).await?.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok());
-        *position = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
+        *checkpoint = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
         Err(Error::Unknown("an earlier attempt succeeded after all".to_owned()))
     }
 }

@@ -36,9 +36,9 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
     let [destination] = &ends.args[..] else {
         return Err(Failure::bad_args(format!("{command} takes one destination argument")));
     };
-    let here = Session::new(globals)?.config;
-    let source = here.options().connect().await.map_err(Fault::from)?;
-    let remote = Config::new(&Globals {
+    let source_config = Session::new(globals)?.config;
+    let source = source_config.options().connect().await.map_err(Fault::from)?;
+    let destination_config = Config::new(&Globals {
         endpoints: destination.split(',').map(str::to_owned).collect(),
         user: ends.dest_user,
         password: ends.dest_password,
@@ -51,7 +51,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         ..globals.clone()
     })?;
     let max = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
-    let destination = Destination::new(remote.options().connect().await.map_err(Fault::from)?, max);
+    let destination = Destination::new(destination_config.options().connect().await.map_err(Fault::from)?, max);
+
     let prefix = bytes(ends.prefix);
     let renamed = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
         (true, _) => Bytes::new(),
@@ -59,7 +60,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         (false, other) => other,
     };
 
-    let mut leases = Leases { source: Client::new(here), destination: Client::new(remote) };
+    let mut leases = Leases { source: Client::new(source_config), destination: Client::new(destination_config) };
     warn_of_znodes(&mut leases.source).await;
     Ok((Mirror { source, destination, prefix, renamed }, leases))
 }
@@ -107,11 +108,11 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
 async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, making
     // it look foreign.
-    let found = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
-    let (here, has_keys) = mirror.observe().await.map_err(failure)?;
-    let fresh = Checkpoint::new(here.cluster_id, &mirror.prefix, &mirror.renamed);
-    let known = found.as_ref().and_then(|found| fresh.resumed(&found.value, here.revision));
-    if known.is_none() && (has_keys || found.is_some()) && !overwrite {
+    let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
+    let (source, has_keys) = mirror.observe().await.map_err(failure)?;
+    let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.renamed);
+    let resumed = stored.as_ref().and_then(|stored| fresh.resumed(&stored.value, source.revision));
+    if resumed.is_none() && (has_keys || stored.is_some()) && !overwrite {
         let prefix = quote(&mirror.renamed);
         return Err(Failure::new(
             code::ERROR,
@@ -121,7 +122,8 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
             "Choose another --dest-prefix, or pass --overwrite to replace them and delete keys that the source lacks.",
         ));
     }
-    let claimed = mirror.destination.claim(key.clone(), known.unwrap_or(fresh)).await.map_err(failure)?;
+
+    let claimed = mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(failure)?;
     // Cluster IDs are not enough: clusters started with the same flags share one.
     let overlap = mirror.prefix.starts_with(&mirror.renamed) || mirror.renamed.starts_with(&mirror.prefix);
     if overlap && mirror.source.get(key).await.is_ok_and(|seen| seen.is_some_and(|seen| seen.value == claimed)) {
@@ -133,8 +135,11 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
     Ok(())
 }
 
+/// Mirrors through interruptions, until an error needs the user.
 async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
-    let (mut backoff, mut is_compacted, mut reached) = (Backoff::default(), false, 0);
+    let mut backoff = Backoff::default();
+    let mut is_compacted = false;
+    let mut reached = 0;
     loop {
         reached = mirror.destination.revision().max(reached);
         let Err(error) = match mirror.observe().await {
@@ -167,11 +172,13 @@ async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallib
         mirror.copy(0, None).await?;
         *is_compacted = false;
     }
-    let (revision, before) = (mirror.destination.revision(), mirror.destination.copied);
+
+    let revision = mirror.destination.revision();
+    let copied_before = mirror.destination.copied;
     let _ = emit(format!("following from revision {revision}\n").as_bytes());
     if has_checkpoint {
         mirror.copy(revision, None).await?;
-        if let repaired @ 1.. = mirror.destination.copied - before {
+        if let repaired @ 1.. = mirror.destination.copied - copied_before {
             eprintln!("Warning: repaired {repaired} keys that differed from the source at revision {revision}");
         }
     }

@@ -1,4 +1,4 @@
-//! `flag`.
+//! `flag`: sets, lists and evaluates feature flags.
 
 use conclave_client::{Flag, Flags, Ramp, store::Store};
 
@@ -10,8 +10,10 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
     | Command::Remove { name, .. }
     | Command::List { name }
     | Command::Test { name, .. }) = &command;
-    let (flags, now_ms) = (Flags::open(&context.client, name).await?, context.client.wall_ms());
+    let flags = Flags::open(&context.client, name).await?;
+    let now_ms = context.client.wall_ms();
     let all = flags.config().current().value;
+
     match command {
         Command::Set { flag, percent, over, always, never, .. } => {
             let before = all.get(&flag).cloned().unwrap_or_default();
@@ -20,10 +22,8 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
                 begins_ms: now_ms,
                 ends_ms: now_ms + u64::from(ms),
             });
-            let (always, never) = (
-                always.map_or(before.always, FromIterator::from_iter),
-                never.map_or(before.never, FromIterator::from_iter),
-            );
+            let always = always.map_or(before.always, FromIterator::from_iter);
+            let never = never.map_or(before.never, FromIterator::from_iter);
             Ok(flags.set(&flag, Some(Flag { percent, ramp, always, never })).await?)
         }
         Command::Remove { flag, .. } => Ok(flags.set(&flag, None).await?),

@@ -64,29 +64,32 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
                 show!(context, shard = shard, owner = owner, token = token)
             })
         }
-        Recipe::Transactions { name } => TwoPhase::unfinished(client, &name).await?.iter().try_for_each(|one| {
+        Recipe::Transactions { name } => {
+            TwoPhase::unfinished(client, &name).await?.iter().try_for_each(|transaction| {
+                show!(
+                    context,
+                    id = transaction.id,
+                    stage = transaction.state.stage,
+                    driven = transaction.is_driven,
+                    participants = transaction.state.participants,
+                    waiting = transaction.state.waiting
+                )
+            })
+        }
+        Recipe::Sagas { name } => Saga::unfinished(client, &name).await?.iter().try_for_each(|saga| {
             show!(
                 context,
-                id = one.id,
-                stage = one.state.stage,
-                driven = one.is_driven,
-                participants = one.state.participants,
-                waiting = one.state.waiting
-            )
-        }),
-        Recipe::Sagas { name } => Saga::unfinished(client, &name).await?.iter().try_for_each(|one| {
-            show!(
-                context,
-                id = one.id,
-                driven = one.is_driven,
-                done = one.state.outputs.len(),
-                failure = one.state.failure,
-                setback = one.state.setback
+                id = saga.id,
+                driven = saga.is_driven,
+                done = saga.state.outputs.len(),
+                failure = saga.state.failure,
+                setback = saga.state.setback
             )
         }),
     }
 }
 
+/// Prints one line from `name = value` pairs.
 macro_rules! show {
     ($context:expr, $($name:ident = $value:expr),+) => {
         $context.show(&[$((stringify!($name), serde_json::json!($value))),+])
@@ -126,9 +129,10 @@ async fn each_batch(
     }
     let mut input = BufReader::new(io::stdin());
     loop {
-        let read = tokio::task::spawn_blocking(move || (lines(&mut input), input)).await.expect("it does not panic");
-        input = read.1;
-        match read.0? {
+        let reading = tokio::task::spawn_blocking(move || (lines(&mut input), input));
+        let (batch, returned_input) = reading.await.expect("it does not panic");
+        input = returned_input;
+        match batch? {
             batch if batch.is_empty() => return Ok(()),
             batch => send(batch).await?,
         }
@@ -138,6 +142,7 @@ async fn each_batch(
 /// Reads a batch of lines, without blank ones. An overlong line is returned still over the limit, so it is rejected later.
 fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
     let mut batch: Vec<Bytes> = Vec::new();
+    // Only the first line is waited for. Later ones must already be buffered.
     while batch.is_empty()
         || (batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n'))
     {

@@ -1,4 +1,4 @@
-//! `queue`.
+//! `queue`: creates a job queue, and adds, runs and inspects its jobs.
 
 use conclave_client::queue::{Job, Queue, QueueOptions};
 

@@ -13,7 +13,7 @@ use crate::{
     cli::recipes::Program,
     commands::{
         program::{check_status, supervise},
-        session::{Held, Holding, Stop},
+        session::{Holder, Holding, Stop},
     },
     failure::Failure,
     print::warn,
@@ -28,9 +28,9 @@ pub(super) async fn next<T>(
         tokio::select! {
             biased;
             () = stop.requested() => return Ok(None),
-            came = wait() => match came {
+            result = wait() => match result {
                 Err(error) if error.is_transient() => warn(format_args!("{error}; retrying")),
-                came => return came.map(Some),
+                result => return result.map(Some),
             },
         }
     }
@@ -41,19 +41,21 @@ pub(super) async fn serve(
     context: &RecipeContext,
     ttl: i64,
     count: Option<u64>,
-    mut work: impl AsyncFnMut(&mut Held, &mut Stop, &mut u64) -> Result<(), Failure>,
+    mut work: impl AsyncFnMut(&mut Holder, &mut Stop, &mut u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let (mut stop, mut held) = (Stop::new()?, Held::new(&context.session, ttl).await?);
+    let mut stop = Stop::new()?;
+    let mut holder = Holder::new(&context.session, ttl).await?;
     let mut remaining = count.unwrap_or(u64::MAX);
-    let attempt = async |held: &mut Held| match work(held, &mut stop, &mut remaining).await {
+    let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
         Err(failure) if remaining == 0 => Err(failure.retryable(false)),
         outcome => outcome,
     };
-    let done = held.rejoining(attempt).await;
-    held.close().await;
+    let done = holder.rejoining(attempt).await;
+    holder.close().await;
     done.map(drop)
 }
 
+/// `queue work`: runs the program once for each job, with the job's body as its standard input.
 pub(super) async fn work(
     context: &RecipeContext,
     queue: &Queue,
@@ -61,12 +63,13 @@ pub(super) async fn work(
     program: &Program,
 ) -> Result<(), Failure> {
     let visibility = Duration::from_millis(queue.options().visibility_ms.into());
-    serve(context, program.ttl, program.count, async |held, stop, remaining| {
-        let mut worker = queue.worker(held.session());
+    serve(context, program.ttl, program.count, async |holder, stop, remaining| {
+        let mut worker = queue.worker(holder.session());
         while *remaining > 0 {
             let claims = next(stop, async || worker.claim(1).await).await?;
             let Some(claim) = claims.and_then(|mut claims| claims.pop()) else { break };
             *remaining -= 1;
+
             let input = File::from(memfd_create("job", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
             input.write_all_at(&claim.body, 0)?;
             let prepare = |command: &mut Command| {
@@ -74,9 +77,10 @@ pub(super) async fn work(
                 command.env("CONCLAVE_JOB_ATTEMPT", claim.attempt().to_string());
                 command.env("CONCLAVE_JOB_TOKEN", claim.token().to_string());
             };
+
             let job = Holding::Job(&claim, visibility);
             let ended = tokio::select! {
-                ended = supervise(held, claim.id().as_bytes(), &job, &program.words, program.kill_after, prepare) => check_status(ended?),
+                ended = supervise(holder, claim.id().as_bytes(), &job, &program.words, program.kill_after, prepare) => check_status(ended?),
                 never = extend(&claim, visibility / 4) => match never {},
             };
             match ended {
@@ -111,26 +115,28 @@ async fn extend(claim: &Claim, interval: Duration) -> Infallible {
     }
 }
 
+/// `cron`: runs the program at each scheduled time at which this process leads.
 pub(super) async fn cron(
     context: &RecipeContext,
     name: &str,
     schedule: Schedule,
     program: &Program,
 ) -> Result<(), Failure> {
-    serve(context, program.ttl, program.count, async |held, stop, remaining| {
-        let mut scheduler = Scheduler::join(&context.client, held.session(), name, schedule.clone()).await?;
+    serve(context, program.ttl, program.count, async |holder, stop, remaining| {
+        let mut scheduler = Scheduler::join(&context.client, holder.session(), name, schedule.clone()).await?;
         while *remaining > 0 {
             let Some(run) = next(stop, async || scheduler.next().await).await? else { break };
             *remaining -= 1;
             if let Some(time_s) = run.interrupted {
                 warn(format_args!("the run of {time_s} was interrupted"));
             }
+
             let prepare = |command: &mut Command| {
                 command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
                 command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
             };
             let ended = supervise(
-                held,
+                holder,
                 name.as_bytes(),
                 &Holding::Shard(&run.office),
                 &program.words,

@@ -1,4 +1,4 @@
-//! `topic`.
+//! `topic`: creates topics, appends records and consumes them.
 
 use conclave_client::{
     store::MAX_BATCH,
@@ -23,7 +23,8 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
                 .await?;
         }
         Command::Append { name, record_key, value } => {
-            let (topic, key) = (open(name).await?, bytes(record_key));
+            let topic = open(name).await?;
+            let key = bytes(record_key);
             let partition = topic.partition_of(&key);
             each_batch(value, async |values| {
                 let records: Vec<_> = values.into_iter().map(|value| Record::new(key.clone(), value)).collect();
@@ -41,14 +42,17 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
                 Some(group) => topic.group(group)?.owners().await?,
                 None => Vec::new(),
             };
-            for (partition, at) in topic.progress(group.as_deref().unwrap_or_default()).await?.iter().enumerate() {
-                let lag = group.as_ref().map(|_| at.kept.end.saturating_sub(at.committed.unwrap_or(at.kept.start)));
+            for (partition, progress) in topic.progress(group.as_deref().unwrap_or_default()).await?.iter().enumerate()
+            {
+                let lag = group
+                    .as_ref()
+                    .map(|_| progress.kept.end.saturating_sub(progress.committed.unwrap_or(progress.kept.start)));
                 let consumer = owners.get(partition).and_then(|owner| Some(&owner.as_ref()?.name));
                 show!(
                     context,
                     partition = partition,
-                    first = at.kept.start,
-                    end = at.kept.end,
+                    first = progress.kept.start,
+                    end = progress.kept.end,
                     lag = lag,
                     consumer = consumer
                 )?;
@@ -61,9 +65,9 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
 }
 
 async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
-    serve(context, TTL_S, count, async |held, stop, remaining| {
+    serve(context, TTL_S, count, async |holder, stop, remaining| {
         let mut consumer =
-            topic.consumer(held.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
+            topic.consumer(holder.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
         while *remaining > 0 {
             let max = usize::try_from(*remaining).unwrap_or(MAX_BATCH).min(MAX_BATCH);
             let Some(batch) = next(stop, async || consumer.poll(max).await).await? else { break };

@@ -23,9 +23,9 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
-fn checks(given: &ServiceInstance) -> Vec<InstanceCheck> {
-    let options = &given.managed;
-    let deregister_after_ms = Some(given.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));
+fn checks(args: &ServiceInstance) -> Vec<InstanceCheck> {
+    let options = &args.managed;
+    let deregister_after_ms = Some(args.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));
     let common = InstanceCheck { deregister_after_ms, ..Default::default() };
     let probe = InstanceCheck {
         interval_ms: options.interval.map_or(0, millis),
@@ -35,7 +35,7 @@ fn checks(given: &ServiceInstance) -> Vec<InstanceCheck> {
         failures_before_critical: options.failures_before_critical.unwrap_or(0),
         ..common.clone()
     };
-    let probe = given.check.clone().map(|check| match check {
+    let probe = args.check.clone().map(|check| match check {
         Check::Http(http) => InstanceCheck { http, ..probe },
         Check::Tcp(tcp) => InstanceCheck { tcp, ..probe },
         Check::Grpc(grpc) => InstanceCheck { grpc, ..probe },
@@ -44,26 +44,28 @@ fn checks(given: &ServiceInstance) -> Vec<InstanceCheck> {
     probe.into_iter().chain(ttl).collect()
 }
 
-pub(super) async fn register(client: &Client, given: ServiceInstance) -> Result<(), Failure> {
-    if given.withdraw_after.is_some() {
+pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(), Failure> {
+    if args.withdraw_after.is_some() {
         return Err(Failure::new(code::BAD_ARGS, "--withdraw-after does not apply to a managed instance")
             .hint("Use --interval and --failures-before-critical."));
     }
-    let address = given.address.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'));
+
+    let address = args.address.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'));
     let (host, port) =
         address.and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?))).ok_or_else(|| {
             Failure::new(code::BAD_ARGS, "the address must be HOST:PORT, with an IPv6 address in brackets")
         })?;
+
     let instance = registry::ServiceInstance {
-        checks: checks(&given),
-        service: given.service,
-        id: given.managed.id.unwrap_or(given.address),
+        checks: checks(&args),
+        service: args.service,
+        id: args.managed.id.unwrap_or(args.address),
         host,
         port,
-        tags: given.tags,
-        meta: given.labels.into_iter().collect(),
-        zone: given.zone,
-        weight: Some(given.weight),
+        tags: args.tags,
+        meta: args.labels.into_iter().collect(),
+        zone: args.zone,
+        weight: Some(args.weight),
         ..Default::default()
     };
     client.registry().register(instance).await?;
@@ -117,18 +119,17 @@ pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -
     Ok(())
 }
 
-fn word(health: Health) -> String {
+fn health_name(health: Health) -> String {
     health.as_str_name().to_lowercase()
 }
 
 fn as_json(instance: &registry::ServiceInstance) -> Value {
-    let check =
-        |check: &InstanceCheck| json!({ "id": check.id, "status": word(check.status()), "output": check.output });
+    let check = |check: &InstanceCheck| json!({ "id": check.id, "status": health_name(check.status()), "output": check.output });
     json!({
         "id": instance.id,
         "node": instance.node,
         "address": registry::address(instance),
-        "health": word(instance.health()),
+        "health": health_name(instance.health()),
         "weight": instance.weight,
         "zone": instance.zone,
         "tags": instance.tags,
@@ -140,14 +141,15 @@ fn as_json(instance: &registry::ServiceInstance) -> Value {
 }
 
 fn as_lines(instance: &registry::ServiceInstance) -> Vec<String> {
-    let (address, tags) = (registry::address(instance), instance.tags.join(","));
+    let address = registry::address(instance);
+    let tags = instance.tags.join(",");
     let id = if instance.id == address { "" } else { &instance.id };
     let fields = [("id", id), ("node", &instance.node), ("tags", &tags), ("reason", &instance.maintenance_reason)];
     let fields = fields.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={value}"));
-    let words: Vec<_> = [address, word(instance.health())].into_iter().chain(fields).collect();
+    let words: Vec<_> = [address, health_name(instance.health())].into_iter().chain(fields).collect();
     let checks = instance.checks.iter().map(|check| {
         let separator = if check.output.is_empty() { "" } else { ": " };
-        format!("  {} {}{separator}{}", check.id, word(check.status()), check.output)
+        format!("  {} {}{separator}{}", check.id, health_name(check.status()), check.output)
     });
     [words.join(" ")].into_iter().chain(checks).collect()
 }

@@ -31,7 +31,8 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         Service::Deregister(instance) => managed::deregister(&client, &instance).await?,
         Service::Health { service } => managed::show_health(&client, &service, is_json).await?,
         Service::Heartbeat { instance, status, note, check_id } => {
-            let (check, note) = (check_id.unwrap_or_default(), note.unwrap_or_default());
+            let check = check_id.unwrap_or_default();
+            let note = note.unwrap_or_default();
             managed::instance(&client, &instance).set_check(&check, status.into(), &note).await?;
         }
         Service::Maintenance { instance, reason, disable } => {
@@ -51,55 +52,67 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         }
         Service::Watch { service } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            let (mut changes, mut known) = (service.subscribe(), BTreeMap::new());
-            loop {
-                let now = instances(&service);
-                for gone in known.iter().filter(|(id, _)| !now.contains_key(*id)).map(|(_, found)| found) {
-                    show("-", gone, is_json)?;
-                }
-                for new in now.values().filter(|found| known.get(&found.id) != Some(*found)) {
-                    show(if known.contains_key(&new.id) { "~" } else { "+" }, new, is_json)?;
-                }
-                known = now;
-                tokio::select! {
-                    reported = changes.next() => reported.map_err(Fault::from)?,
-                    () = stop.requested() => break,
-                }
-            }
+            watch(&service, &mut stop, is_json).await?;
         }
     }
     Ok(())
 }
 
-async fn register(client: &Client, given: ServiceInstance, mut stop: Stop, is_json: bool) -> Result<(), Failure> {
-    // A record has no field for tags, so the server reads them from this label.
-    let tags = (!given.tags.is_empty()).then(|| ("tags".to_owned(), given.tags.join(",")));
-    let labels = given.labels.iter().cloned().chain(tags).collect();
-    let record = Record { weight: given.weight, zone: given.zone.clone(), labels, ..Record::new(&given.address) };
-    let own = DiscoveredInstance { id: given.managed.id.clone().unwrap_or_else(|| given.address.clone()), record };
-    if given.is_managed() {
-        managed::register(client, given).await?;
-        return show("+", &own, is_json);
+/// Prints the instances, and then each change, until a signal arrives.
+async fn watch(service: &Discovery, stop: &mut Stop, is_json: bool) -> Result<(), Failure> {
+    let mut changes = service.subscribe();
+    let mut known = BTreeMap::new();
+    loop {
+        let current = instances(service);
+        for (_, removed) in known.iter().filter(|(id, _)| !current.contains_key(*id)) {
+            show("-", removed, is_json)?;
+        }
+        for new in current.values().filter(|instance| known.get(&instance.id) != Some(*instance)) {
+            show(if known.contains_key(&new.id) { "~" } else { "+" }, new, is_json)?;
+        }
+        known = current;
+
+        tokio::select! {
+            changed = changes.next() => changed.map_err(Fault::from)?,
+            () = stop.requested() => return Ok(()),
+        }
     }
-    if given.tags.iter().any(|tag| tag.contains(',')) {
+}
+
+async fn register(client: &Client, args: ServiceInstance, mut stop: Stop, is_json: bool) -> Result<(), Failure> {
+    // A record has no field for tags, so the server reads them from this label.
+    let tags = (!args.tags.is_empty()).then(|| ("tags".to_owned(), args.tags.join(",")));
+    let labels = args.labels.iter().cloned().chain(tags).collect();
+    let record = Record { weight: args.weight, zone: args.zone.clone(), labels, ..Record::new(&args.address) };
+    let instance = DiscoveredInstance { id: args.managed.id.clone().unwrap_or_else(|| args.address.clone()), record };
+    if args.is_managed() {
+        managed::register(client, args).await?;
+        return show("+", &instance, is_json);
+    }
+
+    if args.tags.iter().any(|tag| tag.contains(',')) {
         return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
     }
     let warning =
-        own.record.validate(&given.service).map_err(|error| Failure::new(code::BAD_ARGS, error.to_string()))?;
+        instance.record.validate(&args.service).map_err(|error| Failure::new(code::BAD_ARGS, error.to_string()))?;
     warning.iter().for_each(warn);
-    if let Some(check) = &given.check {
-        let withdraw_after = given.withdraw_after.unwrap_or(DEFAULT_WITHDRAW_AFTER);
-        let registered =
-            client.register_checked_with(&given.service, &own.record, check, withdraw_after, given.remove_after).await;
+    if let Some(check) = &args.check {
+        let withdraw_after = args.withdraw_after.unwrap_or(DEFAULT_WITHDRAW_AFTER);
+        let registered = client
+            .register_checked_with(&args.service, &instance.record, check, withdraw_after, args.remove_after)
+            .await;
         if matches!(registered, Err(Error::SessionLost)) {
             return Err(Failure::new(code::ERROR, "no health check passed in time, so it is not registered")
                 .hint("The leader's log says why. Members probe only addresses within --health-checks-targets."));
         }
         registered.map_err(Fault::from)?;
-        return show("+", &own, is_json);
+        return show("+", &instance, is_json);
     }
-    let registration = Registration::begin(client, &given.service, own.record.clone()).await.map_err(Fault::from)?;
-    show("+", &own, is_json)?;
+
+    // Without a check, the instance stays registered only while this process runs.
+    let registration =
+        Registration::begin(client, &args.service, instance.record.clone()).await.map_err(Fault::from)?;
+    show("+", &instance, is_json)?;
     stop.requested().await;
     registration.leave().await;
     Ok(())
@@ -122,7 +135,6 @@ fn show(sign: &str, found: &DiscoveredInstance, is_json: bool) -> Result<(), Fai
             "~" => "changed",
             _ => "listed",
         };
-        let (id, address, zone) = (id.as_str(), address.as_str(), zone.as_str());
         json!({ "change": change, "id": id, "address": address, "weight": weight, "zone": zone, "healthy": healthy, "labels": labels })
             .to_string()
     } else {

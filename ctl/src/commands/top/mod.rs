@@ -46,13 +46,14 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     if args.every < MIN_INTERVAL {
         return Err(Failure::bad_args("--every must be at least 100ms"));
     }
+
     let metrics_urls = metrics_endpoints(&args.metrics.metrics_urls)?;
     let mut stop = Stop::new()?;
     let mut config = session.config.clone();
     config.command_timeout = config.command_timeout.min(TIMEOUT);
     let mut changes = Changes::new(&config, args.keys);
     let mut samples = spawn_poller(
-        Source {
+        Sampler {
             poller: ClusterPoller::new(config.clone()),
             config,
             metrics_endpoints: metrics_urls,
@@ -61,6 +62,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
         },
         args.every,
     );
+
     let first = next(&mut samples, &mut changes, &mut stop).await?;
     let Some(mut before) = first else { return Ok(()) };
     let interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -81,26 +83,31 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
 type Samples = mpsc::Receiver<Result<Sample, Failure>>;
 
 /// Returns the next sample, or `None` on a stop signal.
-async fn next(samples: &mut Samples, changes: &mut Changes, stop: &mut Stop) -> Result<Option<Sample>, Failure> {
+async fn next(samples: &mut Samples, changes: &mut ChangeCounter, stop: &mut Stop) -> Result<Option<Sample>, Failure> {
     tokio::select! {
         () = stop.requested() => Ok(None),
         never = changes.follow() => match never {},
-        look = samples.recv() => {
-            let mut sample = look.expect("the polling task runs until the program exits")?;
+        received = samples.recv() => {
+            let mut sample = received.expect("the polling task runs until the program exits")?;
             sample.changes = changes.take();
             Ok(Some(sample))
         }
     }
 }
 
-async fn live(first: Sample, mut samples: Samples, mut changes: Changes, mut stop: Stop) -> Result<(), Failure> {
+/// Redraws the terminal after each sample or key press.
+async fn live(first: Sample, mut samples: Samples, mut changes: ChangeCounter, mut stop: Stop) -> Result<(), Failure> {
     let terminal = Terminal::enter().map_err(|error| {
         Failure::new(code::ERROR, format!("cannot use the terminal: {error}")).hint("--once shows one table.")
     })?;
-    let (mut keys, mut sorted, mut before) = (terminal::keys(), 0, first);
-    let (mut view, mut problem) = (View::new(&before, &before), String::new());
+    let mut keys = terminal::keys();
+    let mut sort_column = 0;
+    let mut before = first;
+    let mut view = View::new(&before, &before);
+    let mut problem = String::new();
+
     loop {
-        terminal.draw(&format!("{}{problem}q quits, ← → sort, k shows which keys change", view.text(sorted)))?;
+        terminal.draw(&format!("{}{problem}q quits, ← → sort, k shows which keys change", view.text(sort_column)))?;
         tokio::select! {
             () = stop.requested() => return Ok(()),
             never = changes.follow() => match never {},
@@ -108,22 +115,23 @@ async fn live(first: Sample, mut samples: Samples, mut changes: Changes, mut sto
                 Ok(mut now) => {
                     now.changes = changes.take();
                     view = View::new(&before, &now);
-                    (before, problem) = (now, String::new());
+                    before = now;
+                    problem.clear();
                 }
                 // The failure may be brief, so keep the last view.
                 Err(failure) => problem = format!("! no member responds: {failure}"),
             },
             key = keys.recv() => match key.unwrap_or(Key::Quit) {
                 Key::Quit => return Ok(()),
-                Key::Right => sorted = (sorted + 1) % view.orders(),
-                Key::Left => sorted = (sorted + view.orders() - 1) % view.orders(),
+                Key::Right => sort_column = (sort_column + 1) % view.orders(),
+                Key::Left => sort_column = (sort_column + view.orders() - 1) % view.orders(),
                 Key::Keys => changes.enabled = !changes.enabled,
             },
         }
     }
 }
 
-struct Source {
+struct Sampler {
     poller: ClusterPoller,
     config: Config,
     metrics_endpoints: Vec<Endpoint>,
@@ -133,7 +141,7 @@ struct Source {
 }
 
 /// Polls in the background, so that the UI stays responsive.
-fn spawn_poller(mut source: Source, interval: Duration) -> Samples {
+fn spawn_poller(mut sampler: Sampler, interval: Duration) -> Samples {
     let (sender, receiver) = mpsc::channel(1);
     tokio::task::spawn_local(async move {
         let started = Instant::now();
@@ -141,7 +149,7 @@ fn spawn_poller(mut source: Source, interval: Duration) -> Samples {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let sample = source.sample(started).await;
+            let sample = sampler.sample(started).await;
             if sender.send(sample).await.is_err() {
                 return;
             }
@@ -150,7 +158,7 @@ fn spawn_poller(mut source: Source, interval: Duration) -> Samples {
     receiver
 }
 
-impl Source {
+impl Sampler {
     async fn sample(&mut self, started: Instant) -> Result<Sample, Failure> {
         let mut report = self.poller.collect().await?;
         let members: Vec<u64> = report.members.iter().map(|seen| seen.member.id).collect();
@@ -159,7 +167,7 @@ impl Source {
             _ => Pages::new(&self.config, &self.metrics_endpoints, &report.members),
         };
         let at = started.elapsed().as_secs_f64();
-        attach_pages(&mut report, pages.visit().await);
+        attach_pages(&mut report, pages.scrape().await);
         self.pages = Some((members, pages));
         let leases = rpc!(self.poller.client, Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {});
         let clients = if self.with_clients { Some(Clients::collect(&mut self.poller, &report).await) } else { None };
@@ -168,7 +176,7 @@ impl Source {
 }
 
 /// Counts all key changes, if enabled.
-struct Changes {
+struct ChangeCounter {
     enabled: bool,
     client: Client,
     traffic: Option<Traffic>,
@@ -176,7 +184,7 @@ struct Changes {
     since: Instant,
 }
 
-impl Changes {
+impl ChangeCounter {
     fn new(config: &Config, enabled: bool) -> Self {
         let client = Client::new(config.clone());
         Self { enabled, client, traffic: None, tally: Tally::default(), since: Instant::now() }
@@ -194,7 +202,8 @@ impl Changes {
                 None => {
                     let deadline = self.client.deadline();
                     self.traffic = Traffic::open(&mut self.client, ALL_KEYS, deadline).await.ok();
-                    (self.tally, self.since) = (Tally::default(), Instant::now());
+                    self.tally = Tally::default();
+                    self.since = Instant::now();
                     // Without permission to read all keys, only this panel is disabled.
                     self.enabled = self.traffic.is_some();
                 }

@@ -61,12 +61,13 @@ struct Column {
     name: &'static str,
     title: &'static str,
     show: fn(f64) -> String,
-    find: fn(&Step) -> Option<f64>,
+    find: fn(&Interval) -> Option<f64>,
 }
 
 /// One member's current and previous samples.
-struct Step<'a> {
+struct Interval<'a> {
     status: &'a pb::StatusResponse,
+    /// The highest committed index in the cluster.
     newest: u64,
     page: Option<&'a Page>,
     before: Option<&'a Page>,
@@ -74,50 +75,66 @@ struct Step<'a> {
 }
 
 const COLUMNS: &[Column] = &[
-    Column { name: "lag", title: "LAG", show: integer, find: |step| Some(step.lag()) },
-    Column { name: "reads", title: "READS/s", show: integer, find: |step| step.calls(&["Range", "RangeStream"]) },
+    Column { name: "lag", title: "LAG", show: integer, find: |interval| Some(interval.lag()) },
+    Column {
+        name: "reads",
+        title: "READS/s",
+        show: integer,
+        find: |interval| interval.calls(&["Range", "RangeStream"]),
+    },
     Column {
         name: "writes",
         title: "WRITES/s",
         show: integer,
-        find: |step| step.calls(&["Put", "DeleteRange", "Txn"]),
+        find: |interval| interval.calls(&["Put", "DeleteRange", "Txn"]),
     },
-    Column { name: "p99_seconds", title: "P99", show: millis, find: |step| step.p99(CALLS) },
-    Column { name: "disk_p99_seconds", title: "DISK P99", show: millis, find: |step| step.p99(DISK) },
+    Column { name: "p99_seconds", title: "P99", show: millis, find: |interval| interval.p99(CALL_LATENCY) },
+    Column { name: "disk_p99_seconds", title: "DISK P99", show: millis, find: |interval| interval.p99(DISK_LATENCY) },
     Column {
         name: "watchers",
         title: "WATCHERS",
         show: integer,
-        find: |step| step.now("etcd_debugging_mvcc_watcher_total"),
+        find: |interval| interval.gauge("etcd_debugging_mvcc_watcher_total"),
     },
     Column {
         name: "events",
         title: "EVENTS/s",
         show: integer,
-        find: |step| step.rate("etcd_debugging_mvcc_events_total"),
+        find: |interval| interval.rate("etcd_debugging_mvcc_events_total"),
     },
     Column {
         name: "received",
         title: "IN/s",
         show: size,
-        find: |step| step.rate("etcd_network_client_grpc_received_bytes_total"),
+        find: |interval| interval.rate("etcd_network_client_grpc_received_bytes_total"),
     },
     Column {
         name: "sent",
         title: "OUT/s",
         show: size,
-        find: |step| step.rate("etcd_network_client_grpc_sent_bytes_total"),
+        find: |interval| interval.rate("etcd_network_client_grpc_sent_bytes_total"),
     },
-    Column { name: "cpu", title: "CPU", show: percent, find: |step| step.rate("process_cpu_seconds_total") },
-    Column { name: "memory", title: "MEMORY", show: size, find: |step| step.now("process_resident_memory_bytes") },
-    Column { name: "size", title: "SIZE", show: size, find: |step| Some(step.status.db_size as f64) },
-    Column { name: "in_use", title: "IN USE", show: size, find: |step| Some(step.status.db_size_in_use as f64) },
+    Column { name: "cpu", title: "CPU", show: percent, find: |interval| interval.rate("process_cpu_seconds_total") },
+    Column {
+        name: "memory",
+        title: "MEMORY",
+        show: size,
+        find: |interval| interval.gauge("process_resident_memory_bytes"),
+    },
+    Column { name: "size", title: "SIZE", show: size, find: |interval| Some(interval.status.db_size as f64) },
+    Column {
+        name: "in_use",
+        title: "IN USE",
+        show: size,
+        find: |interval| Some(interval.status.db_size_in_use as f64),
+    },
 ];
+
 /// Histogram names with their required labels, in order of preference.
-type Times = &'static [(&'static str, &'static [(&'static str, &'static str)])];
-const CALLS: Times =
+type Histograms = &'static [(&'static str, &'static [(&'static str, &'static str)])];
+const CALL_LATENCY: Histograms =
     &[("grpc_server_handling_seconds", &[("grpc_type", "unary")]), ("etcd_server_request_duration_seconds", &[])];
-const DISK: Times = &[("etcd_disk_wal_fsync_duration_seconds", &[])];
+const DISK_LATENCY: Histograms = &[("etcd_disk_wal_fsync_duration_seconds", &[])];
 
 fn integer(value: f64) -> String {
     format!("{value:.0}")
@@ -135,12 +152,12 @@ fn percent(value: f64) -> String {
     format!("{:.0}%", value * 100.0)
 }
 
-impl Step<'_> {
+impl Interval<'_> {
     fn lag(&self) -> f64 {
         self.newest.saturating_sub(self.status.raft_applied_index) as f64
     }
 
-    fn now(&self, name: &str) -> Option<f64> {
+    fn gauge(&self, name: &str) -> Option<f64> {
         self.page?.value(name)
     }
 
@@ -150,8 +167,8 @@ impl Step<'_> {
 
     /// Returns a counter's rate, or 0 if a restart has reset it.
     fn rate_of(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
-        let more = self.page?.sum(name, labels)? - self.before?.sum(name, labels)?;
-        (self.seconds > 0.0).then(|| more.max(0.0) / self.seconds)
+        let increase = self.page?.sum(name, labels)? - self.before?.sum(name, labels)?;
+        (self.seconds > 0.0).then(|| increase.max(0.0) / self.seconds)
     }
 
     fn calls(&self, methods: &[&str]) -> Option<f64> {
@@ -161,9 +178,10 @@ impl Step<'_> {
     }
 
     /// Returns the p99 in seconds since the last sample, or `None` without observations.
-    fn p99(&self, times: Times) -> Option<f64> {
-        let (now, before) = (self.page?, self.before?);
-        let found = times.iter().find_map(|(name, labels)| {
+    fn p99(&self, histograms: Histograms) -> Option<f64> {
+        let now = self.page?;
+        let before = self.before?;
+        let found = histograms.iter().find_map(|(name, labels)| {
             let now = now.histogram(name, labels)?;
             Some(before.histogram(name, labels).map_or_else(|| now.clone(), |before| now.since(&before)))
         });
@@ -173,9 +191,10 @@ impl Step<'_> {
 
 impl View {
     pub(super) fn new(before: &Sample, now: &Sample) -> Self {
-        let (report, seconds) = (&now.report, now.at - before.at);
+        let report = &now.report;
+        let seconds = now.at - before.at;
         let rate = |count: f64, seconds: f64| if seconds > 0.0 { (count / seconds * 10.0).round() / 10.0 } else { 0.0 };
-        let more = (report.revision() - before.report.revision()).max(0);
+        let increase = (report.revision() - before.report.revision()).max(0);
         let members = report.members.iter().map(|seen| {
             let earlier = before.report.members.iter().find(|earlier| earlier.member.id == seen.member.id);
             row(report, seen, earlier, seconds)
@@ -188,13 +207,14 @@ impl View {
             };
             prefixes.map(prefix).collect()
         });
+
         let wrong = findings(report).into_iter().filter(|finding| finding.weight != Severity::Note);
         let unlisted = now.clients.iter().flat_map(|clients| clients.problems.clone());
         Self {
             cluster: format!("{:x}", report.cluster),
             leader: report.members.iter().find(|s| report.leader() == Some(s.member.id)).map(|s| name(&s.member)),
             revision: report.revision(),
-            changes: rate(more as f64, seconds),
+            changes: rate(increase as f64, seconds),
             leases: now.leases,
             members: members.collect(),
             prefixes,
@@ -209,17 +229,18 @@ impl View {
     }
 
     /// Sorted by the column of this number, the largest first; 0 leaves the members in their order.
-    pub(super) fn text(&self, sorted: usize) -> String {
+    pub(super) fn text(&self, sort_column: usize) -> String {
         let leader = escaped(self.leader.as_deref().unwrap_or("none"));
         let leases = self.leases.map_or_else(String::new, |leases| format!(" Leases: {leases}."));
         let mut out = format!(
             "Cluster {}. Leader: {leader}. Revision: {}, {} changes/s.{leases}\n",
             self.cluster, self.revision, self.changes
         );
+
         let displayed = self.columns();
-        let by = sorted.checked_sub(1).and_then(|index| displayed.get(index));
+        let sort_by = sort_column.checked_sub(1).and_then(|index| displayed.get(index));
         let title = |column: &&Column| {
-            if by.is_some_and(|by| by.name == column.name) {
+            if sort_by.is_some_and(|sort_by| sort_by.name == column.name) {
                 format!("{} ▼", column.title)
             } else {
                 column.title.to_owned()
@@ -227,9 +248,10 @@ impl View {
         };
         let titles: Vec<_> =
             ["NAME", "ROLE"].map(str::to_owned).into_iter().chain(displayed.iter().map(title)).collect();
+
         let mut members: Vec<_> = self.members.iter().collect();
-        if let Some(by) = by {
-            let value = |row: &Row| row.measurement(by).unwrap_or(f64::NEG_INFINITY);
+        if let Some(sort_by) = sort_by {
+            let value = |row: &Row| row.measurement(sort_by).unwrap_or(f64::NEG_INFINITY);
             members.sort_by(|a, b| value(b).total_cmp(&value(a)));
         }
         let line = |row: &&Row| {
@@ -239,6 +261,7 @@ impl View {
         };
         let lines: Vec<Vec<String>> = members.iter().map(line).collect();
         out += &draw(&titles.iter().map(String::as_str).collect::<Vec<_>>(), &lines);
+
         if let Some(prefixes) = &self.prefixes {
             let line = |one: &Prefix| vec![quote(one.prefix.as_bytes()), one.changes.to_string()];
             out += &draw(&["KEYS UNDER", "CHANGES/s"], &prefixes.iter().map(line).collect::<Vec<_>>());
@@ -277,11 +300,11 @@ fn row(report: &ClusterReport, seen: &MemberReport, before: Option<&MemberReport
     if let Ok(status) = &seen.status {
         row.answers = true;
         let before = before.and_then(|seen| seen.page.as_ref());
-        let step = Step { status, newest: report.newest(), page: seen.page.as_ref(), before, seconds };
+        let interval = Interval { status, newest: report.newest(), page: seen.page.as_ref(), before, seconds };
         let thousandth = |value: f64| (value * 1e3).round() / 1e3;
         let found = COLUMNS
             .iter()
-            .filter_map(|column| Some((column.name.to_owned(), thousandth((column.find)(&step)?).into())));
+            .filter_map(|column| Some((column.name.to_owned(), thousandth((column.find)(&interval)?).into())));
         row.figures = found.collect();
     }
     row
@@ -290,12 +313,15 @@ fn row(report: &ClusterReport, seen: &MemberReport, before: Option<&MemberReport
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::diagnose::tests::{member_report, report_of, status};
+    use crate::commands::diagnose::{
+        ProbeError,
+        tests::{member_report, report_of, status},
+    };
 
     /// Two responding members and one that is down. The second has no metrics.
     fn sample(at: f64, puts: u32, revision: i64) -> Sample {
         let mut all: Vec<_> = (1..=3).map(|id| member_report(id, status(id, 2, 100))).collect();
-        all[2].status = Err("connection refused".to_owned());
+        all[2].status = Err(ProbeError::new("connection refused"));
         all[0].page = Some(Page::parse(&format!(
             "grpc_server_handled_total{{grpc_method=\"Put\",grpc_code=\"OK\"}} {puts}\n\
              grpc_server_handled_total{{grpc_method=\"Txn\",grpc_code=\"OK\"}} {puts}\n\

@@ -1,4 +1,4 @@
-//! `backup list`.
+//! `backup list`: shows the stored backups and the restorable ranges.
 
 use conclave_backup::{Base, Inventory, Manifest};
 use serde_json::json;
@@ -51,10 +51,9 @@ fn span_text(base: &Base) -> String {
 
 fn json(inventory: &Inventory) -> String {
     let catalog = &inventory.catalog;
-    let damaged = catalog
-        .backups
-        .iter()
-        .filter_map(|entry| Some(json!({ "name": entry.name.to_string(), "why": entry.state.as_ref().err()? })));
+    let damaged = catalog.backups.iter().filter_map(|entry| {
+        Some(json!({ "name": entry.name.to_string(), "why": entry.state.as_ref().err()?.to_string() }))
+    });
     let unfinished = catalog.unfinished.iter().map(|(name, _)| name.to_string());
     let spans = inventory.spans().into_iter().map(|base| {
         let end = base.end();

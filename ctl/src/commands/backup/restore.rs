@@ -13,12 +13,10 @@ use conclave_offline::{
 };
 use conclave_storage::types::Revision;
 
-use super::{
-    backup::{by_name, fetch},
-    restore,
-};
+use super::fetch::{by_name, fetch};
 use crate::{
     cli::{Globals, NewMember, RestoreTarget},
+    commands::restore,
     failure::{Failure, code},
     print::{Progress, emit, warn},
 };

@@ -12,14 +12,14 @@ use conclave_backup::{
 use tokio::sync::watch;
 
 use super::{
-    Session,
-    backup::{CompletedBackup, Stop, create, decide},
-    backup_restore::test_restore,
-    backup_ship::Shipper,
-    endpoint, serializable,
+    create::{CompletedBackup, Stop, create},
+    prune::plan_prune,
+    restore::test_restore,
+    ship::Shipper,
 };
 use crate::{
     cli::{Schedule, SnapshotArgs},
+    commands::{Session, endpoint, serializable},
     failure::{Failure, code},
     print::emit,
 };
@@ -28,19 +28,19 @@ use crate::{
 const MAX_SLEEP: Duration = Duration::from_secs(30);
 /// Minimum interval that gives backups distinct start times.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-const INCREMENTS: RangeInclusive<Duration> = MIN_INTERVAL..=Duration::from_secs(300);
+const INCREMENT_INTERVALS: RangeInclusive<Duration> = MIN_INTERVAL..=Duration::from_secs(300);
 
 fn log(text: &str) {
     eprintln!("{} {text}", Utc::now().to_rfc3339_opts(SecondsFormat::Secs, true));
 }
 
 /// Formats a failure on one line.
-fn line(failure: &Failure) -> String {
+fn one_line(failure: &Failure) -> String {
     failure.to_string().trim_end().replace('\n', "  ")
 }
 
 /// State shared by the concurrent backup and increment loops.
-struct Run<'r> {
+struct Runner<'r> {
     session: &'r Session,
     location: &'r Location,
     snapshot_args: &'r SnapshotArgs,
@@ -57,11 +57,11 @@ struct Run<'r> {
 }
 
 fn check(snapshot_args: &SnapshotArgs, schedule: &Schedule) -> Result<(), Failure> {
-    let wrong = match schedule {
+    let problem = match schedule {
         Schedule { retries: ..0, .. } => "--retries must not be negative",
         Schedule { max_missed: ..0, .. } => "--max-missed must not be negative",
         _ if schedule.every < MIN_INTERVAL => "--every must be at least 1s, such as 15m or 24h",
-        Schedule { increments_every: Some(every), .. } if !INCREMENTS.contains(every) => {
+        Schedule { increments_every: Some(every), .. } if !INCREMENT_INTERVALS.contains(every) => {
             "--increments-every must be between 1s and 5m, because members keep their log only briefly"
         }
         _ if serializable(&snapshot_args.consistency)? && schedule.increments_every.is_some() => {
@@ -70,7 +70,7 @@ fn check(snapshot_args: &SnapshotArgs, schedule: &Schedule) -> Result<(), Failur
         Schedule { test_restore_dir: Some(dir), .. } if !dir.is_dir() => "--test-restore-dir is not a directory",
         _ => return Ok(()),
     };
-    Err(Failure::bad_args(wrong))
+    Err(Failure::bad_args(problem))
 }
 
 pub(super) async fn run(
@@ -83,21 +83,23 @@ pub(super) async fn run(
     check(snapshot_args, schedule)?;
     let mut stop = Stop::new()?;
     let progress = Progress::publish().await?;
+
     // Credentials that cannot list are enough for full backups; the first one is then due at once.
     let inventory = Inventory::read(location).await.map_err(Failure::from);
-    let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", line(reason))));
+    let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", one_line(reason))));
     let resumed = match inventory {
         Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
         Err(_) => None,
     };
-    let (found, end) = resumed.filter(|(backup, _)| location.may_read(backup).is_ok()).unzip();
-    log(&match &found {
+    let (newest, end) = resumed.filter(|(backup, _)| location.may_read(backup).is_ok()).unzip();
+    log(&match &newest {
         Some(backup) => {
             format!("the newest backup in {} started at {}", location.display(), format_time(backup.created))
         }
         None => format!("this cluster has no backup in {} yet", location.display()),
     });
-    let run = Run {
+
+    let runner = Runner {
         session,
         location,
         snapshot_args,
@@ -109,30 +111,32 @@ pub(super) async fn run(
         base: RefCell::default(),
         base_lost: watch::Sender::new(false),
     };
-    found.iter().for_each(|backup| run.has(backup, Duration::ZERO));
-    let Some(every) = schedule.increments_every else { return run.backups(found, &mut stop).await };
+    newest.iter().for_each(|backup| runner.record_backup(backup, Duration::ZERO));
+    let Some(every) = schedule.increments_every else { return runner.take_backups(newest, &mut stop).await };
+
+    // Store an increment first, so that the next full backup can name its chain.
     let end = end.flatten();
-    run.chain.send_replace(end.map(|end| end.chain()));
-    run.progress.send_modify(|progress| progress.end = end);
-    if let Some(backup) = &found {
-        run.publish_base(backup).await;
+    runner.chain.send_replace(end.map(|end| end.chain()));
+    runner.progress.send_modify(|progress| progress.end = end);
+    if let Some(backup) = &newest {
+        runner.publish_base(backup).await;
     }
     let mut shipper = Shipper::new(session, location, end);
-    run.ship(&mut shipper).await?;
+    runner.ship(&mut shipper).await?;
     let increments = async {
         loop {
             tokio::time::sleep(every).await;
-            if let Err(failure) = run.ship(&mut shipper).await {
-                log(&format!("increment failed: {}", line(&failure)));
+            if let Err(failure) = runner.ship(&mut shipper).await {
+                log(&format!("increment failed: {}", one_line(&failure)));
             }
         }
     };
     let ended = tokio::select! {
-        ended = run.backups(found, &mut stop) => ended,
+        ended = runner.take_backups(newest, &mut stop) => ended,
         ended = increments => ended,
     };
     // Store a final increment.
-    ended.and(run.ship(&mut shipper).await)
+    ended.and(runner.ship(&mut shipper).await)
 }
 
 /// The backup and increment to continue from. Backups of other clusters must not postpone this cluster's first one.
@@ -151,10 +155,11 @@ async fn resume_point(
             break;
         }
     }
+
     let history = inventory.histories.iter().rfind(|history| {
         let Manifest { cluster, revision, index, .. } = history.newest();
-        position.is_none_or(|(now, committed)| {
-            *cluster == format!("{:016x}", now.cluster_id) && *revision <= now.revision && *index <= committed
+        position.is_none_or(|(header, committed)| {
+            *cluster == format!("{:016x}", header.cluster_id) && *revision <= header.revision && *index <= committed
         })
     })?;
     let base =
@@ -166,22 +171,27 @@ fn format_time(time: DateTime<Utc>) -> String {
     time.to_rfc3339_opts(SecondsFormat::Secs, true)
 }
 
-impl Run<'_> {
+impl Runner<'_> {
     fn set_status(&self, change: impl FnOnce(&mut BackupMetrics)) {
         change(&mut self.metrics.borrow_mut());
         write_status(&self.schedule.status_file, &self.metrics.borrow());
     }
 
-    fn has(&self, backup: &Manifest, elapsed: Duration) {
+    /// Makes `backup` the base of new increments, and reports it in the status file.
+    fn record_backup(&self, backup: &Manifest, elapsed: Duration) {
         self.base.replace(Some(backup.parsed_name()));
         self.base_lost.send_replace(false);
-        let (last_success, revision, bytes) = (Some(backup.created), backup.revision, backup.archive.bytes);
         self.set_status(|metrics| {
-            *metrics =
-                BackupMetrics { last_success, revision, index: backup.index, bytes, elapsed, missed: 0, ..*metrics }
+            metrics.last_success = Some(backup.created);
+            metrics.revision = backup.revision;
+            metrics.index = backup.index;
+            metrics.bytes = backup.archive.bytes;
+            metrics.elapsed = elapsed;
+            metrics.missed = 0;
         });
     }
 
+    /// Stores the writes since the last increment, and publishes the new end of the chain.
     async fn ship(&self, shipper: &mut Shipper<'_>) -> Result<(), Failure> {
         let before = shipper.end.map(|end| end.last);
         shipper.ship().await?;
@@ -226,37 +236,43 @@ impl Run<'_> {
         }
     }
 
-    async fn backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
+    /// Takes full backups until stopped. Fails if the first one fails, or after `--max-missed` failures in a row.
+    async fn take_backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
         // Start time of the last backup, successful or not.
         let mut started = newest.as_ref().map(|backup| backup.created);
         let mut chain = newest.as_ref().and_then(|backup| backup.chain.clone());
-        let mut proven = false;
+        let mut has_succeeded = false;
         while self.wait(started, &chain, stop).await {
-            (started, chain) = (Some(Utc::now()), self.chain.borrow().clone());
+            started = Some(Utc::now());
+            chain.clone_from(&self.chain.borrow());
             if self.base_lost.send_replace(false) {
                 newest = None;
             }
-            match self.attempts(stop).await {
+
+            match self.create_with_retries(stop).await {
                 Ok(created) => {
-                    proven = true;
-                    self.has(&created.manifest, created.elapsed);
+                    has_succeeded = true;
+                    self.record_backup(&created.manifest, created.elapsed);
                     emit(created.text(self.location).as_bytes())?;
                     // Test the previous backup, so that its increments are tested too.
-                    let before = newest
+                    let previous = newest
                         .replace(created.manifest.clone())
-                        .filter(|before| chain.is_some() && before.chain == chain);
-                    self.clear(before.as_ref().unwrap_or(&created.manifest), Scope::HistoryOf(&created.manifest.name))
-                        .await;
+                        .filter(|previous| chain.is_some() && previous.chain == chain);
+                    self.test_and_prune(
+                        previous.as_ref().unwrap_or(&created.manifest),
+                        Scope::HistoryOf(&created.manifest.name),
+                    )
+                    .await;
                     self.publish_base(&created.manifest).await;
                 }
-                Err(failure) if failure.code == code::INTERRUPTED && stop.was_called() => {
-                    log(&line(&failure));
+                Err(failure) if failure.code == code::INTERRUPTED && stop.was_requested() => {
+                    log(&one_line(&failure));
                     return Err(Failure::silent(code::INTERRUPTED));
                 }
                 Err(failure) => {
-                    log(&format!("backup failed: {}", line(&failure)));
+                    log(&format!("backup failed: {}", one_line(&failure)));
                     self.set_status(|metrics| metrics.missed += 1);
-                    if !proven || i64::from(self.metrics.borrow().missed) == self.schedule.max_missed {
+                    if !has_succeeded || i64::from(self.metrics.borrow().missed) == self.schedule.max_missed {
                         // Exit code 5 is reserved for a requested stop.
                         return Err(failure.within(code::ERROR, |text| text));
                     }
@@ -269,8 +285,9 @@ impl Run<'_> {
 
     /// Waits until a backup is due or a chain needs a base. Returns false on a stop signal.
     async fn wait(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
-        let (mut chains, mut base_lost) = (self.chain.subscribe(), self.base_lost.subscribe());
-        while !stop.was_called() {
+        let mut chains = self.chain.subscribe();
+        let mut base_lost = self.base_lost.subscribe();
+        while !stop.was_requested() {
             let remaining = due(last, self.schedule.every, Utc::now());
             if remaining.is_zero() {
                 return true;
@@ -279,13 +296,13 @@ impl Run<'_> {
                 () = tokio::time::sleep(remaining.min(MAX_SLEEP)) => {}
                 _ = chains.wait_for(|now| now.is_some() && now != chain) => return true,
                 _ = base_lost.wait_for(|lost| *lost) => return true,
-                () = stop.called() => {}
+                () = stop.requested() => {}
             }
         }
         false
     }
 
-    async fn attempts(&self, stop: &mut Stop) -> Result<CompletedBackup, Failure> {
+    async fn create_with_retries(&self, stop: &mut Stop) -> Result<CompletedBackup, Failure> {
         let mut failed = 0;
         loop {
             let chain = self.chain.borrow().clone();
@@ -294,41 +311,47 @@ impl Run<'_> {
                 Err(failure) => failure,
             };
             failed += 1;
-            if i64::from(failed) > self.schedule.retries || stop.was_called() {
+            if i64::from(failed) > self.schedule.retries || stop.was_requested() {
                 return Err(failure);
             }
             let pause = pause(failed);
-            log(&format!("attempt {failed} failed, retrying in {} s: {}", pause.as_secs(), line(&failure)));
+            log(&format!("attempt {failed} failed, retrying in {} s: {}", pause.as_secs(), one_line(&failure)));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = stop.called() => return Err(failure),
+                () = stop.requested() => return Err(failure),
             }
         }
     }
 
     /// Runs a test restore if due, then prunes. Failures do not fail the backup, and are retried next time.
-    async fn clear(&self, backup: &Manifest, scope: Scope<'_>) {
+    async fn test_and_prune(&self, backup: &Manifest, scope: Scope<'_>) {
         let is_due =
             due(self.metrics.borrow().last_test_restore, self.schedule.test_restore_interval, Utc::now()).is_zero();
         if let Some(dir) = self.schedule.test_restore_dir.as_ref().filter(|_| is_due) {
             match test_restore(self.location, backup, dir).await {
                 Ok(text) => log(&text),
                 Err(failure) => {
-                    return log(&format!("test restore failed; skipping pruning: {}", line(&failure)));
+                    return log(&format!("test restore failed; skipping pruning: {}", one_line(&failure)));
                 }
             }
             self.set_status(|metrics| metrics.last_test_restore = Some(Utc::now()));
         }
+
         let Some(rules) = self.rules else { return };
-        let gone = |description| {
+        let log_deletion = |description| {
             log(&format!("deleted {description}"));
             Ok::<_, Failure>(())
         };
-        let cleared = async {
-            sweep(self.location, &decide(self.location, rules, scope, self.snapshot_args.verify).await?, gone).await
+        let pruned = async {
+            sweep(
+                self.location,
+                &plan_prune(self.location, rules, scope, self.snapshot_args.verify).await?,
+                log_deletion,
+            )
+            .await
         };
-        if let Err(failure) = cleared.await {
-            log(&format!("pruning failed: {}", line(&failure)));
+        if let Err(failure) = pruned.await {
+            log(&format!("pruning failed: {}", one_line(&failure)));
         }
     }
 }

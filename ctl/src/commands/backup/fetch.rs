@@ -1,0 +1,65 @@
+//! `backup fetch`: finds a full backup, and downloads it to a file.
+
+use std::{io::Write, path::Path};
+
+use conclave_backup::{Inventory, LIST_HINT, Location, Manifest, Name, named, read};
+use conclave_offline::restore::Until;
+
+use crate::{
+    commands::snapshot::Part,
+    failure::{Failure, code},
+    print::{Progress, quote, warn},
+};
+
+/// The named backup, or the newest full backup.
+pub(super) async fn to_fetch(
+    location: &Location,
+    name: Option<&str>,
+    allow_incomplete: bool,
+) -> Result<Manifest, Failure> {
+    if let Some(name) = name {
+        return by_name(location, name).await;
+    }
+    let inventory = Inventory::read_for_restore(location).await?;
+    let selection = inventory.select(Until::End)?;
+    selection.confirm(allow_incomplete)?.iter().for_each(warn);
+    let (newest, end) = (selection.history.newest(), selection.base.end());
+    if end.index > newest.index {
+        warn(format_args!(
+            "this full backup ends at index {}; `backup restore` also applies the increments up to {end}",
+            newest.index
+        ));
+    }
+    Ok(newest.clone())
+}
+
+pub(super) async fn by_name(location: &Location, text: &str) -> Result<Manifest, Failure> {
+    let text = text.trim_end_matches(".json").trim_end_matches(".archive");
+    let missing = || {
+        Failure::new(code::ERROR, format!("{} holds no backup {}", location.display(), quote(text.as_bytes())))
+            .hint(LIST_HINT)
+    };
+    let name = Name::parse(text).ok_or_else(missing)?;
+    let state = named(location, &name).await?.ok_or_else(missing)?;
+    state.map_err(|reason| Failure::new(code::ERROR, format!("{name} in {}: {reason}", location.display())))
+}
+
+/// Downloads a backup. The file gets its final name only once verified and synced.
+pub(super) async fn fetch(location: &Location, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
+    let to_failure = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
+    if file.symlink_metadata().is_ok() {
+        return Err(Failure::new(code::ERROR, format!("{} exists", file.display())).hint("Choose another file name."));
+    }
+
+    let mut part = Part::begin(file)?;
+    let mut progress = Progress::new();
+    let total = manifest.archive.bytes;
+    let downloaded = read(location, manifest, |bytes, remaining| {
+        progress.show(total - remaining, remaining);
+        part.file.write_all(bytes).map_err(to_failure)
+    })
+    .await;
+    progress.end();
+    downloaded?;
+    part.finish()
+}

@@ -1,0 +1,87 @@
+//! `backup prune`: deletes the backups and increments that no rule keeps.
+
+use chrono::Utc;
+use conclave_backup::{Inventory, KeepReason, LIST_HINT, Location, Name, Plan, Rules, Scope, plan, sweep};
+
+use super::verify::verify_one;
+use crate::{
+    failure::{Failure, code},
+    print::emit,
+};
+
+/// The default of `backup prune --cluster-id`. The operator sets it, because older images would reject the flag.
+const PRUNE_CLUSTER_ID: &str = "CONCLAVE_PRUNE_CLUSTER_ID";
+
+fn cluster_id_from_environment() -> Result<Option<String>, Failure> {
+    let Some(value) = std::env::var_os(PRUNE_CLUSTER_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
+    let id = u64::from_str_radix(&value.to_string_lossy(), 16)
+        .map_err(|_| Failure::bad_args(format!("{PRUNE_CLUSTER_ID} must be up to 16 hexadecimal digits")))?;
+    Ok(Some(format!("{id:016x}")))
+}
+
+pub(super) async fn prune(
+    location: &Location,
+    rules: Rules,
+    cluster_id: Option<String>,
+    all_clusters: bool,
+    dry_run: bool,
+    verify: bool,
+) -> Result<(), Failure> {
+    let cluster_id = if cluster_id.is_some() || all_clusters { cluster_id } else { cluster_id_from_environment()? };
+    let scope = match (cluster_id.as_deref(), all_clusters) {
+        (Some(_), true) => return Err(Failure::bad_args("--cluster-id cannot be combined with --all-clusters")),
+        (Some(id), false) => Scope::Cluster(id),
+        (None, true) => Scope::All,
+        (None, false) => Scope::Current,
+    };
+
+    let plan = plan_prune(location, rules, scope, verify).await?;
+    let skipped = plan.keep.iter().filter(|(_, reason)| *reason == KeepReason::OutOfScope).count();
+    if skipped > 0 && matches!(scope, Scope::Current) {
+        eprintln!(
+            "Warning: skipping {skipped} backups that may belong to another cluster; prune them with --cluster-id or --all-clusters"
+        );
+    }
+
+    let mut text = String::new();
+    if dry_run {
+        let line = |word: &str, name: &Name, reason: &str| format!("would {word} {name}: {reason}\n");
+        plan.delete.iter().for_each(|name| text += &line("delete", name, "no rule keeps it"));
+        plan.unfinished.iter().for_each(|name| text += &line("delete", name, "an abandoned upload"));
+        if !plan.increments.is_empty() {
+            text += &format!("would delete {} increments: no kept backup needs them\n", plan.increments.len());
+        }
+        plan.keep.iter().for_each(|(name, reason)| text += &line("keep", name, reason.text()));
+        return emit(text.as_bytes());
+    }
+    sweep(location, &plan, |description| emit(format!("deleted {description}\n").as_bytes())).await?;
+    emit(format!("{} backups kept, {} deleted\n", plan.keep.len(), plan.delete.len()).as_bytes())
+}
+
+/// Plans a prune. With `verify`, first reads everything that the latest point of each history depends on.
+pub(super) async fn plan_prune(
+    location: &Location,
+    rules: Rules,
+    scope: Scope<'_>,
+    verify: bool,
+) -> Result<Plan, Failure> {
+    let inventory = Inventory::read(location).await?;
+    if let Scope::Cluster(id) = scope
+        && inventory.bases().all(|base| base.backup.cluster != id)
+    {
+        return Err(Failure::new(code::ERROR, format!("{} holds no backup of cluster {id}", location.display()))
+            .hint(LIST_HINT));
+    }
+
+    let plan = plan(&inventory, rules, scope, Utc::now());
+    if verify && !plan.delete.is_empty() {
+        let essential =
+            plan.keep.iter().filter(|(_, reason)| matches!(reason, KeepReason::Newest | KeepReason::ChainBase));
+        let essential: Vec<_> = essential.map(|(name, _)| name.to_string()).collect();
+        for base in inventory.bases().filter(|base| essential.contains(&base.backup.name)) {
+            let verified = verify_one(location, &inventory.chains, &base.backup, u64::MAX).await;
+            verified.map_err(|failure| failure.hint("Nothing was deleted."))?;
+        }
+    }
+    Ok(plan)
+}
