@@ -22,7 +22,8 @@ use crate::{
     metrics::ScheduleHealth,
     report::{self, ConditionState, Readiness, condition},
     resource::{
-        BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule, Restorable, ScheduleStatus, seconds, time,
+        BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, Restorable, ScheduleStatus,
+        seconds, time,
     },
 };
 
@@ -66,7 +67,7 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
 
     new.last_success_time = new.last_success_time.max(restorable.as_ref().map(|span| span.to_time.clone()));
     let health = ScheduleHealth {
-        failing: matches!(state, Readiness::Reconciling | Readiness::Stalled),
+        failing: matches!(state, Readiness::Reconciling | Readiness::Stalled | Readiness::BackupsFail),
         last_success_s: current_at.as_ref().max(new.last_success_time.as_ref()).map_or(0, seconds),
     };
     backups.metrics.set_schedule(&namespace, &schedule.name_any(), Some(health));
@@ -137,19 +138,30 @@ async fn advance(
         }
     }
 
-    Ok(match (backups.cluster(&namespace, &schedule.spec.cluster).await, problem) {
+    let cluster = backups.cluster(&namespace, &schedule.spec.cluster).await;
+    Ok(describe(cluster.as_ref(), problem, &times, now_s))
+}
+
+/// Reports a valid schedule. `problem` is the reason and message of a failing or overdue backup.
+fn describe(
+    cluster: Option<&ConclaveCluster>,
+    problem: Option<(&'static str, String)>,
+    times: &Times,
+    now_s: u64,
+) -> Report {
+    match (cluster, problem) {
         (None, _) => Report::new(Readiness::Reconciling, "Pending", "the cluster does not exist", RETRY_S),
         (Some(cluster), _) if cluster.spec.hibernate => {
             Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RETRY_S)
         }
-        (_, Some((reason, message))) => Report::new(Readiness::Reconciling, reason, message, RETRY_S),
+        (_, Some((reason, message))) => Report::new(Readiness::BackupsFail, reason, message, RETRY_S),
         (_, None) => {
             let next_s = times.after(now_s).unwrap_or(u64::MAX);
             let message =
                 time(next_s).map_or_else(String::new, |Time(time)| format!("the next backup is due at {time}"));
             Report::new(Readiness::Ready, "Waiting", message, next_s - now_s)
         }
-    })
+    }
 }
 
 /// Ends an unfinished backup. Its controller then deletes its Pod.
@@ -182,4 +194,25 @@ async fn create_backup(
         backups.delete(&old, &DeleteParams::default()).await?;
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// kstatus waits while `Ready` is false or `Reconciling` is true.
+    #[test]
+    fn a_failing_schedule_is_not_ready_and_holds_up_no_release() {
+        let cluster = serde_json::json!({ "metadata": { "name": "orders" }, "spec": { "version": "0.2.0" } });
+        let cluster: ConclaveCluster = serde_json::from_value(cluster).expect("a valid cluster");
+        let times = Times::parse("0 2 * * *").expect("a valid schedule");
+        let conditions = |problem| {
+            let report = describe(Some(&cluster), problem, &times, 0);
+            let all = report.state.conditions(report.reason, &report.message, &[], None, &Time(Timestamp::UNIX_EPOCH));
+            all.iter().map(|condition| format!("{}={}", condition.type_, condition.status)).collect::<Vec<_>>()
+        };
+
+        assert_eq!(conditions(None), ["Ready=True"]);
+        assert_eq!(conditions(Some(("BackupFailing", "no such claim".to_owned()))), [""; 0]);
+    }
 }

@@ -57,6 +57,9 @@ pub(crate) enum Readiness {
     Stalled,
     /// Stopped on request. There is no `Ready` condition: true would be wrong, and kstatus would wait for ever on false.
     Suspended,
+    /// A schedule is in place, but its backups fail. This has no `Ready` condition either: the next backup may be days
+    /// away, and may need the very upgrade or rollback that kstatus would hold up.
+    BackupsFail,
 }
 
 impl Readiness {
@@ -74,7 +77,7 @@ impl Readiness {
             Self::Ready => vec![build("Ready", true)],
             Self::Reconciling => vec![build("Ready", false), build("Reconciling", true)],
             Self::Stalled => vec![build("Ready", false), build("Stalled", true)],
-            Self::Suspended => Vec::new(),
+            Self::Suspended | Self::BackupsFail => Vec::new(),
         }
     }
 }
