@@ -287,12 +287,13 @@ impl Shared {
                 AttemptOutcome::Unsent => call.is_complete(),
                 AttemptOutcome::Lost => may_repeat,
             };
-            if should_retry && locked(&self.state).budget.withdraw(Instant::now()) {
+            if should_retry
+                && locked(&self.state).budget.withdraw(Instant::now())
+                && let Ok(other) = self.choose(key.as_deref(), &mut tried)
+            {
                 locked(&self.state).record_outcome(tried[index].id(), None, Code::Unavailable);
-                if let Ok(other) = self.choose(key.as_deref(), &mut tried) {
-                    channel = other;
-                    continue;
-                }
+                channel = other;
+                continue;
             }
             return self.finish(tried.swap_remove(index), permit, response);
         }
@@ -329,10 +330,19 @@ impl Shared {
         }
         let Ok(channel) = self.choose(key, tried) else { return (index, first.await) };
         let second = send_request(channel, call.request());
-        tokio::select! {
-            response = first => (index, response),
-            response = second => (tried.len() - 1, response),
+        tokio::pin!(second);
+        let hedge_index = tried.len() - 1;
+        let (finished, response) = tokio::select! {
+            response = &mut first => (index, response),
+            response = &mut second => (hedge_index, response),
+        };
+        if classify(&response) == AttemptOutcome::Responded {
+            return (finished, response);
         }
+
+        // A dead instance fails faster than a slow one responds, so a failure does not win the race.
+        locked(&self.state).record_outcome(tried[finished].id(), None, Code::Unavailable);
+        if finished == index { (hedge_index, second.await) } else { (index, first.await) }
     }
 
     /// Returns the reply to the caller, and records its outcome as soon as its status is known.
@@ -385,6 +395,60 @@ impl Service<Request<Body>> for Channel {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Two instances that cannot be reached. One of them is ejected after `consecutive_failures`.
+    fn dead_service(consecutive_failures: u32) -> Arc<Shared> {
+        let now = Instant::now();
+        let links = TransportOptions::default();
+        let link = |id: &str| {
+            let address = format!("unix:///dev/null/{id}");
+            let channel = links.dial_lazy(&Endpoint::parse(&address).expect("a valid address"));
+            (id.to_owned(), Link { address, channel: channel.map_err(Status::unavailable) })
+        };
+        let settings = OutlierSettings { consecutive_failures, ..OutlierSettings::default() };
+        let mut state = State {
+            discovered: vec![Instance::new("a"), Instance::new("b")],
+            balancer: Balancer::new(Method::RoundRobin, 0).expect("a valid method"),
+            outliers: Outliers::new(settings, now).expect("valid settings"),
+            budget: RetryBudget::new(0.2, 10, Duration::from_secs(10), now).expect("a valid budget"),
+            breaker: None,
+            hedge: None,
+            links: [link("a"), link("b")].into(),
+        };
+        state.update(now);
+        Arc::new(Shared { state: Mutex::new(state), repeatable: Repeatable::All, key: None, links })
+    }
+
+    fn has_ejected(shared: &Shared) -> bool {
+        let state = &mut *locked(&shared.state);
+        state.outliers.update(&state.discovered, Instant::now()).iter().any(|instance| !instance.healthy)
+    }
+
+    #[tokio::test]
+    async fn each_failed_attempt_counts_once() {
+        let shared = dead_service(2);
+        for is_ejected in [false, true] {
+            assert!(Arc::clone(&shared).send(Request::new(Body::empty())).await.is_err());
+            assert_eq!(has_ejected(&shared), is_ejected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failed_hedge_does_not_cancel_a_slow_call() {
+        let shared = dead_service(1);
+        let mut call = Outgoing::buffer(Request::new(Body::empty())).await.expect("an empty body");
+        let mut tried = Vec::new();
+        shared.choose(None, &mut tried).expect("a first instance");
+        let responds_after_the_hedge_fails = async {
+            while !has_ejected(&shared) {
+                tokio::task::yield_now().await;
+            }
+            Ok(Response::new(Body::empty()))
+        };
+
+        let race = shared.hedged(responds_after_the_hedge_fails, Duration::ZERO, None, &mut call, &mut tried);
+        assert!(matches!(tokio::time::timeout(Duration::from_secs(60), race).await, Ok((0, Ok(_)))));
+    }
 
     #[tokio::test]
     async fn sweeps_continue_after_discovery_fails() {
