@@ -202,6 +202,16 @@ impl Client {
         false
     }
 
+    /// Prepares a new login after a stream was rejected with `status`. Fails if the user supplied the rejected token,
+    /// because every reconnect would present it again.
+    pub(crate) fn renew_token(&self, status: &Status) -> Result<(), Error> {
+        if matches!(self.options().credentials, Some(Credentials::Token(_))) {
+            return Err(Error::rejected(status));
+        }
+        self.forget_token();
+        Ok(())
+    }
+
     /// Authenticates unless a token is cached. Succeeds if the server has authentication disabled.
     pub(crate) async fn log_in(&self, channel: &Channel) -> Result<(), Error> {
         if self.token().is_some() {
@@ -270,7 +280,7 @@ impl Client {
 
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
-                AttemptOutcome::Unauthenticated => self.forget_token(),
+                AttemptOutcome::Unauthenticated => self.renew_token(&status)?,
                 AttemptOutcome::NotDone | AttemptOutcome::Lost => self.leave(&link, is_broken(&status)),
             }
             if timeout_at(until, tokio::time::sleep(FIRST_PAUSE)).await.is_err() {

@@ -154,7 +154,7 @@ impl Observer {
                 Err(status) if classify(&status) == AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
                 Err(status) => {
                     if classify(&status) == AttemptOutcome::Unauthenticated {
-                        self.client.forget_token();
+                        self.client.renew_token(&status)?;
                     }
                     self.responses = None;
                 }

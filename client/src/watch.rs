@@ -248,7 +248,7 @@ impl Watcher {
         let stream = self.stream.take();
         match (classify(status), stream) {
             (AttemptOutcome::Rejected, _) => return Err(Error::rejected(status)),
-            (AttemptOutcome::Unauthenticated, _) => self.client.forget_token(),
+            (AttemptOutcome::Unauthenticated, _) => self.client.renew_token(status)?,
             (AttemptOutcome::NotDone | AttemptOutcome::Lost, Some(Stream { link, .. })) => {
                 self.client.leave(&link, is_broken(status))
             }

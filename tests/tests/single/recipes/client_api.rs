@@ -78,6 +78,9 @@ pub(crate) async fn users_and_roles_are_managed(store: Store) {
     }
     admin.enable_auth().await.unwrap();
     assert!(admin.is_auth_enabled().await.unwrap());
+    let expired = Options::new([&store.endpoint]).token("expired").connect().await.unwrap();
+    let watched = with_timeout("the rejection", expired.watch(Keys::prefix("shop/"), 0).next()).await;
+    assert!(matches!(watched, Err(Error::Refused { .. })), "{watched:?}");
     admin.change_password("shop", "new").await.unwrap();
     admin.grant_permission("shop", Access::Write, Keys::prefix("shop/")).await.unwrap();
     assert_eq!(admin.permissions("shop").await.unwrap()[0].range_end, "shop0");
