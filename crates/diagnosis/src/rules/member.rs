@@ -31,7 +31,8 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
         None => "writes fail until more voters respond".to_owned(),
         Some(0) => "the loss of one more voter stops all writes".to_owned(),
         Some(more) => {
-            format!("the number of further failures that the cluster tolerates is {more} instead of {}", more + 1)
+            let normally = (voters - 1) / 2;
+            format!("the number of further failures that the cluster tolerates is {more} instead of {normally}")
         }
     };
 

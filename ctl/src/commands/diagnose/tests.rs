@@ -77,6 +77,14 @@ fn findings_include_a_remedy() {
 }
 
 #[test]
+fn the_lost_fault_tolerance_counts_every_silent_voter() {
+    let probe = |id| if id <= 5 { status(id, 2, 100_000) } else { Err(ProbeError::new("connection refused")) };
+    let mut report = healthy_report();
+    report.members = (1..=7).map(|id| member_report(id, probe(id))).collect();
+    let found = findings(&report);
+    assert!(found[0].consequence.ends_with("is 1 instead of 3"), "{found:?}");
+}
+#[test]
 fn a_missing_leader_is_reported_first() {
     let mut all: Vec<_> = (1..=3).map(|id| member_report(id, Err(ProbeError::new("connection refused")))).collect();
     all[0].status = status(1, 0, 5);
