@@ -21,13 +21,31 @@ pub struct Record {
     pub port: u16,
 }
 
+/// Why a lookup returned no records.
+#[derive(Debug, thiserror::Error)]
+pub enum DnsError {
+    #[error("cannot use /etc/resolv.conf: {0}")]
+    Configuration(String),
+    #[error("lookup {0}: no such host")]
+    NoRecords(String),
+    #[error("lookup {name}: {reason}")]
+    Failed { name: String, reason: String },
+    /// Several names were tried.
+    #[error("{}", join(.0))]
+    AllFailed(Vec<DnsError>),
+}
+
+fn join(errors: &[DnsError]) -> String {
+    errors.iter().map(DnsError::to_string).collect::<Vec<_>>().join("; ")
+}
+
 pub struct Resolver(TokioResolver);
 
 impl Resolver {
     /// Reads the system's configuration.
-    pub fn from_system() -> Result<Self, String> {
+    pub fn from_system() -> Result<Self, DnsError> {
         let file = std::fs::read("/etc/resolv.conf").unwrap_or_default();
-        parse(&file).and_then(Self::new).map_err(|error| format!("cannot use /etc/resolv.conf: {error}"))
+        parse(&file).and_then(Self::new).map_err(|error| DnsError::Configuration(error.to_string()))
     }
 
     fn new((config, mut options): (ResolverConfig, ResolverOpts)) -> Result<Self, NetError> {
@@ -39,13 +57,15 @@ impl Resolver {
     }
 
     /// Looks up the SRV records of `name`, sorted by priority.
-    pub async fn srv(&self, name: &str) -> Result<Vec<Record>, String> {
-        let parsed = Name::from_str_relaxed(name).map_err(|error| format!("lookup {name}: {error}"))?;
+    pub async fn srv(&self, name: &str) -> Result<Vec<Record>, DnsError> {
+        let failed = |reason: String| DnsError::Failed { name: name.to_owned(), reason };
+        let parsed = Name::from_str_relaxed(name).map_err(|error| failed(error.to_string()))?;
         let response = match self.0.srv_lookup(parsed).await {
             Ok(response) => response,
-            Err(error) if error.is_no_records_found() => return Err(format!("lookup {name}: no such host")),
-            Err(error) => return Err(format!("lookup {name}: {error}")),
+            Err(error) if error.is_no_records_found() => return Err(DnsError::NoRecords(name.to_owned())),
+            Err(error) => return Err(failed(error.to_string())),
         };
+
         let records = response.answers().iter().filter_map(|reply| match &reply.data {
             RData::SRV(srv) => Some(Record { priority: srv.priority, target: srv.target.to_ascii(), port: srv.port }),
             _ => None,
@@ -66,19 +86,21 @@ fn parse(file: &[u8]) -> Result<(ResolverConfig, ResolverOpts), NetError> {
 ///
 /// # Errors
 /// Fails if there are no records.
-pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>, String> {
+pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>, DnsError> {
     let resolver = Resolver::from_system()?;
     let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
+
+    let mut urls = Vec::new();
+    let mut failed = Vec::new();
     for (tls, name) in [(true, "etcd-client-ssl"), (false, "etcd-client")] {
         match resolver.srv(&format!("_{name}{suffix}._tcp.{domain}")).await {
-            Ok(records) => found.extend(records.into_iter().map(|Record { priority, target, port }| {
+            Ok(records) => urls.extend(records.into_iter().map(|Record { priority, target, port }| {
                 (priority, Url { tls, host: target.trim_end_matches('.').to_owned(), port })
             })),
             Err(reason) => failed.push(reason),
         }
     }
-    if found.is_empty() { Err(failed.join("; ")) } else { Ok(found) }
+    if urls.is_empty() { Err(DnsError::AllFailed(failed)) } else { Ok(urls) }
 }
 
 #[cfg(test)]
@@ -150,7 +172,7 @@ mod tests {
             connection.port = if matches!(connection.protocol, ProtocolConfig::Udp) { udp } else { tcp };
         }
         let resolver = Resolver::new((config, options)).unwrap();
-        assert_eq!(resolver.srv("missing.test").await.unwrap_err(), "lookup missing.test: no such host");
+        assert_eq!(resolver.srv("missing.test").await.unwrap_err().to_string(), "lookup missing.test: no such host");
         let record = |priority, target: &str| Record { priority, target: target.to_owned(), port: 2380 };
         assert_eq!(
             resolver.srv("_etcd-server._tcp.a_b").await.unwrap(),

@@ -5,29 +5,51 @@ use std::{
     net::{IpAddr, ToSocketAddrs},
 };
 
-use crate::url::{Endpoint, Url};
+use crate::url::{Endpoint, Url, UrlError};
+
+/// Why `--initial-cluster` does not describe a cluster with this member.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InitialClusterError {
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error("--initial-cluster: {0:?} is not of the form name=URL")]
+    InvalidEntry(String),
+    #[error("couldn't find local name {0:?} in the initial cluster configuration")]
+    NameMissing(String),
+    #[error("--initial-cluster has {name}={listed} but --initial-advertise-peer-urls is {advertised}")]
+    UrlMismatch { name: String, listed: String, advertised: String },
+    #[error("failed to resolve {url}: {reason}")]
+    Unresolved { url: Url, reason: String },
+    #[error("--discovery: v2 discovery is not supported; use --discovery-endpoints or --initial-cluster")]
+    V2Discovery,
+}
 
 /// Parses `--initial-cluster` and checks it against a member's name and `--initial-advertise-peer-urls`. Used by tools
 /// that create a data directory without starting a member.
 ///
 /// # Errors
 /// Fails if a URL is invalid, or the member is missing or listed with other URLs.
-pub fn parse(name: &str, text: &str, advertise: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
+pub fn parse(name: &str, text: &str, advertise: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError> {
     let advertise = Endpoint::parse_list(advertise)?;
     advertise.iter().try_for_each(Endpoint::check_reachable)?;
     let members = members_of(name, text, &advertise)?;
-    let (listed, advertised) = (texts(&members[name]), texts(&advertise));
+    let listed = texts(&members[name]);
+    let advertised = texts(&advertise);
     if same_urls(&listed, &advertised)? { Ok(members) } else { Err(url_mismatch(name, &listed, &advertised)) }
 }
 
-/// Hosts are not compared here: that may need DNS, and matters only at the first start.
-pub fn members_of(name: &str, text: &str, advertise: &[Endpoint]) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
+/// Like [`parse`], but does not compare hosts. That may need DNS, and matters only at the first start.
+pub fn members_of(
+    name: &str,
+    text: &str,
+    advertise: &[Endpoint],
+) -> Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError> {
     if text.is_empty() {
         return Ok(BTreeMap::from([(name.to_owned(), advertise.to_vec())]));
     }
     let members = named_members(text)?;
     match members.get(name) {
-        None => Err(format!("couldn't find local name {name:?} in the initial cluster configuration")),
+        None => Err(InitialClusterError::NameMissing(name.to_owned())),
         Some(urls) if without_hosts(urls) != without_hosts(advertise) => {
             Err(url_mismatch(name, &texts(urls), &texts(advertise)))
         }
@@ -39,14 +61,14 @@ pub fn members_of(name: &str, text: &str, advertise: &[Endpoint]) -> Result<BTre
 ///
 /// # Errors
 /// Fails if an entry or URL is invalid.
-pub fn named_members(text: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
+pub fn named_members(text: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError> {
     let mut members: BTreeMap<String, Vec<Endpoint>> = BTreeMap::new();
     for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {
         let (name, url) = entry
             .trim()
             .split_once('=')
             .filter(|(_, url)| !url.is_empty())
-            .ok_or_else(|| format!("--initial-cluster: {entry:?} is not of the form name=URL"))?;
+            .ok_or_else(|| InitialClusterError::InvalidEntry(entry.to_owned()))?;
         let url = Endpoint::parse(url)?;
         url.check_reachable()?;
         members.entry(name.to_owned()).or_default().push(url);
@@ -64,35 +86,39 @@ pub fn texts(urls: &[Endpoint]) -> Vec<String> {
 
 fn without_hosts(urls: &[Endpoint]) -> Vec<Endpoint> {
     let strip = |url: &Url| Url { host: String::new(), ..*url }.into();
-    let mut stripped: Vec<_> = urls.iter().map(|one| one.network().map_or_else(|| one.clone(), strip)).collect();
+    let mut stripped: Vec<_> = urls.iter().map(|other| other.network().map_or_else(|| other.clone(), strip)).collect();
     stripped.sort();
     stripped
 }
 
 /// The error for a member whose entry in `--initial-cluster` is not what it advertises.
 #[must_use]
-pub fn url_mismatch(name: &str, listed: &[String], advertised: &[String]) -> String {
-    let (listed, advertised) = (listed.join(","), advertised.join(","));
-    format!("--initial-cluster has {name}={listed} but --initial-advertise-peer-urls is {advertised}")
+pub fn url_mismatch(name: &str, listed: &[String], advertised: &[String]) -> InitialClusterError {
+    InitialClusterError::UrlMismatch {
+        name: name.to_owned(),
+        listed: listed.join(","),
+        advertised: advertised.join(","),
+    }
 }
 
 /// Whether two lists of URLs name the same addresses. Blocks on DNS if they differ only in their hosts.
 ///
 /// # Errors
 /// If a URL is invalid or a host cannot be resolved.
-pub fn same_urls(remaining: &[String], right: &[String]) -> Result<bool, String> {
-    let (remaining, right) = (Endpoint::parse_list(&remaining.join(","))?, Endpoint::parse_list(&right.join(","))?);
-    if without_hosts(&remaining) != without_hosts(&right) {
+pub fn same_urls(left: &[String], right: &[String]) -> Result<bool, InitialClusterError> {
+    let left = Endpoint::parse_list(&left.join(","))?;
+    let right = Endpoint::parse_list(&right.join(","))?;
+    if without_hosts(&left) != without_hosts(&right) {
         return Ok(false);
     }
-    Ok(contains_all(&remaining, &right)? && contains_all(&right, &remaining)?)
+    Ok(contains_all(&left, &right)? && contains_all(&right, &left)?)
 }
 
-fn contains_all(list: &[Endpoint], wanted: &[Endpoint]) -> Result<bool, String> {
+fn contains_all(list: &[Endpoint], wanted: &[Endpoint]) -> Result<bool, InitialClusterError> {
     for url in wanted.iter().filter_map(Endpoint::network) {
         let candidates =
-            || list.iter().filter_map(Endpoint::network).filter(|one| (one.tls, one.port) == (url.tls, url.port));
-        if candidates().any(|one| one.host.eq_ignore_ascii_case(&url.host)) {
+            || list.iter().filter_map(Endpoint::network).filter(|other| (other.tls, other.port) == (url.tls, url.port));
+        if candidates().any(|other| other.host.eq_ignore_ascii_case(&url.host)) {
             continue;
         }
         let known = candidates().map(resolve).collect::<Result<Vec<_>, _>>()?.concat();
@@ -103,8 +129,9 @@ fn contains_all(list: &[Endpoint], wanted: &[Endpoint]) -> Result<bool, String> 
     Ok(true)
 }
 
-fn resolve(url: &Url) -> Result<Vec<IpAddr>, String> {
-    let found =
-        (&*url.host, url.port).to_socket_addrs().map_err(|error| format!("failed to resolve {url}: {error}"))?;
-    Ok(found.map(|address| address.ip().to_canonical()).collect())
+fn resolve(url: &Url) -> Result<Vec<IpAddr>, InitialClusterError> {
+    let addresses = (&*url.host, url.port)
+        .to_socket_addrs()
+        .map_err(|error| InitialClusterError::Unresolved { url: url.clone(), reason: error.to_string() })?;
+    Ok(addresses.map(|address| address.ip().to_canonical()).collect())
 }

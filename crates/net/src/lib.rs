@@ -8,3 +8,16 @@ pub mod tls;
 pub mod unary;
 pub mod url;
 pub mod value;
+
+/// Lets `?` turn these errors into the message with which a program rejects its flags.
+macro_rules! convert_to_message {
+    ($($error:ty),*) => {$(
+        impl From<$error> for String {
+            fn from(error: $error) -> Self {
+                error.to_string()
+            }
+        }
+    )*};
+}
+
+convert_to_message!(dns::DnsError, initial_cluster::InitialClusterError, tls::TlsError, url::UrlError);

@@ -9,17 +9,22 @@ pub struct Network {
     bits: u32,
 }
 
-impl FromStr for Network {
-    type Err = String;
+/// Text that is not in CIDR notation.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not of the form ADDRESS/BITS, such as 10.0.0.0/8")]
+pub struct InvalidNetwork(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Network {
+    type Err = InvalidNetwork;
+
+    fn from_str(text: &str) -> Result<Self, InvalidNetwork> {
         let parse = || {
             let (address, bits) = text.split_once('/')?;
             let address: IpAddr = address.parse().ok()?;
             let bits = bits.parse().ok().filter(|bits| *bits <= if address.is_ipv4() { 32 } else { 128 })?;
             Some(Self { address, bits })
         };
-        parse().ok_or_else(|| format!("{text:?} is not of the form ADDRESS/BITS, such as 10.0.0.0/8"))
+        parse().ok_or_else(|| InvalidNetwork(text.to_owned()))
     }
 }
 

@@ -2,6 +2,27 @@
 
 use std::{fmt, net::IpAddr, path::PathBuf};
 
+/// Why a URL is rejected. Each variant holds the URL. The texts are etcd's where it has one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    #[error("URL scheme must be http, https, unix, or unixs: {0}")]
+    UnknownScheme(String),
+    #[error("expected an http or https URL: {0}")]
+    NotHttp(String),
+    #[error("URL must not contain a path: {0}")]
+    HasPath(String),
+    #[error("URL address does not have the form \"host:port\": {0}")]
+    NoPort(String),
+    #[error("invalid port {port:?} in URL: {url}")]
+    InvalidPort { port: String, url: String },
+    #[error("a path is missing, as in unix:///run/etcd.sock: {0}")]
+    NoSocketPath(String),
+    #[error("expected IP in URL for binding ({0})")]
+    NotBindable(Url),
+    #[error("unexpected empty host ({0})")]
+    EmptyHost(Url),
+}
+
 /// `http://host:port` or `https://host:port`, without a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
@@ -28,38 +49,38 @@ impl Url {
     ///
     /// # Errors
     /// Returns etcd's message if the URL is invalid.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         let tls = match &*scheme.to_ascii_lowercase() {
             "http" => false,
             "https" => true,
-            "unix" | "unixs" => {
-                return Err(format!("expected an http or https URL: {text}"));
-            }
-            _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),
+            "unix" | "unixs" => return Err(UrlError::NotHttp(text.to_owned())),
+            _ => return Err(UrlError::UnknownScheme(text.to_owned())),
         };
+
         let (address, path) = rest.find(['/', '?', '#']).map_or((rest, ""), |at| rest.split_at(at));
         if path.starts_with('/') {
-            return Err(format!("URL must not contain a path: {text}"));
+            return Err(UrlError::HasPath(text.to_owned()));
         }
-        let no_port = || format!("URL address does not have the form \"host:port\": {text}");
+
+        let no_port = || UrlError::NoPort(text.to_owned());
         let (host, port) = address.rsplit_once(':').ok_or_else(no_port)?;
         let host = match host.strip_prefix('[') {
             Some(inner) => inner.strip_suffix(']').ok_or_else(no_port)?,
             None if host.contains(':') => return Err(no_port()),
             None => host,
         };
-        let port = port.parse().map_err(|_| format!("invalid port {port:?} in URL: {text}"))?;
+        let port = port.parse().map_err(|_| UrlError::InvalidPort { port: port.to_owned(), url: text.to_owned() })?;
         Ok(Self { tls, host: host.to_owned(), port })
     }
 
     /// Requires an IP address or `localhost`, because other names may resolve to other hosts.
-    pub fn check_bindable(&self) -> Result<(), String> {
+    pub fn check_bindable(&self) -> Result<(), UrlError> {
         if self.host == "localhost" || self.host.parse::<IpAddr>().is_ok() {
             Ok(())
         } else {
-            Err(format!("expected IP in URL for binding ({self})"))
+            Err(UrlError::NotBindable(self.clone()))
         }
     }
 
@@ -104,7 +125,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// Fails if the URL is invalid or the path is empty.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (tls, path) = match text.split_once(':') {
             Some((scheme, path)) if scheme.eq_ignore_ascii_case("unix") => (false, path),
@@ -112,13 +133,13 @@ impl Endpoint {
             _ => return Url::parse(text).map(Self::Network),
         };
         match path.strip_prefix("//").unwrap_or(path) {
-            "" => Err(format!("a path is missing, as in unix:///run/etcd.sock: {text}")),
+            "" => Err(UrlError::NoSocketPath(text.to_owned())),
             path => Ok(Self::Socket { tls, path: PathBuf::from(path) }),
         }
     }
 
     /// Parses a comma-separated list, sorted and deduplicated as in etcd.
-    pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, UrlError> {
         let mut all = text.split(',').map(Self::parse).collect::<Result<Vec<_>, _>>()?;
         all.sort();
         all.dedup();
@@ -129,9 +150,9 @@ impl Endpoint {
     ///
     /// # Errors
     /// If its host is empty.
-    pub fn check_reachable(&self) -> Result<(), String> {
+    pub fn check_reachable(&self) -> Result<(), UrlError> {
         match self.network() {
-            Some(url) if url.host.is_empty() => Err(format!("unexpected empty host ({self})")),
+            Some(url) if url.host.is_empty() => Err(UrlError::EmptyHost(url.clone())),
             _ => Ok(()),
         }
     }
@@ -203,6 +224,6 @@ mod tests {
         let texts: Vec<_> = list.iter().map(Endpoint::to_string).collect();
         assert_eq!(texts, ["http://b:1", "https://a:1", "unix:///a", "unix://c", "unixs://b"]);
         assert_eq!(Endpoint::parse("unixs:///run/a.sock").unwrap().server_name(), "a.sock");
-        assert!(Url::parse("unix:///run/a.sock").unwrap_err().contains("expected an http or https URL"));
+        assert!(Url::parse("unix:///run/a.sock").unwrap_err().to_string().contains("expected an http or https URL"));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_net::{
-    initial_cluster::members_of,
+    initial_cluster::{InitialClusterError, members_of},
     url::{Endpoint, Url},
 };
 
@@ -17,7 +17,7 @@ pub(super) struct Addresses {
     pub(super) listen_metrics: Vec<Endpoint>,
     pub(super) advertise_client: Vec<Endpoint>,
     pub(super) advertise_peer: Vec<Endpoint>,
-    pub(super) initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, String>,
+    pub(super) initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError>,
 }
 
 impl Addresses {
@@ -28,6 +28,7 @@ impl Addresses {
         let listen_client_http = values.endpoints("listen-client-http-urls")?;
         let for_clients = listen_client.iter().chain(&listen_metrics).chain(&listen_client_http);
         for_clients.chain(&listen_peer).filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
+
         // A config file may omit the advertise URLs and keep the default.
         let explicit = values.0.is_set("listen-client-urls") && !values.0.from_file;
         if explicit && !values.0.is_set("advertise-client-urls") {
@@ -46,8 +47,9 @@ impl Addresses {
             default_host::guess(url, "http://localhost:2380", listen);
         }
         advertise_client.iter().chain(&advertise_peer).try_for_each(Endpoint::check_reachable)?;
+
         let initial_cluster = if values.0.v2_discovery {
-            Err("--discovery: v2 discovery is not supported; use --discovery-endpoints or --initial-cluster".to_owned())
+            Err(InitialClusterError::V2Discovery)
         } else {
             members_of(name, &values.text("initial-cluster"), &advertise_peer)
         };

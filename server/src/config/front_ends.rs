@@ -66,7 +66,11 @@ fn dns(values: &Values<'_>, datacenter: String) -> Result<conclave_dns::Options,
     })
 }
 
-fn list<T>(values: &Values<'_>, flag: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
+fn list<T, E: std::fmt::Display>(
+    values: &Values<'_>,
+    flag: &str,
+    parse: fn(&str) -> Result<T, E>,
+) -> Result<Vec<T>, String> {
     let text = values.text(flag);
     let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
     items.map(|item| parse(item).map_err(|reason| format!("--{flag}: {reason}"))).collect()

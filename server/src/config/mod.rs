@@ -57,7 +57,7 @@ use std::{
 
 use clap::ValueEnum;
 use conclave_api::JwtConfig;
-use conclave_net::url::Endpoint;
+use conclave_net::{initial_cluster::InitialClusterError, url::Endpoint};
 use conclave_registry::probe::Targets;
 
 use addresses::Addresses;
@@ -108,7 +108,7 @@ pub struct Config {
     pub advertise_peer: Vec<Endpoint>,
     /// Members of a new cluster and where they are reached, by name; this member is among them. What is wrong with it
     /// matters only when there is a member to be made of it: etcd looks at it only then.
-    pub initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, String>,
+    pub initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError>,
     pub initial_cluster_token: String,
     /// The discovery service that supplies the initial members instead.
     pub discovery: Option<Discovery>,
@@ -666,7 +666,7 @@ impl Values<'_> {
     fn endpoints(&self, name: &str) -> Result<Vec<Endpoint>, String> {
         match self.text(name) {
             text if text.is_empty() => Ok(Vec::new()),
-            text => Endpoint::parse_list(&text),
+            text => Ok(Endpoint::parse_list(&text)?),
         }
     }
 }

@@ -264,7 +264,7 @@ fn check(flag: &Flag, text: &str) -> Result<(), String> {
         Kind::Gates => return Gates::parse(text).map(|_| ()),
         // Empty means none, as for --listen-metrics-urls.
         Kind::Urls if text.is_empty() => true,
-        Kind::Urls => return Endpoint::parse_list(text).map(|_| ()),
+        Kind::Urls => return Endpoint::parse_list(text).map(drop).map_err(String::from),
         Kind::Choice(words) => {
             return if words.contains(&text) {
                 Ok(())

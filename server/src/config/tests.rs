@@ -391,7 +391,7 @@ fn invalid_values_are_rejected() {
 #[test]
 fn initial_cluster_errors_are_deferred() {
     let contains = |argument: &str, text: &str| {
-        let rejected = config(&["--name=default", argument]).initial_cluster.unwrap_err();
+        let rejected = config(&["--name=default", argument]).initial_cluster.unwrap_err().to_string();
         assert!(rejected.contains(text), "{argument}: {rejected}");
     };
     contains("--initial-cluster=a=http://a:1", "couldn't find local name \"default\"");

@@ -79,17 +79,18 @@ pub(super) async fn call<Reply: Message + Default + 'static>(
     path: &str,
     request: &(impl Message + Clone + 'static),
 ) -> Result<Reply, String> {
-    let (registry, mut last) = (service.registry, String::new());
+    let registry = service.registry;
+    let mut last_error = String::new();
     for endpoint in &registry.endpoints {
         let (secure, address) = address(registry, endpoint);
         let server = format!("{}://{address}", if secure { "https" } else { "http" });
-        let requested =
+        let response =
             unary::call(service.connect(secure, address), registry.dial_timeout, &server, token, path, request);
-        match timeout(registry.request_timeout + registry.dial_timeout, requested).await {
+        match timeout(registry.request_timeout + registry.dial_timeout, response).await {
             Ok(Ok(reply)) => return Ok(reply),
-            Ok(Err(reason)) => last = format!("{endpoint}: {reason}"),
-            Err(_) => last = format!("{endpoint}: context deadline exceeded"),
+            Ok(Err(reason)) => last_error = format!("{endpoint}: {reason}"),
+            Err(_) => last_error = format!("{endpoint}: context deadline exceeded"),
         }
     }
-    Err(last)
+    Err(last_error)
 }

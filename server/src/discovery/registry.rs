@@ -21,27 +21,34 @@ pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTre
     let prefix = format!("/_etcd/registry/{}", registry.token);
     let urls: Vec<String> = config.advertise_peer.iter().map(Endpoint::to_string).collect();
     let own_key = format!("{prefix}/members/{:x}", member_id(&urls, &registry.token).0);
-    let own: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
+    let own_entries: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
+
     let service = Service::new(registry)?;
     let token = authenticate(registry, &service).await?;
     let client = RegistryClient { service, token };
     let size = client.size(&format!("{prefix}/_config/size")).await?;
+
     let members = format!("{prefix}/members");
     client.registered(&members).await.check_capacity_for(&own_key, size)?;
-    let put = pb::PutRequest { key: own_key.clone().into(), value: own.join(",").into(), ..pb::PutRequest::default() };
+    let put = pb::PutRequest {
+        key: own_key.clone().into(),
+        value: own_entries.join(",").into(),
+        ..pb::PutRequest::default()
+    };
     let _: pb::PutResponse = client.retry("/etcdserverpb.KV/Put", &put).await;
     tracing::info!(key = own_key, "register member itself successfully");
+
     let mut logged = 0;
     loop {
-        let found = client.registered(&members).await;
-        found.check_capacity_for(&own_key, size)?;
-        if found.0.len() >= size {
-            let all: Vec<_> = found.0.into_iter().take(size).map(|(_, value)| value).collect();
+        let registered = client.registered(&members).await;
+        registered.check_capacity_for(&own_key, size)?;
+        if registered.0.len() >= size {
+            let all: Vec<_> = registered.0.into_iter().take(size).map(|(_, value)| value).collect();
             tracing::info!(cluster = all.join(","), "discovery joined cluster successfully");
-            return named_members(&all.join(","));
+            return Ok(named_members(&all.join(","))?);
         }
-        if logged != found.0.len() {
-            logged = found.0.len();
+        if logged != registered.0.len() {
+            logged = registered.0.len();
             tracing::info!(cluster_size = size, found_peers = logged, "waiting for peers from discovery service");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -52,7 +59,8 @@ async fn authenticate(registry: &Registry, service: &Service<'_>) -> Result<Stri
     if registry.user.is_empty() {
         return Ok(String::new());
     }
-    let (name, password) = (registry.user.clone(), registry.password.clone());
+    let name = registry.user.clone();
+    let password = registry.password.clone();
     let request = pb::AuthenticateRequest { name, password };
     let reply: pb::AuthenticateResponse = call(service, "", "/etcdserverpb.Auth/Authenticate", &request).await?;
     Ok(reply.token)

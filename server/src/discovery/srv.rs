@@ -13,12 +13,14 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
     let own = addresses(&config.advertise_peer).await?;
     let resolver = Resolver::from_system()?;
     let suffix = if domain.service.is_empty() { String::new() } else { format!("-{}", domain.service) };
-    let (mut members, mut failed) = (BTreeMap::new(), Vec::new());
+
+    let mut members = BTreeMap::new();
+    let mut failed = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let found = match resolver.srv(&format!("_{service}._tcp.{}", domain.domain)).await {
-            Ok(records) => named(&config.name, scheme, records, &own).await,
-            Err(reason) => Err(reason),
+            Ok(records) => name_records(&config.name, scheme, records, &own).await,
+            Err(error) => Err(error.to_string()),
         };
         match found {
             Ok(found) => {
@@ -30,6 +32,7 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
             Err(reason) => failed.push(format!("error querying DNS SRV records for _{service} {reason}")),
         }
     }
+
     if members.is_empty() {
         return Err(failed.join("; "));
     }
@@ -54,13 +57,14 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
 
 /// Names the records. This member is identified by its address; the others are numbered, because SRV records carry no
 /// member names.
-async fn named(
+async fn name_records(
     name: &str,
     scheme: &str,
     records: Vec<Record>,
     own: &[SocketAddr],
 ) -> Result<Vec<(String, Url)>, String> {
-    let (mut found, mut failed) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut failed = String::new();
     for (number, record) in records.into_iter().enumerate() {
         let host = record.target.trim_end_matches('.');
         match resolve(host, record.port).await {

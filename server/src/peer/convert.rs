@@ -1,4 +1,7 @@
 //! Converts between `node` messages and wire messages. Values are moved, and entry data shares the read buffer.
+//!
+//! The released protocol has older names: an *archive* is a snapshot, an *aside* an extension, a *ticket* a request
+//! token, and a *life* a boot.
 
 use conclave_replica::{
     log::{EntryKind, LogEntry},
@@ -93,10 +96,10 @@ fn extension_out(extension: Extension) -> pb::message::Aside {
         Extension::Installing => pb::message::Aside::Installing(pb::Installing {}),
         Extension::MayRest => pb::message::Aside::MayRest(pb::MayRest {}),
         Extension::LeaseQueries(queries) => {
-            pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: queries.into_iter().map(request_out).collect() })
+            pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: queries.into_iter().map(lease_query_out).collect() })
         }
         Extension::LeaseResponses(answers) => {
-            let answers = answers.into_iter().map(response_out).collect();
+            let answers = answers.into_iter().map(lease_response_out).collect();
             pb::message::Aside::LeaseAnswers(pb::LeaseAnswers { answers })
         }
         Extension::Recover(Recover { nonce, state }) => {
@@ -107,7 +110,7 @@ fn extension_out(extension: Extension) -> pb::message::Aside {
     }
 }
 
-fn request_out(query: LeaseQuery) -> pb::LeaseAsk {
+fn lease_query_out(query: LeaseQuery) -> pb::LeaseAsk {
     let (stream, remaining_ms) = match query.op {
         LeaseOp::Nothing | LeaseOp::RenewZooKeeper => (0, 0),
         LeaseOp::Renew { stream } => (stream, 0),
@@ -123,7 +126,7 @@ fn request_out(query: LeaseQuery) -> pb::LeaseAsk {
     }
 }
 
-fn response_out(response: LeaseQueryResponse) -> pb::LeaseAnswer {
+fn lease_response_out(response: LeaseQueryResponse) -> pb::LeaseAnswer {
     let LeaseTime { remaining_ms, granted_ms } = response.lease.unwrap_or(LeaseTime { remaining_ms: 0, granted_ms: 0 });
     pb::LeaseAnswer { ticket: response.token.0, lives: response.lease.is_some(), remaining_ms, granted_ms }
 }
@@ -169,9 +172,11 @@ fn extension_in(extension: pb::message::Aside) -> Option<Extension> {
         }
         pb::message::Aside::Installing(_) => Extension::Installing,
         pb::message::Aside::MayRest(_) => Extension::MayRest,
-        pb::message::Aside::LeaseAsks(all) => Extension::LeaseQueries(all.asks.into_iter().map(request_in).collect()),
+        pb::message::Aside::LeaseAsks(all) => {
+            Extension::LeaseQueries(all.asks.into_iter().map(lease_query_in).collect())
+        }
         pb::message::Aside::LeaseAnswers(all) => {
-            Extension::LeaseResponses(all.answers.into_iter().map(response_in).collect())
+            Extension::LeaseResponses(all.answers.into_iter().map(lease_response_in).collect())
         }
         pb::message::Aside::Recover(recover) => {
             let (state, _) = RECOVER_STATES.into_iter().find(|(_, state)| i32::from(*state) == recover.state)?;
@@ -190,7 +195,7 @@ fn snapshot_meta_in(meta: pb::ArchiveMeta) -> SnapshotMeta {
     }
 }
 
-fn request_in(query: pb::LeaseAsk) -> LeaseQuery {
+fn lease_query_in(query: pb::LeaseAsk) -> LeaseQuery {
     let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper } = query;
     let op = match (renew, stream) {
         _ if zookeeper => LeaseOp::RenewZooKeeper,
@@ -201,7 +206,7 @@ fn request_in(query: pb::LeaseAsk) -> LeaseQuery {
     LeaseQuery { token: RequestToken(ticket), id: LeaseId(lease), op }
 }
 
-fn response_in(response: pb::LeaseAnswer) -> LeaseQueryResponse {
+fn lease_response_in(response: pb::LeaseAnswer) -> LeaseQueryResponse {
     let pb::LeaseAnswer { ticket, lives, remaining_ms, granted_ms } = response;
     LeaseQueryResponse { token: RequestToken(ticket), lease: lives.then_some(LeaseTime { remaining_ms, granted_ms }) }
 }
@@ -212,8 +217,8 @@ fn entry_in(entry: pb::Entry) -> Option<LogEntry> {
 }
 
 /// Returns whether the message is from the connected peer and addressed to this member.
-pub(super) fn is_valid_route(message: &Message, implementation: MemberId, local_id: MemberId) -> bool {
-    message.to == local_id && message.from == implementation
+pub(super) fn is_valid_route(message: &Message, peer: MemberId, local_id: MemberId) -> bool {
+    message.to == local_id && message.from == peer
 }
 
 /// Converts a snapshot sender's frame to its wire form.

@@ -39,7 +39,7 @@ use super::{
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// A connection that lasts this long resets the backoff.
-const GOOD: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// The operating system's connect timeout is several minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -110,16 +110,17 @@ impl DialError {
 pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
     let outbox = shell.transport.outbox(target.member);
     let mut pause = MIN_PAUSE;
-    let mut message = String::new();
+    let mut logged_error = String::new();
     // A reset can overtake a TLS alert, so one attempt without an answer does not show that the member is gone.
     let mut last_answer = None;
     for attempt in 0_usize.. {
         let started = Instant::now();
         let outcome = match target.url(attempt) {
-            Some(url) => connect_and_send(&shell, &target, &url, lane, &outbox, &mut message).await,
+            Some(url) => connect_and_send(&shell, &target, &url, lane, &outbox, &mut logged_error).await,
             None => Err(DialError::Address("the peer has no known address".to_owned())),
         };
         let Err(error) = outcome else { continue };
+
         if error.is_connection_refused() {
             shell.transport.connection_refused(target.member);
         }
@@ -130,13 +131,14 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
             }
             shell.gate.set_unidentified(target.member, last_answer.is_some_and(|at| at.elapsed() < GRACE_PERIOD));
         }
+
         // Log only when the error changes: a member may be down for days.
         let mut text = error.to_string();
         if error.is_certificate_alert() {
             // Go's wording, which runbooks search for.
             text = format!("remote error: tls: bad certificate ({text})");
         }
-        if text != message {
+        if text != logged_error {
             let member = format_args!("{:x}", target.member.0);
             tracing::warn!(target: "conclave", %member, ?lane, error = text, "cannot connect to peer");
             if matches!(error, DialError::RejectedByPeer(Rejection::Cluster)) {
@@ -146,9 +148,10 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
                      one, stop this member now, or clients will see two histories"
                 );
             }
-            message = text;
+            logged_error = text;
         }
-        pause = if started.elapsed() > GOOD { MIN_PAUSE } else { (pause * 2).min(MAX_PAUSE) };
+
+        pause = if started.elapsed() > STABLE_AFTER { MIN_PAUSE } else { (pause * 2).min(MAX_PAUSE) };
         // Add jitter so that members do not reconnect simultaneously.
         let pause = pause.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
@@ -164,7 +167,7 @@ async fn connect_and_send(
     url: &str,
     lane: Lane,
     outbox: &Arc<Outbox>,
-    message: &mut String,
+    logged_error: &mut String,
 ) -> Result<(), DialError> {
     let purpose = match lane {
         Lane::Control => Purpose::Control,
@@ -173,13 +176,14 @@ async fn connect_and_send(
     let (peer, mut reader, mut write) = open(shell, target, url, purpose).await?;
     let member = format_args!("{:x}", target.member.0);
     tracing::info!(target: "conclave", %member, url, ?lane, "connected to peer");
-    message.clear();
+    logged_error.clear();
+
     outbox.open(lane);
-    let open = Open { shell, peer, outbox, lane };
-    let pinged = Cell::new((0, Instant::now()));
+    let open = OpenLane { shell, peer, outbox, lane };
+    let last_ping = Cell::new((0, Instant::now()));
     tokio::select! {
-        outcome = write_all(&open, &mut write, &pinged) => outcome?,
-        outcome = listen(&open, &mut reader, &pinged) => outcome?,
+        outcome = write_all(&open, &mut write, &last_ping) => outcome?,
+        outcome = read_pongs(&open, &mut reader, &last_ping) => outcome?,
     }
     Ok(())
 }
@@ -193,20 +197,20 @@ pub(super) async fn open(
 ) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
     let (read, mut write) = connect(&shell.tls, url).await?;
     let mut reader = Reader::new(read);
-    let identity = handshake(shell, target, purpose, &mut reader, &mut write);
-    let peer = tokio::time::timeout(HELLO_TIMEOUT, identity).await.map_err(|_| WireError::TimedOut)??;
+    let admission = handshake(shell, target, purpose, &mut reader, &mut write);
+    let peer = tokio::time::timeout(HELLO_TIMEOUT, admission).await.map_err(|_| WireError::TimedOut)??;
     Ok((peer, reader, write))
 }
 
 /// A guard that closes an open lane on drop.
-struct Open<'a> {
+struct OpenLane<'a> {
     shell: &'a Shell,
     peer: Admitted,
     outbox: &'a Arc<Outbox>,
     lane: Lane,
 }
 
-impl Drop for Open<'_> {
+impl Drop for OpenLane<'_> {
     fn drop(&mut self) {
         self.shell.transport.close(self.outbox, self.lane);
     }
@@ -232,7 +236,7 @@ pub async fn reach(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<T
 }
 
 pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEnd), DialError> {
-    let parsed = Endpoint::parse(url).map_err(DialError::Address)?;
+    let parsed = Endpoint::parse(url).map_err(|error| DialError::Address(error.to_string()))?;
     let connecting = super::socket::connect(tls.local(), &parsed);
     let failed = |source| DialError::Connect { url: url.to_owned(), source };
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
@@ -242,6 +246,7 @@ pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEn
     if !parsed.tls() {
         return Ok(stream::plain(stream));
     }
+
     let host = parsed.server_name();
     let handshake = tokio::time::timeout(HELLO_TIMEOUT, tls.connect(&host, stream));
     match handshake.await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
@@ -264,12 +269,13 @@ async fn handshake(
     let mut out = BytesMut::from(&MAGIC[..]);
     wire::put(&mut out, &shell.gate.hello(target.member, purpose, shell.transport.last()));
     write.send(&out).await.map_err(|error| DialError::HungUp(error.into()))?;
+
     reader.magic().await.map_err(|error| match error {
         WireError::Io(_) | WireError::Closed => DialError::HungUp(error),
         error => error.into(),
     })?;
     let reply: pb::HelloReply = reader.hello().await?;
-    let (admitted, last) = shell.gate.validate_reply(target.member, &reply).map_err(|unmet| match unmet {
+    let (admitted, last) = shell.gate.validate_reply(target.member, &reply).map_err(|failure| match failure {
         HandshakeFailure::Rejected(rejection) => DialError::Rejected(rejection),
         HandshakeFailure::RejectedByPeer(rejection) => DialError::RejectedByPeer(rejection),
         HandshakeFailure::Emptied { known } => {
@@ -282,13 +288,18 @@ async fn handshake(
         }
         HandshakeFailure::Disk(error) => DialError::Disk(error),
     })?;
+
     shell.accepted(admitted.member());
     shell.transport.peer_log_ends_at(admitted.member(), last);
     Ok(admitted)
 }
 
 /// Writes the lane's messages and pings until a write fails or the handshake must be repeated.
-async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
+async fn write_all(
+    open: &OpenLane<'_>,
+    write: &mut WriteEnd,
+    last_ping: &Cell<(u64, Instant)>,
+) -> Result<(), WireError> {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut messages = Vec::new();
@@ -298,13 +309,13 @@ async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, In
             () = open.outbox.arrived(open.lane) => {}
             _ = ticker.tick() => {}
         }
-        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || pinged.get().1.elapsed() >= POLL_INTERVAL {
+        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || last_ping.get().1.elapsed() >= POLL_INTERVAL {
             if !open.shell.gate.is_current(open.peer) {
                 return Ok(());
             }
-            if pinged.get().1.elapsed() >= POLL_INTERVAL {
-                let number = pinged.get().0 + 1;
-                pinged.set((number, Instant::now()));
+            if last_ping.get().1.elapsed() >= POLL_INTERVAL {
+                let number = last_ping.get().0 + 1;
+                last_ping.set((number, Instant::now()));
                 wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
             }
             wire::put_messages(&mut out, &mut messages);
@@ -320,8 +331,12 @@ async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, In
 }
 
 /// Reads pongs, and fails if none arrives in time.
-async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
-    let timed_out = open.shell.timing.send_idle_timeout(open.lane);
+async fn read_pongs(
+    open: &OpenLane<'_>,
+    reader: &mut Reader<ReadEnd>,
+    last_ping: &Cell<(u64, Instant)>,
+) -> Result<(), WireError> {
+    let idle_timeout = open.shell.timing.send_idle_timeout(open.lane);
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_received = Instant::now();
@@ -329,7 +344,7 @@ async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u6
         tokio::select! {
             frame = reader.frame() => match frame? {
                 frame::Kind::Pong(pong) => {
-                    let (number, at) = pinged.get();
+                    let (number, at) = last_ping.get();
                     if pong.number == number {
                         open.outbox.traffic.round_trip(at.elapsed());
                     }
@@ -339,7 +354,7 @@ async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u6
             _ = ticker.tick() => {
                 if reader.received() > 0 {
                     last_received = Instant::now();
-                } else if last_received.elapsed() > timed_out {
+                } else if last_received.elapsed() > idle_timeout {
                     return Err(WireError::TimedOut);
                 }
             }

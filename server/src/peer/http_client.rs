@@ -13,7 +13,8 @@ const MAX_RESPONSE_BYTES: u64 = 256 << 10;
 /// Returns the whole response, including its head. The caller sets the timeout.
 pub(crate) async fn http_get(tls: &Dialer, url: &str, path: &str) -> Result<Vec<u8>, String> {
     let endpoint = Endpoint::parse(url)?;
-    let (secure, host) = (endpoint.tls(), endpoint.server_name());
+    let secure = endpoint.tls();
+    let host = endpoint.server_name();
     let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let response = async {
         let stream = connect(tls.local(), &endpoint).await?;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_net::{
-    initial_cluster::{same_urls, url_mismatch},
+    initial_cluster::{InitialClusterError, same_urls, url_mismatch},
     tls::{self, Dialer},
     url::Endpoint,
 };
@@ -49,7 +49,7 @@ pub(super) async fn discover(mut config: Config, ends: &mut Ends) -> Result<Opti
     }
     let Some(discovery) = config.discovery.take() else {
         tokio::select! {
-            checked = check_own_urls(&config) => checked?,
+            checked = check_own_urls(&config) => checked.map_err(String::from)?,
             _ = ends.next() => return Ok(None),
         }
         return Ok(Some(config));
@@ -70,16 +70,17 @@ pub(super) async fn discover(mut config: Config, ends: &mut Ends) -> Result<Opti
 
 /// Checks that this member's entry in `--initial-cluster` resolves to the advertised addresses. A name may appear in DNS only after
 /// the member has started, so failed lookups are repeated for 30 seconds, as in etcd.
-async fn check_own_urls(config: &Config) -> Result<(), String> {
+async fn check_own_urls(config: &Config) -> Result<(), InitialClusterError> {
     let Ok(members) = &config.initial_cluster else { return Ok(()) };
-    let (listed, advertised) = (urls(&members[&config.name]), urls(&config.advertise_peer));
+    let listed = urls(&members[&config.name]);
+    let advertised = urls(&config.advertise_peer);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
         match same_urls(&listed, &advertised) {
             Ok(true) => return Ok(()),
             Ok(false) => return Err(url_mismatch(&config.name, &listed, &advertised)),
             Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
-            Err(error) => tracing::warn!(error, "failed to resolve URL Host"),
+            Err(error) => tracing::warn!(error = error.to_string(), "failed to resolve URL Host"),
         }
         tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
@@ -138,8 +139,9 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
 
 /// Waits until enough initial members have admitted this one. Returns false if a signal arrives first.
 async fn wait_for_admission(role: StartRole, peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
-    let (mut handshake, started, mut next_log) =
-        (peers.handshake_status(), tokio::time::Instant::now(), WAITING_LOG_INTERVAL);
+    let mut handshake = peers.handshake_status();
+    let started = tokio::time::Instant::now();
+    let mut next_log = WAITING_LOG_INTERVAL;
     loop {
         let absent: Vec<_> = match &*handshake.borrow_and_update() {
             HandshakeStatus::All => Vec::new(),
@@ -191,8 +193,8 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, ends: &mut Ends) -> 
 pub(super) async fn expel(peers: &Peers) -> Failure {
     let mut handshake = peers.handshake_status();
     loop {
-        let now = handshake.borrow_and_update().clone();
-        match now {
+        let status = handshake.borrow_and_update().clone();
+        match status {
             HandshakeStatus::Emptied { by, known } if peers.has_history() => return causes::created_twice(by, known),
             HandshakeStatus::Emptied { by, known } => return causes::emptied(by.0, known),
             HandshakeStatus::Removed { by } => {
@@ -223,8 +225,9 @@ pub(super) async fn persist_addresses(
 ) {
     member_list.mark_changed();
     while member_list.changed().await.is_ok() {
-        let (io, now) = (RealIo::new(&dir), member_list.borrow_and_update().clone());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save_members(&io, cluster, &now)).await {
+        let io = RealIo::new(&dir);
+        let current = member_list.borrow_and_update().clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save_members(&io, cluster, &current)).await {
             tracing::warn!(%error, "cannot save peer addresses");
         }
     }
@@ -241,60 +244,64 @@ pub(super) async fn join(
     if opening.claim().is_none() {
         return Ok(Some(opening));
     }
-    let (mut own, request) = (urls(&config.advertise_peer), join_urls(config)?);
-    let mut message = String::new();
+
+    let mut own_urls = urls(&config.advertise_peer);
+    let seed_urls = join_urls(config)?;
+    let mut logged_reason = String::new();
     // A member that responds gets the next request too.
     let mut failures = 0_usize;
     while let Some(claim) = opening.claim() {
-        let url = &request[failures % request.len()];
+        let url = &seed_urls[failures % seed_urls.len()];
         let (cluster, claimed) = match claim {
             Claim::Unknown => (None, None),
             Claim::Known { cluster, member, incarnation } => (Some(cluster), Some((member, incarnation))),
         };
-        let nonce = JoinRequest { peer_urls: own.clone(), claim: claimed };
+        let request = JoinRequest { peer_urls: own_urls.clone(), claim: claimed };
         let response = tokio::select! {
-            response = peer::request_join(tls, url, &nonce) => response,
+            response = peer::request_join(tls, url, &request) => response,
             signal = ends.next() => {
                 tracing::info!(signal, "stopping before this member joined a cluster");
                 return Ok(None);
             }
         };
+
         let reason = match response {
-            Ok((theirs, _)) if cluster.is_some_and(|ours| ours != theirs) => {
+            Ok((their_cluster, _)) if cluster.is_some_and(|ours| ours != their_cluster) => {
                 return Err(causes::rejected(format!(
                     "the data directory belongs to cluster {:x}, but {url} belongs to cluster {:x}. Nothing was \
                      changed",
                     cluster.map_or(0, |cluster| cluster.0),
-                    theirs.0
+                    their_cluster.0
                 )));
             }
             Ok((_, JoinResponse::Expected { join_grant, .. })) if claimed.is_some() => {
                 return Ok(Some(opening.record_admission(join_grant)));
             }
-            Ok((theirs, JoinResponse::Expected { member, join_grant })) => {
+            Ok((their_cluster, JoinResponse::Expected { member, join_grant })) => {
                 check_initial_cluster(config, &join_grant.members)?;
-                opening = opening.initialize(theirs, member)?;
+                opening = opening.initialize(their_cluster, member)?;
                 continue;
             }
             Ok((_, JoinResponse::AlreadyClaimed(member))) => return Err(causes::already_claimed(member)),
             Ok((_, JoinResponse::Unknown(members))) => {
                 // The cluster may know this member's address under another spelling.
-                if let Some((_, urls)) = members.iter().find(|(_, urls)| same_urls(urls, &own) == Ok(true))
-                    && *urls != own
+                if let Some((_, urls)) = members.iter().find(|(_, urls)| same_urls(urls, &own_urls) == Ok(true))
+                    && *urls != own_urls
                 {
-                    own.clone_from(urls);
+                    own_urls.clone_from(urls);
                     continue;
                 }
                 let all: Vec<_> = members.iter().flat_map(|(_, urls)| urls.clone()).collect();
-                return Err(causes::unexpected(&own.join(","), &all.join(",")));
+                return Err(causes::unexpected(&own_urls.join(","), &all.join(",")));
             }
             Ok((_, JoinResponse::Unavailable)) => format!("{url} cannot determine this member's ID yet"),
             Err(reason) => reason,
         };
+
         failures += 1;
-        if reason != message {
+        if reason != logged_reason {
             tracing::warn!(target: "conclave", reason, "waiting to join the cluster");
-            message = reason;
+            logged_reason = reason;
         }
         tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
@@ -309,17 +316,17 @@ fn urls(urls: &[Endpoint]) -> Vec<String> {
 
 /// Returns the URLs for join requests: those given explicitly, or else the other members of `--initial-cluster`.
 fn join_urls(config: &Config) -> Result<Vec<String>, Failure> {
-    let requested: Vec<_> = match &config.mode {
+    let seed_urls: Vec<_> = match &config.mode {
         Mode::Join(given) => given.iter().map(Endpoint::to_string).collect(),
         _ => {
-            let initial = config.initial_cluster.as_ref().map_err(|reason| Failure::from(reason.clone()))?;
+            let initial = config.initial_cluster.as_ref().map_err(|reason| Failure::from(reason.to_string()))?;
             initial.iter().filter(|(name, _)| **name != config.name).flat_map(|(_, list)| urls(list)).collect()
         }
     };
-    if requested.is_empty() {
+    if seed_urls.is_empty() {
         return Err(Failure::from("--initial-cluster names no other member to join through".to_owned()));
     }
-    Ok(requested)
+    Ok(seed_urls)
 }
 
 /// Checks, as etcd does, that `--initial-cluster` matches the cluster. A stale command line would misrepresent the

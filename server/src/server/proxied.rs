@@ -147,7 +147,7 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
         let port_is_missing = text.rsplit(':').next().is_none_or(|port| port.parse::<u16>().is_err());
         Url::parse(&if port_is_missing { format!("{text}:2379") } else { text }).map(|url| (0, url))
     };
-    endpoints.iter().map(url).collect()
+    Ok(endpoints.iter().map(url).collect::<Result<Vec<_>, _>>()?)
 }
 
 /// Keeps the discovered members that present a valid certificate for the domain.
@@ -319,7 +319,7 @@ fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     if tls.is_empty() && tls.trusted_ca_file.as_os_str().is_empty() {
         return Ok(None);
     }
-    tls::Server::new("client", &tls, false, HEADERS).map(|server| Some(Arc::new(server)))
+    Ok(Some(Arc::new(tls::Server::new("client", &tls, false, HEADERS)?)))
 }
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
@@ -339,5 +339,5 @@ fn for_members(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
         return Ok(None);
     }
     let policy = trust_policy(&given.cacert, "--cacert", given.insecure_skip_tls_verify);
-    tls::client_config(&TlsFlags::default(), &policy, cert.as_ref()).map(Some)
+    Ok(Some(tls::client_config(&TlsFlags::default(), &policy, cert.as_ref())?))
 }

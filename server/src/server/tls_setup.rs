@@ -38,8 +38,10 @@ impl TlsSetup {
     /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let TlsConfig { client, peer, zookeeper, .. } = &config.tls;
-        let server = |wanted: bool, listener, flags, hosts_count| {
-            wanted.then(|| Server::new(listener, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
+        let server = |wanted: bool, listener, flags, checks_source_address| {
+            wanted
+                .then(|| Server::new(listener, flags, checks_source_address, config.limits.handshake).map(Arc::new))
+                .transpose()
         };
         let mut for_clients = config
             .listen_client

@@ -85,7 +85,10 @@ impl Exporter {
             let server = format!("http://{}", self.address);
             let call = timeout(CALL, unary::call(connecting, CONNECT, &server, "", PATH, &request));
             let response = tokio::select! {
-                response = call => response.unwrap_or_else(|_| Err("request timed out".to_owned())),
+                response = call => match response {
+                    Ok(result) => result.map_err(|error| error.to_string()),
+                    Err(_) => Err("request timed out".to_owned()),
+                },
                 () = out_of_time(self.ends.clone()) => Err("no response before shutdown".to_owned()),
             };
             let reason = match response {

@@ -10,6 +10,8 @@ use x509_parser::{
     public_key::PublicKey,
 };
 
+use super::error::InvalidCertificate;
+
 /// A client's identity, certified by a trusted CA.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
@@ -62,16 +64,19 @@ pub(super) struct CertificateInfo {
 }
 
 impl CertificateInfo {
-    pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
-        let (_, read) =
-            X509Certificate::from_der(certificate).map_err(|error| format!("not a certificate: {error}"))?;
+    pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<Self, InvalidCertificate> {
+        let (_, parsed) =
+            X509Certificate::from_der(certificate).map_err(|error| InvalidCertificate::Malformed(error.to_string()))?;
         let mut caller = Caller::default();
         // As in Go, the last common name wins.
-        if let Some(name) = read.subject().iter_common_name().last() {
+        if let Some(name) = parsed.subject().iter_common_name().last() {
             caller.common_name = name.as_str().unwrap_or_default().to_owned();
         }
-        let (mut for_servers, mut for_clients) = (true, true);
-        for extension in read.extensions() {
+
+        // Without an extended key usage, a certificate is valid for both roles.
+        let mut for_servers = true;
+        let mut for_clients = true;
+        for extension in parsed.extensions() {
             match extension.parsed_extension() {
                 ParsedExtension::SubjectAlternativeName(names) => {
                     names.general_names.iter().for_each(|name| match name {
@@ -81,24 +86,26 @@ impl CertificateInfo {
                     })
                 }
                 ParsedExtension::ExtendedKeyUsage(usage) => {
-                    (for_servers, for_clients) = (usage.any || usage.server_auth, usage.any || usage.client_auth);
+                    for_servers = usage.any || usage.server_auth;
+                    for_clients = usage.any || usage.client_auth;
                 }
                 _ => {}
             }
         }
-        let validity = read.validity();
+
+        let validity = parsed.validity();
         Ok(Self {
             caller,
-            serial: trimmed(read.raw_serial()),
+            serial: trimmed(parsed.raw_serial()),
             valid: (validity.not_before.timestamp(), validity.not_after.timestamp()),
             valid_text: (validity.not_before.to_string(), validity.not_after.to_string()),
             // Old CAs use version 1, which has no extension to mark them.
-            is_ca: (read.is_ca() || read.version().0 == 0)
-                && read.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
-            has_weak_key: matches!(read.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
+            is_ca: (parsed.is_ca() || parsed.version().0 == 0)
+                && parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
+            has_weak_key: matches!(parsed.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
             for_servers,
             for_clients,
-            subject: read.subject().to_string(),
+            subject: parsed.subject().to_string(),
         })
     }
 
@@ -112,12 +119,12 @@ impl CertificateInfo {
     }
 
     /// Checks that the certificate is valid at `now`.
-    pub(super) fn check_time(&self, now: UnixTime) -> Result<(), String> {
+    pub(super) fn check_time(&self, now: UnixTime) -> Result<(), InvalidCertificate> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         if now > self.valid.1 {
-            Err(format!("the certificate of {} has expired on {}", self.subject, self.valid_text.1))
+            Err(InvalidCertificate::Expired { subject: self.subject.clone(), time: self.valid_text.1.clone() })
         } else if now < self.valid.0 {
-            Err(format!("the certificate of {} is not valid before {}", self.subject, self.valid_text.0))
+            Err(InvalidCertificate::NotYetValid { subject: self.subject.clone(), time: self.valid_text.0.clone() })
         } else {
             Ok(())
         }

@@ -12,6 +12,7 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     Stream,
+    error::TlsError,
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
     reload::Live,
@@ -41,7 +42,7 @@ pub fn client_config(
     flags: &TlsFlags,
     trust_policy: &TrustPolicy,
     presented: Option<&Pair>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsError> {
     let provider = suites::provider(flags)?;
     let trust = |file| Trust::load(file, Arc::clone(&provider)).map(Servers::Trusted);
     let servers: Arc<dyn ServerCertVerifier> = Arc::new(match trust_policy {
@@ -49,9 +50,10 @@ pub fn client_config(
         TrustPolicy::System => trust(None)?,
         TrustPolicy::Any => Servers::Any(Arc::clone(&provider)),
     });
+
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&suites::versions(flags))
-        .map_err(|error| format!("TLS: {error}"))?
+        .map_err(TlsError::Versions)?
         .dangerous()
         .with_custom_certificate_verifier(servers);
     let mut config = match presented {
@@ -84,10 +86,10 @@ pub struct Dialer {
     /// The source address, or `None` to let the system choose.
     local: Option<IpAddr>,
     /// Built lazily, because the default loads all system CAs.
-    config: OnceLock<Result<Ready, String>>,
+    config: OnceLock<Result<DialConfig, TlsError>>,
 }
 
-struct Ready {
+struct DialConfig {
     config: Live<BuiltConfig<ClientConfig>>,
     rules: CertificateRules,
 }
@@ -95,12 +97,10 @@ struct Ready {
 impl Dialer {
     /// # Errors
     /// Fails if a file is unusable, naming the flag, the file and the cause.
-    pub fn new(flags: &TlsFlags, local: Option<IpAddr>) -> Result<Self, String> {
-        let dialer = Self { flags: flags.clone(), local, config: OnceLock::new() };
-        if !flags.is_empty() || !flags.trusted_ca_file.as_os_str().is_empty() {
-            dialer.client_config().map_err(Clone::clone)?;
-        }
-        Ok(dialer)
+    pub fn new(flags: &TlsFlags, local: Option<IpAddr>) -> Result<Self, TlsError> {
+        let has_files = !flags.is_empty() || !flags.trusted_ca_file.as_os_str().is_empty();
+        let config = if has_files { OnceLock::from(Ok(DialConfig::new(flags)?)) } else { OnceLock::new() };
+        Ok(Self { flags: flags.clone(), local, config })
     }
 
     /// Returns the source address for new connections.
@@ -109,8 +109,8 @@ impl Dialer {
         self.local
     }
 
-    fn client_config(&self) -> Result<&Ready, &String> {
-        self.config.get_or_init(|| Ready::new(&self.flags)).as_ref()
+    fn client_config(&self) -> Result<&DialConfig, &TlsError> {
+        self.config.get_or_init(|| DialConfig::new(&self.flags)).as_ref()
     }
 
     /// Returns the certificates in use. Empty until the configuration is built.
@@ -126,21 +126,22 @@ impl Dialer {
     /// # Errors
     /// Fails if the handshake or certificate verification fails.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
-        let created = self.client_config().map_err(|reason| io::Error::other(reason.clone()))?;
+        let ready = self.client_config().map_err(|reason| io::Error::other(reason.to_string()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let config = Arc::clone(&created.config.now().value.config);
+        let config = Arc::clone(&ready.config.now().value.config);
         let stream = TlsConnector::from(config).connect(name, stream).await?;
+
         // Auto-TLS trusts any server, so the name and revocation rules do not apply.
         if !self.flags.auto {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            created.rules.check(chain).map_err(io::Error::other)?;
+            ready.rules.check(chain).map_err(io::Error::other)?;
         }
         Ok(stream.into())
     }
 }
 
-impl Ready {
-    fn new(flags: &TlsFlags) -> Result<Self, String> {
+impl DialConfig {
+    fn new(flags: &TlsFlags) -> Result<Self, TlsError> {
         let presented = client_identity(flags)?;
         let mut files: Vec<_> = presented.iter().flat_map(Pair::paths).collect();
         let trust_policy = if flags.auto {
@@ -151,6 +152,7 @@ impl Ready {
             files.push(flags.trusted_ca_file.clone());
             TrustPolicy::File(File::new(&format!("--{}trusted-ca-file", flags.prefix), &flags.trusted_ca_file))
         };
+
         let rules = CertificateRules::new(flags)?;
         let flags = flags.clone();
         let config = Live::new(files, move || {

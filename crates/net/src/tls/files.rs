@@ -14,7 +14,7 @@ use rustls::{
     sign::{CertifiedKey, SigningKey},
 };
 
-use super::{certificate::CertificateInfo, der, ecdsa, leaf::Leaf, loaded::Certificate};
+use super::{certificate::CertificateInfo, der, ecdsa, error::TlsError, leaf::Leaf, loaded::Certificate};
 
 /// Maximum file size. A CRL may have a hundred thousand 40-byte entries.
 const MAX_BYTES: u64 = 16 << 20;
@@ -40,11 +40,11 @@ impl File {
         Self { flag: flag.to_owned(), path: path.to_owned() }
     }
 
-    pub(super) fn fail(&self, reason: impl std::fmt::Display) -> String {
-        format!("{} {}: {reason}", self.flag, self.path.display())
+    pub(super) fn fail(&self, reason: impl std::fmt::Display) -> TlsError {
+        TlsError::File { flag: self.flag.clone(), path: self.path.clone(), reason: reason.to_string() }
     }
 
-    pub(super) fn read(&self) -> Result<Vec<u8>, String> {
+    pub(super) fn read(&self) -> Result<Vec<u8>, TlsError> {
         let mut bytes = Vec::new();
         let file = fs::File::open(&self.path).map_err(|error| self.fail(error))?;
         let read = file.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(|error| self.fail(error))?;
@@ -52,13 +52,13 @@ impl File {
     }
 
     /// The content without byte order marks, indentation and trailing white space.
-    pub(super) fn pem_text(&self) -> Result<String, String> {
+    pub(super) fn pem_text(&self) -> Result<String, TlsError> {
         let text = String::from_utf8_lossy(&self.read()?).replace('\u{feff}', "");
         Ok(text.split(['\r', '\n']).flat_map(|line| [line.trim(), "\n"]).collect())
     }
 
     /// Loads the first private key. As in Go, its content decides the format, not its PEM label.
-    fn private_key(&self, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, String> {
+    fn private_key(&self, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, TlsError> {
         let (_, bytes) = der::pem(&self.pem_text()?, "PRIVATE KEY")
             .filter(|(label, _)| !label.starts_with("ENCRYPTED"))
             .ok_or_else(|| self.fail("the file has no private key in PEM form, or the key is encrypted"))?;
@@ -69,33 +69,37 @@ impl File {
     }
 
     /// Returns the file's certificates. Fails if it has none.
-    pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.pem_text()?.as_bytes()).collect();
-        let found = found.map_err(|error| self.fail(format!("it is damaged: {error}")))?;
-        if found.is_empty() { Err(self.fail("the file has no certificate in PEM form")) } else { Ok(found) }
+    pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.pem_text()?.as_bytes()).collect();
+        let certificates = certificates.map_err(|error| self.fail(format!("it is damaged: {error}")))?;
+        if certificates.is_empty() {
+            Err(self.fail("the file has no certificate in PEM form"))
+        } else {
+            Ok(certificates)
+        }
     }
 
     /// Returns the certificate's common name, if any.
     ///
     /// # Errors
     /// Fails if the file holds no valid certificate.
-    pub fn common_name(&self) -> Result<Option<String>, String> {
+    pub fn common_name(&self) -> Result<Option<String>, TlsError> {
         let info = CertificateInfo::read(&self.certificates()?[0]).map_err(|reason| self.fail(reason))?;
         Ok(Some(info.caller.common_name).filter(|name| !name.is_empty()))
     }
 
     /// Describes the certificates in use: the leaf of a chain, or all those in a CA file.
-    pub(super) fn described(&self, is_ca: bool) -> Result<Vec<Certificate>, String> {
-        let found = self.certificates()?;
-        let presented = if is_ca { &found[..] } else { &found[..1] };
+    pub(super) fn described(&self, is_ca: bool) -> Result<Vec<Certificate>, TlsError> {
+        let certificates = self.certificates()?;
+        let presented = if is_ca { &certificates[..] } else { &certificates[..1] };
         let read = |one| Certificate::read(self.path.clone(), one, is_ca).map_err(|reason| self.fail(reason));
         presented.iter().map(read).collect()
     }
 
     /// The trusted certificates. One that is not a CA is trusted only for itself.
-    pub(super) fn ca_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let found = self.certificates()?;
-        let info = found
+    pub(super) fn ca_certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let certificates = self.certificates()?;
+        let info = certificates
             .iter()
             .map(CertificateInfo::read)
             .collect::<Result<Vec<_>, _>>()
@@ -105,20 +109,23 @@ impl File {
             tracing::warn!(target: "conclave", %file, "trusted file has no CA; only the certificates in it are accepted");
         }
         info.iter().filter(|one| one.has_weak_key).for_each(CertificateInfo::warn_of_weak_key);
+
+        // One valid certificate is enough, because the file may hold an expired CA during a rotation.
         let now = UnixTime::now();
         match info[0].check_time(now) {
             Err(reason) if info.iter().all(|one| one.check_time(now).is_err()) => Err(self.fail(reason)),
-            _ => Ok(found),
+            _ => Ok(certificates),
         }
     }
 }
 
 impl Pair {
     /// Loads the pair, checking that the certificate is currently valid and matches the key.
-    pub(super) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
+    pub(super) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
         let certificates = self.certificate.certificates()?;
         let info = CertificateInfo::read(&certificates[0]).map_err(|reason| self.certificate.fail(reason))?;
         info.check_time(UnixTime::now()).map_err(|reason| self.certificate.fail(reason))?;
+
         let key = self.key.private_key(provider)?;
         let leaf = Leaf::new(&certificates[0]).map_err(|error| self.certificate.fail(error))?.der;
         CertifiedKey::new(vec![leaf], Arc::clone(&key)).keys_match().map_err(|error| match error {

@@ -10,8 +10,8 @@ use super::{certificate::CertificateInfo, files::File, revoked::Revoked};
 
 /// The first byte selects whether the rest is a complete file or the content of a PEM block.
 pub fn certificates(input: &[u8]) {
-    let Some((&description, rest)) = input.split_first() else { return };
-    let file = match description % 3 {
+    let Some((&selector, rest)) = input.split_first() else { return };
+    let file = match selector % 3 {
         0 => rest.to_vec(),
         1 => pem_encode("CERTIFICATE", rest),
         _ => pem_encode("X509 CRL", rest),

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 
-use super::{Dialer, Server, certificate::CertificateInfo, reload::State};
+use super::{Dialer, Server, certificate::CertificateInfo, error::InvalidCertificate, reload::State};
 
 /// A certificate loaded from a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,11 @@ pub(super) struct BuiltConfig<Config> {
 }
 
 impl Certificate {
-    pub(super) fn read(file: PathBuf, certificate: &CertificateDer<'_>, is_ca: bool) -> Result<Self, String> {
+    pub(super) fn read(
+        file: PathBuf,
+        certificate: &CertificateDer<'_>,
+        is_ca: bool,
+    ) -> Result<Self, InvalidCertificate> {
         let info = CertificateInfo::read(certificate)?;
         let fingerprint = digest(&SHA256, certificate).as_ref().try_into().expect("SHA-256 has 32 bytes");
         Ok(Self { file, fingerprint, subject: info.subject.clone(), not_after: info.not_after(), is_ca })
@@ -63,6 +67,7 @@ impl Certificates {
 
 pub(super) fn at<Config>(listener: &'static str, state: &State<BuiltConfig<Config>>) -> Vec<Loaded> {
     let error = state.error.clone().unwrap_or_default();
-    let one = |certificate: &Certificate| Loaded { listener, certificate: certificate.clone(), error: error.clone() };
-    state.value.certificates.iter().map(one).collect()
+    let describe =
+        |certificate: &Certificate| Loaded { listener, certificate: certificate.clone(), error: error.clone() };
+    state.value.certificates.iter().map(describe).collect()
 }

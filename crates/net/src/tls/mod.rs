@@ -31,27 +31,27 @@
 mod algorithms;
 mod certificate;
 pub mod der;
-mod ecdsa;
-mod files;
-mod leaf;
-mod options;
-mod reload;
-mod suites;
-
-mod revoked;
-mod trust;
-
 mod dial;
+mod ecdsa;
+mod error;
+mod files;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+mod leaf;
 mod loaded;
+mod options;
+mod reload;
+mod revoked;
 mod self_signed;
 mod server;
+mod suites;
+mod trust;
 mod verify;
 
 pub use self::{
     certificate::{Caller, PresentedCertificate},
     dial::{Dialer, TrustPolicy, client_config, is_certificate_alert},
+    error::{InvalidCertificate, TlsError},
     files::{File, Pair},
     loaded::{Certificate, Certificates, Loaded},
     self_signed::make as make_self_signed,

@@ -10,6 +10,8 @@ use std::{
 
 use arc_swap::ArcSwap;
 
+use super::error::TlsError;
+
 /// A file changed this recently may change again with the same timestamp. Timestamp resolution is milliseconds, or
 /// seconds on network file systems.
 const RECENT_SECS: i64 = 2;
@@ -17,7 +19,7 @@ const RECENT_SECS: i64 = 2;
 /// A value loaded from files, and its loader.
 pub(super) struct Live<T> {
     files: Vec<PathBuf>,
-    make: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
+    load: Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>,
     state: ArcSwap<State<T>>,
 }
 
@@ -56,8 +58,8 @@ impl Stamp {
 
 /// Call before reading the files, so that later changes are detected next time.
 fn stamps(files: &[PathBuf]) -> Option<Vec<Option<Stamp>>> {
-    let found: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
-    (!found.iter().flatten().any(Stamp::is_recent)).then_some(found)
+    let current_stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
+    (!current_stamps.iter().flatten().any(Stamp::is_recent)).then_some(current_stamps)
 }
 
 impl<T> Live<T> {
@@ -65,38 +67,40 @@ impl<T> Live<T> {
     /// Fails if the initial load fails.
     pub(super) fn new(
         files: Vec<PathBuf>,
-        make: impl Fn() -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+        load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
+    ) -> Result<Self, TlsError> {
         let stamps = stamps(&files);
-        let value = Arc::new(make()?);
+        let value = Arc::new(load()?);
         let state = ArcSwap::from_pointee(State { stamps, value, error: None });
-        Ok(Self { files, make: Box::new(make), state })
+        Ok(Self { files, load: Box::new(load), state })
     }
 
     /// Returns the current state, reloading if the files changed. Concurrent reloads are harmless.
     pub(super) fn now(&self) -> Arc<State<T>> {
-        let known = self.state.load_full();
-        let found = stamps(&self.files);
-        if found.is_some() && known.stamps == found {
-            return known;
+        let previous = self.state.load_full();
+        let current_stamps = stamps(&self.files);
+        if current_stamps.is_some() && previous.stamps == current_stamps {
+            return previous;
         }
-        let (value, error) = match (self.make)() {
+
+        let (value, error) = match (self.load)() {
             Ok(value) => (Arc::new(value), None),
-            Err(reason) => (Arc::clone(&known.value), Some(reason)),
+            Err(reason) => (Arc::clone(&previous.value), Some(reason.to_string())),
         };
-        match (&known.error, &error) {
+        match (&previous.error, &error) {
             (before, Some(reason)) if before.as_ref() != Some(reason) => {
                 tracing::warn!(target: "conclave", reason, "failed to reload TLS files");
             }
             (Some(_), None) => {
                 tracing::info!(target: "conclave", files = ?self.files, "TLS files are valid again")
             }
-            (None, None) if known.stamps.is_some() => {
+            (None, None) if previous.stamps.is_some() => {
                 tracing::info!(target: "conclave", files = ?self.files, "reloaded TLS files");
             }
             _ => {}
         }
-        let now = Arc::new(State { stamps: found, value, error });
+
+        let now = Arc::new(State { stamps: current_stamps, value, error });
         self.state.store(Arc::clone(&now));
         now
     }
@@ -107,11 +111,12 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use super::*;
+    use crate::tls::File;
 
     fn number(file: &Path) -> Live<u32> {
-        let path = file.to_owned();
-        let read = move || fs::read_to_string(&path).map_err(|error| error.to_string());
-        Live::new(vec![file.to_owned()], move || read()?.parse().map_err(|_| "no number".to_owned())).unwrap()
+        let named = File::new("--number", file);
+        let load = move || named.pem_text()?.trim().parse::<u32>().map_err(|_| named.fail("no number"));
+        Live::new(vec![file.to_owned()], load).unwrap()
     }
 
     #[test]
@@ -126,7 +131,8 @@ mod tests {
             assert_eq!(*live.now().value, n);
         }
         fs::write(&file, "x").unwrap();
-        assert_eq!((*live.now().value, live.now().error.as_deref()), (8, Some("no number")));
+        assert_eq!(*live.now().value, 8);
+        assert_eq!(live.now().error, Some(format!("--number {}: no number", file.display())));
         fs::remove_file(&file).unwrap();
         assert!(live.now().error.as_ref().unwrap().contains("No such file"));
         fs::write(&file, "9").unwrap();
@@ -135,7 +141,7 @@ mod tests {
 
     #[test]
     fn the_initial_load_must_succeed() {
-        let missing = PathBuf::from("/nowhere/at/all");
-        assert!(Live::<()>::new(vec![missing], || Err("no".to_owned())).is_err());
+        let missing = File::new("--missing", Path::new("/nowhere/at/all"));
+        assert!(Live::new(vec![missing.path.clone()], move || missing.read()).is_err());
     }
 }

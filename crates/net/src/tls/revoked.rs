@@ -8,6 +8,7 @@ use x509_parser::{prelude::FromDer, revocation_list::CertificateRevocationList};
 
 use super::{
     certificate::{CertificateInfo, trimmed},
+    error::{InvalidCertificate, TlsError},
     files::File,
     reload::Live,
 };
@@ -30,7 +31,7 @@ impl fmt::Debug for RevocationCheck {
 pub(super) struct Revoked(BTreeSet<Vec<u8>>);
 
 impl Revoked {
-    pub(super) fn load(file: &File) -> Result<Self, String> {
+    pub(super) fn load(file: &File) -> Result<Self, TlsError> {
         let bytes = file.read()?;
         let in_pem: Result<Vec<_>, _> =
             CertificateRevocationListDer::pem_slice_iter(file.pem_text()?.as_bytes()).collect();
@@ -49,11 +50,11 @@ impl Revoked {
     }
 
     /// Fails if any certificate in the chain is revoked.
-    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), InvalidCertificate> {
         for certificate in chain {
             let info = CertificateInfo::read(certificate)?;
             if self.0.contains(&info.serial) {
-                return Err(format!("the certificate of {} is revoked", info.subject));
+                return Err(InvalidCertificate::Revoked { subject: info.subject });
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use std::{
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::UnixTime;
 
-use super::{certificate::CertificateInfo, files::File};
+use super::{certificate::CertificateInfo, error::TlsError, files::File};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Upper bound on the validity period.
@@ -21,21 +21,19 @@ const MAX_YEARS: u64 = 1000;
 ///
 /// # Errors
 /// Fails if they cannot be generated or written.
-pub fn make(dir: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, PathBuf), String> {
-    let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
-    let created = File::new("--auto-tls", &certificate);
-    let is_valid = |created: &File| {
-        CertificateInfo::read(created.certificates().ok()?.first()?).ok()?.check_time(UnixTime::now()).ok()
-    };
-    if key.exists() && is_valid(&created).is_some() {
+pub fn make(dir: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, PathBuf), TlsError> {
+    let certificate = dir.join("cert.pem");
+    let key = dir.join("key.pem");
+    if key.exists() && is_valid_now(&certificate) {
         return Ok((certificate, key));
     }
+
     let failed = |path: &Path| {
-        let path = path.display().to_string();
-        move |error: std::io::Error| format!("cannot write {path}: {error}")
+        let path = path.to_owned();
+        move |error: std::io::Error| TlsError::Write { path, error }
     };
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed(dir))?;
-    let (pem, secret) = signed(hosts, years).map_err(|error| format!("cannot generate a certificate: {error}"))?;
+    let (pem, secret) = generate(hosts, years).map_err(TlsError::Generate)?;
     // Write the key first. After a crash in between, the next start finds no valid certificate and regenerates both.
     write(&key, &secret).map_err(failed(&key))?;
     write(&certificate, &pem).map_err(failed(&certificate))?;
@@ -43,7 +41,13 @@ pub fn make(dir: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, Path
     Ok((certificate, key))
 }
 
-fn signed(hosts: Vec<String>, years: u64) -> Result<(String, String), rcgen::Error> {
+fn is_valid_now(path: &Path) -> bool {
+    let Ok(certificates) = File::new("--auto-tls", path).certificates() else { return false };
+    CertificateInfo::read(&certificates[0]).is_ok_and(|info| info.check_time(UnixTime::now()).is_ok())
+}
+
+/// Returns a new certificate and its key, in PEM form.
+fn generate(hosts: Vec<String>, years: u64) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     let now = SystemTime::now();
     // Backdate to tolerate clock skew.

@@ -17,6 +17,7 @@ use tokio_rustls::TlsAcceptor;
 use super::{
     Stream,
     certificate::Caller,
+    error::{InvalidCertificate, TlsError},
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
     reload::Live,
@@ -36,7 +37,7 @@ pub struct Server {
     config: Live<BuiltConfig<ServerConfig>>,
     rules: Arc<CertificateRules>,
     /// Accept a certificate that names hosts only from those hosts.
-    hosts_count: bool,
+    checks_source_address: bool,
     /// The handshake timeout, including DNS lookups.
     handshake_timeout: Duration,
     rejection_log: RejectionLog,
@@ -50,57 +51,64 @@ pub enum HandshakeError {
     #[error("the handshake timed out")]
     TimedOut,
     #[error("{0}")]
-    Certificate(String),
+    Certificate(InvalidCertificate),
 }
 
 /// The TLS stream and the client's identity.
 type Accepted<Wire> = Result<(Stream<Wire>, Option<Arc<Caller>>), HandshakeError>;
 
 impl Server {
-    /// See [`verify::check_source_address`] for `hosts_count`.
+    /// See [`verify::check_source_address`] for `checks_source_address`.
     ///
     /// # Errors
     /// Fails if a file is unusable, naming the flag, the file and the cause.
     pub fn new(
         listener: &'static str,
         flags: &TlsFlags,
-        hosts_count: bool,
+        checks_source_address: bool,
         handshake_timeout: Duration,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, TlsError> {
         let prefix = flags.prefix;
-        let pair = pair(flags)?;
-        if let Some(other) = outgoing(flags)? {
+        let pair = server_pair(flags)?;
+        if let Some(other) = client_pair(flags)? {
             let provider = suites::provider(flags)?;
             other.load(&provider)?;
         }
-        let cas = (!flags.trusted_ca_file.as_os_str().is_empty())
+
+        let ca_file = (!flags.trusted_ca_file.as_os_str().is_empty())
             .then(|| File::new(&format!("--{prefix}trusted-ca-file"), &flags.trusted_ca_file));
         let mut files = pair.paths().to_vec();
-        files.extend(cas.as_ref().map(|file| file.path.clone()));
-        let (requires_cert, cert_rules) = (flags.requires_client_cert(), Arc::new(CertificateRules::new(flags)?));
-        let (rules, mandatory) = (Arc::clone(&cert_rules), !flags.client_cert_optional);
-        let (versions, provider) = (suites::versions(flags), suites::provider(flags)?);
+        files.extend(ca_file.as_ref().map(|file| file.path.clone()));
+
+        let requires_cert = flags.requires_client_cert();
+        let cert_rules = Arc::new(CertificateRules::new(flags)?);
+        let rules = Arc::clone(&cert_rules);
+        let mandatory = !flags.client_cert_optional;
+        let versions = suites::versions(flags);
+        let provider = suites::provider(flags)?;
         let config = Live::new(files, move || {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&versions)
-                .map_err(|error| format!("TLS: {error}"))?;
+                .map_err(TlsError::Versions)?;
             let builder = if requires_cert {
-                let trust = Trust::load(cas.as_ref(), Arc::clone(&provider))?;
+                let trust = Trust::load(ca_file.as_ref(), Arc::clone(&provider))?;
                 let clients: Arc<dyn ClientCertVerifier> =
                     Arc::new(Clients { trust, rules: Arc::clone(&rules), mandatory });
                 builder.with_client_cert_verifier(clients)
             } else {
                 builder.with_no_client_auth()
             };
+
             let presented = SingleCertAndKey::from(pair.load(&provider)?);
             let mut config = builder.with_cert_resolver(Arc::new(presented));
             // A resumed session skips chain verification, so it would outlive an expired certificate.
             config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+
             let mut certificates = pair.certificate.described(false)?;
-            if let Some(cas) = &cas {
-                certificates.extend(cas.described(true)?);
+            if let Some(ca_file) = &ca_file {
+                certificates.extend(ca_file.described(true)?);
             }
             Ok(BuiltConfig { config: Arc::new(config), certificates })
         })?;
@@ -108,7 +116,7 @@ impl Server {
             listener,
             config,
             rules: cert_rules,
-            hosts_count,
+            checks_source_address,
             handshake_timeout,
             rejection_log: RejectionLog::default(),
         })
@@ -146,7 +154,7 @@ impl Server {
             None => None,
             Some(chain) => {
                 let caller = self.rules.check(chain).map_err(HandshakeError::Certificate)?;
-                if let Some(from) = from.filter(|_| self.hosts_count) {
+                if let Some(from) = from.filter(|_| self.checks_source_address) {
                     verify::check_source_address(&caller, from).await.map_err(HandshakeError::Certificate)?;
                 }
                 Some(Arc::new(caller))
@@ -157,46 +165,45 @@ impl Server {
 }
 
 /// Returns the server certificate and key.
-fn pair(flags: &TlsFlags) -> Result<Pair, String> {
-    let (certificate, key) = (&flags.cert_file, &flags.key_file);
+fn server_pair(flags: &TlsFlags) -> Result<Pair, TlsError> {
+    let certificate = &flags.cert_file;
+    let key = &flags.key_file;
     if certificate.as_os_str().is_empty() || key.as_os_str().is_empty() {
-        return Err(format!(
-            "KeyFile and CertFile must both be present[key: {}, cert: {}] (--{prefix}key-file, --{prefix}cert-file)",
-            key.display(),
-            certificate.display(),
-            prefix = flags.prefix
-        ));
+        return Err(TlsError::IncompleteServerPair {
+            key: key.clone(),
+            certificate: certificate.clone(),
+            prefix: flags.prefix,
+        });
     }
     let file = |name: &str, path| File::new(&format!("--{}{name}", flags.prefix), path);
     Ok(Pair { certificate: file("cert-file", certificate), key: file("key-file", key) })
 }
 
 /// Returns the separate client certificate and key, if configured.
-fn outgoing(flags: &TlsFlags) -> Result<Option<Pair>, String> {
-    let (certificate, key) = (&flags.client_cert_file, &flags.client_key_file);
+fn client_pair(flags: &TlsFlags) -> Result<Option<Pair>, TlsError> {
+    let certificate = &flags.client_cert_file;
+    let key = &flags.client_key_file;
     let file = |name: &str, path| File::new(&format!("--{}{name}", flags.prefix), path);
     match (certificate.as_os_str().is_empty(), key.as_os_str().is_empty()) {
         (true, true) => Ok(None),
         (false, false) => {
             Ok(Some(Pair { certificate: file("client-cert-file", certificate), key: file("client-key-file", key) }))
         }
-        _ => Err(format!(
-            "ClientKeyFile and ClientCertFile must both be present or both absent: key: {}, cert: {}] \
-             (--{prefix}client-key-file, --{prefix}client-cert-file)",
-            key.display(),
-            certificate.display(),
-            prefix = flags.prefix
-        )),
+        _ => Err(TlsError::IncompleteClientPair {
+            key: key.clone(),
+            certificate: certificate.clone(),
+            prefix: flags.prefix,
+        }),
     }
 }
 
 /// Returns the certificate and key for outbound connections, if any.
-pub(super) fn client_identity(flags: &TlsFlags) -> Result<Option<Pair>, String> {
+pub(super) fn client_identity(flags: &TlsFlags) -> Result<Option<Pair>, TlsError> {
     if flags.is_empty() {
         return Ok(None);
     }
-    let default = pair(flags)?;
-    Ok(Some(outgoing(flags)?.unwrap_or(default)))
+    let default = server_pair(flags)?;
+    Ok(Some(client_pair(flags)?.unwrap_or(default)))
 }
 
 /// Logs at most one rejection per second, so that remote hosts cannot fill the disk.

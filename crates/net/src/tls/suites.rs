@@ -8,7 +8,7 @@ use rustls::{
     version::{TLS12, TLS13},
 };
 
-use crate::tls::{TlsFlags, TlsVersions};
+use crate::tls::{TlsError, TlsFlags, TlsVersions};
 
 /// Go's names for the supported TLS 1.2 suites, including legacy aliases.
 const SUITES: [(&str, CipherSuite); 8] = [
@@ -24,7 +24,7 @@ const SUITES: [(&str, CipherSuite); 8] = [
 
 /// Names that Go accepts but that have no effect. TLS 1.3 suites are not configurable, as in Go; the rest are insecure
 /// and unsupported.
-const WITHOUT_EFFECT: [&str; 18] = [
+const WITHOUT_EFFECT: [&str; 19] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
@@ -43,6 +43,7 @@ const WITHOUT_EFFECT: [&str; 18] = [
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
 ];
 
 pub(super) fn versions(flags: &TlsFlags) -> Vec<&'static SupportedProtocolVersion> {
@@ -54,20 +55,22 @@ pub(super) fn versions(flags: &TlsFlags) -> Vec<&'static SupportedProtocolVersio
 }
 
 /// Returns a crypto provider with the configured suites.
-pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, String> {
+pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, TlsError> {
     let mut provider =
         CryptoProvider { signature_verification_algorithms: super::algorithms::SUPPORTED, ..ring::default_provider() };
     if flags.cipher_suites.is_empty() {
         return Ok(Arc::new(provider));
     }
+
     let mut wanted = Vec::new();
     for name in &flags.cipher_suites {
         match SUITES.iter().find(|(known, _)| known == name) {
             Some((_, suite)) => wanted.push(*suite),
-            None if WITHOUT_EFFECT.contains(&&name[..]) || name == "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256" => {}
-            None => return Err(format!("unexpected TLS cipher suite {name:?}")),
+            None if WITHOUT_EFFECT.contains(&&name[..]) => {}
+            None => return Err(TlsError::UnknownSuite(name.clone())),
         }
     }
+
     provider.cipher_suites.retain(|suite| suite.tls13().is_some() || wanted.contains(&suite.suite()));
     // Prefer TLS 1.3 suites, then the configured order.
     provider
@@ -75,7 +78,7 @@ pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, String> 
         .sort_by_key(|suite| wanted.iter().position(|one| *one == suite.suite()).map_or(0, |at| at + 1));
     if flags.versions == TlsVersions::Only12 && wanted.is_empty() {
         let known: Vec<_> = SUITES.iter().map(|(name, _)| *name).collect();
-        return Err(format!("--cipher-suites has no supported suite; choose from {}", known.join(", ")));
+        return Err(TlsError::NoSupportedSuite { supported: known.join(", ") });
     }
     Ok(Arc::new(provider))
 }
@@ -86,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    fn with(names: &[&str], versions: TlsVersions) -> Result<Vec<CipherSuite>, String> {
+    fn with(names: &[&str], versions: TlsVersions) -> Result<Vec<CipherSuite>, TlsError> {
         let cipher_suites = names.iter().map(|name| (*name).to_owned()).collect();
         let flags = TlsFlags { cipher_suites, versions, ..TlsFlags::default() };
         Ok(provider(&flags)?.cipher_suites.iter().filter(|one| one.tls13().is_none()).map(|one| one.suite()).collect())
@@ -100,8 +103,11 @@ mod tests {
         assert_eq!(with(&both, TlsVersions::Both).unwrap(), expected, "in this order");
         assert_eq!(with(&["TLS_RSA_WITH_AES_128_CBC_SHA"], TlsVersions::Both).unwrap(), []);
         assert!(
-            with(&["TLS_RSA_WITH_AES_128_CBC_SHA"], TlsVersions::Only12).unwrap_err().contains("no supported suite")
+            with(&["TLS_RSA_WITH_AES_128_CBC_SHA"], TlsVersions::Only12)
+                .unwrap_err()
+                .to_string()
+                .contains("no supported suite")
         );
-        assert_eq!(with(&["x"], TlsVersions::Both).unwrap_err(), "unexpected TLS cipher suite \"x\"");
+        assert_eq!(with(&["x"], TlsVersions::Both).unwrap_err().to_string(), "unexpected TLS cipher suite \"x\"");
     }
 }

@@ -16,6 +16,7 @@ use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsag
 
 use super::{
     certificate::CertificateInfo,
+    error::{InvalidCertificate, TlsError},
     files::File,
     leaf::{Leaf, OverOriginal},
     verify::CertificateRules,
@@ -54,21 +55,27 @@ impl ExtendedKeyUsageValidator for CertificateRole {
 
 impl Trust {
     /// Loads the CAs from `file`, or else from the system.
-    pub(super) fn load(file: Option<&File>, provider: Arc<CryptoProvider>) -> Result<Self, String> {
+    pub(super) fn load(file: Option<&File>, provider: Arc<CryptoProvider>) -> Result<Self, TlsError> {
         let certificates = match file {
             Some(file) => file.ca_certificates()?,
             None => rustls_native_certs::load_native_certs().certs,
         };
         let mut anchors = Vec::new();
         for certificate in &certificates {
+            let reason = match (anchor_from_trusted_cert(certificate), CertificateInfo::read(certificate)) {
+                (Ok(anchor), Ok(info)) => {
+                    anchors.push((anchor.to_owned(), info));
+                    continue;
+                }
+                (Err(error), _) => error.to_string(),
+                (_, Err(error)) => error.to_string(),
+            };
             // Skip invalid system certificates, as is customary.
-            let read = anchor_from_trusted_cert(certificate).map_err(|error| error.to_string());
-            match (read.and_then(|anchor| Ok((anchor.to_owned(), CertificateInfo::read(certificate)?))), file) {
-                (Ok(anchor), _) => anchors.push(anchor),
-                (Err(reason), Some(file)) => return Err(file.fail(reason)),
-                (Err(_), None) => {}
+            if let Some(file) = file {
+                return Err(file.fail(reason));
             }
         }
+
         let names = anchors.iter().map(|(anchor, _)| DistinguishedName::in_sequence(&anchor.subject)).collect();
         let pinned = certificates.iter().map(|one| one.to_vec()).collect();
         Ok(Self { anchors, pinned, names, provider })
@@ -79,14 +86,15 @@ impl Trust {
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-        presented: CertificateRole,
+        role: CertificateRole,
     ) -> Result<(), rustls::Error> {
         if self.pinned.contains(&certificate[..]) {
-            let info = CertificateInfo::read(certificate).map_err(other)?;
-            info.check_time(now).map_err(other)?;
-            let fits = if presented == CertificateRole::ByServer { info.for_servers } else { info.for_clients };
+            let info = CertificateInfo::read(certificate).map_err(rejection)?;
+            info.check_time(now).map_err(rejection)?;
+            let fits = if role == CertificateRole::ByServer { info.for_servers } else { info.for_clients };
             return if fits { Ok(()) } else { Err(CertificateError::InvalidPurpose.into()) };
         }
+
         // A trusted certificate that is not a CA stands only for itself.
         let valid = self.anchors.iter().filter(|(_, info)| info.is_ca && info.check_time(now).is_ok());
         let anchors: Vec<_> = valid.map(|(anchor, _)| anchor.clone()).collect();
@@ -94,13 +102,15 @@ impl Trust {
         let algorithms = self.provider.signature_verification_algorithms.all.iter();
         let algorithms: Vec<_> = algorithms.map(|algorithm| OverOriginal(&leaf, *algorithm)).collect();
         let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
-        let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
-        end.verify_for_usage(&algorithms, &anchors, intermediates, now, presented, None, None).map_err(translated)?;
+        let end_entity = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
+        end_entity.verify_for_usage(&algorithms, &anchors, intermediates, now, role, None, None).map_err(translated)?;
         Ok(())
     }
 }
 
-fn other(reason: String) -> rustls::Error {
+/// rustls prints the inner error with `Debug`, so it gets only the text.
+fn rejection(error: InvalidCertificate) -> rustls::Error {
+    let reason = error.to_string();
     CertificateError::Other(OtherError(Arc::from(Box::<dyn std::error::Error + Send + Sync>::from(reason)))).into()
 }
 
@@ -146,7 +156,7 @@ impl ClientCertVerifier for Clients {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         self.trust.check(certificate, intermediates, now, CertificateRole::ByClient)?;
-        self.rules.check(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
+        self.rules.check(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(rejection)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -212,8 +222,8 @@ impl ServerCertVerifier for Servers {
         if let Self::Trusted(trust) = self {
             trust.check(certificate, intermediates, now, CertificateRole::ByServer)?;
             let leaf = Leaf::new(certificate)?;
-            let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
-            end.verify_is_valid_for_subject_name(name).map_err(translated)?;
+            let end_entity = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
+            end_entity.verify_is_valid_for_subject_name(name).map_err(translated)?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -10,6 +10,7 @@ use webpki::EndEntityCert;
 
 use super::{
     certificate::{Caller, CertificateInfo},
+    error::{InvalidCertificate, TlsError},
     files::File,
     leaf::Leaf,
     reload::Live,
@@ -28,7 +29,7 @@ pub(super) struct CertificateRules {
 impl CertificateRules {
     /// # Errors
     /// Fails if the CRL cannot be read.
-    pub(super) fn new(flags: &TlsFlags) -> Result<Self, String> {
+    pub(super) fn new(flags: &TlsFlags) -> Result<Self, TlsError> {
         // etcd's flags: `--client-crl-file`, `--peer-crl-file`.
         let prefix = if flags.prefix.is_empty() { "client-" } else { flags.prefix };
         let revoked = match &flags.crl_file {
@@ -47,12 +48,13 @@ impl CertificateRules {
     }
 
     /// Checks the allowed names and revocation, and returns the chain's identity.
-    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
-        let first = chain.first().ok_or("empty certificate chain")?;
+    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, InvalidCertificate> {
+        let first = chain.first().ok_or(InvalidCertificate::EmptyChain)?;
         let info = CertificateInfo::read(first)?;
         if info.has_weak_key {
             self.weak_key_warning.call_once(|| info.warn_of_weak_key());
         }
+
         let mut caller = Caller { is_user: self.is_user, ..info.caller };
         let allowed = match &self.allowed {
             AllowedNames::Any => true,
@@ -60,15 +62,16 @@ impl CertificateRules {
             AllowedNames::Hostnames(names) => names.iter().any(|name| is_for(first, name)),
         };
         if !allowed {
-            return Err(format!("client certificate authentication failed: {:?} is not allowed", caller.common_name));
+            return Err(InvalidCertificate::NameNotAllowed(caller.common_name));
         }
+
         if let Some(revoked) = &self.revoked {
-            let now = revoked.now();
+            let list = revoked.now();
             // Fail closed: the current revocations are unknown.
-            if let Some(error) = &now.error {
-                return Err(error.clone());
+            if let Some(error) = &list.error {
+                return Err(InvalidCertificate::RevocationsUnknown(error.clone()));
             }
-            now.value.check(chain)?;
+            list.value.check(chain)?;
             let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
             caller.revocation = Some(RevocationCheck { list: Arc::clone(revoked), chain });
         }
@@ -84,18 +87,18 @@ fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
 
 /// Checks that a certificate that names hosts is used from one of them, which limits the use of a stolen one. As in
 /// etcd, both reverse and forward DNS are tried, because a wildcard can match only a reverse lookup.
-pub(super) async fn check_source_address(caller: &Caller, from: IpAddr) -> Result<(), String> {
+pub(super) async fn check_source_address(caller: &Caller, from: IpAddr) -> Result<(), InvalidCertificate> {
     if caller.addresses.contains(&from) || (caller.addresses.is_empty() && caller.dns_names.is_empty()) {
         return Ok(());
     }
-    let rejected = || Err(format!("tls: \"{from}\" does not match any of DNSNames {:?}", caller.dns_names));
     if caller.dns_names.is_empty() {
-        return Err(format!("x509: certificate is valid for {:?}, not {from}", caller.addresses));
+        return Err(InvalidCertificate::WrongAddress { addresses: caller.addresses.clone(), from });
     }
-    let names = Arc::new(caller.dns_names.clone());
-    let known = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&from)).await;
-    if let Ok(Ok(known)) = known
-        && names.iter().any(|name| covers(name, &known))
+
+    let names = &caller.dns_names;
+    let reverse_name = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&from)).await;
+    if let Ok(Ok(reverse_name)) = reverse_name
+        && names.iter().any(|name| covers(name, &reverse_name))
     {
         return Ok(());
     }
@@ -105,7 +108,7 @@ pub(super) async fn check_source_address(caller: &Caller, from: IpAddr) -> Resul
             return Ok(());
         }
     }
-    rejected()
+    Err(InvalidCertificate::WrongHost { names: names.clone(), from })
 }
 
 /// As in etcd, a wildcard matches any number of labels.
@@ -151,7 +154,11 @@ mod tests {
         assert!(check_source_address(&caller(&[], &[[127, 0, 0, 1]]), from).await.is_ok());
         assert!(check_source_address(&caller(&["localhost"], &[[10, 0, 0, 1]]), from).await.is_ok());
         assert!(
-            check_source_address(&caller(&[], &[[10, 0, 0, 1]]), from).await.unwrap_err().contains("not 127.0.0.1")
+            check_source_address(&caller(&[], &[[10, 0, 0, 1]]), from)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("not 127.0.0.1")
         );
     }
 }

@@ -83,16 +83,25 @@ impl From<Origin> for Stored {
     }
 }
 
-impl TryFrom<Stored> for Origin {
-    type Error = String;
+/// Why a stored origin cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum InvalidOrigin {
+    #[error("unknown data origin: {0:?}")]
+    UnknownKind(String),
+    #[error("an id is not hexadecimal")]
+    ClusterId,
+}
 
-    fn try_from(stored: Stored) -> Result<Self, String> {
+impl TryFrom<Stored> for Origin {
+    type Error = InvalidOrigin;
+
+    fn try_from(stored: Stored) -> Result<Self, InvalidOrigin> {
         let how = match (&stored.how[..], stored.archive_sha256) {
             ("restored", Some(snapshot)) => OriginKind::Restored { snapshot },
             ("recovered", None) => OriginKind::Recovered,
-            (other, _) => return Err(format!("unknown data origin: {other:?}")),
+            (other, _) => return Err(InvalidOrigin::UnknownKind(other.to_owned())),
         };
-        let cluster = u64::from_str_radix(&stored.cluster_id, 16).map_err(|_| "an id is not hexadecimal")?;
+        let cluster = u64::from_str_radix(&stored.cluster_id, 16).map_err(|_| InvalidOrigin::ClusterId)?;
         Ok(Self {
             how,
             cluster: ClusterId(cluster),

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use conclave_net::initial_cluster::InitialClusterError;
 use conclave_replica::{
     host::Host,
     housekeeping::compactor::AutoCompaction,
@@ -60,7 +61,7 @@ pub struct NodeConfig {
     pub mode: Mode,
     /// The initial members, among which `name` identifies this one. Used at the first start, and an error is reported
     /// only then.
-    pub initial: Result<Vec<InitialMember>, String>,
+    pub initial: Result<Vec<InitialMember>, InitialClusterError>,
     pub token: String,
     /// The membership received when joining. See [`Opening::record_admission`].
     pub join_grant: Option<JoinGrant>,

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use conclave_net::initial_cluster::InitialClusterError;
 use conclave_replica::{
     log,
     raft::core::RaftStartError,
@@ -22,7 +23,7 @@ pub enum StartError {
     #[error("the initial cluster does not name this member ({0}), or names it twice")]
     NotInitial(String),
     #[error("{0}")]
-    Initial(String),
+    Initial(InitialClusterError),
     #[error("data directory {path}: {found}. {missing_hint}")]
     Nothing { path: PathBuf, found: &'static str, missing_hint: &'static str },
     #[error("data directory {path} holds {description} {found:x}, but {expected:x} was expected. Nothing was changed")]

@@ -185,7 +185,7 @@ fn a_member_publishes_itself() {
     node.stop();
     // A restart keeps the identity regardless of its settings.
     let mut other = config(dir.path());
-    other.initial = Err("nobody looks at it".to_owned());
+    other.initial = Err(conclave_net::initial_cluster::InitialClusterError::V2Discovery);
     let node = Node::start(other, &RocksDb).unwrap();
     assert_eq!((node.status().member, node.status().cluster), (status.member, status.cluster));
     node.stop();

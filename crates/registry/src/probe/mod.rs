@@ -247,7 +247,7 @@ fn split_grpc_target(target: &str) -> (&str, &str) {
 /// A probe never presents the member's certificate.
 fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfig, String> {
     static VERIFYING: OnceLock<Result<ClientConfig, String>> = OnceLock::new();
-    let build = |trust| tls::client_config(&TlsFlags::default(), &trust, None);
+    let build = |trust| tls::client_config(&TlsFlags::default(), &trust, None).map_err(String::from);
     match (tls, configured) {
         (Tls::Verify, Some(config)) => Ok(config.clone()),
         (Tls::Verify, None) => VERIFYING.get_or_init(|| build(TrustPolicy::System)).clone(),
@@ -272,7 +272,7 @@ async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Resul
     let (request, path) = (HealthCheckRequest { service: service.to_owned() }, "/grpc.health.v1.Health/Check");
     let response = unary::call(async { Ok(stream) }, Duration::MAX, server, "", path, &request).await;
     // The target's own message follows the colon.
-    let response: HealthCheckResponse =
-        response.map_err(|error| format!("gRPC call failed: {}", error.split(':').next().unwrap_or_default()))?;
+    let response: HealthCheckResponse = response
+        .map_err(|error| format!("gRPC call failed: {}", error.to_string().split(':').next().unwrap_or_default()))?;
     Ok(response.status())
 }

@@ -60,7 +60,9 @@ fn old_flags_and_special_values_keep_their_meaning() {
 #[test]
 fn old_flags_that_would_create_a_wrong_cluster_are_rejected() {
     assert!(read(["--proxy=on".to_owned()], []).unwrap_err().text.contains("grpc-proxy"));
-    assert!(config("--discovery=http://127.0.0.1:1/x").initial_cluster.unwrap_err().contains("v2 discovery"));
+    assert!(
+        config("--discovery=http://127.0.0.1:1/x").initial_cluster.unwrap_err().to_string().contains("v2 discovery")
+    );
 }
 
 #[test]
@@ -106,7 +108,7 @@ fn alias_expansion_is_bounded() {
 
 #[test]
 fn urls_are_compared_by_address() {
-    let same = |remaining: &str, right: &str| same_urls(&[remaining.to_owned()], &[right.to_owned()]).unwrap();
+    let same = |left: &str, right: &str| same_urls(&[left.to_owned()], &[right.to_owned()]).unwrap();
     assert!(same("http://LOCALHOST:1", "http://127.0.0.1:1") && same("http://[0::1]:1", "HTTP://[::1]:1"));
     for other in ["http://127.0.0.2:1", "http://127.0.0.1:2", "https://127.0.0.1:1", "unix://127.0.0.1:1"] {
         assert!(!same("http://127.0.0.1:1", other), "{other}");
