@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     DataDirError,
-    etcd::{DATABASE, failed},
     sealed::{SealError, Sealed},
 };
+
+/// etcd's database, relative to the data directory.
+pub const DATABASE: &str = "member/snap/db";
 
 pub(super) const FILE: Sealed = Sealed {
     name: "etcd-conversion",
@@ -53,6 +55,10 @@ pub struct ConversionSource {
     pub revision: i64,
     /// An entry after `index` is known to be committed, so a majority of `voters` holds the data.
     pub committed: bool,
+}
+
+pub(super) fn failed(dir: &Path, action: &'static str) -> impl Fn(io::Error) -> DataDirError {
+    move |source| DataDirError::Failed { path: dir.to_owned(), action, source }
 }
 
 impl Conversion {

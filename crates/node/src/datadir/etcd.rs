@@ -7,13 +7,16 @@ use std::{
 };
 
 use super::{
-    Conversion, DataDirError, LOG, LockedDir, building::remove, conversion, has_member, identity, is_reserved,
-    unfinished,
+    Conversion, DataDirError, LOG, LockedDir,
+    building::remove,
+    conversion::{self, failed},
+    has_member, identity, is_reserved, unfinished,
 };
+
+pub use super::conversion::DATABASE;
 
 /// The directory that holds all of etcd's files, except a WAL under `--wal-dir`.
 pub const MEMBER: &str = "member";
-pub const DATABASE: &str = "member/snap/db";
 pub const SNAPSHOTS: &str = "member/snap";
 pub const WAL: &str = "member/wal";
 
@@ -29,10 +32,6 @@ Do not delete it. To return to etcd, see `conclavectl help conversion`.
 const LOG_MOVED: &str = "log.moved";
 /// An incomplete copy of the Raft log from another file system.
 const LOG_COPYING: &str = "log.copying";
-
-pub(super) fn failed(dir: &Path, action: &'static str) -> impl Fn(io::Error) -> DataDirError {
-    move |source| DataDirError::Failed { path: dir.to_owned(), action, source }
-}
 
 /// Whether `dir` holds the data of an etcd member.
 #[must_use]

@@ -58,20 +58,20 @@ pub enum RecoverFailed {
 
 /// The locked data directory of a stopped member whose cluster is being abandoned.
 pub struct Recovery {
-    work: Work,
+    progress: Progress,
     members: Vec<Member>,
     old: Identity,
     /// [`Recovery::check_peers`] has passed.
     checked: bool,
 }
 
-enum Work {
+enum Progress {
     /// Recovery has not started.
-    Fresh(Box<OfflineMember>),
+    NotStarted(Box<OfflineMember>),
     /// An attempt was interrupted before the new log was installed.
     Interrupted(Box<OfflineMember>, Successor),
     /// Only the new identity remains to be written.
-    Last(Box<DataDir>, Successor),
+    LogInstalled(Box<DataDir>, Successor),
 }
 
 /// The result of a recovery.
@@ -94,11 +94,17 @@ impl Recovery {
         if let Some(successor) = successor
             && (!dir.needs_successor_log() || old.incarnation == successor.incarnation)
         {
-            return Ok(Self { work: Work::Last(Box::new(dir), successor), members: Vec::new(), old, checked: true });
+            return Ok(Self {
+                progress: Progress::LogInstalled(Box::new(dir), successor),
+                members: Vec::new(),
+                old,
+                checked: true,
+            });
         }
         if !old.initialised && old.origin.is_none() {
             return Err(RecoverFailed::Empty);
         }
+
         let config = NodeConfig::sole(path.to_owned(), "", "", "", EngineOptions::default());
         let mut offline =
             Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.into_offline()?;
@@ -108,13 +114,14 @@ impl Recovery {
         if offline.state.conf_state().is_empty() || offline.last.0 == LogIndex(0) {
             return Err(RecoverFailed::Empty);
         }
+
         let members = members::all(&offline.state.read_view().view).into_list();
         let offline = Box::new(offline);
-        let work = match successor {
-            None => Work::Fresh(offline),
-            Some(successor) => Work::Interrupted(offline, successor),
+        let progress = match successor {
+            None => Progress::NotStarted(offline),
+            Some(successor) => Progress::Interrupted(offline, successor),
         };
-        Ok(Self { work, members, old, checked: successor.is_some() })
+        Ok(Self { progress, members, old, checked: successor.is_some() })
     }
 
     /// Returns the member's old identity.
@@ -126,7 +133,7 @@ impl Recovery {
     /// Returns whether this resumes an interrupted attempt, whose decisions are kept.
     #[must_use]
     pub fn is_resumed(&self) -> bool {
-        !matches!(self.work, Work::Fresh(_))
+        !matches!(self.progress, Progress::NotStarted(_))
     }
 
     /// Returns the known members of the old cluster. Empty if only the final step remains.
@@ -138,9 +145,11 @@ impl Recovery {
     /// Returns the last log index and the applied index.
     #[must_use]
     pub fn indexes(&self) -> Option<(LogIndex, LogIndex)> {
-        match &self.work {
-            Work::Fresh(offline) | Work::Interrupted(offline, _) => Some((offline.last.0, offline.state.applied().0)),
-            Work::Last(..) => None,
+        match &self.progress {
+            Progress::NotStarted(offline) | Progress::Interrupted(offline, _) => {
+                Some((offline.last.0, offline.state.applied().0))
+            }
+            Progress::LogInstalled(..) => None,
         }
     }
 
@@ -164,38 +173,45 @@ impl Recovery {
         if !self.checked {
             self.check_peers(&BTreeMap::new())?;
         }
-        let drawn = self.successor(bump);
-        let (mut offline, successor) = match self.work {
-            Work::Last(dir, successor) => return finish(*dir, successor, &self.old, None),
-            Work::Interrupted(offline, successor) => (*offline, successor),
-            Work::Fresh(offline) => {
+
+        // Record the new IDs before anything changes, so that a repeated attempt uses the same ones.
+        let new_ids = self.draw_successor(bump);
+        let (mut offline, successor) = match self.progress {
+            Progress::LogInstalled(dir, successor) => return finish(*dir, successor, &self.old, None),
+            Progress::Interrupted(offline, successor) => (*offline, successor),
+            Progress::NotStarted(offline) => {
                 let marker = diverged_marker(offline.dir.path());
                 if marker.exists() {
                     return Err(RecoverFailed::Fenced(marker));
                 }
-                let successor = drawn;
-                let at = offline.state.read_view().position;
-                let capacity = BootstrapParams { members: Vec::new(), bump }.position(at);
-                capacity.ok_or(RestoreFailed::Revision { revision: at.revision, bump })?;
+                let successor = new_ids;
+                let position = offline.state.read_view().position;
+                let bumped = BootstrapParams { members: Vec::new(), bump }.position(position);
+                bumped.ok_or(RestoreFailed::Revision { revision: position.revision, bump })?;
                 offline.dir.begin_recovery(successor)?;
                 (*offline, successor)
             }
         };
+
+        // Apply the whole log, and make this the only member in the state.
         let last = offline.last.0;
         apply_to(&mut offline, last)?;
         let urls = urls_of(&self.members, &[self.old.member, successor.member]);
         let params = BootstrapParams { members: vec![Member::initial(successor.member, urls)], bump: successor.bump };
         offline.state.rebootstrap(&params);
-        let (base, at) = (offline.state.applied(), offline.state.read_view().position);
+        let base = offline.state.applied();
+        let position = offline.state.read_view().position;
+
+        // Close the old log, and start a new one after the applied index.
         let OfflineMember { dir, state, log, term, .. } = offline;
         drop((state, log));
-        let temp_dir = dir.make_successor_log()?;
-        make_log(&temp_dir, successor.incarnation, base, term)?;
-        finish(dir, successor, &self.old, Some((base, at)))
+        let log_dir = dir.make_successor_log()?;
+        make_log(&log_dir, successor.incarnation, base, term)?;
+        finish(dir, successor, &self.old, Some((base, position)))
     }
 
     /// Generates new random IDs.
-    fn successor(&self, bump: u64) -> Successor {
+    fn draw_successor(&self, bump: u64) -> Successor {
         let incarnation = rand::random();
         let urls = urls_of(&self.members, &[self.old.member]);
         let member = members::member_id(&urls, &format!("recovered {incarnation:016x}"));
@@ -226,7 +242,7 @@ fn finish(
     dir: DataDir,
     successor: Successor,
     old: &Identity,
-    position: Option<((LogIndex, Term), Position)>,
+    known_position: Option<((LogIndex, Term), Position)>,
 ) -> Result<Recovered, RecoverFailed> {
     let mut identity =
         Identity { initialised: true, ..Identity::new(successor.cluster, successor.member, successor.incarnation) };
@@ -234,8 +250,8 @@ fn finish(
         // Only the marker file remains to be removed.
         identity.clone_from(old);
     } else {
-        let (base, at) = match position {
-            Some(position) => position,
+        let (base, position) = match known_position {
+            Some(known) => known,
             None => {
                 let state = State::open(
                     conclave_disk::open(&dir.kv_dir(), &EngineOptions::default()).map_err(RestoreFailed::Store)?,
@@ -243,19 +259,20 @@ fn finish(
                 (state.applied(), state.read_view().position)
             }
         };
-        let before = i64::try_from(successor.bump).map_or(at.revision.0, |bump| at.revision.0 - bump);
+        let old_revision = i64::try_from(successor.bump).map_or(position.revision.0, |bump| position.revision.0 - bump);
         identity.origin = Some(Origin {
             how: OriginKind::Recovered,
             cluster: old.cluster,
             index: base.0,
             term: base.1,
-            revision: Revision(before),
-            began: at.revision,
-            compacted: at.compacted,
+            revision: Revision(old_revision),
+            began: position.revision,
+            compacted: position.compacted,
             unix_seconds: successor.unix_seconds,
             by: env!("CARGO_PKG_VERSION").to_owned(),
         });
     }
+
     dir.succeed(&identity)?;
     let origin = identity.origin.expect("it was recovered");
     Ok(Recovered { cluster: successor.cluster, member: successor.member, origin })

@@ -110,6 +110,7 @@ impl Export {
             measure(record);
             ControlFlow::Continue(())
         });
+
         let sizes: Vec<_> = sizes.into_iter().chain(export.measure_znodes(progress)).collect();
         Self { bytes: Size::of_file(&sizes), compacted, ..export }
     }
@@ -142,11 +143,14 @@ impl Export {
             records.iter().try_for_each(|(key, value)| file.add(key, value))?;
             file.close_bucket(name)?;
         }
+
+        // etcd orders keys by revision. Those up to the compaction need sorting, and the history is in that order.
         while let Some(sorter) = self.compacted.take() {
             let next = sorter.finish(|rank, value| file.add(&key_of(rank), value))?;
             self.compacted = next.map(|sorter| self.sort(sorter, &mut |_| {}));
         }
-        let (mut written, mut value) = (Ok(()), Vec::new());
+        let mut written = Ok(());
+        let mut value = Vec::new();
         mvcc::export_history(&self.view, self.position(), &mut |record| {
             record.encode(&self.view, &mut value);
             written = file.add(&key_of(rank_of(record)), &value);
@@ -154,10 +158,12 @@ impl Export {
         });
         written?;
         file.close_bucket(schema::KEY)?;
+
         if znodes::exist(&self.view) {
             znodes::export(&self.view, |key, value| file.add(&key, &value))?;
             file.close_bucket(schema::ZNODES)?;
         }
+
         let HashingWriter { out, digest } = file.finish()?;
         out.flush()?;
         out.write_all(digest.finish().as_ref())?;
@@ -168,11 +174,11 @@ impl Export {
         Position { revision: self.point.revision, compacted: self.point.compacted }
     }
 
-    /// Passes the records up to the compacted revision to `sorter` and `each`.
-    fn sort(&self, mut sorter: Sorter, each: &mut dyn FnMut(Exported<'_>)) -> Sorter {
+    /// Passes the records up to the compacted revision to `sorter` and `visit`.
+    fn sort(&self, mut sorter: Sorter, visit: &mut dyn FnMut(Exported<'_>)) -> Sorter {
         let mut buffer = Vec::new();
         mvcc::export_compacted(&self.view, self.position(), &mut |record| {
-            each(record);
+            visit(record);
             sorter.add(rank_of(record), || {
                 record.encode(&self.view, &mut buffer);
                 &buffer
@@ -209,7 +215,7 @@ impl Export {
 
     fn alarms(&self) -> Records {
         let all = alarm::all(&self.view).into_iter();
-        all.map(|one| (AlarmMember { member_id: one.member.0, alarm: one.kind.0 }.encode_to_vec(), Vec::new()))
+        all.map(|active| (AlarmMember { member_id: active.member.0, alarm: active.kind.0 }.encode_to_vec(), Vec::new()))
             .collect()
     }
 

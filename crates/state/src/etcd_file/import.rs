@@ -93,6 +93,7 @@ pub struct Contents {
     pub alarms: Vec<Alarm>,
 }
 
+/// A decoded record of the file.
 enum Item {
     Lease { id: LeaseId, ttl_ms: i64 },
     Change(Box<Change>),
@@ -110,45 +111,55 @@ fn unreadable(bucket: &[u8], key: &[u8]) -> InvalidFile {
     InvalidFile::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
 }
 
-/// Computes the SHA-256 and checks it against the trailing digest, which `bare` makes optional.
-fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, InvalidFile> {
+/// Computes the SHA-256 and checks it against the trailing digest. Returns it in hexadecimal.
+fn verify_digest(source: &mut (impl Read + Seek), digest_is_optional: bool) -> Result<String, InvalidFile> {
     let length = source.seek(SeekFrom::End(0))?;
-    let has_one = length % ALIGNMENT == DIGEST_BYTES;
-    if !has_one && !bare {
+    let has_digest = length % ALIGNMENT == DIGEST_BYTES;
+    if !has_digest && !digest_is_optional {
         return Err(InvalidFile::NoDigest);
     }
+
     source.rewind()?;
-    let (mut found, mut messages) = (HashingWriter { out: io::sink(), digest: Context::new(&SHA256) }, Vec::new());
-    io::copy(&mut source.by_ref().take(if has_one { length - DIGEST_BYTES } else { length }), &mut found)?;
-    source.take(DIGEST_BYTES).read_to_end(&mut messages)?;
-    let found = found.digest.finish();
-    if has_one && found.as_ref() != messages {
+    let database_bytes = if has_digest { length - DIGEST_BYTES } else { length };
+    let mut hasher = HashingWriter { out: io::sink(), digest: Context::new(&SHA256) };
+    io::copy(&mut source.by_ref().take(database_bytes), &mut hasher)?;
+    let computed = hasher.digest.finish();
+
+    let mut stored_digest = Vec::new();
+    source.take(DIGEST_BYTES).read_to_end(&mut stored_digest)?;
+    if has_digest && computed.as_ref() != stored_digest {
         return Err(InvalidFile::Altered);
     }
-    Ok(found.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(computed.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 impl<R: Read + Seek> EtcdFile<R> {
-    /// Opens a file and verifies its digest. `bare` allows a file without one; bbolt has no other data checksums.
+    /// Opens a file and verifies its digest, which is the only checksum of the data in bbolt's format.
     ///
     /// # Errors
     /// See [`InvalidFile`].
-    pub fn open(source: R, bare: bool) -> Result<Self, InvalidFile> {
+    pub fn open(source: R, digest_is_optional: bool) -> Result<Self, InvalidFile> {
         let mut bolt = Reader::open(source)?;
-        let digest = digest(&mut bolt.source, bare)?;
+        let digest = verify_digest(&mut bolt.source, digest_is_optional)?;
         if ![schema::KEY, schema::META].iter().all(|name| bolt.buckets().iter().any(|bucket| bucket == name)) {
             return Err(InvalidFile::Foreign);
         }
-        let (revision, compacted) = (Revision::FIRST, Revision::NEVER);
+
+        // A record that the file lacks keeps the value of a new store.
+        let revision = Revision::FIRST;
+        let compacted = Revision::NEVER;
         let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
-        let (mut auth, mut version, mut consistent_index) = (auth::Status::FIRST, String::new(), 0);
+        let mut auth = auth::Status::FIRST;
+        let mut version = String::new();
+        let mut consistent_index = 0;
         for bucket in [schema::META, schema::AUTH] {
             bolt.walk(bucket, &mut |key, value| {
                 let number =
                     || decode_number(&value).map(|number| number.max(1)).ok_or_else(|| unreadable(bucket, &key));
                 match &key[..] {
                     schema::INDEX => {
-                        (point.index, consistent_index) = (LogIndex(number()?), decode_number(&value).unwrap_or(0))
+                        point.index = LogIndex(number()?);
+                        consistent_index = decode_number(&value).unwrap_or(0);
                     }
                     schema::TERM => point.term = Term(number()?),
                     // Clients see a compaction from the moment it is scheduled.
@@ -218,9 +229,11 @@ impl<R: Read + Seek> EtcdFile<R> {
     ) -> Result<Contents, InvalidFile> {
         let mut users = 0;
         let mut tree = crate::znode::Summary::default();
-        let (mut living, mut leases, mut alarms) = (BTreeSet::<[u8; 16]>::new(), 0, Vec::new());
+        let mut live_keys = BTreeSet::<[u8; 16]>::new();
+        let mut leases = 0;
+        let mut alarms = Vec::new();
         let compacted = self.point.compacted;
-        let revision = self.items(progress, &mut |item| {
+        let revision = self.visit_items(progress, &mut |item| {
             match item {
                 Item::Lease { .. } => leases += 1,
                 Item::User(..) => users += 1,
@@ -229,14 +242,11 @@ impl<R: Read + Seek> EtcdFile<R> {
                 Item::Alarm(alarm) => alarms.push(alarm),
                 Item::Change(change) => {
                     visit(&change);
-                    let name = *ring::digest::digest(&SHA256, &change.kv.key)
-                        .as_ref()
-                        .first_chunk()
-                        .expect("a digest has 32 bytes");
+                    let key_hash = hash_key(&change.kv.key);
                     let revision = change.kv.mod_revision;
                     if change.kind == Kind::Put {
-                        living.insert(name);
-                    } else if !living.remove(&name) && revision > compacted.0 {
+                        live_keys.insert(key_hash);
+                    } else if !live_keys.remove(&key_hash) && revision > compacted.0 {
                         return Err(InvalidFile::Damaged(format!(
                             "revision {revision} deletes a key that does not exist"
                         )));
@@ -246,15 +256,14 @@ impl<R: Read + Seek> EtcdFile<R> {
             }
             Ok(())
         })?;
-        let (point, keys) = (Point { revision, ..self.point.clone() }, living.len() as u64);
-        let (digest, version) = (self.digest.clone(), self.version.clone());
+
         Ok(Contents {
-            point,
-            digest,
+            point: Point { revision, ..self.point.clone() },
+            digest: self.digest.clone(),
             hash: self.hash()?,
             bytes: self.bolt.bytes(),
-            version,
-            keys,
+            version: self.version.clone(),
+            keys: live_keys.len() as u64,
             leases,
             users,
             tree,
@@ -262,6 +271,7 @@ impl<R: Read + Seek> EtcdFile<R> {
         })
     }
 
+    /// The CRC-32C of all buckets, which `etcdutl snapshot status` prints.
     fn hash(&mut self) -> Result<u32, InvalidFile> {
         let mut hash = 0;
         for bucket in self.bolt.buckets() {
@@ -279,12 +289,14 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// # Errors
     /// Fails if the file has changed since it was opened. The store is then unusable.
     pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), InvalidFile> {
-        let (mut batch, mut keys) = (Batch::new(engine.view()), Adoption::new(self.point.compacted));
-        let (index, since) = (self.point.index, self.auth.revision);
-        let revision = self.items(progress, &mut |item| {
+        let mut batch = Batch::new(engine.view());
+        let mut keys = Adoption::new(self.point.compacted);
+        let index = self.point.index;
+        let since = self.auth.revision;
+        let revision = self.visit_items(progress, &mut |item| {
             match item {
                 Item::Lease { id, ttl_ms } => lease::grant(&mut batch, id, lease::Grant { ttl_ms, index }),
-                Item::Change(change) => adopt(&mut batch, &mut keys, &change),
+                Item::Change(change) => import_change(&mut batch, &mut keys, &change),
                 Item::User(name, authpb::User { password: password_hash, roles, options, .. }) => {
                     let no_password = options.is_some_and(|options| options.no_password);
                     auth::put_user(&mut batch, &name, &auth::User { no_password, since, password_hash, roles });
@@ -302,28 +314,34 @@ impl<R: Read + Seek> EtcdFile<R> {
             }
             if batch.bytes() >= BATCH_BYTES {
                 engine.write(std::mem::replace(&mut batch, Batch::new(engine.view())));
+                // The next batch must read what was just written, so it needs a newer view.
                 batch = Batch::new(engine.view());
             }
             Ok(())
         })?;
+
         auth::put_status(&mut batch, self.auth);
         batch.put(&Key::Meta(MetaKey::Applied), Point { revision, ..self.point.clone() }.into_value());
         engine.write(batch);
-        if digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
+
+        if verify_digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
     }
 
     /// Visits all records, and returns the final revision.
-    fn items(
+    fn visit_items(
         &mut self,
         progress: &mut dyn FnMut(u64),
-        each: &mut dyn FnMut(Item) -> Result<(), InvalidFile>,
+        visit: &mut dyn FnMut(Item) -> Result<(), InvalidFile>,
     ) -> Result<Revision, InvalidFile> {
         let compacted = self.point.compacted;
-        let (mut last, mut read) = ((compacted.max(Revision::FIRST), None), 0);
+        let mut last_revision = compacted.max(Revision::FIRST);
+        let mut last_sub: Option<Sub> = None;
+        let mut bytes_read = 0;
         for bucket in Table::ALL.iter().copied().filter_map(bucket_of) {
             self.bolt.walk(bucket, &mut |key, value| {
-                read += (key.len() + value.len()) as u64;
-                progress(read);
+                bytes_read += (key.len() + value.len()) as u64;
+                progress(bytes_read);
+
                 // Skip the placeholder that `etcdutl snapshot restore --bump-revision` writes to raise the revision.
                 if bucket == schema::KEY
                     && value.is_empty()
@@ -335,21 +353,33 @@ impl<R: Read + Seek> EtcdFile<R> {
                 if bucket == schema::CLUSTER && key != schema::FEATURE_LEVEL {
                     return Ok(());
                 }
+
                 let item = decode(bucket, &key, value).ok_or_else(|| unreadable(bucket, &key))?;
                 if let Item::Change(change) = &item
                     && change.kv.mod_revision > compacted.0
                 {
-                    let position = (Revision(change.kv.mod_revision), Some(change.sub));
-                    if position != (last.0.next(), Some(Sub(0))) && position != (last.0, last.1.map(Sub::next)) {
-                        return Err(InvalidFile::Damaged(format!("changes are missing after revision {}", last.0)));
+                    // After the compaction, the history must have no gaps.
+                    let revision = Revision(change.kv.mod_revision);
+                    let starts_next_revision = revision == last_revision.next() && change.sub == Sub(0);
+                    let continues_revision = revision == last_revision && Some(change.sub) == last_sub.map(Sub::next);
+                    if !starts_next_revision && !continues_revision {
+                        return Err(InvalidFile::Damaged(format!(
+                            "changes are missing after revision {last_revision}"
+                        )));
                     }
-                    last = position;
+                    last_revision = revision;
+                    last_sub = Some(change.sub);
                 }
-                each(item)
+                visit(item)
             })?;
         }
-        Ok(last.0)
+        Ok(last_revision)
     }
+}
+
+/// Identifies a key of any length in 16 bytes.
+fn hash_key(key: &[u8]) -> [u8; 16] {
+    *ring::digest::digest(&SHA256, key).as_ref().first_chunk().expect("a digest has 32 bytes")
 }
 
 fn known_version(value: &[u8]) -> Result<String, InvalidFile> {
@@ -365,11 +395,11 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
         schema::KEY => {
             let (revision, sub, kind) = decode_position(key)?;
             let kv = KeyValue::decode(value).ok().filter(|kv| !kv.key.is_empty())?;
-            let is_version = kv.mod_revision == revision.0
+            let is_valid_put = kv.mod_revision == revision.0
                 && (1..=revision.0).contains(&kv.create_revision)
                 && (1..LARGEST).contains(&kv.version);
             let change = Change { kind, sub, kv: KeyValue { mod_revision: revision.0, ..kv }, prev: None };
-            (kind == Kind::Delete || is_version).then(|| Item::Change(Box::new(change)))
+            (kind == Kind::Delete || is_valid_put).then(|| Item::Change(Box::new(change)))
         }
         schema::LEASE => {
             let lease = schema::Lease::decode(value).ok().filter(|lease| lease.id != 0)?;
@@ -395,14 +425,16 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
     }
 }
 
-fn adopt(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
-    let (before, now) = (keys.add(batch, change), LeaseId(change.kv.lease));
-    if before != LeaseId::NONE {
-        lease::detach(batch, before, &change.kv.key);
+/// Stores one version of a key, and moves the key to that version's lease.
+fn import_change(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
+    let old_lease = keys.add(batch, change);
+    let new_lease = LeaseId(change.kv.lease);
+    if old_lease != LeaseId::NONE {
+        lease::detach(batch, old_lease, &change.kv.key);
     }
     // Old versions may refer to leases that no longer exist.
-    if change.kind == Kind::Put && now != LeaseId::NONE && lease::get(batch, now).is_some() {
-        lease::attach(batch, now, &change.kv.key);
+    if change.kind == Kind::Put && new_lease != LeaseId::NONE && lease::get(batch, new_lease).is_some() {
+        lease::attach(batch, new_lease, &change.kv.key);
     }
 }
 

@@ -11,6 +11,7 @@ use conclave_storage::types::MemberId;
 use super::{EtcdFile, InvalidFile, Wal, schema, wal};
 use crate::members::{self, Member};
 
+// etcd's `ConfChangeType`.
 const ADD_VOTER: i32 = 0;
 const REMOVE: i32 = 1;
 const UPDATE: i32 = 2;
@@ -39,21 +40,22 @@ impl Membership {
     /// # Errors
     /// If a member record or a membership change cannot be read.
     pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, InvalidFile> {
-        let mut this =
+        let mut membership =
             Self { members: database.members()?, removed: database.removed_members()?, voter_sets: Vec::new() };
         if let Some(is_learner) = raft_roles(wal)? {
-            this.members.retain(|member| is_learner.contains_key(&member.id.0));
-            this.members.iter_mut().for_each(|member| member.learner = is_learner[&member.id.0]);
-            this.removed.retain(|id| !is_learner.contains_key(&id.0));
+            membership.members.retain(|member| is_learner.contains_key(&member.id.0));
+            membership.members.iter_mut().for_each(|member| member.learner = is_learner[&member.id.0]);
+            membership.removed.retain(|id| !is_learner.contains_key(&id.0));
         }
-        for entry in wal.tail().filter(|entry| entry.kind != 0) {
+
+        for entry in wal.tail().filter(|entry| entry.is_membership_change()) {
             if entry.index > wal.hard_state.commit {
-                this.record_voters();
+                membership.record_voters();
             }
-            this.apply(&wal::decode(&entry.data)?)?;
+            membership.apply(&wal::decode(&entry.data)?)?;
         }
-        this.record_voters();
-        Ok(this)
+        membership.record_voters();
+        Ok(membership)
     }
 
     fn record_voters(&mut self) {
@@ -63,14 +65,15 @@ impl Membership {
     /// Applies a change, unless etcd would reject it.
     fn apply(&mut self, change: &ConfChange) -> Result<(), InvalidFile> {
         let id = MemberId(change.member);
-        let known = self.members.iter().position(|member| member.id == id);
+        let position = self.members.iter().position(|member| member.id == id);
         if change.kind == REMOVE {
-            self.removed.extend(known.map(|at| self.members.remove(at).id));
+            self.removed.extend(position.map(|at| self.members.remove(at).id));
             return Ok(());
         }
+
         let schema::Member { name, peer_urls, .. } = serde_json::from_slice(&change.context)
             .map_err(|error| InvalidFile::Damaged(format!("a membership change cannot be read: {error}")))?;
-        match (change.kind, known) {
+        match (change.kind, position) {
             _ if self.removed.contains(&id) || members::is_url_in_use(&self.members, id, &peer_urls) => {}
             (UPDATE, Some(at)) => self.members[at].peer_urls = peer_urls,
             (ADD_VOTER, Some(at)) if peer_urls.is_empty() => self.members[at].learner = false,
@@ -91,13 +94,16 @@ impl Membership {
 ///
 /// Before 3.6, etcd read its members from the v2 store, and its database can list former members and promoted learners.
 fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
-    let Some(snapshot) = wal.snapshot.as_ref().filter(|one| one.index == 0 || one.conf_state.is_some()) else {
+    let Some(snapshot) = wal.snapshot.as_ref().filter(|snapshot| snapshot.index == 0 || snapshot.conf_state.is_some())
+    else {
         return Ok(None);
     };
     let mut roles = BTreeMap::new();
     if let Some(state) = &snapshot.conf_state {
         roles.extend(state.voters.iter().map(|id| (*id, false)).chain(state.learners.iter().map(|id| (*id, true))));
     }
+
+    // Up to the database's index, `Wal` keeps only membership changes.
     for entry in wal.entries.iter().filter(|entry| entry.index > snapshot.index && entry.index <= wal.applied) {
         let ConfChange { kind, member, .. } = wal::decode(&entry.data)?;
         match kind {

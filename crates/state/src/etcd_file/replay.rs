@@ -18,7 +18,7 @@ struct V2Marker {
     v2: Option<Bytes>,
 }
 
-/// Without reads, logins, lease checkpoints, and the attributes and versions that members publish again when they start.
+/// etcd's log entry, without reads, logins, lease checkpoints, and what members publish again when they start.
 #[derive(prost::Message)]
 struct InternalRaftRequest {
     #[prost(message, optional, tag = "100")]
@@ -93,16 +93,18 @@ pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<(), I
         let committed = Committed { index: state.applied().0.next(), term, entry, membership: false };
         state.apply(vec![committed]).map(drop).map_err(|stop| InvalidFile::Damaged(stop.to_string()))
     };
+
     for alarm in &database.alarms {
         let kind = Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: true });
         apply(Some(with_caller(kind, RequestHeader::default())))?;
     }
     for entry in wal.tail() {
-        let is_v3 = entry.kind == 0 && decode::<V2Marker>(&entry.data)?.v2.is_none();
+        let is_v3 = !entry.is_membership_change() && decode::<V2Marker>(&entry.data)?.v2.is_none();
         let request = if is_v3 { decode(&entry.data)? } else { InternalRaftRequest::default() };
         let kind = request.operation.and_then(command);
         apply(kind.map(|kind| with_caller(kind, request.header.unwrap_or_default())))?;
     }
+
     // Clients such as Patroni treat a lower term as stale, so the state ends in etcd's last one.
     apply(None)
 }
@@ -134,38 +136,38 @@ fn with_caller(kind: Kind, RequestHeader { user, auth_revision }: RequestHeader)
 /// `None` if the operation changes nothing in etcd.
 fn command(operation: Operation) -> Option<Kind> {
     Some(match operation {
-        Operation::Put(r) => Kind::Put(r),
-        Operation::DeleteRange(r) => Kind::DeleteRange(r),
-        Operation::Txn(r) => Kind::Txn(r),
-        Operation::AuthEnable(r) => Kind::AuthEnable(r),
-        Operation::AuthDisable(r) => Kind::AuthDisable(r),
-        Operation::UserDelete(r) => Kind::UserDelete(r),
-        Operation::UserGrantRole(r) => Kind::UserGrantRole(r),
-        Operation::UserRevokeRole(r) => Kind::UserRevokeRole(r),
-        Operation::RoleAdd(r) => Kind::RoleAdd(r),
-        Operation::RoleDelete(r) => Kind::RoleDelete(r),
-        Operation::RoleGrantPermission(r) => Kind::RoleGrantPermission(r),
-        Operation::RoleRevokePermission(r) => Kind::RoleRevokePermission(r),
-        Operation::Compact(r) => Kind::Compact(entry::Compact { revision: r.revision, automatic: false }),
-        Operation::LeaseGrant(r) => {
-            Kind::LeaseGrant(entry::LeaseGrant { id: r.id, ttl_ms: r.ttl.saturating_mul(1000) })
+        Operation::Put(request) => Kind::Put(request),
+        Operation::DeleteRange(request) => Kind::DeleteRange(request),
+        Operation::Txn(request) => Kind::Txn(request),
+        Operation::AuthEnable(request) => Kind::AuthEnable(request),
+        Operation::AuthDisable(request) => Kind::AuthDisable(request),
+        Operation::UserDelete(request) => Kind::UserDelete(request),
+        Operation::UserGrantRole(request) => Kind::UserGrantRole(request),
+        Operation::UserRevokeRole(request) => Kind::UserRevokeRole(request),
+        Operation::RoleAdd(request) => Kind::RoleAdd(request),
+        Operation::RoleDelete(request) => Kind::RoleDelete(request),
+        Operation::RoleGrantPermission(request) => Kind::RoleGrantPermission(request),
+        Operation::RoleRevokePermission(request) => Kind::RoleRevokePermission(request),
+        Operation::Compact(request) => Kind::Compact(entry::Compact { revision: request.revision, automatic: false }),
+        Operation::LeaseGrant(request) => {
+            Kind::LeaseGrant(entry::LeaseGrant { id: request.id, ttl_ms: request.ttl.saturating_mul(1000) })
         }
-        Operation::LeaseRevoke(r) => Kind::LeaseRevoke(entry::LeaseRevoke { id: r.id }),
-        Operation::Alarm(r) if r.action() == AlarmAction::Get => return None,
-        Operation::Alarm(r) => Kind::Alarm(entry::Alarm {
-            r#type: r.alarm,
-            member: r.member_id,
-            raised: r.action() == AlarmAction::Activate,
+        Operation::LeaseRevoke(request) => Kind::LeaseRevoke(entry::LeaseRevoke { id: request.id }),
+        Operation::Alarm(request) if request.action() == AlarmAction::Get => return None,
+        Operation::Alarm(request) => Kind::Alarm(entry::Alarm {
+            r#type: request.alarm,
+            member: request.member_id,
+            raised: request.action() == AlarmAction::Activate,
         }),
-        Operation::UserAdd(r) => {
-            let no_password = r.options.is_some_and(|options| options.no_password);
+        Operation::UserAdd(request) => {
+            let no_password = request.options.is_some_and(|options| options.no_password);
             let password_hash =
-                if no_password { Bytes::new() } else { password_hash(&r.password, &r.hashed_password)? };
-            Kind::UserAdd(entry::UserAdd { name: r.name, no_password, password_hash })
+                if no_password { Bytes::new() } else { password_hash(&request.password, &request.hashed_password)? };
+            Kind::UserAdd(entry::UserAdd { name: request.name, no_password, password_hash })
         }
-        Operation::UserPassword(r) => Kind::UserPassword(entry::UserPassword {
-            password_hash: password_hash(&r.password, &r.hashed_password)?,
-            name: r.name,
+        Operation::UserPassword(request) => Kind::UserPassword(entry::UserPassword {
+            password_hash: password_hash(&request.password, &request.hashed_password)?,
+            name: request.name,
         }),
     })
 }

@@ -87,15 +87,19 @@ impl Sorter {
                 none.insert(rustix::fs::open(&self.space.dir, flags, Mode::RUSR | Mode::WUSR)?.into())
             }
         };
-        let (disk, bytes) = (rustix::fs::fstatvfs(&*file)?, (self.data.len() + self.index.len() * HEADER_BYTES) as u64);
-        if disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(self.space.reserved_disk_bytes)
-            < self.file_bytes + 2 * bytes
-        {
+
+        let bytes = (self.data.len() + self.index.len() * HEADER_BYTES) as u64;
+        let disk = rustix::fs::fstatvfs(&*file)?;
+        let usable_bytes = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(self.space.reserved_disk_bytes);
+        // After this write, at least as much must be free as the file takes.
+        if usable_bytes < self.file_bytes + 2 * bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
         for (rank, place) in &self.index {
-            let (record, mut header) = (&self.data[place.clone()], [0; HEADER_BYTES]);
+            let record = &self.data[place.clone()];
+            let mut header = [0; HEADER_BYTES];
             let mut fields = &mut header[..];
             fields.put_u128(*rank);
             fields.put_u64(record.len() as u64);
@@ -104,6 +108,7 @@ impl Sorter {
             out.write_all(record)?;
         }
         out.flush()?;
+
         self.runs.push((self.file_bytes, self.index.len()));
         self.file_bytes += bytes;
         self.index.clear();
@@ -116,6 +121,8 @@ impl Sorter {
         let kept = self.index.len() * 3 / 4;
         self.window.end = self.index[kept].0;
         self.index.truncate(kept);
+
+        // Close the gaps in `data`.
         self.index.sort_unstable_by_key(|(_, place)| place.start);
         let mut end = 0;
         for (_, place) in &mut self.index {
@@ -129,16 +136,22 @@ impl Sorter {
     /// Visits the records in order. If some were postponed, returns a sorter to which all must be added again.
     pub(super) fn finish(mut self, mut visit: impl FnMut(Rank, &[u8]) -> io::Result<()>) -> io::Result<Option<Self>> {
         self.index.sort_unstable_by_key(|(rank, _)| *rank);
-        let (mut runs, mut heads) = (Vec::new(), BinaryHeap::new());
+
+        // `heads` holds the next header of each run, lowest rank first.
+        let mut runs = Vec::new();
+        let mut heads = BinaryHeap::new();
         if let Some(file) = &self.file {
             for &(offset, remaining) in &self.runs {
                 let capacity = (self.space.memory_bytes / self.runs.len()).min(BUFFER_BYTES);
                 let mut run = Run { input: BufReader::with_capacity(capacity, ReadAt { file, offset }), remaining };
-                heads.extend(run.header()?.map(|header| Reverse((header, runs.len()))));
+                heads.extend(run.read_header()?.map(|header| Reverse((header, runs.len()))));
                 runs.push(run);
             }
         }
-        let (mut buffered, mut record) = (self.index.iter().peekable(), Vec::new());
+
+        // Merge the runs with the records that are still in memory.
+        let mut buffered = self.index.iter().peekable();
+        let mut record = Vec::new();
         while let Some(Reverse((header, number))) = heads.pop() {
             // Verify even a postponed record, because a corrupt rank would hide the rest of its run.
             runs[number].record(&header, &mut record)?;
@@ -147,7 +160,7 @@ impl Sorter {
                     visit(*rank, &self.data[place.clone()])?;
                 }
                 visit(header.rank, &record)?;
-                heads.extend(runs[number].header()?.map(|header| Reverse((header, number))));
+                heads.extend(runs[number].read_header()?.map(|header| Reverse((header, number))));
             }
         }
         buffered.try_for_each(|(rank, place)| visit(*rank, &self.data[place.clone()]))?;
@@ -181,7 +194,7 @@ struct Run<'f> {
 }
 
 impl Run<'_> {
-    fn header(&mut self) -> io::Result<Option<Header>> {
+    fn read_header(&mut self) -> io::Result<Option<Header>> {
         let Some(remaining) = self.remaining.checked_sub(1) else { return Ok(None) };
         self.remaining = remaining;
         let mut header = [0; HEADER_BYTES];
@@ -228,7 +241,9 @@ mod tests {
         let mut rng = ChaCha8Rng::seed_from_u64(full_after as u64);
         let record = |n| (rng.random(), vec![rng.random(); if n % 97 == 0 { 3_000 } else { rng.random_range(0..40) }]);
         let mut records: Vec<(Rank, Vec<u8>)> = (0..500).map(record).collect();
-        let (mut next, mut sorted, mut passes) = (Some(sorter), Vec::new(), 0);
+        let mut next = Some(sorter);
+        let mut sorted = Vec::new();
+        let mut passes = 0;
         while let Some(mut sorter) = next {
             for (n, (rank, record)) in records.iter().enumerate() {
                 sorter.space.reserved_disk_bytes = if n < full_after { 0 } else { u64::MAX };

@@ -11,11 +11,13 @@ use prost::Message;
 
 use super::{InvalidFile, v2};
 
+// The kinds of record.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
 const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
+
 const SECTOR_BYTES: usize = 512;
 /// Bounds the entries held in memory. etcd commits its database every 100 ms, so a real tail is far smaller.
 const MAX_TAIL_BYTES: usize = 1 << 30;
@@ -49,6 +51,12 @@ pub(super) struct Entry {
     pub(super) index: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub(super) data: Bytes,
+}
+
+impl Entry {
+    pub(super) fn is_membership_change(&self) -> bool {
+        self.kind != 0
+    }
 }
 
 #[derive(Message)]
@@ -141,6 +149,8 @@ impl Wal {
         while let Some(next) = self.read_frame(&segment, offset)? {
             offset = next;
         }
+
+        // etcd preallocates segments, so zeros follow the last record.
         let is_clean = segment[offset..].chunks(SECTOR_BYTES).all(is_zero);
         if !(is_clean || is_last && is_torn(&segment, offset)) {
             return Err(InvalidFile::Damaged(format!("the WAL record at offset {offset} fails its checksum")));
@@ -159,6 +169,7 @@ impl Wal {
             return Ok(None);
         }
         self.crc = Some(expected);
+
         match record.kind {
             CRC => {}
             METADATA => self.metadata = decode(&record.data)?,
@@ -179,10 +190,10 @@ impl Wal {
     fn append(&mut self, entry: Entry) -> Result<(), InvalidFile> {
         self.entries.truncate(self.entries.partition_point(|kept| kept.index < entry.index));
         self.last = (entry.term, entry.index);
-        if entry.kind == 0 && v2::is_write(&entry.data) {
+        if !entry.is_membership_change() && v2::is_write(&entry.data) {
             self.last_v2_write = entry.index;
         }
-        if entry.kind != 0 || entry.index > self.applied {
+        if entry.is_membership_change() || entry.index > self.applied {
             self.entry_bytes += size_of::<Entry>() + entry.data.len();
             self.entries.push(entry);
         }
@@ -193,7 +204,9 @@ impl Wal {
     }
 
     fn check_complete(&self) -> Result<(), InvalidFile> {
-        let (applied, commit, end) = (self.applied, self.hard_state.commit, self.end().1);
+        let applied = self.applied;
+        let commit = self.hard_state.commit;
+        let end = self.end().1;
         if self.metadata.member == 0 {
             return Err(InvalidFile::Damaged("the WAL has no member ID".to_owned()));
         }
@@ -212,6 +225,7 @@ fn record_end(segment: &[u8], offset: usize) -> Option<usize> {
     usize::try_from(length).ok()?.checked_add(offset + 8)
 }
 
+/// Decodes the frame at `offset`. Returns its record and the offset of the next frame.
 fn record_at(segment: &[u8], offset: usize) -> Option<(Record, usize)> {
     let end = record_end(segment, offset)?;
     let record = Record::decode(segment.get(offset + 8..end)?).ok()?;
@@ -226,18 +240,22 @@ fn is_zero(bytes: &[u8]) -> bool {
 /// Whether a crash explains the bad frame at `offset`: part of it never reached the disk, and no intact records follow it.
 fn is_torn(segment: &[u8], offset: usize) -> bool {
     let Some(end) = record_end(segment, offset) else { return true };
+
+    // A sector that was not written still holds zeros.
     let frame = &segment[offset + 8..end.next_multiple_of(8).min(segment.len())];
     let (first, rest) = frame.split_at(frame.len().min(SECTOR_BYTES - (offset + 8) % SECTOR_BYTES));
     let is_incomplete =
         end.next_multiple_of(8) > segment.len() || is_zero(first) || rest.chunks(SECTOR_BYTES).any(is_zero);
+
+    // Two later records with matching checksums show that etcd went on writing, so this is corruption.
     let starts_chain = |at| {
-        let (one, next) = record_at(segment, at)?;
-        let (two, _) = record_at(segment, next)?;
-        (two.crc == crc32c::crc32c_append(one.crc, &two.data)).then_some(())
+        let (record, next) = record_at(segment, at)?;
+        let (successor, _) = record_at(segment, next)?;
+        (successor.crc == crc32c::crc32c_append(record.crc, &successor.data)).then_some(())
     };
-    let written =
+    let written_bytes =
         segment.chunks(SECTOR_BYTES).rposition(|sector| !is_zero(sector)).map_or(0, |last| (last + 1) * SECTOR_BYTES);
-    is_incomplete && (offset + 8..written).step_by(8).find_map(starts_chain).is_none()
+    is_incomplete && (offset + 8..written_bytes).step_by(8).find_map(starts_chain).is_none()
 }
 
 #[cfg(test)]
@@ -249,7 +267,8 @@ mod tests {
     /// A segment with entries of these terms and indexes.
     fn segment(entries: &[(u64, u64)]) -> Vec<u8> {
         let entry = |&(term, index)| (ENTRY, Entry { kind: 0, term, index, data: vec![7; 600].into() }.encode_to_vec());
-        let (mut out, mut crc) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut crc = 0;
         let metadata = (METADATA, Metadata { member: 1, cluster: 2 }.encode_to_vec());
         for (kind, data) in [metadata].into_iter().chain(entries.iter().map(entry)) {
             crc = crc32c::crc32c_append(crc, &data);

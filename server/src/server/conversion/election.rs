@@ -54,6 +54,7 @@ fn is_majority(members: &BTreeSet<MemberId>, voter_sets: &[BTreeSet<MemberId>]) 
 }
 
 impl Ballot {
+    /// Orders members by how up to date their logs are. The ID breaks ties.
     fn rank(&self) -> ((u64, u64), u64) {
         (self.log_end, self.member)
     }
@@ -68,6 +69,8 @@ impl Ballot {
 
     fn has_won(&self, others: &[Self], voter_sets: &[BTreeSet<MemberId>]) -> bool {
         let mut supporters = BTreeSet::from([MemberId(self.member)]);
+
+        // Each pass follows the votes one step further, and no chain is longer than the list.
         for _ in others {
             for other in others.iter().filter(|other| other.rank() < self.rank()) {
                 if other.vote.is_some_and(|vote| supporters.contains(&MemberId(vote))) {
@@ -116,7 +119,9 @@ impl Election<'_> {
             vote: self.conversion.vote,
         };
         // Version 0.1.0 voted without blocking etcd.
-        own.vote.map_or(Ok(()), |member| self.vote(member))?;
+        if let Some(member) = own.vote {
+            self.vote(member)?;
+        }
         self.announce.send_replace(Some(own));
 
         let mut reported = None;

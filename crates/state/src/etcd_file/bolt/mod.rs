@@ -17,7 +17,7 @@ pub(super) use writer::{Size, Writer};
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// The size of a page header, an element header and a bucket header.
-const HEAD: usize = 16;
+const HEADER_BYTES: usize = 16;
 /// The size of a meta page's content before its checksum.
 const META_BYTES: usize = 56;
 
@@ -30,7 +30,7 @@ const BUCKET: u32 = 1;
 /// Returns whether `first`, at least the first 20 bytes of a file, has bbolt's magic number.
 #[must_use]
 pub fn is_bolt(first: &[u8]) -> bool {
-    first.get(HEAD..).is_some_and(|meta| meta.starts_with(&MAGIC.to_le_bytes()))
+    first.get(HEADER_BYTES..).is_some_and(|meta| meta.starts_with(&MAGIC.to_le_bytes()))
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::{Buf, Bytes};
 
-use super::{BRANCH, HEAD, LEAF, META_BYTES, VERSION, fnv1a, is_bolt};
+use super::{BRANCH, HEADER_BYTES, LEAF, META_BYTES, VERSION, fnv1a, is_bolt};
 use crate::etcd_file::InvalidFile;
 
 /// A branch has two children at least, and no file has 2^40 pages.
@@ -19,7 +19,8 @@ const MAX_ELEMENT_BYTES: usize = 1 << 30;
 /// etcd has ten.
 const MAX_BUCKETS: usize = 1_000;
 
-type Each<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
+/// Receives a key and its value.
+type Visitor<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
 
 pub(in crate::etcd_file) struct Reader<R> {
     pub(in crate::etcd_file) source: R,
@@ -58,16 +59,18 @@ fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Byt
 
 impl Meta {
     fn read(source: &mut (impl Read + Seek), at: u64) -> Result<Self, InvalidFile> {
-        let page = bytes_at(source, at, (HEAD + META_BYTES + 8) as u64)?;
+        let page = bytes_at(source, at, (HEADER_BYTES + META_BYTES + 8) as u64)?;
         if at == 0 && !is_bolt(&page) {
             return Err(InvalidFile::Foreign);
         }
-        let mut rest = page.slice(HEAD..);
-        let [_, version, page_bytes, _] = [(); 4].map(|()| rest.get_u32_le());
-        let root = rest.split_to(HEAD);
-        let [_, pages, transaction, checksum] = [(); 4].map(|()| rest.get_u64_le());
+
+        let mut rest = page.slice(HEADER_BYTES..);
+        let [_magic, version, page_bytes, _flags] = [(); 4].map(|()| rest.get_u32_le());
+        let root = rest.split_to(HEADER_BYTES);
+        let [_free_list, pages, transaction, checksum] = [(); 4].map(|()| rest.get_u64_le());
+
         // bbolt would fall back to the other meta page, silently rolling back a transaction.
-        if checksum != fnv1a(&page[HEAD..HEAD + META_BYTES]) || !(512..=1 << 20).contains(&page_bytes) {
+        if checksum != fnv1a(&page[HEADER_BYTES..HEADER_BYTES + META_BYTES]) || !(512..=1 << 20).contains(&page_bytes) {
             return Err(damaged("meta page checksum mismatch"));
         }
         if version != VERSION {
@@ -79,15 +82,19 @@ impl Meta {
 
 impl<R: Read + Seek> Reader<R> {
     pub(in crate::etcd_file) fn open(mut source: R) -> Result<Self, InvalidFile> {
+        // Transactions write the two meta pages in turn.
         let first = Meta::read(&mut source, 0)?;
         let second = Meta::read(&mut source, first.page_bytes)?;
         let meta = if second.transaction > first.transaction { second } else { first };
         if meta.pages > source.seek(SeekFrom::End(0))? / meta.page_bytes {
             return Err(damaged("unexpected end of file"));
         }
-        let (root, mut buckets) = (meta.root.clone(), BTreeMap::new());
+
+        // The records of the root tree are the buckets.
+        let root = meta.root.clone();
+        let mut buckets = BTreeMap::new();
         let mut reader = Self { source, meta, buckets: BTreeMap::new(), budget: 0 };
-        reader.tree(root, &mut |name, bucket| {
+        reader.walk_tree(root, &mut |name, bucket| {
             buckets.insert(name, bucket);
             if buckets.len() > MAX_BUCKETS { Err(InvalidFile::Foreign) } else { Ok(()) }
         })?;
@@ -105,40 +112,51 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     /// Visits a bucket's records in key order. A missing bucket counts as empty.
-    pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], each: &mut Each<'_>) -> Result<(), InvalidFile> {
-        self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.tree(bucket, each))
+    pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
+        self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.walk_tree(bucket, visit))
     }
 
-    fn tree(&mut self, bucket: Bytes, each: &mut Each<'_>) -> Result<(), InvalidFile> {
+    /// Visits the records of a bucket. A small bucket has no pages, and holds its leaf after its header.
+    fn walk_tree(&mut self, bucket: Bytes, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
         self.budget = self.meta.pages;
-        let root = match bucket.get(..HEAD).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le() {
-            0 => Node { buffered: bucket.slice(HEAD..), offset: 0, length: (bucket.len() - HEAD) as u64 },
-            number => self.page(number)?,
+        let root = match bucket.get(..HEADER_BYTES).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le() {
+            0 => {
+                Node { buffered: bucket.slice(HEADER_BYTES..), offset: 0, length: (bucket.len() - HEADER_BYTES) as u64 }
+            }
+            number => self.read_node(number)?,
         };
-        let mut last = None;
-        self.node(&root, 0, &mut |key, value| match last.replace(key.clone()) {
-            Some(last) if last >= key => Err(damaged("keys are out of order")),
-            _ => each(key, value),
+
+        let mut previous_key = None;
+        self.walk_node(&root, 0, &mut |key, value| match previous_key.replace(key.clone()) {
+            Some(previous_key) if previous_key >= key => Err(damaged("keys are out of order")),
+            _ => visit(key, value),
         })
     }
 
     /// Reads a page with its overflow pages.
-    fn page(&mut self, number: u64) -> Result<Node, InvalidFile> {
-        let wrong = || damaged(format!("page {number} is at an invalid position"));
+    fn read_node(&mut self, number: u64) -> Result<Node, InvalidFile> {
+        let misplaced = || damaged(format!("page {number} is at an invalid position"));
         let Meta { page_bytes, pages, .. } = self.meta;
-        let remaining = pages.checked_sub(number).ok_or_else(wrong)?;
+        let remaining = pages.checked_sub(number).ok_or_else(misplaced)?;
         let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
-        let spans = u64::from((&page[12..]).get_u32_le()) + 1;
-        if (&page[..]).get_u64_le() != number || spans > remaining.min(self.budget) {
-            return Err(wrong());
+
+        let stored_number = (&page[..]).get_u64_le();
+        let overflow_pages = (&page[12..]).get_u32_le();
+        let page_count = u64::from(overflow_pages) + 1;
+        if stored_number != number || page_count > remaining.min(self.budget) {
+            return Err(misplaced());
         }
-        self.budget -= spans;
-        let (offset, length) = (number * page_bytes, spans * page_bytes);
-        let buffered = if spans == 1 { page } else { bytes_at(&mut self.source, offset, length.min(BUFFERED_BYTES))? };
+        self.budget -= page_count;
+
+        let offset = number * page_bytes;
+        let length = page_count * page_bytes;
+        let buffered =
+            if page_count == 1 { page } else { bytes_at(&mut self.source, offset, length.min(BUFFERED_BYTES))? };
         Ok(Node { buffered, offset, length })
     }
 
-    fn part(&mut self, node: &Node, at: usize, length: usize) -> Result<Bytes, InvalidFile> {
+    /// Returns `length` bytes at offset `at` of a node, after checking that they lie within it.
+    fn read_part(&mut self, node: &Node, at: usize, length: usize) -> Result<Bytes, InvalidFile> {
         match at.checked_add(length).filter(|end| *end as u64 <= node.length) {
             None => Err(damaged("an element lies outside its page")),
             Some(end) if end <= node.buffered.len() => Ok(node.buffered.slice(at..end)),
@@ -147,20 +165,27 @@ impl<R: Read + Seek> Reader<R> {
         }
     }
 
-    fn node(&mut self, page: &Node, depth: usize, each: &mut Each<'_>) -> Result<(), InvalidFile> {
-        let mut head = self.part(page, 8, 4)?;
-        let (kind, count) = (head.get_u16_le(), usize::from(head.get_u16_le()));
+    fn walk_node(&mut self, page: &Node, depth: usize, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
+        let mut head = self.read_part(page, 8, 4)?;
+        let kind = head.get_u16_le();
+        let count = usize::from(head.get_u16_le());
         if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
             return Err(damaged("a tree page is neither a branch nor a leaf"));
         }
-        for at in (1..=count).map(|position| position * HEAD) {
-            let mut element = self.part(page, at, HEAD)?;
+
+        for at in (1..=count).map(|position| position * HEADER_BYTES) {
+            let mut element = self.read_part(page, at, HEADER_BYTES)?;
             if kind == BRANCH {
-                let child = self.page((&element[8..]).get_u64_le())?;
-                self.node(&child, depth + 1, each)?;
+                let child = self.read_node((&element[8..]).get_u64_le())?;
+                self.walk_node(&child, depth + 1, visit)?;
             } else {
-                let [_, to, key, value] = [(); 4].map(|()| element.get_u32_le() as usize);
-                each(self.part(page, at + to, key)?, self.part(page, at + to + key, value)?)?;
+                let [_flags, key_offset, key_len, value_len] = [(); 4].map(|()| element.get_u32_le() as usize);
+                // The offset counts from the element's header, and the value follows the key.
+                let key_start = at + key_offset;
+                visit(
+                    self.read_part(page, key_start, key_len)?,
+                    self.read_part(page, key_start + key_len, value_len)?,
+                )?;
             }
         }
         Ok(())

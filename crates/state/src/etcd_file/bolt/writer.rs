@@ -12,11 +12,11 @@ use std::{
 
 use bytes::BufMut;
 
-use super::{BRANCH, BUCKET, HEAD, LEAF, MAGIC, META, VERSION, fnv1a};
+use super::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META, VERSION, fnv1a};
 
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 /// Target leaf size. Each leaf wastes less than a page, so [`Size`] overestimates by at most a sixteenth.
-const LEAF_BYTES: usize = 16 * PAGE;
+const LEAF_BYTES: usize = 16 * PAGE_BYTES;
 /// Children per branch, which fit one page if the keys are revisions. The last branch of a level has up to twice as
 /// many, because bbolt does not allow a branch with one child.
 const CHILDREN: usize = 100;
@@ -31,7 +31,7 @@ pub(in crate::etcd_file) struct Size {
 
 impl Size {
     pub(in crate::etcd_file) fn add(&mut self, key_len: usize, value_len: usize) {
-        self.bytes += HEAD + key_len + value_len;
+        self.bytes += HEADER_BYTES + key_len + value_len;
         self.max_key_len = self.max_key_len.max(key_len);
     }
 
@@ -41,10 +41,10 @@ impl Size {
             let leaves = size.bytes / LEAF_BYTES + 1;
             let nodes = leaves + leaves / (CHILDREN - 1) + 1;
             // Each node has a header, is an element of its parent, and wastes less than a page.
-            (size.bytes + nodes * (2 * HEAD + size.max_key_len)) / PAGE + nodes
+            (size.bytes + nodes * (2 * HEADER_BYTES + size.max_key_len)) / PAGE_BYTES + nodes
         };
         // Two meta pages, and the root.
-        ((buckets.iter().map(pages).sum::<usize>() + 3) * PAGE) as u64
+        ((buckets.iter().map(pages).sum::<usize>() + 3) * PAGE_BYTES) as u64
     }
 }
 
@@ -53,10 +53,10 @@ type Child = (Vec<u8>, u64);
 
 struct Element<'a> {
     key: &'a [u8],
-    holds: Holds<'a>,
+    content: Content<'a>,
 }
 
-enum Holds<'a> {
+enum Content<'a> {
     Value(&'a [u8]),
     Child(u64),
     Bucket(u64),
@@ -64,7 +64,7 @@ enum Holds<'a> {
 
 pub(in crate::etcd_file) struct Writer<W> {
     out: W,
-    next: u64,
+    next_page: u64,
     root: u64,
     /// The current bucket's open leaf: the ranges of each key and value in `leaf_data`.
     leaf: Vec<[Range<usize>; 2]>,
@@ -77,29 +77,31 @@ pub(in crate::etcd_file) struct Writer<W> {
 impl<W: Write> Writer<W> {
     /// Starts a file of `bytes`, as computed by [`Size::of_file`].
     pub(in crate::etcd_file) fn begin(out: W, bytes: u64) -> io::Result<Self> {
-        let root = bytes / PAGE as u64 - 1;
+        let root = bytes / PAGE_BYTES as u64 - 1;
         let mut writer = Self {
             out,
-            next: 0,
+            next_page: 0,
             root,
             leaf: Vec::new(),
             leaf_data: Vec::new(),
             branches: Vec::new(),
             buckets: BTreeMap::new(),
         };
+
+        // The two meta pages. The parent module lists their fields.
         for transaction in [2, 1] {
             let mut meta = Vec::new();
-            [MAGIC, VERSION, PAGE as u32, 0].into_iter().for_each(|number| meta.put_u32_le(number));
+            [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|number| meta.put_u32_le(number));
             [root, 0, NO_FREE_LIST, root + 1, transaction].into_iter().for_each(|number| meta.put_u64_le(number));
             meta.put_u64_le(fnv1a(&meta));
-            writer.page(META, 0, &meta)?;
+            writer.write_page(META, 0, &meta)?;
         }
         Ok(writer)
     }
 
     /// Adds a record. Keys must ascend within a bucket.
     pub(in crate::etcd_file) fn add(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        if self.leaf.len() * HEAD + self.leaf_data.len() >= LEAF_BYTES {
+        if self.leaf.len() * HEADER_BYTES + self.leaf_data.len() >= LEAF_BYTES {
             self.close_leaf()?;
         }
         self.leaf.push([key, value].map(|bytes| {
@@ -113,25 +115,30 @@ impl<W: Write> Writer<W> {
     /// Closes the records added since the previous bucket as bucket `name`.
     pub(in crate::etcd_file) fn close_bucket(&mut self, name: &'static [u8]) -> io::Result<()> {
         self.close_leaf()?;
+
+        // Close the open branches from the bottom up, until a level has a single node.
         loop {
             let lowest = self.branches.remove(0);
             if let [(_, root)] = lowest[..] {
                 self.buckets.insert(name, root);
                 return Ok(());
             }
-            self.branch_below(0, &lowest)?;
+            self.write_branch(0, &lowest)?;
         }
     }
 
+    /// Writes the spare pages and the root.
+    ///
     /// # Panics
     /// Panics if the contents exceed the size given to `begin`.
     pub(in crate::etcd_file) fn finish(mut self) -> io::Result<W> {
-        while self.next < self.root {
-            self.page(0, 0, &[])?;
+        while self.next_page < self.root {
+            self.write_page(0, 0, &[])?;
         }
-        let bucket = |(name, root): (&&'static [u8], &u64)| Element { key: name, holds: Holds::Bucket(*root) };
-        self.node(LEAF, &self.buckets.iter().map(bucket).collect::<Vec<_>>())?;
-        assert_eq!(self.next, self.root + 1, "the content fits the pages that were announced");
+
+        let bucket = |(name, root): (&&'static [u8], &u64)| Element { key: name, content: Content::Bucket(*root) };
+        self.write_node(LEAF, &self.buckets.iter().map(bucket).collect::<Vec<_>>())?;
+        assert_eq!(self.next_page, self.root + 1, "the content fits the pages that were announced");
         Ok(self.out)
     }
 
@@ -140,23 +147,25 @@ impl<W: Write> Writer<W> {
         let elements: Vec<_> = self
             .leaf
             .drain(..)
-            .map(|[key, value]| Element { key: &data[key], holds: Holds::Value(&data[value]) })
+            .map(|[key, value]| Element { key: &data[key], content: Content::Value(&data[value]) })
             .collect();
-        self.node_below(0, LEAF, &elements)?;
+        self.write_child(0, LEAF, &elements)?;
         data.clear();
         self.leaf_data = data;
         Ok(())
     }
 
-    fn branch_below(&mut self, level: usize, children: &[Child]) -> io::Result<()> {
-        let elements: Vec<_> = children.iter().map(|(key, page)| Element { key, holds: Holds::Child(*page) }).collect();
-        self.node_below(level, BRANCH, &elements)
+    fn write_branch(&mut self, level: usize, children: &[Child]) -> io::Result<()> {
+        let elements: Vec<_> =
+            children.iter().map(|(key, page)| Element { key, content: Content::Child(*page) }).collect();
+        self.write_child(level, BRANCH, &elements)
     }
 
     /// Writes a node and adds it to the open branch at `level`.
-    fn node_below(&mut self, level: usize, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
-        let page = self.next;
-        self.node(kind, elements)?;
+    fn write_child(&mut self, level: usize, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
+        let page = self.next_page;
+        self.write_node(kind, elements)?;
+
         if level == self.branches.len() {
             self.branches.push(Vec::new());
         }
@@ -165,42 +174,46 @@ impl<W: Write> Writer<W> {
         if parent.len() < 2 * CHILDREN {
             return Ok(());
         }
+
         let full: Vec<_> = parent.drain(..CHILDREN).collect();
-        self.branch_below(level + 1, &full)
+        self.write_branch(level + 1, &full)
     }
 
-    fn node(&mut self, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
-        let small = |number: usize| u32::try_from(number).expect("a node is far smaller than 4 GiB");
-        let mut body = Vec::with_capacity(LEAF_BYTES + PAGE);
-        body.resize(elements.len() * HEAD, 0);
-        for (at, Element { key, holds }) in (0..).step_by(HEAD).zip(elements) {
-            let (to, length) = (small(body.len() - at), small(key.len()));
+    /// Writes the headers of all elements, and then their keys and values.
+    fn write_node(&mut self, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
+        let to_u32 = |number: usize| u32::try_from(number).expect("a node is far smaller than 4 GiB");
+        let mut body = Vec::with_capacity(LEAF_BYTES + PAGE_BYTES);
+        body.resize(elements.len() * HEADER_BYTES, 0);
+        for (at, Element { key, content }) in (0..).step_by(HEADER_BYTES).zip(elements) {
+            let key_offset = to_u32(body.len() - at);
+            let key_len = to_u32(key.len());
             body.extend_from_slice(key);
-            let numbers = match holds {
-                Holds::Child(page) => [to, length, *page as u32, (page >> 32) as u32],
-                Holds::Value(value) => {
+            let element_header = match content {
+                Content::Child(page) => [key_offset, key_len, *page as u32, (page >> 32) as u32],
+                Content::Value(value) => {
                     body.extend_from_slice(value);
-                    [0, to, length, small(value.len())]
+                    [0, key_offset, key_len, to_u32(value.len())]
                 }
-                Holds::Bucket(root) => {
+                Content::Bucket(root) => {
                     body.extend_from_slice([*root, 0].map(u64::to_le_bytes).as_flattened());
-                    [BUCKET, to, length, small(HEAD)]
+                    [BUCKET, key_offset, key_len, to_u32(HEADER_BYTES)]
                 }
             };
-            body[at..at + HEAD].copy_from_slice(numbers.map(u32::to_le_bytes).as_flattened());
+            body[at..at + HEADER_BYTES].copy_from_slice(element_header.map(u32::to_le_bytes).as_flattened());
         }
-        self.page(kind, u16::try_from(elements.len()).expect("leaf size is bounded"), &body)
+        self.write_page(kind, u16::try_from(elements.len()).expect("leaf size is bounded"), &body)
     }
 
-    fn page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {
-        let spans = (HEAD + body.len()).div_ceil(PAGE);
-        let mut header = Vec::with_capacity(HEAD);
-        header.put_u64_le(self.next);
+    fn write_page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {
+        let page_count = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
+        let mut header = Vec::with_capacity(HEADER_BYTES);
+        header.put_u64_le(self.next_page);
         header.put_u16_le(kind);
         header.put_u16_le(count);
-        header.put_u32_le(u32::try_from(spans - 1).expect("a node is far smaller than 4 GiB"));
-        self.next += spans as u64;
-        let padding = &[0; PAGE][..spans * PAGE - HEAD - body.len()];
+        header.put_u32_le(u32::try_from(page_count - 1).expect("a node is far smaller than 4 GiB"));
+
+        self.next_page += page_count as u64;
+        let padding = &[0; PAGE_BYTES][..page_count * PAGE_BYTES - HEADER_BYTES - body.len()];
         [&header[..], body, padding].into_iter().try_for_each(|part| self.out.write_all(part))
     }
 }
