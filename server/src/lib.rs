@@ -8,6 +8,7 @@ pub mod discovery;
 pub mod fuzzing;
 pub mod gateway;
 pub mod http;
+pub mod listener;
 pub mod peer;
 pub mod proxy;
 pub mod server;

@@ -79,14 +79,15 @@ use tokio::{
 
 use crate::{
     config::{self, Config, Invocation, StartError, ZooKeeperConfig},
-    peer::{Inside, ListenSocket, Peers},
+    listener::{ListenSocket, Stream},
+    peer::{Inside, Peers},
     proxy,
 };
 use connection::{Settings, Wire};
 use front_ends::FrontEndSockets;
-use listen::{Listener, non_client_limits};
+use listen::{Port, non_client_limits};
 use services::{Services, node_config};
-use socket::{Schemes, Socket, Stream};
+use socket::Schemes;
 use starting::Probes;
 use tls_setup::TlsSetup;
 use worker::{Threads, Workers};
@@ -184,22 +185,22 @@ fn serve(config: Config) -> ExitCode {
 
 /// Bound sockets that are not accepting yet, and whether each uses TLS.
 struct Bound {
-    client: Vec<(Socket, Schemes)>,
+    client: Vec<(ListenSocket, Schemes)>,
     peer: Vec<(ListenSocket, bool)>,
-    metrics: Vec<(Socket, Schemes)>,
-    http: Vec<(Socket, Schemes)>,
+    metrics: Vec<(ListenSocket, Schemes)>,
+    http: Vec<(ListenSocket, Schemes)>,
     front_ends: FrontEndSockets,
-    zookeeper: Vec<(Socket, Schemes)>,
+    zookeeper: Vec<(ListenSocket, Schemes)>,
 }
 
 /// Bound sockets with their TLS acceptors.
 struct Sockets {
-    client: Vec<Listener>,
+    client: Vec<Port>,
     peer: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
-    metrics: Vec<Listener>,
-    http: Vec<Listener>,
+    metrics: Vec<Port>,
+    http: Vec<Port>,
     front_ends: (FrontEndSockets, Option<Arc<tls::Server>>),
-    zookeeper: Vec<Listener>,
+    zookeeper: Vec<Port>,
 }
 
 impl Bound {
@@ -218,12 +219,12 @@ impl Bound {
 
     fn with(self, secured: &TlsSetup) -> Sockets {
         Sockets {
-            client: Listener::all(self.client, &secured.client),
+            client: Port::all(self.client, &secured.client),
             peer: self.peer.into_iter().map(|(one, secure)| (one, secured.peer.clone().filter(|_| secure))).collect(),
-            metrics: Listener::all(self.metrics, &secured.metrics),
-            http: Listener::all(self.http, &secured.client),
+            metrics: Port::all(self.metrics, &secured.metrics),
+            http: Port::all(self.http, &secured.client),
             front_ends: (self.front_ends, secured.client.clone()),
-            zookeeper: Listener::all(self.zookeeper, &secured.zookeeper.clone().or(secured.client.clone())),
+            zookeeper: Port::all(self.zookeeper, &secured.zookeeper.clone().or(secured.client.clone())),
         }
     }
 }
@@ -359,7 +360,7 @@ impl Server {
         let limits = non_client_limits();
         self.peers.serve_http(move |stream| {
             let wire = match stream {
-                Inside::Plain(stream) => Wire::Plain(Stream::Network(stream)),
+                Inside::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
                 Inside::Tls(stream) => Wire::Inside(stream),
             };
             others.take_in(wire, &limits);
@@ -475,7 +476,7 @@ fn shut_down(
 
 /// Listeners and the workers that serve their connections.
 struct ListenerGroup {
-    listeners: Vec<Listener>,
+    listeners: Vec<Port>,
     workers: Arc<Workers>,
     limits: Arc<ConnectionLimits>,
 }

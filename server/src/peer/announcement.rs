@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     MAX_UNAUTHENTICATED, dial,
-    listener::{self, Listener},
+    listener::{self, PeerPort},
     start::{HELLO_TIMEOUT, HttpHandler, Inside},
 };
 
@@ -63,7 +63,7 @@ fn request() -> String {
 
 /// Serves the current ballot until `work` completes. Connections that speak the peer protocol are closed.
 pub async fn serve<T>(
-    listeners: Vec<Listener>,
+    listeners: Vec<PeerPort>,
     ballot: watch::Receiver<Option<Ballot>>,
     work: impl Future<Output = T>,
 ) -> T {

@@ -12,7 +12,6 @@ use std::{
     net::IpAddr,
     rc::Rc,
     sync::{Arc, OnceLock},
-    time::Duration,
 };
 
 use bytes::BytesMut;
@@ -28,23 +27,20 @@ use tokio::{
 };
 
 use super::{
-    MAX_UNAUTHENTICATED,
-    socket::{Acceptor, ListenSocket},
+    MAX_UNAUTHENTICATED, socket,
     start::{HELLO_TIMEOUT, HttpHandler, Inside},
     wire::{MAGIC, WireError},
 };
+use crate::listener::{Accepted, ListenSocket, Listener, PortKind};
 
 /// One address's share of [`MAX_UNAUTHENTICATED`]. Enough for twenty members starting at once.
 const MAX_PER_ADDRESS: usize = MAX_UNAUTHENTICATED / 4;
-
-/// Pause after `accept` runs out of descriptors or memory, to avoid spinning.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Capacity of the pipe to the HTTP server in each direction, similar to a socket buffer.
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A socket and its optional TLS acceptor.
-pub(super) type Listener = (ListenSocket, Option<Arc<tls::Server>>);
+pub(super) type PeerPort = (ListenSocket, Option<Arc<tls::Server>>);
 
 /// A connection that uses the peer protocol.
 pub(super) struct PeerConnection {
@@ -68,17 +64,17 @@ struct Routes {
 
 /// Accepts connections until shutdown.
 pub(super) async fn open(
-    listeners: Vec<Listener>,
+    listeners: Vec<PeerPort>,
     members: mpsc::Sender<PeerConnection>,
     http: Arc<OnceLock<HttpHandler>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (routes, unauthenticated) =
-        (Rc::new(Routes { members, http }), ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_PER_ADDRESS));
+    let routes = Rc::new(Routes { members, http });
+    let unauthenticated = ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_PER_ADDRESS);
     for (listener, tls) in listeners {
-        match Acceptor::new(listener) {
+        match Listener::new(listener, PortKind::Peer, Arc::clone(&unauthenticated)) {
             Ok(listener) => {
-                tokio::task::spawn_local(accept(listener, tls, Rc::clone(&routes), Arc::clone(&unauthenticated)));
+                tokio::task::spawn_local(accept(listener, tls, Rc::clone(&routes)));
             }
             Err(error) => tracing::error!(target: "conclave", %error, "cannot listen for peers"),
         }
@@ -87,46 +83,34 @@ pub(super) async fn open(
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 
-async fn accept(
-    listener: Acceptor,
-    tls: Option<Arc<tls::Server>>,
-    routes: Rc<Routes>,
-    unauthenticated: Arc<ConnectionLimits>,
-) {
+async fn accept(mut listener: Listener, tls: Option<Arc<tls::Server>>, routes: Rc<Routes>) {
     loop {
-        match listener.accept().await {
-            Ok((stream, from)) => {
-                // Close connections over the limit immediately.
-                let Ok(slot) = unauthenticated.take(from) else { continue };
-                let (routes, tls) = (Rc::clone(&routes), tls.clone());
-                tokio::task::spawn_local(async move {
-                    let result = match tls {
-                        None => routes.route(stream, slot).await,
-                        Some(tls) => routes.route_tls(stream, from, &tls, slot).await,
-                    };
-                    if let Err(error) = result {
-                        tracing::debug!(target: "conclave", ?from, %error, "a connection on the peer port ended");
-                    }
-                });
+        let Accepted { stream, from, slot } = listener.accept().await;
+        let from = from.map(|from| from.ip().to_canonical());
+        let routes = Rc::clone(&routes);
+        let tls = tls.clone();
+        tokio::task::spawn_local(async move {
+            let result = match (socket::register(stream), tls) {
+                (Ok(stream), None) => routes.route(stream, slot).await,
+                (Ok(stream), Some(tls)) => routes.route_tls(stream, from, &tls, slot).await,
+                (Err(error), _) => Err(error.into()),
+            };
+            if let Err(error) = result {
+                tracing::debug!(target: "conclave", ?from, %error, "a connection on the peer port ended");
             }
-            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
-            Err(error) => {
-                tracing::warn!(target: "conclave", %error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-            }
-        }
+        });
     }
 }
 
 impl Routes {
     async fn route(&self, stream: TcpStream, slot: ConnectionSlot) -> Result<(), WireError> {
         let mut first = [0];
-        let seen = timeout(HELLO_TIMEOUT, stream.peek(&mut first)).await.map_err(|_| WireError::TimedOut)??;
-        if seen == 0 {
+        let bytes_read = timeout(HELLO_TIMEOUT, stream.peek(&mut first)).await.map_err(|_| WireError::TimedOut)??;
+        if bytes_read == 0 {
             return Err(WireError::Closed);
         }
         if first[0] == MAGIC[0] {
-            self.arrived(Wire::Plain(stream.into_std()?), slot);
+            self.send_to_peer_thread(Wire::Plain(stream.into_std()?), slot);
         } else if let Some(hand_over) = self.http.get() {
             hand_over(Inside::Plain(stream.into_std()?));
         }
@@ -143,14 +127,16 @@ impl Routes {
         let rejected = |rejected| WireError::Io(io::Error::other(rejected));
         let (mut stream, _) = tls.accept(stream, from).await.map_err(rejected)?;
         let mut first = BytesMut::with_capacity(512);
-        let seen = timeout(HELLO_TIMEOUT, stream.read_buf(&mut first)).await.map_err(|_| WireError::TimedOut)??;
-        if seen == 0 {
+        let bytes_read =
+            timeout(HELLO_TIMEOUT, stream.read_buf(&mut first)).await.map_err(|_| WireError::TimedOut)??;
+        if bytes_read == 0 {
             return Err(WireError::Closed);
         }
         if first[0] == MAGIC[0] {
-            self.arrived(Wire::Secure(Box::new(stream), first), slot);
+            self.send_to_peer_thread(Wire::Secure(Box::new(stream), first), slot);
             return Ok(());
         }
+
         let Some(hand_over) = self.http.get() else { return Ok(()) };
         // The HTTP server counts the connection against its own limit and closes it.
         drop(slot);
@@ -161,7 +147,7 @@ impl Routes {
         Ok(())
     }
 
-    fn arrived(&self, wire: Wire, slot: ConnectionSlot) {
+    fn send_to_peer_thread(&self, wire: Wire, slot: ConnectionSlot) {
         // The channel holds all possible unadmitted connections, so this fails only at shutdown.
         let _ = self.members.try_send(PeerConnection { wire, slot });
     }

@@ -79,7 +79,7 @@ pub use self::{
     convert::{message_in, message_out},
     dial::reach,
     join::request_join,
-    socket::{ListenSocket, connect},
+    socket::connect,
     start::{Inside, Peers, PeersConfig, Timing},
     wire::{MAX_FRAME, WireError},
 };

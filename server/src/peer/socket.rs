@@ -7,56 +7,13 @@ use std::{io, net::IpAddr, os::fd::OwnedFd, time::Duration};
 
 use conclave_net::url::Endpoint;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 
 use super::dial::reach;
+use crate::listener::Stream;
 
 /// Detects dead idle connections even while this process is suspended. Pings detect the rest.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-
-/// A bound, non-blocking peer listener.
-pub enum ListenSocket {
-    Tcp(std::net::TcpListener),
-    Unix(std::os::unix::net::UnixListener),
-}
-
-impl ListenSocket {
-    /// # Errors
-    /// If the descriptor cannot be duplicated.
-    pub fn try_clone(&self) -> io::Result<Self> {
-        match self {
-            Self::Tcp(socket) => socket.try_clone().map(Self::Tcp),
-            Self::Unix(socket) => socket.try_clone().map(Self::Unix),
-        }
-    }
-}
-
-/// A [`ListenSocket`] that is registered with the current runtime.
-pub(super) enum Acceptor {
-    Tcp(TcpListener),
-    Unix(UnixListener),
-}
-
-impl Acceptor {
-    pub(super) fn new(socket: ListenSocket) -> io::Result<Self> {
-        match socket {
-            ListenSocket::Tcp(socket) => TcpListener::from_std(socket).map(Self::Tcp),
-            ListenSocket::Unix(socket) => UnixListener::from_std(socket).map(Self::Unix),
-        }
-    }
-
-    /// Returns the next connection and, for TCP, its source address.
-    pub(super) async fn accept(&self) -> io::Result<(TcpStream, Option<IpAddr>)> {
-        match self {
-            Self::Tcp(socket) => {
-                let (stream, from) = socket.accept().await?;
-                stream.set_nodelay(true)?;
-                Ok((stream, Some(from.ip().to_canonical())))
-            }
-            Self::Unix(socket) => Ok((from_unix(socket.accept().await?.0)?, None)),
-        }
-    }
-}
 
 /// Connects to a peer URL, from the address `local` if one is given. The caller adds TLS.
 ///
@@ -64,7 +21,7 @@ impl Acceptor {
 /// If the host cannot be resolved or the connection fails.
 pub async fn connect(local: Option<IpAddr>, endpoint: &Endpoint) -> io::Result<TcpStream> {
     match endpoint {
-        Endpoint::Socket { path, .. } => from_unix(UnixStream::connect(path).await?),
+        Endpoint::Socket { path, .. } => register(Stream::Unix(UnixStream::connect(path).await?.into_std()?)),
         Endpoint::Network(url) => {
             let stream = reach(local, &url.host, url.port).await?;
             stream.set_nodelay(true)?;
@@ -75,6 +32,13 @@ pub async fn connect(local: Option<IpAddr>, endpoint: &Endpoint) -> io::Result<T
     }
 }
 
-fn from_unix(stream: UnixStream) -> io::Result<TcpStream> {
-    TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())
+/// Registers a connection with the current runtime.
+pub(super) fn register(stream: Stream) -> io::Result<TcpStream> {
+    match stream {
+        Stream::Tcp(stream) => {
+            stream.set_nodelay(true)?;
+            TcpStream::from_std(stream)
+        }
+        Stream::Unix(stream) => TcpStream::from_std(OwnedFd::from(stream).into()),
+    }
 }

@@ -38,7 +38,7 @@ use tokio::{
 use super::{
     MAX_UNAUTHENTICATED, accept,
     dial::{self, Target},
-    listener::{self, Listener},
+    listener::{self, PeerPort},
     snapshot,
 };
 
@@ -268,7 +268,7 @@ impl Peers {
     /// Fails if a thread or runtime cannot be created.
     pub fn start(
         config: PeersConfig,
-        listeners: Vec<Listener>,
+        listeners: Vec<PeerPort>,
         transport: Transport,
         known: KnownPeers<RealIo>,
     ) -> io::Result<Self> {

@@ -31,13 +31,13 @@ use super::{
     coalesce::BufferedConnection,
     http1,
     pings::{ActiveCalls, Watched},
-    socket::Stream,
 };
 use crate::{
     config::Http2,
     console::{self, Console},
     gateway::{self, Gateway, Upgrade},
     http::{EndpointSet, Http},
+    listener::Stream,
     transport::{self, Body, Incoming},
 };
 
@@ -165,7 +165,7 @@ impl Wire {
     /// Returns the remote address of a network connection.
     pub(super) fn origin(&self) -> Option<Origin> {
         let (Self::Plain(stream) | Self::Tls(stream, _) | Self::Either(stream, _)) = self else { return None };
-        let Stream::Network(stream) = stream else { return None };
+        let Stream::Tcp(stream) = stream else { return None };
         stream.peer_addr().ok().map(|from| Origin((from.ip().to_canonical(), from.port()).into()))
     }
 
@@ -194,15 +194,15 @@ impl Wire {
         let arrived = tokio::net::TcpStream::from_std;
         Ok(match self.detect(timeout).await? {
             Self::Either(..) => unreachable!("the protocol was detected above"),
-            Self::Plain(Stream::Network(stream)) => (Box::new(arrived(stream)?), None),
-            Self::Plain(Stream::File(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
+            Self::Plain(Stream::Tcp(stream)) => (Box::new(arrived(stream)?), None),
+            Self::Plain(Stream::Unix(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
             Self::Inside(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
-            Self::Tls(Stream::Network(stream), tls) => {
+            Self::Tls(Stream::Tcp(stream), tls) => {
                 let from = stream.peer_addr()?.ip();
                 let (stream, caller) = tls.accept(arrived(stream)?, Some(from)).await?;
                 (Box::new(stream), Some(tls::PresentedCertificate(caller)))
             }
-            Self::Tls(Stream::File(stream), tls) => {
+            Self::Tls(Stream::Unix(stream), tls) => {
                 let (stream, caller) = tls.accept(UnixStream::from_std(stream)?, None).await?;
                 (Box::new(stream), Some(tls::PresentedCertificate(caller)))
             }

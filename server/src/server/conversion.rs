@@ -38,7 +38,8 @@ use tokio::sync::{oneshot, watch};
 use super::{Ends, services::node_config, starting::Probes, tls_setup::TlsSetup};
 use crate::{
     config::{Config, Mode},
-    peer::{ListenSocket, announcement},
+    listener::ListenSocket,
+    peer::announcement,
 };
 use election::{Election, Outcome};
 
@@ -78,6 +79,7 @@ pub(super) async fn run(mut config: Config, ports: Ports<'_>, ends: &mut Ends) -
     Ok(Some(config))
 }
 
+/// Continues the conversion from whichever phase the directory is in.
 async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> Result<(), Box<dyn Error>> {
     let dir = paths.data_dir.clone();
     let phase = paths.phase()?;
@@ -91,7 +93,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
 
     tracing::info!(data_dir = %dir.display(), "found an etcd data directory");
     ports.probes.set_phase("reading etcd's data");
-    let etcd = in_background(move || EtcdDir::open(&paths, &mut progress())).await?;
+    let etcd = in_background(move || EtcdDir::open(&paths, &mut progress_logger())).await?;
     let current = Conversion::new(&dir)?;
     config.log_dir = config.log_dir.as_deref().map(|wal_dir| current.log_dir(wal_dir));
     if phase == Phase::Joining {
@@ -102,11 +104,12 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
         return Err(blocker.into());
     }
 
+    // A vote from an earlier start still binds this member, unless etcd has run since.
     let earlier = Conversion::read(&dir)?.filter(|earlier| earlier.fingerprint == current.fingerprint);
     let conversion = Conversion { vote: earlier.and_then(|earlier| earlier.vote), ..current };
     conversion.write(&dir)?;
     if config.forced.new_cluster {
-        return create_member(config, alone(etcd)?, Outcome::Convert, ports.probes).await;
+        return create_member(config, make_sole_member(etcd)?, Outcome::Convert, ports.probes).await;
     }
 
     ports.probes.set_phase("waiting for the other etcd members to start as Conclave");
@@ -144,7 +147,7 @@ fn resume(config: &mut Config, paths: &EtcdPaths) -> Result<(), Box<dyn Error>> 
 }
 
 /// Makes this member the only one, unless the others could still form a quorum with it.
-fn alone(mut etcd: EtcdDir) -> Result<EtcdDir, Box<dyn Error>> {
+fn make_sole_member(mut etcd: EtcdDir) -> Result<EtcdDir, Box<dyn Error>> {
     let (cluster, own) = etcd.wal.ids();
     ensure_cluster_is_dead(cluster, &etcd.membership.members, own, &Default::default())?;
     let others = etcd.membership.members.extract_if(.., |member| member.id != own);
@@ -153,6 +156,7 @@ fn alone(mut etcd: EtcdDir) -> Result<EtcdDir, Box<dyn Error>> {
     Ok(etcd)
 }
 
+/// Creates Conclave's files for this member's part in the election's outcome.
 async fn create_member(
     config: &mut Config,
     mut etcd: EtcdDir,
@@ -165,7 +169,7 @@ async fn create_member(
         Outcome::Convert => {
             tracing::info!("converting the etcd data directory");
             probes.set_phase("converting etcd's data");
-            in_background(move || etcd.convert(&engine, log_dir.as_deref(), &mut progress())).await?;
+            in_background(move || etcd.convert(&engine, log_dir.as_deref(), &mut progress_logger())).await?;
             tracing::info!("converted the etcd data directory");
             Ok(())
         }
@@ -205,7 +209,9 @@ fn join(config: &mut Config, etcd: &EtcdDir) -> Result<(), Box<dyn Error>> {
 
     tracing::info!("joining the converted cluster");
     config.initial_cluster = Ok([(config.name.clone(), own.clone())].into());
-    (config.advertise_peer, config.mode, config.discovery) = (own, Mode::Join(others), None);
+    config.advertise_peer = own;
+    config.mode = Mode::Join(others);
+    config.discovery = None;
     Ok(())
 }
 
@@ -238,7 +244,7 @@ pub(super) async fn record_commit(handle: &Handle, data_dir: PathBuf) {
     }
 }
 
-fn progress() -> impl FnMut(Stage, u64) {
+fn progress_logger() -> impl FnMut(Stage, u64) {
     let mut last = Instant::now();
     move |stage, bytes| {
         if last.elapsed() >= PROGRESS_INTERVAL {

@@ -16,15 +16,13 @@ use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use socket2::{Domain, Socket, Type};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, Interest},
-    net::{TcpListener, TcpStream, UdpSocket},
+    net::{TcpStream, UdpSocket},
     task::spawn_local,
     time::{sleep, timeout},
 };
 
-use super::{
-    listen::{ACCEPT_BACKOFF, address_key},
-    socket::bind_network,
-};
+use super::socket::bind_network;
+use crate::listener::{Accepted, ERROR_BACKOFF, ListenSocket, Listener, PortKind, Stream};
 
 /// Datagrams read per system call.
 const BATCH: usize = 16;
@@ -70,7 +68,8 @@ impl DnsSockets {
     /// Serves on this thread's `LocalSet` until that is dropped.
     pub(super) fn serve(self, responder: &Rc<Responder>, limits: &Arc<ConnectionLimits>) -> io::Result<()> {
         spawn_local(serve_udp(UdpSocket::from_std(self.udp)?, self.udp_state, Rc::clone(responder)));
-        spawn_local(serve_tcp(TcpListener::from_std(self.tcp)?, Rc::clone(responder), Arc::clone(limits)));
+        let listener = Listener::new(ListenSocket::Tcp(self.tcp), PortKind::Other, Arc::clone(limits))?;
+        spawn_local(serve_tcp(listener, Rc::clone(responder)));
         Ok(())
     }
 }
@@ -95,7 +94,8 @@ fn send((socket, state): &(UdpSocket, UdpSocketState), query: &RecvMeta, respons
 async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Responder>) {
     let udp = Rc::new((socket, state));
     let (socket, state) = &*udp;
-    let (mut storage, mut received) = (vec![0; BATCH * MAX_REQUEST_BYTES], [RecvMeta::default(); BATCH]);
+    let mut storage = vec![0; BATCH * MAX_REQUEST_BYTES];
+    let mut received = [RecvMeta::default(); BATCH];
     let mut buffers: Vec<_> = storage.chunks_mut(MAX_REQUEST_BYTES).map(IoSliceMut::new).collect();
     loop {
         let read = || state.recv(socket.into(), &mut buffers, &mut received);
@@ -103,7 +103,7 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
             Ok(count) => count,
             Err(error) => {
                 tracing::warn!(%error, "cannot receive DNS queries");
-                sleep(ACCEPT_BACKOFF).await;
+                sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
@@ -129,14 +129,13 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
     }
 }
 
-async fn serve_tcp(listener: TcpListener, responder: Rc<Responder>, limits: Arc<ConnectionLimits>) {
+async fn serve_tcp(mut listener: Listener, responder: Rc<Responder>) {
     loop {
-        let Ok((mut stream, from)) = listener.accept().await else {
-            sleep(ACCEPT_BACKOFF).await;
-            continue;
+        let Accepted { stream: Stream::Tcp(stream), from: Some(from), slot } = listener.accept().await else {
+            unreachable!("DNS listens on TCP sockets")
         };
         if responder.allows(from.ip())
-            && let Ok(slot) = limits.take(Some(address_key(from.ip())))
+            && let Ok(mut stream) = TcpStream::from_std(stream)
             && let Ok(local) = stream.local_addr()
         {
             let arrival = Arrival { transport: Transport::Tcp, source: from, destination: local.ip() };

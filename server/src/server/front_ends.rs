@@ -22,14 +22,15 @@ use tokio::{
 use super::{
     connection::Settings,
     dns::DnsSockets,
-    listen::{Listener, serve_on_this_thread},
+    listen::{Port, serve_on_this_thread},
     services::Services,
-    socket::{self, Schemes, Socket},
+    socket::{self, Schemes},
     thread_failed,
 };
 use crate::{
     config::Config,
     http::{FrontEndMetrics, PeerProber},
+    listener::ListenSocket,
     transport::{self, Body, Incoming},
 };
 
@@ -92,8 +93,8 @@ fn registry_options(config: &Config) -> Result<Options, String> {
 
 /// The bound sockets of the front ends.
 pub(super) struct FrontEndSockets {
-    xds: Vec<(Socket, Schemes)>,
-    consul: Vec<(Socket, Schemes)>,
+    xds: Vec<(ListenSocket, Schemes)>,
+    consul: Vec<(ListenSocket, Schemes)>,
     dns: Vec<DnsSockets>,
 }
 
@@ -116,7 +117,8 @@ pub(super) fn start(
     services: &Services,
     limits: &Arc<ConnectionLimits>,
 ) -> Result<Vec<JoinHandle<()>>, String> {
-    let (settings, stopping) = (super::settings(config), services.stopping());
+    let settings = super::settings(config);
+    let stopping = services.stopping();
     let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
     threads.serve_http("xds", sockets.xds, |gate| move |request| transport::xds::serve(gate.clone(), request))?;
     if !sockets.consul.is_empty() && config.compaction.automatic.is_none() {
@@ -126,7 +128,10 @@ pub(super) fn start(
     }
     threads.serve_consul(sockets.consul, config.front_ends.consul.clone())?;
     threads.serve_dns(sockets.dns, config.front_ends.dns.clone())?;
-    let (registry, probes, mut stopping) = (services.registry(), services.checked(), services.stopping());
+
+    let registry = services.registry();
+    let probes = services.checked();
+    let mut stopping = services.stopping();
     threads.started.push(spawn_runtime("registry", node, |handle| async move {
         tokio::select! {
             () = conclave_consul::run_reaper(&registry, &handle) => {}
@@ -194,7 +199,7 @@ impl Threads<'_> {
 
     fn serve_consul(
         &mut self,
-        sockets: Vec<(Socket, Schemes)>,
+        sockets: Vec<(ListenSocket, Schemes)>,
         options: conclave_consul::Options,
     ) -> Result<(), String> {
         let Some(metrics) = self.services.http().front_ends.consul.clone() else { return Ok(()) };
@@ -216,7 +221,7 @@ impl Threads<'_> {
     fn serve_http<H, R>(
         &mut self,
         name: &str,
-        sockets: Vec<(Socket, Schemes)>,
+        sockets: Vec<(ListenSocket, Schemes)>,
         make: impl FnOnce(Gate) -> H + Send + 'static,
     ) -> Result<(), String>
     where
@@ -226,10 +231,14 @@ impl Threads<'_> {
         if sockets.is_empty() {
             return Ok(());
         }
-        let listeners = Listener::all(sockets, &self.tls);
-        let (settings, limits, stopping) = (self.settings, Arc::clone(self.limits), self.stopping.clone());
+        let listeners = Port::all(sockets, &self.tls);
+        let settings = self.settings;
+        let limits = Arc::clone(self.limits);
+        let stopping = self.stopping.clone();
         self.spawn(name, move |gate| async move {
-            let (memory, handler, mut accepting) = (gate.memory().clone(), Rc::new(make(gate)), JoinSet::new());
+            let memory = gate.memory().clone();
+            let handler = Rc::new(make(gate));
+            let mut accepting = JoinSet::new();
             for listener in listeners {
                 let handler = Rc::clone(&handler);
                 let per_connection = move || {
@@ -239,7 +248,8 @@ impl Threads<'_> {
                         handler(request).map(move |response| response.map(|body| body.with_progress(backlog)))
                     }
                 };
-                let (limits, memory) = (Arc::clone(&limits), Some(memory.clone()));
+                let limits = Arc::clone(&limits);
+                let memory = Some(memory.clone());
                 accepting.spawn_local(serve_on_this_thread(
                     listener,
                     settings,

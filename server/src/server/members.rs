@@ -28,6 +28,7 @@ use super::{Ends, causes};
 use crate::{
     config::{Config, Discovery, Mode},
     discovery,
+    listener::ListenSocket,
     peer::{self, Peers, PeersConfig, Timing},
 };
 
@@ -88,7 +89,7 @@ async fn check_own_urls(config: &Config) -> Result<(), InitialClusterError> {
 
 pub(super) fn start(
     config: &Config,
-    listeners: Vec<(peer::ListenSocket, Option<Arc<tls::Server>>)>,
+    listeners: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
     tls: Arc<Dialer>,
     prepared: &Prepared,
 ) -> Result<Peers, Failure> {

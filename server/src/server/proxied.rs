@@ -18,12 +18,12 @@ use super::{
     MainRuntime,
     connection::{Settings, for_grpc},
     descriptors,
-    listen::{Listener, address_key, serve_on_this_thread},
-    logging, notify,
-    socket::{self, Socket},
+    listen::{Port, serve_on_this_thread},
+    logging, notify, socket,
 };
 use crate::{
     config::{LogConfig, LogOutput},
+    listener::{Accepted, ListenSocket, Listener, PortKind, Stream},
     proxy::{
         Command, Discover, Endpoints, GatewayFlags, HighestRevision, Options, Pings, Proxy, ProxyFlags, Start,
         Upstream, relay,
@@ -36,7 +36,7 @@ const ENDPOINT_COOLDOWN: Duration = Duration::from_secs(1);
 /// TLS handshake timeout for validating a member found through DNS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The defaults of a member's listeners.
-const HEADERS: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES: u32 = 16 << 10;
 const PENDING_RESETS: usize = 65_536;
 const ERROR_RESETS: usize = 1_024;
@@ -46,7 +46,7 @@ const MAX_STREAMS: u32 = 65_536;
 /// Runs a proxy command. `arguments` excludes the program name.
 pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
     let line = std::iter::once("conclave".to_owned()).chain(arguments);
-    let ran = match Command::try_parse_from(line) {
+    let result = match Command::try_parse_from(line) {
         Ok(Command::Gateway { start: Start::Start(flags) }) => gateway(&flags),
         Ok(Command::GrpcProxy { start: Start::Start(flags) }) => flags.check().and_then(|()| grpc_proxy(&flags)),
         Err(error) => {
@@ -56,7 +56,7 @@ pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
             return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
         }
     };
-    match ran {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
             eprintln!("conclave: {reason}");
@@ -84,17 +84,19 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
     let listener = listen(&flags.listen_addr)?;
     let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
-        let found = members(&flags.discover, false).await?;
-        let found = match flags.discover {
+        let member_urls = members(&flags.discover, false).await?;
+        let member_urls = match flags.discover {
             Discover { ref discovery_srv, insecure_discovery: false, .. } if !discovery_srv.is_empty() => {
-                verified_members(found, discovery_srv, &flags.trusted_ca_file).await?
+                verified_members(member_urls, discovery_srv, &flags.trusted_ca_file).await?
             }
-            _ => found,
+            _ => member_urls,
         };
-        reject_self_loop(&listener, &found).await?;
-        let names: Vec<_> = found.iter().map(|(_, url)| url.to_string()).collect();
-        let endpoints = Rc::new(Endpoints::new(found, flags.retry_delay));
-        let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| error.to_string())?;
+        reject_self_loop(&listener, &member_urls).await?;
+
+        let names: Vec<_> = member_urls.iter().map(|(_, url)| url.to_string()).collect();
+        let endpoints = Rc::new(Endpoints::new(member_urls, flags.retry_delay));
+        let mut listener =
+            Listener::new(ListenSocket::Tcp(listener), PortKind::Other, limits).map_err(|error| error.to_string())?;
         tracing::info!(endpoints = names.join(","), "ready to proxy client requests");
         notify::ready();
         loop {
@@ -105,12 +107,10 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
                     return Ok(());
                 }
             };
-            let Ok((client, from)) = accepted else {
-                // Running out of descriptors is transient.
-                tokio::time::sleep(super::READY_POLL_INTERVAL).await;
-                continue;
+            let Accepted { stream: Stream::Tcp(client), slot, .. } = accepted else {
+                unreachable!("the gateway listens on a TCP socket")
             };
-            let Ok(slot) = limits.take(Some(address_key(from.ip()))) else { continue };
+            let Ok(client) = tokio::net::TcpStream::from_std(client) else { continue };
             let endpoints = Rc::clone(&endpoints);
             tokio::task::spawn_local(async move {
                 let _slot = slot;
@@ -131,15 +131,15 @@ fn listen(address: &str) -> Result<TcpListener, String> {
 async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, String> {
     let Discover { endpoints, discovery_srv, discovery_srv_name, insecure_discovery } = discover;
     if !discovery_srv.is_empty() {
-        let mut found = conclave_net::dns::for_clients(discovery_srv, discovery_srv_name).await?;
-        found.retain(|(_, url)| url.tls || *insecure_discovery);
-        if found.is_empty() {
+        let mut member_urls = conclave_net::dns::client_tls(discovery_srv, discovery_srv_name).await?;
+        member_urls.retain(|(_, url)| url.tls || *insecure_discovery);
+        if member_urls.is_empty() {
             return Err(format!(
                 "the SRV records of {discovery_srv} list only members without TLS; set --insecure-discovery to use \
                  them"
             ));
         }
-        return Ok(found);
+        return Ok(member_urls);
     }
     let url = |text: &String| {
         let scheme = if tls { "https" } else { "http" };
@@ -151,37 +151,43 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
 }
 
 /// Keeps the discovered members that present a valid certificate for the domain.
-async fn verified_members(found: Vec<(u16, Url)>, domain: &str, ca_file: &Path) -> Result<Vec<(u16, Url)>, String> {
+async fn verified_members(
+    member_urls: Vec<(u16, Url)>,
+    domain: &str,
+    ca_file: &Path,
+) -> Result<Vec<(u16, Url)>, String> {
     let policy = trust_policy(ca_file, "--trusted-ca-file", false);
     let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &policy, None)?));
     let name = ServerName::try_from(domain.to_owned()).map_err(|error| format!("{domain}: {error}"))?;
-    let mut good = Vec::new();
-    for (priority, url) in found {
-        let presented = timeout(HANDSHAKE_TIMEOUT, async {
+    let mut verified = Vec::new();
+    for (priority, url) in member_urls {
+        let handshake = timeout(HANDSHAKE_TIMEOUT, async {
             let stream = tokio::net::TcpStream::connect((url.host.as_str(), url.port)).await?;
             tls.connect(name.clone(), stream).await
         });
-        match presented.await {
-            Ok(Ok(_)) => good.push((priority, url)),
+        match handshake.await {
+            Ok(Ok(_)) => verified.push((priority, url)),
             Ok(Err(error)) => tracing::warn!(endpoint = %url, %error, "failed to validate a discovered endpoint"),
             Err(_) => tracing::warn!(endpoint = %url, "a discovered endpoint does not respond"),
         }
     }
-    if good.is_empty() { Err("no endpoints found".to_owned()) } else { Ok(good) }
+    if verified.is_empty() { Err("no endpoints found".to_owned()) } else { Ok(verified) }
 }
 
 fn trust_policy(ca_file: &Path, flag: &str, skip_verify: bool) -> TrustPolicy {
-    match () {
-        () if skip_verify => TrustPolicy::Any,
-        () if ca_file.as_os_str().is_empty() => TrustPolicy::System,
-        () => TrustPolicy::File(tls::File::new(flag, ca_file)),
+    if skip_verify {
+        TrustPolicy::Any
+    } else if ca_file.as_os_str().is_empty() {
+        TrustPolicy::System
+    } else {
+        TrustPolicy::File(tls::File::new(flag, ca_file))
     }
 }
 
 /// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
-async fn reject_self_loop(listener: &TcpListener, found: &[(u16, Url)]) -> Result<(), String> {
+async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) -> Result<(), String> {
     let own = listener.local_addr().map_err(|error| error.to_string())?;
-    for (_, url) in found {
+    for (_, url) in member_urls {
         let addresses = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
         let mut addresses =
             addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
@@ -206,17 +212,18 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
             tracing::warn!(flag = name, "this flag has no effect on Conclave's proxy");
         }
     }
-    let socket = Socket::Network(listen(&flags.listen_addr)?);
-    let mut listeners = vec![Listener { socket, tls: for_clients(flags)?, tls_optional: false }];
+
+    let socket = ListenSocket::Tcp(listen(&flags.listen_addr)?);
+    let mut listeners = vec![Port { socket, tls: client_tls(flags)?, tls_optional: false }];
     if !flags.metrics_addr.is_empty() {
         let endpoint = Endpoint::parse(&flags.metrics_addr)?;
         let tls = listeners[0].tls.clone().filter(|_| endpoint.tls());
-        listeners.push(Listener { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
+        listeners.push(Port { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
     }
     let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
-        let tls = for_members(flags)?;
-        let found = members(&flags.discover, tls.is_some()).await?;
+        let tls = member_tls(flags)?;
+        let member_urls = members(&flags.discover, tls.is_some()).await?;
         let pings = Some(flags.pings.dial_keepalive_time).filter(|interval| !interval.is_zero());
         let pings = pings.map(|interval| Pings {
             interval,
@@ -224,15 +231,17 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
             when_idle: flags.pings.permit_without_stream,
         });
         let tls = tls.map_or_else(|| tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None), Ok).ok();
-        let proxy = Proxy::new(Upstream::new(Endpoints::new(found, ENDPOINT_COOLDOWN), tls, pings), options(flags));
+        let proxy =
+            Proxy::new(Upstream::new(Endpoints::new(member_urls, ENDPOINT_COOLDOWN), tls, pings), options(flags));
         tokio::task::spawn_local(Rc::clone(&proxy).register());
+
         let (stop, shutdown) = watch::channel(false);
-        let mut groups = tokio::task::JoinSet::new();
+        let mut servers = tokio::task::JoinSet::new();
         // Only the first listener serves gRPC: the metrics listener may lack its client certificate check.
         for (listener, serves_grpc) in listeners.into_iter().zip([true, false]) {
             let proxy = Rc::clone(&proxy);
             let response = move || responder(&proxy, serves_grpc);
-            groups.spawn_local(serve_on_this_thread(
+            servers.spawn_local(serve_on_this_thread(
                 listener,
                 settings(flags),
                 Arc::clone(&limits),
@@ -243,12 +252,13 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         }
         tracing::info!(address = flags.listen_addr, "started gRPC proxy");
         notify::ready();
+
         let signal = ends.next().await;
         tracing::info!(signal, "stopping");
         stop.send_replace(true);
         proxy.stop();
         tokio::select! {
-            () = async { while groups.join_next().await.is_some() {} } => {}
+            () = async { while servers.join_next().await.is_some() {} } => {}
             _ = ends.next() => {}
         }
         Ok(())
@@ -259,7 +269,8 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
 /// Handles the requests of one connection.
 fn responder(proxy: &Rc<Proxy>, serves_grpc: bool) -> impl Fn(Request<Incoming>) -> ResponseFuture + Unpin + use<> {
-    let (proxy, seen) = (Rc::clone(proxy), HighestRevision::default());
+    let proxy = Rc::clone(proxy);
+    let seen = HighestRevision::default();
     move |request| {
         let proxy = Rc::clone(&proxy);
         if serves_grpc && for_grpc(&request) {
@@ -288,7 +299,7 @@ fn settings(flags: &ProxyFlags) -> Settings {
         min_ping_time: flags.pings.grpc_keepalive_min_time,
         keepalive_interval: Some(flags.pings.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
         keepalive_timeout: flags.pings.grpc_keepalive_timeout,
-        headers: HEADERS,
+        headers: HEADER_TIMEOUT,
         header_bytes: HEADER_BYTES,
         pending_resets: PENDING_RESETS,
         error_resets: ERROR_RESETS,
@@ -296,7 +307,7 @@ fn settings(flags: &ProxyFlags) -> Settings {
 }
 
 /// Returns the TLS acceptor for clients, or `None` for plaintext.
-fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
+fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     let given = &flags.clients;
     let mut tls = TlsFlags {
         cert_file: given.cert_file.clone(),
@@ -319,11 +330,11 @@ fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     if tls.is_empty() && tls.trusted_ca_file.as_os_str().is_empty() {
         return Ok(None);
     }
-    Ok(Some(Arc::new(tls::Server::new("client", &tls, false, HEADERS)?)))
+    Ok(Some(Arc::new(tls::Server::new("client", &tls, false, HEADER_TIMEOUT)?)))
 }
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
-fn for_members(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
+fn member_tls(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
     let given = &flags.members;
     let cert = (!given.cert.as_os_str().is_empty() || !given.key.as_os_str().is_empty()).then(|| tls::Pair {
         certificate: tls::File::new("--cert", &given.cert),

@@ -1,79 +1,24 @@
-//! TCP and Unix listeners and their connections.
+//! Binds the TCP and Unix sockets that the flags name.
 
 use std::{
     fs, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs},
     os::unix::{
         fs::FileTypeExt,
         net::{UnixListener, UnixStream},
     },
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
 use conclave_net::url::{Endpoint, Url};
-use rustix::net::{RecvFlags, recv};
-use socket2::{Domain, Protocol, Socket as Raw, TcpKeepalive, Type};
-use tokio::io::Interest;
+use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 
-use crate::peer::ListenSocket;
-
-/// The listen backlog. Go uses `net.core.somaxconn`, which is 4096 on Linux and also caps this value.
-pub(super) const BACKLOG: i32 = 4096;
+use crate::listener::{BACKLOG, ListenSocket, SocketFile};
 
 /// The TCP keepalive of Go and etcd. Detects a vanished peer within minutes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-
-/// A listening socket.
-pub(super) enum Socket {
-    Network(TcpListener),
-    File(UnixListener, Arc<File>),
-}
-
-/// A Unix socket's file, removed on drop.
-pub(super) struct File(PathBuf);
-
-impl Drop for File {
-    fn drop(&mut self) {
-        // The file may already be gone.
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
-/// A listening socket registered with a runtime.
-pub(super) enum AsyncListener {
-    Network(tokio::net::TcpListener),
-    File(tokio::net::UnixListener),
-}
-
-/// A connection that belongs to no runtime yet.
-#[derive(Debug)]
-pub(super) enum Stream {
-    Network(TcpStream),
-    File(UnixStream),
-}
-
-impl Stream {
-    /// Waits for the first byte, without consuming it, and reports whether it starts a TLS handshake.
-    pub(super) async fn detect_tls(self) -> io::Result<(Self, bool)> {
-        const HANDSHAKE_RECORD: u8 = 0x16;
-        let mut first = [0];
-        let stream = match self {
-            Self::Network(stream) => {
-                let stream = tokio::net::TcpStream::from_std(stream)?;
-                stream.peek(&mut first).await?;
-                Self::Network(stream.into_std()?)
-            }
-            Self::File(stream) => {
-                let stream = tokio::net::UnixStream::from_std(stream)?;
-                stream.async_io(Interest::READABLE, || Ok(recv(&stream, &mut first[..], RecvFlags::PEEK)?)).await?;
-                Self::File(stream.into_std()?)
-            }
-        };
-        Ok((stream, first == [HANDSHAKE_RECORD]))
-    }
-}
 
 /// The URL schemes with which an address is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +29,11 @@ pub(super) enum Schemes {
 }
 
 /// Binds each address of `--{flag}` once.
-pub(super) fn bind_all(endpoints: &[Endpoint], flag: &str, reuse_port: bool) -> Result<Vec<(Socket, Schemes)>, String> {
+pub(super) fn bind_all(
+    endpoints: &[Endpoint],
+    flag: &str,
+    reuse_port: bool,
+) -> Result<Vec<(ListenSocket, Schemes)>, String> {
     let mut sockets = Vec::new();
     for endpoint in binding_order(endpoints) {
         let schemes = match (endpoint.tls(), endpoints.contains(&endpoint.with_other_scheme())) {
@@ -104,7 +53,7 @@ pub(super) fn bind_peers(endpoints: &[Endpoint], reuse_port: bool) -> Result<Vec
     let bind = |endpoint: &Endpoint| match endpoint {
         Endpoint::Network(url) => bind_network(url, FLAG, reuse_port).map(ListenSocket::Tcp),
         Endpoint::Socket { path, .. } => bind_file(path)
-            .map(ListenSocket::Unix)
+            .map(|socket| ListenSocket::Unix(socket, None))
             .map_err(|error| format!("cannot listen on {endpoint} (--{FLAG}): {error}")),
     };
     binding_order(endpoints).into_iter().map(|endpoint| Ok((bind(endpoint)?, endpoint.tls()))).collect()
@@ -118,11 +67,11 @@ fn binding_order(endpoints: &[Endpoint]) -> Vec<&Endpoint> {
 }
 
 /// Binds one URL of `--{flag}`. Errors name the URL and the cause.
-pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<Socket, String> {
+pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<ListenSocket, String> {
     let bound = match endpoint {
-        Endpoint::Network(url) => return bind_network(url, flag, reuse_port).map(Socket::Network),
+        Endpoint::Network(url) => return bind_network(url, flag, reuse_port).map(ListenSocket::Tcp),
         Endpoint::Socket { path, .. } => {
-            bind_file(path).map(|socket| Socket::File(socket, Arc::new(File(path.clone()))))
+            bind_file(path).map(|socket| ListenSocket::Unix(socket, Some(Arc::new(SocketFile(path.clone())))))
         }
     };
     bound.map_err(|error| format!("cannot listen on {endpoint} (--{flag}): {error}"))
@@ -132,7 +81,7 @@ pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<
 pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<TcpListener, String> {
     let address = resolve(url).map_err(|error| format!("cannot resolve {url} (--{flag}): {error}"))?;
     let listen = |address: SocketAddr| -> io::Result<TcpListener> {
-        let socket = Raw::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         // Allows a restart while old connections linger. Go sets it too.
         socket.set_reuse_address(true)?;
         if reuse_port {
@@ -149,6 +98,7 @@ pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<Tc
         socket.listen(BACKLOG)?;
         Ok(socket.into())
     };
+
     // As in Go, a wildcard address is dual-stack wherever IPv6 is available.
     let listener = if address.ip().is_unspecified() {
         listen((Ipv6Addr::UNSPECIFIED, url.port).into()).or_else(|error| match error.kind() {
@@ -191,58 +141,11 @@ fn bind_file(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-impl Socket {
-    /// Returns another handle to the same socket.
-    pub(super) fn try_clone(&self) -> io::Result<Self> {
-        Ok(match self {
-            Self::Network(listener) => Self::Network(listener.try_clone()?),
-            Self::File(listener, file) => Self::File(listener.try_clone()?, Arc::clone(file)),
-        })
-    }
-
-    /// Registers the socket with the current runtime.
-    pub(super) fn accepting(&self) -> io::Result<AsyncListener> {
-        Ok(match self {
-            Self::Network(listener) => {
-                AsyncListener::Network(tokio::net::TcpListener::from_std(listener.try_clone()?)?)
-            }
-            Self::File(listener, _) => AsyncListener::File(tokio::net::UnixListener::from_std(listener.try_clone()?)?),
-        })
-    }
-
-    /// Like [`AsyncListener::accept`], but fails if no connection is pending.
-    pub(super) fn accept_waiting(&self) -> io::Result<(Stream, Option<IpAddr>)> {
-        match self {
-            Self::Network(listener) => {
-                let (stream, from) = listener.accept()?;
-                stream.set_nonblocking(true)?;
-                Ok((Stream::Network(stream), Some(from.ip().to_canonical())))
-            }
-            Self::File(listener, _) => {
-                let (stream, _) = listener.accept()?;
-                stream.set_nonblocking(true)?;
-                Ok((Stream::File(stream), None))
-            }
-        }
-    }
-}
-
-impl AsyncListener {
-    /// Returns the next connection and, for TCP, its source address.
-    pub(super) async fn accept(&self) -> io::Result<(Stream, Option<IpAddr>)> {
-        match self {
-            Self::Network(listener) => {
-                let (stream, from) = listener.accept().await?;
-                Ok((Stream::Network(stream.into_std()?), Some(from.ip().to_canonical())))
-            }
-            Self::File(listener) => Ok((Stream::File(listener.accept().await?.0.into_std()?), None)),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use std::net::TcpStream;
 
     use super::*;
 

@@ -18,14 +18,15 @@ use tokio::{
 use super::{
     Bound,
     connection::{Settings, for_grpc},
-    listen::{Listener, non_client_limits, serve_on_this_thread},
-    socket::{Schemes, Socket},
+    listen::{Port, non_client_limits, serve_on_this_thread},
+    socket::Schemes,
     thread_failed,
     tls_setup::TlsSetup,
 };
 use crate::{
     gateway,
     http::Starting,
+    listener::ListenSocket,
     transport::{self, Body, Incoming},
 };
 
@@ -34,7 +35,7 @@ use crate::{
 const CLIENT_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Port {
+enum PortRole {
     Client,
     ClientHttp,
     Metrics,
@@ -53,9 +54,9 @@ impl Probes {
         let client_tls = tls.and_then(|tls| tls.client.clone());
         let metrics_tls = tls.and_then(|tls| tls.metrics.clone());
         let ports = [
-            (Port::Client, share(&bound.client, &client_tls)?),
-            (Port::ClientHttp, share(&bound.http, &client_tls)?),
-            (Port::Metrics, share(&bound.metrics, &metrics_tls)?),
+            (PortRole::Client, share(&bound.client, &client_tls)?),
+            (PortRole::ClientHttp, share(&bound.http, &client_tls)?),
+            (PortRole::Metrics, share(&bound.metrics, &metrics_tls)?),
         ];
 
         let (state, states) = watch::channel(Starting::Phase("opening the data directory"));
@@ -101,20 +102,20 @@ impl Drop for Probes {
 }
 
 /// Returns further handles to the sockets, which the member uses afterwards.
-fn share(sockets: &[(Socket, Schemes)], tls: &Option<Arc<tls::Server>>) -> Result<Vec<Listener>, String> {
+fn share(sockets: &[(ListenSocket, Schemes)], tls: &Option<Arc<tls::Server>>) -> Result<Vec<Port>, String> {
     let usable = sockets.iter().filter(|(_, schemes)| tls.is_some() || *schemes == Schemes::Plain);
     let shared: std::io::Result<_> = usable.map(|(socket, schemes)| Ok((socket.try_clone()?, *schemes))).collect();
-    Ok(Listener::all(shared.map_err(|error| format!("cannot share a socket: {error}"))?, tls))
+    Ok(Port::all(shared.map_err(|error| format!("cannot share a socket: {error}"))?, tls))
 }
 
 async fn serve(
-    port: Port,
-    listener: Listener,
+    port: PortRole,
+    listener: Port,
     settings: Settings,
     mut state: watch::Receiver<Starting>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    if port != Port::Metrics {
+    if port != PortRole::Metrics {
         tokio::select! {
             () = tokio::time::sleep(CLIENT_DELAY) => {}
             _ = state.wait_for(Starting::is_recovering) => {}
@@ -129,11 +130,11 @@ async fn serve(
     serve_on_this_thread(listener, settings, non_client_limits(), None, stopped, handler).await;
 }
 
-fn respond(port: Port, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {
-    if port == Port::Client && for_grpc(request) {
+fn respond(port: PortRole, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {
+    if port == PortRole::Client && for_grpc(request) {
         return transport::unavailable(&state.reason());
     }
-    if port != Port::Metrics && gateway::is_path(request.uri().path()) {
+    if port != PortRole::Metrics && gateway::is_path(request.uri().path()) {
         return gateway::unavailable(&state.reason());
     }
     state.call(request).map(Body::full)

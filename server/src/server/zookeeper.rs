@@ -19,10 +19,12 @@ use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
 use self::admission::ZooKeeperAdmission;
 use super::{
     connection::{Ended, Settings, ShutdownSignal, Wire},
-    socket::Stream,
     worker::{MakeService, Protocol},
 };
-use crate::config::{Config, ZooKeeperConfig};
+use crate::{
+    config::{Config, ZooKeeperConfig},
+    listener::Stream,
+};
 
 /// A member has at most 255 runtimes, and the etcd API takes one per core.
 const MAX_THREADS: usize = 16;
@@ -41,7 +43,8 @@ pub(super) fn start(
     common: &Common,
     handle: &Handle,
 ) -> Result<(Arc<Frontend>, Vec<MakeService<Service>>), String> {
-    let (started, since_epoch) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+    let started = Instant::now();
+    let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let services = Services {
         memory: common.memory.clone(),
         readers: Some(reader_pool(common)),
@@ -57,10 +60,13 @@ pub(super) fn start(
         rules if rules.needs_certificate && config.tls.zookeeper.is_none() => BeforeAuth::NeedsCertificate,
         _ => BeforeAuth::Open,
     };
+
     let frontend = Frontend::new(handle, options, services);
     let make = |thread| -> MakeService<Service> {
-        let (frontend, memory) = (Arc::clone(&frontend), common.memory.clone());
-        let (leader_lost, reap_interval) = (common.signals.leader_lost.clone(), config.zookeeper.reap_interval);
+        let frontend = Arc::clone(&frontend);
+        let memory = common.memory.clone();
+        let leader_lost = common.signals.leader_lost.clone();
+        let reap_interval = config.zookeeper.reap_interval;
         Box::new(move |handle| {
             if thread == 0 {
                 tokio::task::spawn_local(track_availability(Arc::clone(&frontend), handle.clone(), leader_lost));
@@ -70,6 +76,7 @@ pub(super) fn start(
         })
     };
     let makers = (0..super::api_threads(config).min(MAX_THREADS)).map(make).collect();
+
     for endpoint in &config.zookeeper.listen {
         let url = ZooKeeperConfig::restore_schemes(endpoint);
         tracing::info!(url, "listening for ZooKeeper clients");
@@ -127,8 +134,8 @@ async fn reap(handle: Handle, interval: Duration) {
 impl Protocol for Service {
     async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
         let (stream, tls) = match wire.detect(settings.headers).await? {
-            Wire::Plain(Stream::Network(stream)) => (TcpStream::from_std(stream)?, None),
-            Wire::Tls(Stream::Network(stream), tls) => (TcpStream::from_std(stream)?, Some(tls)),
+            Wire::Plain(Stream::Tcp(stream)) => (TcpStream::from_std(stream)?, None),
+            Wire::Tls(Stream::Tcp(stream), tls) => (TcpStream::from_std(stream)?, Some(tls)),
             _ => unreachable!("ZooKeeper's listeners are TCP sockets"),
         };
         let mut address = stream.peer_addr()?;

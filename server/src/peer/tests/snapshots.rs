@@ -75,7 +75,7 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
     listener.set_nonblocking(true).unwrap();
     let peers = Peers::start(
         config,
-        vec![(crate::peer::ListenSocket::Tcp(listener), None)],
+        vec![(crate::listener::ListenSocket::Tcp(listener), None)],
         prepared.transport(),
         prepared.known_peers().unwrap(),
     )

@@ -92,7 +92,7 @@ impl TestPeer {
         };
         let peers = Peers::start(
             config,
-            vec![(crate::peer::ListenSocket::Tcp(listener), None)],
+            vec![(crate::listener::ListenSocket::Tcp(listener), None)],
             transport.clone(),
             known(dir.path()),
         )
