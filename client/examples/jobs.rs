@@ -15,6 +15,8 @@ use conclave_client::{
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Options::new([env::var("CONCLAVE").unwrap_or("http://127.0.0.1:2379".into())]).connect().await?;
     let queue = Queue::declare(&client, "examples/jobs", QueueOptions::default()).await?;
+
+    // Without arguments, fill the queue and run the workers as child processes.
     if env::args().len() == 1 {
         for number in 1..=100 {
             queue.put(&[Job::new(number.to_string())]).await?;
@@ -25,6 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("left: {:?}", queue.length().await?);
         return Ok(());
     }
+
     let session = Session::begin(&client, SessionOptions::default()).await?;
     let mut worker = queue.worker(&session);
     while queue.length().await.map(|remaining| remaining.ready + remaining.claimed)? > 0 {
@@ -33,7 +36,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             continue;
         };
-        let (number, attempt) = (str::from_utf8(&claim.body)?.parse::<u32>()?, claim.attempt());
+        let number: u32 = str::from_utf8(&claim.body)?.parse()?;
+        let attempt = claim.attempt();
         if number % 10 == 0 && attempt == 1 {
             println!("a worker crashes in job {number}");
             std::process::exit(9);

@@ -43,8 +43,11 @@ async fn call(client: &Client) -> Result<(), Box<dyn Error>> {
     // Health checks are idempotent, so lost calls can be retried.
     let options = ChannelOptions { repeatable: Repeatable::All, ..ChannelOptions::default() };
     let health = HealthClient::new(Channel::new(&service, options)?);
-    let (mut calls, mut interval) = (JoinSet::new(), tokio::time::interval(INTERVAL));
-    let (mut responded, mut failed) = (0_u64, 0_u64);
+
+    let mut calls = JoinSet::new();
+    let mut interval = tokio::time::interval(INTERVAL);
+    let mut responded = 0_u64;
+    let mut failed = 0_u64;
     loop {
         tokio::select! {
             _ = interval.tick() => {

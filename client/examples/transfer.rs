@@ -27,17 +27,22 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Connection::open(dir.join(bank))?.execute_batch(BANK)?;
         banks = banks.with(bank, Arc::new(Sqlite::open(dir.join(bank))?));
     }
+
+    // Finish what a killed run left behind, because it still locks the databases.
     while !TwoPhase::unfinished(&client, NAME).await?.is_empty() {
         banks.needs_recovery(&session).await?;
         eprintln!("recovered {:?}", banks.recover(&session).await?);
     }
+
     let add = |amount: i64| json!([["UPDATE account SET balance = balance + ?", amount]]);
     let balance =
         |bank| Connection::open(dir.join(bank))?.query_row("SELECT * FROM account", [], |row| row.get::<_, i64>(0));
     for number in 0..1_000 {
-        let (id, amount) = (format!("{:x}-{number}", session.id()), rand::random_range(-80..=80));
+        let id = format!("{:x}-{number}", session.id());
+        let amount = rand::random_range(-80..=80);
         let done = banks.run(&session, &id, &[("east.db", add(-amount)), ("west.db", add(amount))]).await?;
-        let (east, west) = (balance("east.db")?, balance("west.db")?);
+        let east = balance("east.db")?;
+        let west = balance("west.db")?;
         println!("{amount:3} {:?} {}: {east} + {west} = {}", done.stage, done.why, east + west);
     }
     Ok(())

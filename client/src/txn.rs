@@ -63,6 +63,7 @@ pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
     put_on(0, key, value)
 }
 
+/// A put that attaches the key to a lease.
 pub(crate) fn put_on(lease: i64, key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
     let put = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
     RequestOp { request: Some(Request::RequestPut(put)) }
@@ -105,6 +106,7 @@ pub(crate) fn read_at(key: Bytes, revision: i64) -> RequestOp {
     RequestOp { request: Some(Request::RequestRange(RangeRequest { key, revision, ..Default::default() })) }
 }
 
+/// Reads the first `max` keys of a range, or all if `max` is 0.
 pub(crate) fn first(keys: Keys, max: usize) -> RequestOp {
     let read = RangeRequest { key: keys.key, range_end: keys.end, limit: max as i64, ..Default::default() };
     RequestOp { request: Some(Request::RequestRange(read)) }

@@ -129,7 +129,7 @@ async fn run(request: Run) -> Done {
         () = lease.acquire() => (),
         () = &mut stop => return Ok(()),
     }
-    metrics.is_leader();
+    metrics.became_leader();
     tokio::select! {
         done = control::run(client.clone(), request.namespace.as_deref(), &request.name, metrics, stop) => done?,
         lost = lease.keep() => return Err(lost.into()),

@@ -89,7 +89,7 @@ fn a_log_replay_does_not_count_towards_quorum_loss() {
 #[test]
 fn metrics_keep_their_names_and_disappear_with_their_cluster() {
     let metrics = Metrics::default();
-    metrics.is_leader();
+    metrics.became_leader();
     metrics.reconciled();
     metrics.record_step("PodCreated");
     metrics.set_health("shop", "a", Health { voters: 2, desired: 3, conditions: [("Ready".to_owned(), false)].into() });

@@ -73,7 +73,8 @@ impl Admin {
 
     /// Transfers leadership to a voter. The current leader must be among the client's endpoints.
     pub async fn move_leader(&self, target_id: u64) -> Result<(), Error> {
-        let (client, request) = (&self.client, pb::MoveLeaderRequest { target_id });
+        let client = &self.client;
+        let request = pb::MoveLeaderRequest { target_id };
         let mut others = 1..client.shared.endpoints.len();
         loop {
             match client.call("/etcdserverpb.Maintenance/MoveLeader", Repeat::No, request).await {

@@ -29,7 +29,7 @@ use crate::{
 /// and a replacement is needed before the session's guarantee expires.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Delay between connection attempts.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -57,7 +57,7 @@ struct KeepAliveTask {
     closing: Arc<Notify>,
 }
 
-enum End {
+enum StreamEnd {
     Closed,
     Lost,
     /// The stream failed.
@@ -91,10 +91,11 @@ pub(super) async fn begin(
             AttemptOutcome::Unauthenticated => task.client.forget_token(),
             AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.leave(&link, is_broken(&status)),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     };
+
     let id = task.session;
-    tokio::spawn(task.keep(stream, link, dropped));
+    tokio::spawn(task.run(stream, link, dropped));
     Ok(id)
 }
 
@@ -166,20 +167,22 @@ impl KeepAliveTask {
         !status.ended
     }
 
-    async fn keep(mut self, mut stream: Stream, mut link: Link, mut dropped: oneshot::Receiver<()>) {
+    /// Replaces each failed stream, until the session is closed or lost.
+    async fn run(mut self, mut stream: Stream, mut link: Link, mut dropped: oneshot::Receiver<()>) {
         loop {
             let opened = Instant::now();
-            match self.hold(&mut stream, &mut dropped).await {
-                End::Closed => {
+            match self.send_heartbeats(&mut stream, &mut dropped).await {
+                StreamEnd::Closed => {
                     self.close(stream, &link).await;
                     break;
                 }
-                End::Lost => break,
-                End::Broken => self.client.leave(&link, false),
-                End::Silent => self.client.leave(&link, true),
+                StreamEnd::Lost => break,
+                StreamEnd::Broken => self.client.leave(&link, false),
+                StreamEnd::Silent => self.client.leave(&link, true),
             }
+
             // A stream that fails at once must not cause a busy loop.
-            tokio::time::sleep_until(opened + PAUSE).await;
+            tokio::time::sleep_until(opened + RETRY_DELAY).await;
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             let closing = Arc::clone(&self.closing);
             let closed = before(closing.notified(), &mut dropped);
@@ -192,13 +195,14 @@ impl KeepAliveTask {
                 None => break,
             }
         }
+
         self.shared.with_heartbeat(|heartbeat, _| heartbeat.end());
         locked(&self.shared.locks).end();
         self.shared.changed.send_replace(());
     }
 
     /// Sends heartbeats until the session or stream ends.
-    async fn hold(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> End {
+    async fn send_heartbeats(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> StreamEnd {
         let grace = self.options.grace;
         let (interval, max_silence) = if self.is_lease {
             // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
@@ -217,8 +221,8 @@ impl KeepAliveTask {
         loop {
             tokio::select! {
                 biased;
-                _ = &mut *dropped => return End::Closed,
-                () = closing.notified() => return End::Closed,
+                _ = &mut *dropped => return StreamEnd::Closed,
+                () = closing.notified() => return StreamEnd::Closed,
                 _ = heartbeats.tick() => {
                     let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
                     stream.send(Request::Beat(Beat { number }));
@@ -231,16 +235,16 @@ impl KeepAliveTask {
                             response_due = None;
                         }
                         if !self.apply(response) {
-                            return End::Lost;
+                            return StreamEnd::Lost;
                         }
                     }
                     Err(status) => {
                         tracing::debug!(session = self.session, %status, "session stream failed");
-                        return End::Broken;
+                        return StreamEnd::Broken;
                     }
                 },
                 () = tokio::time::sleep_until(response_due.unwrap_or_else(Instant::now)), if response_due.is_some() => {
-                    return End::Silent;
+                    return StreamEnd::Silent;
                 }
             }
         }
@@ -249,7 +253,7 @@ impl KeepAliveTask {
     /// Opens a stream on any responsive member. Returns `None` if the session ended or its TTL passed without a
     /// response.
     async fn reopen(&mut self) -> Option<(Stream, Link)> {
-        let mut pause = PAUSE;
+        let mut pause = RETRY_DELAY;
         // The grace period must cover one unresponsive member and one successful attempt.
         let mut attempt_timeout = self.options.grace / 3;
         loop {

@@ -10,7 +10,7 @@ use std::fmt;
 use chrono::{DateTime, NaiveDateTime, Utc};
 
 const PREFIX: &str = "conclave-";
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const TIME_LENGTH: usize = 16;
 /// Digits in the largest revision.
 const REVISION_LENGTH: usize = 19;
@@ -18,7 +18,7 @@ const RANDOM_LENGTH: usize = 16;
 const LENGTH: usize = PREFIX.len() + TIME_LENGTH + 1 + REVISION_LENGTH + 1 + RANDOM_LENGTH;
 
 const SNAPSHOT_SUFFIX: &str = ".archive";
-const MANIFEST: &str = ".json";
+const MANIFEST_SUFFIX: &str = ".json";
 
 /// A backup's name, in a format that unrelated objects will not match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +33,7 @@ pub(super) enum Part {
 
 impl Name {
     pub(super) fn new(time: DateTime<Utc>, revision: i64, random: u64) -> Self {
-        Self(format!("{PREFIX}{}-{:019}-{random:016x}", time.format(TIME), revision.max(0)))
+        Self(format!("{PREFIX}{}-{:019}-{random:016x}", time.format(TIME_FORMAT), revision.max(0)))
     }
 
     /// Returns `None` if `text` is not a backup name.
@@ -43,7 +43,7 @@ impl Name {
         }
         let rest = text.strip_prefix(PREFIX)?;
         let (time, rest) = rest.split_at(TIME_LENGTH);
-        NaiveDateTime::parse_from_str(time, TIME).ok()?;
+        NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?;
         let (revision, random) = rest.strip_prefix('-')?.split_once('-')?;
         let digits = revision.len() == REVISION_LENGTH && revision.bytes().all(|byte| byte.is_ascii_digit());
         let hex = random.len() == RANDOM_LENGTH
@@ -55,7 +55,7 @@ impl Name {
     pub(super) fn of_object(object: &str) -> Option<(Self, Part)> {
         let (name, part) = match object.strip_suffix(SNAPSHOT_SUFFIX) {
             Some(name) => (name, Part::Snapshot),
-            None => (object.strip_suffix(MANIFEST)?, Part::Manifest),
+            None => (object.strip_suffix(MANIFEST_SUFFIX)?, Part::Manifest),
         };
         Some((Self::parse(name)?, part))
     }
@@ -63,14 +63,14 @@ impl Name {
     /// The start time and revision of the backup, which are known even if its manifest is damaged.
     pub(super) fn time_and_revision(&self) -> (DateTime<Utc>, i64) {
         let (time, rest) = self.0[PREFIX.len()..].split_at(TIME_LENGTH);
-        let time = NaiveDateTime::parse_from_str(time, TIME).expect("checked by parse");
+        let time = NaiveDateTime::parse_from_str(time, TIME_FORMAT).expect("checked by parse");
         (time.and_utc(), rest[1..=REVISION_LENGTH].parse().unwrap_or(i64::MAX))
     }
 
     pub(super) fn object(&self, part: Part) -> String {
         let end = match part {
             Part::Snapshot => SNAPSHOT_SUFFIX,
-            Part::Manifest => MANIFEST,
+            Part::Manifest => MANIFEST_SUFFIX,
         };
         format!("{}{end}", self.0)
     }

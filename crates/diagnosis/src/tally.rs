@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 /// Maximum distinct keys tracked. Others count only towards the total.
-const KEYS: usize = 100_000;
+const MAX_KEYS: usize = 100_000;
 
 /// Changes by key.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +21,7 @@ pub struct Tally {
 impl Tally {
     pub fn add(&mut self, key: Bytes) {
         self.all += 1;
-        if self.by_key.len() < KEYS || self.by_key.contains_key(&key) {
+        if self.by_key.len() < MAX_KEYS || self.by_key.contains_key(&key) {
             *self.by_key.entry(key).or_default() += 1;
         }
     }

@@ -42,12 +42,14 @@ fn describe(command: &mut Command, path: &str, page: &mut String) {
         let examples = command.get_after_help().map(|text| format!("\n\n{text}")).unwrap_or_default();
         *page += &format!("\n```text\n{}{examples}\n```\n", command.render_usage());
     }
+
     let is_common = |arg: &Arg| arg.get_help_heading() == Some(super::GLOBAL) || arg.get_id() == "help";
     let args = command.get_arguments().filter(|arg| !arg.is_hide_set() && (depth == 0 || !is_common(arg)));
     let rows: String = args.filter(|arg| !arg.is_positional() || arg.get_help().is_some()).map(argument_row).collect();
     if !rows.is_empty() {
         *page += &format!("\n| Argument | Default | Description |\n|---|---|---|\n{rows}");
     }
+
     for child in command.get_subcommands_mut().filter(|child| !child.is_hide_set() && child.get_name() != "help") {
         let path = format!("{path} {}", child.get_name());
         describe(child, &path, page);
@@ -56,9 +58,11 @@ fn describe(command: &mut Command, path: &str, page: &mut String) {
 
 #[test]
 fn the_command_reference_is_current() -> std::io::Result<()> {
-    let (mut root, mut page) = (super::tree(), INTRODUCTION.to_owned());
+    let mut root = super::tree();
+    let mut page = INTRODUCTION.to_owned();
     root.build();
     describe(&mut root, "conclavectl", &mut page);
+
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/conclavectl.md");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(path, &page)?;

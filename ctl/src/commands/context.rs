@@ -15,7 +15,7 @@ use crate::{
 /// Global flags that a context stores.
 const STORED_FLAGS: [&str; 5] = ["endpoints", "cacert", "cert", "key", "user"];
 /// Flags that apply to this command and are not stored.
-const OF_COMMAND: [&str; 4] = ["write-out", "hex", "debug", "context"];
+const UNSTORED_FLAGS: [&str; 4] = ["write-out", "hex", "debug", "context"];
 
 pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
     let format = Format::parse(&globals.write_out)?;
@@ -28,22 +28,23 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
     let text = contexts::text(&path)?;
     let file = File::parse(&path, &text)?;
     let mut document: DocumentMut = text.parse().expect("it was parsed before");
+
     match command {
         Context::List => return emit(list(&file, format).as_bytes()),
         Context::Show { args } => return emit(show(&file, &args, &document, format)?.as_bytes()),
         Context::Use { args } => {
-            let name = one(args)?;
+            let name = context_name(args)?;
             file.get(&name)?;
             document["current"] = value(name);
         }
         Context::Set { args, password_file, password_command } => {
-            let mut settings = of_flags(globals)?;
+            let mut settings = settings_from_flags(globals)?;
             settings.extend(password_file.map(|path| ("password-file", setting(&absolute(&path)))));
             settings.extend(password_command.map(|command| ("password-command", setting(&command))));
-            set(&mut document, &one(args)?, settings)?;
+            set(&mut document, &context_name(args)?, settings)?;
         }
         Context::Delete { args } => {
-            let name = one(args)?;
+            let name = context_name(args)?;
             file.get(&name)?;
             document["contexts"].as_table_like_mut().expect("the context exists").remove(&name);
             if file.current.as_ref() == Some(&name) {
@@ -54,7 +55,7 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
     contexts::write(&path, &document.to_string())
 }
 
-fn one(args: Vec<String>) -> Result<String, Failure> {
+fn context_name(args: Vec<String>) -> Result<String, Failure> {
     match <[String; 1]>::try_from(args) {
         Ok([name]) if !name.is_empty() => Ok(name),
         _ => Err(Failure::bad_args("this command takes one argument: the name of a context")),
@@ -102,12 +103,12 @@ fn absolute(path: &str) -> String {
     absolute.and_then(|path| path.into_string().ok()).unwrap_or_else(|| path.to_owned())
 }
 
-fn of_flags(globals: &Globals) -> Result<Settings, Failure> {
+fn settings_from_flags(globals: &Globals) -> Result<Settings, Failure> {
     let mut settings = Settings::new();
     for flag in globals.sources.iter().filter(|(_, by)| **by == FlagSource::CommandLine).map(|(flag, _)| flag.as_str())
     {
         let Some(name) = STORED_FLAGS.into_iter().find(|name| *name == flag) else {
-            if OF_COMMAND.contains(&flag) {
+            if UNSTORED_FLAGS.contains(&flag) {
                 continue;
             }
             return Err(Failure::bad_args(format!("a context cannot store --{flag}")).hint(
@@ -135,6 +136,7 @@ fn set(document: &mut DocumentMut, name: &str, settings: Settings) -> Result<(),
     if settings.is_empty() {
         return Err(Failure::bad_args("there is nothing to set").hint("`conclavectl help context set` shows examples."));
     }
+
     let contexts = document.entry("contexts").or_insert_with(|| {
         let mut table = Table::new();
         table.set_implicit(true);

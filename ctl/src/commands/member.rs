@@ -63,7 +63,7 @@ fn urls(text: &str) -> Result<Vec<String>, Failure> {
 }
 
 /// Validates a peer URL locally, as etcd's client does.
-fn check(url: &str) -> Result<(), Failure> {
+fn check_peer_url(url: &str) -> Result<(), Failure> {
     let fail = |reason: &str| Err(Failure::new(code::ERROR, format!("{reason}: {url}")));
     let Some((scheme, rest)) = url.trim().split_once("://") else {
         return fail("URL scheme must be http, https, unix, or unixs");
@@ -71,12 +71,12 @@ fn check(url: &str) -> Result<(), Failure> {
     match scheme {
         "unix" | "unixs" => Ok(()),
         "http" | "https" => {
-            let (authority, path) = rest.split_once('/').map_or((rest, ""), |(authority, path)| (authority, path));
+            let authority = rest.split('/').next().unwrap_or_default();
             let port = authority.rsplit_once(':').map(|(_, port)| port);
             if port.is_none_or(|port| port.contains(']')) {
                 return fail("URL address does not have the form \"host:port\"");
             }
-            if path.is_empty() && !rest.contains('/') { Ok(()) } else { fail("URL must not contain a path") }
+            if rest.contains('/') { fail("URL must not contain a path") } else { Ok(()) }
         }
         _ => fail("URL scheme must be http, https, unix, or unixs"),
     }
@@ -101,15 +101,17 @@ async fn add(
     if name.contains(|c: char| c.is_control() || "$`\"\\".contains(c)) {
         return Err(Failure::bad_args("a member name must not contain control characters, $, `, \" or \\"));
     }
+
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner: learner };
     let session = Session::new(globals)?;
-    request.peer_ur_ls.iter().try_for_each(|url| check(url))?;
+    request.peer_ur_ls.iter().try_for_each(|url| check_peer_url(url))?;
     let response = if read_replica {
         let request = admin::AddReadReplicaRequest { peer_urls: request.peer_ur_ls };
         rpc!(session.client(), Repeat::No, AdminClient.add_read_replica, request)?
     } else {
         rpc!(session.client(), Repeat::No, ClusterClient.member_add, request)?
     };
+
     if session.printer.format != Format::Simple {
         return session.print(&Printable::MemberAdd(response));
     }
@@ -120,14 +122,15 @@ async fn add(
     } else {
         session.print(&Printable::MemberAdd(response.clone()))?;
     }
+
     // Print the settings for starting the new member.
-    let each = |member: &pb::Member| {
+    let initial_entries = |member: &pb::Member| {
         let name = if member.id == id { name.clone() } else { member.name.clone() };
         member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
     };
     // These lines get pasted into a shell, and other members chose their own names.
     let quote = |text: &[u8]| quote(text).replace('$', "\\$").replace('`', "\\`");
-    let cluster: Vec<_> = response.members.iter().flat_map(each).collect();
+    let cluster: Vec<_> = response.members.iter().flat_map(initial_entries).collect();
     emit(
         format!(
             "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",

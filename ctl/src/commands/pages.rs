@@ -15,11 +15,11 @@ use crate::{
 };
 
 /// Keys of a page without values.
-const KEYS: usize = 1_000;
+const MAX_PAGE_KEYS: usize = 1_000;
 /// Keys of the first page with values: one may have more than a megabyte.
-const FIRST: usize = 16;
+const FIRST_PAGE_KEYS: usize = 16;
 /// Target size of a page with values.
-const BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) struct Pages {
     client: Client,
@@ -31,7 +31,7 @@ pub(super) struct Pages {
 impl Pages {
     /// A `revision` of 0 uses the revision of the first page.
     pub(super) fn new(session: &Session, (key, range_end): (Bytes, Bytes), revision: i64, keys_only: bool) -> Self {
-        let limit = if keys_only { KEYS } else { FIRST };
+        let limit = if keys_only { MAX_PAGE_KEYS } else { FIRST_PAGE_KEYS };
         let request =
             pb::RangeRequest { key, range_end, revision, keys_only, limit: limit as i64, ..Default::default() };
         Self { client: session.client(), request, page: Vec::new().into_iter(), is_last: false }
@@ -51,6 +51,7 @@ impl Pages {
             if self.is_last {
                 return Ok(None);
             }
+
             let response = rpc!(self.client, Repeat::Yes, KvClient.range, self.request.clone())?;
             if self.request.revision == 0 {
                 self.request.revision = response.header.unwrap_or_default().revision;
@@ -70,8 +71,8 @@ impl Pages {
 
 /// Sizes the next page from the last one. It at most doubles, because later values may be larger.
 fn next_limit(keys: usize, bytes: usize) -> usize {
-    let fitting = BYTES * keys / bytes.max(1);
-    fitting.clamp(1, (keys * 2).clamp(1, KEYS))
+    let fitting = PAGE_BYTES * keys / bytes.max(1);
+    fitting.clamp(1, (keys * 2).clamp(1, MAX_PAGE_KEYS))
 }
 
 #[cfg(test)]
@@ -81,7 +82,7 @@ mod tests {
     #[test]
     fn pages_follow_the_size_of_values() {
         assert_eq!(next_limit(16, 160), 32, "small ones: more of them");
-        assert_eq!(next_limit(800, 8_000), KEYS);
+        assert_eq!(next_limit(800, 8_000), MAX_PAGE_KEYS);
         assert_eq!(next_limit(16, 16 << 20), 1, "a megabyte each");
         assert_eq!(next_limit(0, 0), 1);
     }

@@ -65,6 +65,7 @@ impl RunMarker {
         }
     }
 
+    /// Renews the marker, or tries to create it. An abandoned one is revoked, so that the next call succeeds.
     async fn refresh(&mut self) -> Result<(), Error> {
         if self.is_owned {
             match self.client.renew_lease(self.id).await {
@@ -72,6 +73,7 @@ impl RunMarker {
                 renewed => return renewed.map(drop),
             }
         }
+
         self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
         if !self.is_owned
             && let Some((remaining, granted)) = self.client.lease_times(self.id).await?

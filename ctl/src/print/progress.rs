@@ -8,7 +8,7 @@ use std::{
 use super::humanize;
 
 /// Minimum interval between updates.
-const EACH: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Progress {
     last_printed: Option<Instant>,
@@ -26,7 +26,7 @@ impl Progress {
     }
 
     pub(crate) fn report(&mut self, text: impl FnOnce() -> String) {
-        if self.terminal && self.last_printed.is_none_or(|displayed| displayed.elapsed() >= EACH) {
+        if self.terminal && self.last_printed.is_none_or(|displayed| displayed.elapsed() >= UPDATE_INTERVAL) {
             eprint!("\r{}\x1b[K", text());
             self.last_printed = Some(Instant::now());
         }

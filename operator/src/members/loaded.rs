@@ -40,17 +40,20 @@ pub async fn loaded(
     responses
 }
 
+/// Returns `None` unless all ports have loaded the same files without an error.
 fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
     let mut listeners: BTreeMap<&str, (Option<[u8; 32]>, BTreeSet<CaFingerprint>)> = BTreeMap::new();
-    for one in certificates {
-        let fingerprint = <[u8; 32]>::try_from(&one.sha256[..]).ok().filter(|_| one.trouble.is_empty())?;
-        let (presented, trusted) = listeners.entry(&one.door).or_default();
-        if one.authority {
+    for certificate in certificates {
+        let fingerprint =
+            <[u8; 32]>::try_from(&certificate.sha256[..]).ok().filter(|_| certificate.trouble.is_empty())?;
+        let (presented, trusted) = listeners.entry(&certificate.door).or_default();
+        if certificate.authority {
             trusted.insert(CaFingerprint(fingerprint));
         } else {
             *presented = Some(fingerprint);
         }
     }
+
     let mut all = listeners.into_values();
     let first = all.next()?;
     let is_complete = all.all(|other| other == first);

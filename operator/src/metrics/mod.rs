@@ -92,7 +92,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub fn is_leader(&self) {
+    pub fn became_leader(&self) {
         self.is_leader.set(1);
     }
 

@@ -161,6 +161,7 @@ impl World {
         if happened.is_none() {
             return Ok(None);
         }
+
         next.settle()?;
         // No operator acts on an outdated status, so such a view can be dropped.
         let useful = next.old.as_ref().is_some_and(|old| old.status.version == next.status.version);
@@ -185,6 +186,7 @@ impl World {
         if !rules.guards(&act).all(|guard| guard.holds(&live)) {
             return Ok(None);
         }
+
         let Revision { template, resources_hash } = match act.step {
             Step::CreatePod { serial, .. } if rules.defect != Some(Defect::NewestTemplateForAll) => {
                 observed.revision_for(serial)
@@ -199,7 +201,7 @@ impl World {
             resources_hash,
             lost,
             saw_leader,
-            stop_requested: self.needs_manual_action(),
+            stop_requested: self.is_stop_requested(),
             excused: false,
         };
         if dies {
@@ -223,7 +225,7 @@ impl World {
 
     /// Applies the call if its receiver accepts it.
     fn take(&mut self, call: &Call) -> Result<(), String> {
-        let quorum = self.has_quorum();
+        let had_quorum = self.has_quorum();
         match &call.act.step {
             Step::WriteStatus(status) => {
                 self.status = status.clone();
@@ -234,7 +236,7 @@ impl World {
                 if had.is_some_and(|member| member.started) && !call.excused {
                     return Err(format!("a new disk for {serial}, who has run on another one"));
                 }
-                let (stamp, state) = (self.new_stamp(*serial), DiskState::Intact);
+                let stamp = self.new_stamp(*serial);
                 self.disks.insert(
                     *serial,
                     Disk {
@@ -244,7 +246,7 @@ impl World {
                         bytes: *bytes,
                         retained: false,
                         read_replica: *read_replica,
-                        state,
+                        state: DiskState::Intact,
                     },
                 );
                 self.data.insert(*serial, None);
@@ -277,13 +279,14 @@ impl World {
             }
             Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } | Step::FinalizeUpgrade => {}
         }
-        if quorum && !self.has_quorum() && !call.stop_requested && !call.excused {
+
+        if had_quorum && !self.has_quorum() && !call.stop_requested && !call.excused {
             return Err(format!("no quorum is left after: {:?} ({})", call.act.step, call.act.reason));
         }
         Ok(())
     }
 
-    fn needs_manual_action(&self) -> bool {
+    fn is_stop_requested(&self) -> bool {
         self.desired.lifecycle != Lifecycle::Running || !matches!(self.status.stage, Stage::Running { .. })
     }
 
@@ -296,29 +299,29 @@ impl World {
     }
 
     fn create_pod(&mut self, serial: Serial, mode: Mode, call: &Call) {
-        let (stamp, state) = (self.new_stamp(serial), PodState::Waiting);
-        let (template, resources_hash) = (call.template, Some(call.resources_hash));
+        let stamp = self.new_stamp(serial);
         if mode == Mode::Bootstrap {
             let token = self.draw_token();
             self.tokens.insert(serial, token);
         } else if mode == Mode::Recover {
             self.tokens.insert(serial, call.lost.expect("a recovery is in progress").0);
         }
-        let (since_s, zone) = (LONG_AGO_S, String::new());
+
         let pod = Pod {
             stamp,
             mode,
-            template,
-            resources_hash,
-            state,
-            since_s,
+            template: call.template,
+            resources_hash: Some(call.resources_hash),
+            state: PodState::Waiting,
+            since_s: LONG_AGO_S,
             ready_since_s: None,
-            failing: template == NEVER_READY,
+            failing: call.template == NEVER_READY,
             needless_auth_guard: false,
             node_gone: false,
-            zone,
+            zone: String::new(),
         };
         self.pods.insert(serial, pod);
+
         // The new Pod postdates the restart request, which therefore no longer applies to it.
         if self.desired.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
             for request in &mut Rc::make_mut(&mut self.desired).requests {
@@ -352,6 +355,7 @@ impl World {
         Ok(())
     }
 
+    /// Notes that a fault or a spec change overtook the call in flight, whose sender is then not to blame for its effect.
     fn excuse(&mut self) -> Option<()> {
         if let Some(call) = &mut self.call {
             call.excused = true;
@@ -367,7 +371,9 @@ impl World {
 
     fn lose_status(&mut self, recreated: bool) -> Option<()> {
         self.faults.lost_statuses -= 1;
-        (self.status.stage, self.status.next_serial, self.status.suspected_s) = (Stage::New, Serial(1), None);
+        self.status.stage = Stage::New;
+        self.status.next_serial = Serial(1);
+        self.status.suspected_s = None;
         self.status.working = None;
         self.status.moved = None;
         self.change_status();
@@ -397,6 +403,7 @@ impl World {
         self.excuse()
     }
 
+    /// Destroys a disk's contents. `data` is `Some(None)` for an empty disk, and `None` if the volume is gone.
     fn forget(&mut self, serial: Serial, data: Option<Option<MemberId>>) {
         let id = self.data.remove(&serial).flatten();
         if let Some(data) = data {
@@ -413,7 +420,8 @@ impl World {
     /// Lets all timeouts pass. In-flight calls have arrived or are lost, and watches have restarted.
     fn wait(&mut self) -> Option<()> {
         self.faults.delays = self.faults.delays.saturating_sub(1);
-        (self.call, self.old) = (None, None);
+        self.call = None;
+        self.old = None;
         if let Stage::Running { operation: Some(operation), .. } = &mut self.status.stage {
             operation.since_s = LONG_AGO_S;
         }
@@ -430,9 +438,16 @@ impl Raft {
     fn change(&mut self, step: &Step) {
         match step {
             Step::AddLearner { serial } | Step::AddReadReplica { serial } if self.find(*serial).is_none() => {
-                let (voter, started, alive, long_silent, intact) = (false, false, false, false, false);
                 let read_replica = matches!(step, Step::AddReadReplica { .. });
-                let member = Member { serial: *serial, voter, read_replica, started, alive, long_silent, intact };
+                let member = Member {
+                    serial: *serial,
+                    voter: false,
+                    read_replica,
+                    started: false,
+                    alive: false,
+                    long_silent: false,
+                    intact: false,
+                };
                 self.members.insert(MemberId(self.next), member);
                 self.next += 1;
             }

@@ -48,9 +48,9 @@ struct Search {
 /// Returns a violated invariant with the shortest path to it.
 pub(crate) fn explore(scenario: &Scenario, defect: Option<Defect>) -> Result<Tally, String> {
     let rules = Rules { desired_states: scenario.desired_states.clone(), defect };
-    let (converging, known, predecessors) = (HashSet::new(), HashSet::new(), Vec::new());
+    let start = World::new(scenario.desired_states[0].clone());
     let mut search =
-        Search { start: World::new(scenario.desired_states[0].clone()), rules, predecessors, known, converging };
+        Search { start, rules, predecessors: Vec::new(), known: HashSet::new(), converging: HashSet::new() };
     if scenario.settled {
         search.start = search.converges(&search.start.clone())?;
         search.converging.clear();
@@ -144,6 +144,7 @@ impl Search {
                 ));
             }
             path.push(state_id);
+
             let mut next = None;
             for step in world.progress().into_iter().chain([Move::Wait]) {
                 next = world.after(step, &self.rules)?;
@@ -171,7 +172,9 @@ impl Search {
             steps.push(self.predecessors[at].1);
             at = self.predecessors[at].0;
         }
-        let (mut world, mut reported) = (self.start.clone(), format!("{cause}\n"));
+
+        let mut world = self.start.clone();
+        let mut reported = format!("{cause}\n");
         for step in steps.into_iter().rev() {
             let reason = match self.rules.plan(&world.observe()) {
                 Plan::Act(act) if matches!(step, Move::Operate | Move::Die) => {
@@ -199,6 +202,7 @@ impl World {
             |raft: &Raft| matches!(self.status.stage, Stage::Running { cluster, .. } if cluster != raft.cluster);
         let is_lost =
             raft.zip(with_data).is_some_and(|(raft, with_data)| with_data < raft.quorum() || is_another(raft));
+
         let healthy = match self.desired.lifecycle {
             Lifecycle::Running if is_lost => matches!(plan, Plan::Blocked(_)),
             Lifecycle::Running => plan == Plan::Settled && self.is_as_requested(),
@@ -224,7 +228,7 @@ impl World {
         let members = members && raft.voters().count() == self.desired.replicas as usize;
         let count = (self.desired.replicas + self.desired.read_replicas) as usize;
         let disks = self.disks.values().filter(|disk| !disk.retained).count();
-        let rests = matches!(self.status.stage, Stage::Running { operation: None, .. })
+        let is_idle = matches!(self.status.stage, Stage::Running { operation: None, .. })
             && self.status.working == Some(self.desired.revision());
         // Requested replacements and leadership transfers are complete, unless the member was lost.
         let done = self.desired.requests.iter().all(|request| match request {
@@ -233,6 +237,6 @@ impl World {
             Request::Lead(serial) => raft.find(*serial).is_none_or(|id| Some(id) == raft.leader),
             Request::Compact(_) => true,
         });
-        members && rests && done && (raft.members.len(), self.pods.len(), disks) == (count, count, count)
+        members && is_idle && done && (raft.members.len(), self.pods.len(), disks) == (count, count, count)
     }
 }

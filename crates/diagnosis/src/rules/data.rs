@@ -9,9 +9,8 @@ use crate::text::{humanize, quote, shell_word};
 /// Histories with fewer revisions are not reported.
 const SHORT_HISTORY: i64 = 10_000;
 /// Threshold for a large value, in bytes: a third of the default request limit.
-const LARGE: u64 = 512 << 10;
-/// Changes a second.
-const HOT: f64 = 50.0;
+const LARGE_VALUE_BYTES: u64 = 512 << 10;
+const HOT_CHANGES_PER_S: f64 = 50.0;
 
 pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
     let newest = report.revision();
@@ -32,7 +31,7 @@ pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
 
 pub(super) fn large(report: &ClusterReport) -> Vec<Finding> {
     let Some(keys) = &report.inspection.keys else { return Vec::new() };
-    let large = keys.largest.iter().filter(|(_, size)| *size >= LARGE);
+    let large = keys.largest.iter().filter(|(_, size)| *size >= LARGE_VALUE_BYTES);
     large
         .map(|(key, size)| {
             finding(
@@ -57,7 +56,7 @@ pub(super) fn hot(report: &ClusterReport) -> Vec<Finding> {
         return Vec::new();
     };
     let rate = |count: u64| count as f64 / changes.seconds;
-    let hot = changes.keys(3).into_iter().filter(|(_, count)| rate(*count) >= HOT);
+    let hot = changes.keys(3).into_iter().filter(|(_, count)| rate(*count) >= HOT_CHANGES_PER_S);
     hot.map(|(key, count)| {
         let mut remedy = "write it less often, or spread it over keys".to_owned();
         // No quoting makes an argument of such a key.

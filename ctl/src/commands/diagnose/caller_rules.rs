@@ -7,7 +7,10 @@ use conclave_diagnosis::{ClusterReport, EndpointProbe, Finding, Severity, findin
 use crate::client::Endpoint;
 
 pub(super) fn findings(report: &ClusterReport) -> Vec<Finding> {
-    [clusters, unreached, bare, single_endpoint, unchecked].iter().flat_map(|rule| rule(report)).collect()
+    [clusters, unreached, unused_certificates, single_endpoint, unverified_certificates]
+        .iter()
+        .flat_map(|rule| rule(report))
+        .collect()
 }
 
 fn authority(url: &str) -> Option<String> {
@@ -38,7 +41,8 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
         .filter(|member| member.status.is_err())
         .flat_map(|member| member.member.client_ur_ls.iter().filter_map(|url| authority(url)))
         .collect();
-    let of = |probe: &EndpointProbe| {
+
+    let diagnose = |probe: &EndpointProbe| {
         let reason = probe.response.as_ref().err()?;
         let endpoint = authority(&probe.endpoint)?;
         if let Some(scheme) = probe.other_scheme {
@@ -67,12 +71,12 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
             )
         })
     };
-    report.inspection.probes.iter().filter_map(of).collect()
+    report.inspection.probes.iter().filter_map(diagnose).collect()
 }
 
-fn bare(report: &ClusterReport) -> Vec<Finding> {
+fn unused_certificates(report: &ClusterReport) -> Vec<Finding> {
     let bare: Vec<_> =
-        report.inspection.probes.iter().filter(|probe| probe.bare).map(|a| a.endpoint.as_str()).collect();
+        report.inspection.probes.iter().filter(|probe| probe.bare).map(|probe| probe.endpoint.as_str()).collect();
     if bare.is_empty() {
         return Vec::new();
     }
@@ -106,7 +110,7 @@ fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
     )]
 }
 
-fn unchecked(report: &ClusterReport) -> Vec<Finding> {
+fn unverified_certificates(report: &ClusterReport) -> Vec<Finding> {
     if !report.inspection.unchecked {
         return Vec::new();
     }

@@ -29,7 +29,8 @@ impl Terminal {
     pub(super) fn enter() -> io::Result<Self> {
         // Raw mode reads Ctrl-C as a key, so that it cannot end the program before the terminal is restored.
         terminal::enable_raw_mode()?;
-        let (terminal, hook) = (Self(()), panic::take_hook());
+        let terminal = Self(());
+        let hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             leave();
             hook(info);

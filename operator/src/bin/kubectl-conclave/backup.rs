@@ -69,6 +69,7 @@ impl LocationArgs {
         if url.is_some() || claim.is_some() {
             return Ok(Place { url, claim, credentials, encryption_key_secret, ..Place::default() });
         }
+
         let schedules = target.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
         let ours = schedules.items.into_iter().filter(|schedule| schedule.spec.cluster == target.name);
         let mut locations: Vec<_> = ours.map(|schedule| schedule.spec.place).collect();
@@ -131,10 +132,12 @@ pub(crate) async fn restore(
     let Point { backup, to_time, to_revision, to_index, to_end, allow_incomplete } = point;
     let mut restore =
         Restore { place, backup, to_time, to_revision, to_index, to_end, allow_incomplete, ..Restore::default() };
+
     // The location may also hold backups of other clusters. Every version of the image can select by name.
     if restore.backup.is_none() && restore.to_time.is_none() && to_revision.is_none() && to_index.is_none() {
         let schedules = target.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
-        if !schedules.iter().any(|one| one.spec.cluster == target.name && one.spec.continuous.is_some()) {
+        if !schedules.iter().any(|schedule| schedule.spec.cluster == target.name && schedule.spec.continuous.is_some())
+        {
             let backups = target.api::<ConclaveBackup>().list(&ListParams::default()).await?.items;
             restore.backup = newest(backups, &target.name, &restore.place);
         }
@@ -143,8 +146,10 @@ pub(crate) async fn restore(
         let id = status.and_then(|status| status.cluster_id);
         restore.cluster_id = Some(id.ok_or("the cluster's status has no ID; choose a backup with --backup")?);
     }
+
     spec.bootstrap = Some(Bootstrap { restore });
-    (spec.hibernate, spec.paused) = (false, false);
+    spec.hibernate = false;
+    spec.paused = false;
     let created = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
     copy_users(target, &created).await?;
     if !waits {
@@ -173,10 +178,11 @@ async fn copy_users(target: &TargetCluster, restored: &ConclaveCluster) -> Done 
 
 /// The stored name of the cluster's newest backup in this location.
 fn newest(backups: Vec<ConclaveBackup>, cluster: &str, location: &Place) -> Option<String> {
-    let is_present = |other: &Place| {
+    let is_same_location = |other: &Place| {
         (&other.url, &other.claim, &other.endpoint) == (&location.url, &location.claim, &location.endpoint)
     };
-    let ours = backups.into_iter().filter(|backup| backup.spec.cluster == cluster && is_present(&backup.spec.place));
+    let ours =
+        backups.into_iter().filter(|backup| backup.spec.cluster == cluster && is_same_location(&backup.spec.place));
     // Names start with the time.
     ours.filter_map(|backup| backup.status?.name).max()
 }

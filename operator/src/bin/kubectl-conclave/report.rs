@@ -22,8 +22,8 @@ use crate::{Done, status, target::TargetCluster};
 
 const LOG_LINES: i64 = 10_000;
 const LOG_BYTES: i64 = 4 << 20;
-const EVENTS: u32 = 1_000;
-const COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const MAX_EVENTS: u32 = 1_000;
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// A file's name and contents.
 pub(crate) type Part = (String, String);
@@ -63,15 +63,17 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
         listed("services", target.api::<Service>().list(&ours).await.map(|list| list.items)),
         listed("budgets", target.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
     ];
+
     let is_affected = |event: &Event| {
         let name = event.involved_object.name.as_deref().unwrap_or_default();
         name == target.name || names.member_called(name).is_some()
     };
-    let events = target.api::<Event>().list(&ListParams::default().limit(EVENTS)).await;
+    let events = target.api::<Event>().list(&ListParams::default().limit(MAX_EVENTS)).await;
     parts.push(listed("events", events.map(|list| list.items.into_iter().filter(is_affected).collect())));
+
     for pod in &observation.objects.pods {
         for previous in [false, true] {
-            let which = LogParams {
+            let params = LogParams {
                 container: Some("conclave".to_owned()),
                 previous,
                 limit_bytes: Some(LOG_BYTES),
@@ -79,7 +81,7 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
                 timestamps: true,
                 ..LogParams::default()
             };
-            let log = target.api::<Pod>().logs(&pod.name_any(), &which).await;
+            let log = target.api::<Pod>().logs(&pod.name_any(), &params).await;
             let name = format!("logs/{}{}.log", pod.name_any(), if previous { "-before" } else { "" });
             parts.push((name, log.unwrap_or_else(|error| format!("not read: {error}\n"))));
         }
@@ -103,7 +105,7 @@ fn redact(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(redact),
         Value::Object(fields) => {
-            fields.retain(|name, _| name != "managedFields" && name != COPY);
+            fields.retain(|name, _| name != "managedFields" && name != LAST_APPLIED);
             for variable in fields.get_mut("env").and_then(Value::as_array_mut).into_iter().flatten() {
                 variable.as_object_mut().map(|variable| variable.remove("value"));
             }
@@ -116,12 +118,12 @@ fn redact(value: &mut Value) {
 /// # Errors
 /// No I/O error is expected, because the tarball is built in memory.
 pub(crate) fn pack(dir: &str, parts: &[Part]) -> io::Result<Vec<u8>> {
-    let mut snapshot = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in parts {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len().try_into().unwrap_or(u64::MAX));
         header.set_mode(0o600);
-        snapshot.append_data(&mut header, format!("{dir}/{name}"), text.as_bytes())?;
+        archive.append_data(&mut header, format!("{dir}/{name}"), text.as_bytes())?;
     }
-    snapshot.into_inner()?.finish()
+    archive.into_inner()?.finish()
 }
