@@ -1,6 +1,6 @@
 //! `connect`: gives a local client access to the cluster.
 
-use std::{fs, process::ExitCode};
+use std::{fs, io, os::unix::fs::PermissionsExt, process::ExitCode};
 
 use conclave_operator::{
     manifest::{CERTIFICATE, KEY, Names, TRUSTED},
@@ -33,11 +33,11 @@ pub(crate) async fn connect(
     let serving = ours.into_iter().find(is_ready);
     let name = &target.name;
     let serving = serving.ok_or_else(|| format!("no member is ready; see `kubectl conclave status {name}`"))?;
+
     let names = Names::of(&cluster);
     let url = names.client_url_at(forward(pods, serving.name_any(), port).await?);
     let mut settings = vec![("ETCDCTL_ENDPOINTS", url)];
-    // Private to this user, and deleted on exit.
-    let dir = tempfile::tempdir()?;
+    let dir = private_dir()?;
     if cluster.spec.tls.mode != TlsMode::Disabled {
         let secret_name = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
         let secret = target.api::<Secret>().get(&secret_name).await?;
@@ -51,6 +51,7 @@ pub(crate) async fn connect(
     if !command.is_empty() {
         return child::run(&command, settings).await;
     }
+
     let mut stop = StopSignals::listen()?;
     for (variable, value) in settings {
         println!("export {variable}={value}");
@@ -60,7 +61,23 @@ pub(crate) async fn connect(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Creates a directory for the private key, which is deleted on drop. By default, other users could read it.
+fn private_dir() -> io::Result<tempfile::TempDir> {
+    tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()
+}
+
 fn is_ready(pod: &Pod) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    conditions.iter().any(|one| one.type_ == "Ready" && one.status == "True")
+    conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_users_cannot_reach_the_private_key() -> io::Result<()> {
+        assert_eq!(private_dir()?.path().metadata()?.permissions().mode() & 0o077, 0);
+        Ok(())
+    }
 }
