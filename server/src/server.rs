@@ -93,7 +93,7 @@ use tls_setup::TlsSetup;
 use worker::{Threads, Workers};
 
 /// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
-const LOST_AFTER: u32 = 3;
+const LEADER_LOST_ELECTIONS: u32 = 3;
 
 /// Polling interval while a starting member waits for a leader. A sole voter needs a few polls.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -171,12 +171,9 @@ fn serve(config: Config) -> ExitCode {
     }
     start_log::settings(&config);
     failure::set_termination_log(config.termination_log.clone());
-    let ran =
-        main_runtime.and_then(|main_runtime| Server::start(config, main_runtime)).and_then(|server| match server {
-            Some(server) => server.run(),
-            None => Ok(()),
-        });
-    match ran {
+
+    let started = main_runtime.and_then(|main_runtime| Server::start(config, main_runtime));
+    match started.and_then(|server| server.map_or(Ok(()), Server::run)) {
         // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
         Ok(()) => signal_hook::low_level::exit(0),
         Err(reason) => reason.stop(),
@@ -217,14 +214,18 @@ impl Bound {
         })
     }
 
-    fn with(self, secured: &TlsSetup) -> Sockets {
+    fn with_tls(self, tls_setup: &TlsSetup) -> Sockets {
         Sockets {
-            client: Port::all(self.client, &secured.client),
-            peer: self.peer.into_iter().map(|(one, secure)| (one, secured.peer.clone().filter(|_| secure))).collect(),
-            metrics: Port::all(self.metrics, &secured.metrics),
-            http: Port::all(self.http, &secured.client),
-            front_ends: (self.front_ends, secured.client.clone()),
-            zookeeper: Port::all(self.zookeeper, &secured.zookeeper.clone().or(secured.client.clone())),
+            client: Port::all(self.client, &tls_setup.client),
+            peer: self
+                .peer
+                .into_iter()
+                .map(|(socket, secure)| (socket, tls_setup.peer.clone().filter(|_| secure)))
+                .collect(),
+            metrics: Port::all(self.metrics, &tls_setup.metrics),
+            http: Port::all(self.http, &tls_setup.client),
+            front_ends: (self.front_ends, tls_setup.client.clone()),
+            zookeeper: Port::all(self.zookeeper, &tls_setup.zookeeper.clone().or(tls_setup.client.clone())),
         }
     }
 }
@@ -233,7 +234,7 @@ impl Bound {
 struct Opened {
     config: Config,
     bound: Bound,
-    secured: TlsSetup,
+    tls_setup: TlsSetup,
     probes: Probes,
     memory: conclave_state::memory::Budget,
     opening: Opening,
@@ -241,39 +242,45 @@ struct Opened {
 
 impl Opened {
     /// Returns `None` if a signal arrives first.
-    fn open(mut config: Config, main_runtime: &runtime::Runtime, ends: &mut Ends) -> Result<Option<Self>, Failure> {
+    fn open(
+        mut config: Config,
+        main_runtime: &runtime::Runtime,
+        stop_signals: &mut StopSignals,
+    ) -> Result<Option<Self>, Failure> {
         // Invalid certificate files must fail the start before anything is written. Generated ones are written only
         // once the data directory is known to be this member's.
         let makes_certificates = config.tls.client.auto || config.tls.peer.auto;
-        let mut secured = if makes_certificates { None } else { Some(TlsSetup::load(&config)?) };
+        let mut tls_setup = if makes_certificates { None } else { Some(TlsSetup::load(&config)?) };
         let bound = Bound::bind(&config)?;
         // Sockets keep the administrator's umask. Files written from here on are private, even in a directory that
         // others can read.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         forced::memory(&config)?;
         if makes_certificates && etcd::has_data(&config.data_dir) {
-            secured = Some(TlsSetup::generate(&mut config)?);
+            tls_setup = Some(TlsSetup::generate(&mut config)?);
         }
-        let mut probes = Probes::start(&bound, secured.as_ref(), settings(&config))?;
+        let mut probes = Probes::start(&bound, tls_setup.as_ref(), settings(&config))?;
 
-        let ports = conversion::Ports { peer: &bound.peer, tls: secured.as_ref(), probes: &probes };
-        let Some(config) = main_runtime.block_on(conversion::run(config, ports, ends))? else { return Ok(None) };
+        let ports = conversion::Ports { peer: &bound.peer, tls: tls_setup.as_ref(), probes: &probes };
+        let Some(config) = main_runtime.block_on(conversion::run(config, ports, stop_signals))? else {
+            return Ok(None);
+        };
         forced::new_cluster(&config)?;
         probes.set_phase("looking for the other members");
-        let Some(mut config) = main_runtime.block_on(members::discover(config, ends))? else { return Ok(None) };
+        let Some(mut config) = main_runtime.block_on(members::discover(config, stop_signals))? else { return Ok(None) };
 
         let memory = services::memory_budget(&config);
         let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
         conversion::block_etcd_if_replacing_it(&config.data_dir)?;
-        let secured = match secured {
-            Some(secured) => secured,
+        let tls_setup = match tls_setup {
+            Some(tls_setup) => tls_setup,
             None => {
                 let generated = TlsSetup::generate(&mut config)?;
                 probes = Probes::start(&bound, Some(&generated), settings(&config))?;
                 generated
             }
         };
-        Ok(Some(Self { config, bound, secured, probes, memory, opening }))
+        Ok(Some(Self { config, bound, tls_setup, probes, memory, opening }))
     }
 }
 
@@ -287,7 +294,7 @@ struct Server {
     certificates: Arc<tls::Certificates>,
     /// The main thread's runtime, for signals, accepting and waiting.
     main_runtime: runtime::Runtime,
-    ends: Ends,
+    stop_signals: StopSignals,
     peers: Peers,
     node: Node,
     memory: conclave_state::memory::Budget,
@@ -299,30 +306,31 @@ struct Server {
 impl Server {
     /// Returns `None` if a signal arrives before the member runs.
     fn start(config: Config, main_runtime: MainRuntime) -> Result<Option<Self>, Failure> {
-        let MainRuntime { runtime: main_runtime, mut ends } = main_runtime;
-        let Some(opened) = Opened::open(config, &main_runtime, &mut ends)? else { return Ok(None) };
-        let Opened { config, bound, secured, probes, memory, opening } = opened;
+        let MainRuntime { runtime: main_runtime, mut stop_signals } = main_runtime;
+        let Some(opened) = Opened::open(config, &main_runtime, &mut stop_signals)? else { return Ok(None) };
+        let Opened { config, bound, tls_setup, probes, memory, opening } = opened;
 
-        let mut sockets = bound.with(&secured);
-        let certificates = secured.certificates();
-        let dialer = secured.dialer;
+        let mut sockets = bound.with_tls(&tls_setup);
+        let certificates = tls_setup.certificates();
+        let dialer = tls_setup.dialer;
         probes.set_phase("joining the cluster");
-        let joined = main_runtime.block_on(members::join(&config, opening, &dialer, &mut ends))?;
+        let joined = main_runtime.block_on(members::join(&config, opening, &dialer, &mut stop_signals))?;
         let Some(opening) = joined else { return Ok(None) };
 
         probes.set_phase("opening the Raft log and the store");
         let prepared = opening.prepare()?;
         let peers = members::start(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
         probes.set_phase("waiting for the other members");
-        if !main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut ends))? {
+        if !main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut stop_signals))? {
             peers.stop();
             return Ok(None);
         }
-        let recovered = main_runtime.block_on(recovering::recover(prepared, &probes, &peers, &mut ends))?;
+        let recovered = main_runtime.block_on(recovering::recover(prepared, &probes, &peers, &mut stop_signals))?;
         let Some(prepared) = recovered else {
             peers.stop();
             return Ok(None);
         };
+
         let node = prepared.start()?;
         let (leader_lost, lost) = watch::channel(false);
         let (stopping, stop) = watch::channel(false);
@@ -334,7 +342,7 @@ impl Server {
             dialer,
             certificates,
             main_runtime,
-            ends,
+            stop_signals,
             peers,
             node,
             memory,
@@ -351,20 +359,22 @@ impl Server {
         let clients = threads.start("api", services.for_clients())?;
         // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.
         let metrics = threads.start("probe", services.for_metrics())?;
-        let others = threads.start("peer-http", services.for_peers())?;
+        let peer_http = threads.start("peer-http", services.for_peers())?;
         let http = threads.start("http", services.for_http())?;
         let zookeeper =
             services.for_zookeeper(&self.config, &self.main_runtime.block_on(async { self.node.handle() }))?;
         let zookeeper = threads.start("zookeeper", zookeeper)?;
         let mut joins = threads.joins;
+
         let limits = non_client_limits();
         self.peers.serve_http(move |stream| {
             let wire = match stream {
                 Inside::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
                 Inside::Tls(stream) => Wire::Inside(stream),
             };
-            others.take_in(wire, &limits);
+            peer_http.dispatch_within_limits(wire, &limits);
         });
+
         let limits = descriptors::client_limits(&self.config);
         joins.extend(front_ends::start(&self.config, self.sockets.front_ends, &self.node, &services, &limits)?);
         let listeners = [
@@ -373,44 +383,67 @@ impl Server {
             ListenerGroup { listeners: self.sockets.http, workers: http, limits },
             ListenerGroup { listeners: self.sockets.metrics, workers: metrics, limits: non_client_limits() },
         ];
-        let (node, config, peers, dialer) = (&self.node, &self.config, &self.peers, self.dialer);
-        let (main_runtime, leader_lost, mut ends) = (self.main_runtime, self.leader_lost, self.ends);
-        let removed = main_runtime.block_on(LocalSet::new().run_until(async {
-            let handle = node.handle();
+
+        let mut stop_signals = self.stop_signals;
+        let removed = self.main_runtime.block_on(LocalSet::new().run_until(async {
+            let handle = self.node.handle();
             tokio::select! {
-                compared = corruption::before_serving(&handle, &dialer, config) => compared?,
-                signal = ends.next() => {
+                compared = corruption::before_serving(&handle, &self.dialer, &self.config) => compared?,
+                signal = stop_signals.next() => {
                     tracing::info!(signal, "stopping");
                     return Ok(None);
                 }
             }
+
+            // From here on, the workers answer on the member's ports.
             drop(self.probes);
-            corruption::start(&handle, &dialer, config);
-            staleness::enforce(&handle, config.read_replica_max_staleness);
-            tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
-            tokio::task::spawn_local(log_when_ready(handle, config.clone()));
-            let (status, member_list) = (node.status(), node.transport().member_list());
-            tokio::task::spawn_local(members::log_removed(status.member, member_list.clone()));
-            tokio::task::spawn_local(members::persist_addresses(config.data_dir.clone(), status.cluster, member_list));
-            let (open, new_members) = (Open::new(listeners), node.handle());
-            peers.set_join_handler(move |request| {
-                let handle = new_members.clone();
-                async move { handle.handle_join(request).await }
-            });
-            let removed = tokio::select! {
-                signal = ends.next() => {
-                    tracing::info!(signal, "stopping");
-                    None
-                }
-                // A removed member's data is intact, so it stops gracefully and keeps it.
-                failure = members::expel(peers) => causes::unless_removed(failure)?,
-            };
-            open.close().await;
-            Ok::<_, Failure>(removed)
+            corruption::start(&handle, &self.dialer, &self.config);
+            spawn_monitors(&self.node, handle, &self.config, self.leader_lost);
+            accept_until_stopped(listeners, &self.node, &self.peers, &mut stop_signals).await
         }))?;
-        let stopped = shut_down(main_runtime, self.node, self.peers, self.stopping, joins, ends);
+
+        let stopped = shut_down(self.main_runtime, self.node, self.peers, self.stopping, joins, stop_signals);
         removed.map_or(stopped, Err)
     }
+}
+
+/// Starts the main thread's tasks that follow the member's status.
+fn spawn_monitors(node: &Node, handle: Handle, config: &Config, leader_lost: watch::Sender<bool>) {
+    staleness::enforce(&handle, config.read_replica_max_staleness);
+    tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
+    tokio::task::spawn_local(log_when_ready(handle, config.clone()));
+
+    let status = node.status();
+    let member_list = node.transport().member_list();
+    tokio::task::spawn_local(members::log_removed(status.member, member_list.clone()));
+    tokio::task::spawn_local(members::persist_addresses(config.data_dir.clone(), status.cluster, member_list));
+}
+
+/// Accepts clients and joining members until a signal arrives or this member is removed. For a removal, returns the
+/// failure to report after a graceful stop.
+async fn accept_until_stopped(
+    listeners: impl IntoIterator<Item = ListenerGroup>,
+    node: &Node,
+    peers: &Peers,
+    stop_signals: &mut StopSignals,
+) -> Result<Option<Failure>, Failure> {
+    let accept_loops = AcceptLoops::new(listeners);
+    let handle = node.handle();
+    peers.set_join_handler(move |request| {
+        let handle = handle.clone();
+        async move { handle.handle_join(request).await }
+    });
+
+    let removed = tokio::select! {
+        signal = stop_signals.next() => {
+            tracing::info!(signal, "stopping");
+            None
+        }
+        // A removed member's data is intact, so it stops gracefully and keeps it.
+        failure = members::expel(peers) => causes::unless_removed(failure)?,
+    };
+    accept_loops.close().await;
+    Ok(removed)
 }
 
 fn api_threads(config: &Config) -> usize {
@@ -444,7 +477,7 @@ fn shut_down(
     peers: Peers,
     stopping: watch::Sender<bool>,
     workers: Vec<thread::JoinHandle<()>>,
-    mut ends: Ends,
+    mut stop_signals: StopSignals,
 ) -> Result<(), Failure> {
     let stopped = thread::spawn(move || {
         node.transfer_leadership();
@@ -461,7 +494,7 @@ fn shut_down(
                 Ok(Ok(outcome)) => outcome,
                 _ => Err("the shutdown task panicked".to_owned()),
             },
-            signal = ends.next() => {
+            signal = stop_signals.next() => {
                 tracing::warn!(signal, "received a second signal; exiting immediately");
                 // Acknowledged writes are on disk, so SIGKILL loses nothing. `exit` would run library exit handlers
                 // while threads still use the libraries.
@@ -482,17 +515,18 @@ struct ListenerGroup {
 }
 
 /// The running accept loops.
-struct Open {
+struct AcceptLoops {
     closing: watch::Sender<bool>,
     accepting: JoinSet<()>,
 }
 
-impl Open {
+impl AcceptLoops {
     fn new(groups: impl IntoIterator<Item = ListenerGroup>) -> Self {
         let mut open = Self { closing: watch::Sender::new(false), accepting: JoinSet::new() };
         for ListenerGroup { listeners, workers, limits } in groups {
             for listener in listeners {
-                let (workers, limits) = (Arc::clone(&workers), Arc::clone(&limits));
+                let workers = Arc::clone(&workers);
+                let limits = Arc::clone(&limits);
                 let accept = listen::accept(listener, workers, limits, open.closing.subscribe());
                 open.accepting.spawn_local(async move {
                     if let Err(error) = accept.await {
@@ -518,7 +552,7 @@ fn thread_failed(error: std::io::Error) -> String {
 /// The main thread's runtime and the shutdown signals.
 struct MainRuntime {
     runtime: runtime::Runtime,
-    ends: Ends,
+    stop_signals: StopSignals,
 }
 
 impl MainRuntime {
@@ -527,18 +561,18 @@ impl MainRuntime {
             .enable_all()
             .build()
             .map_err(|error| format!("cannot start a runtime: {error}"))?;
-        let ends = runtime.block_on(async { Ends::new() })?;
-        Ok(Self { runtime, ends })
+        let stop_signals = runtime.block_on(async { StopSignals::new() })?;
+        Ok(Self { runtime, stop_signals })
     }
 }
 
 /// The shutdown signals. A second signal exits immediately.
-struct Ends {
+struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Ends {
+impl StopSignals {
     fn new() -> Result<Self, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
@@ -554,11 +588,11 @@ impl Ends {
 
 /// Notifies streams that require a leader when there has been none for too long.
 async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::Sender<bool>) {
-    let mut without = 0;
+    let mut timeouts_without_leader = 0;
     loop {
         tokio::time::sleep(election_timeout).await;
-        without = if handle.status().leader.is_none() { without + 1 } else { 0 };
-        let is_lost = without >= LOST_AFTER;
+        timeouts_without_leader = if handle.status().leader.is_none() { timeouts_without_leader + 1 } else { 0 };
+        let is_lost = timeouts_without_leader >= LEADER_LOST_ELECTIONS;
         lost.send_if_modified(|lost| std::mem::replace(lost, is_lost) != is_lost);
     }
 }
@@ -567,20 +601,24 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
 async fn log_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
     conversion::record_commit(&handle, config.data_dir.clone()).await;
+
     let gate = handle.readiness();
     while tokio::time::timeout(NOT_READY_LOG_INTERVAL, gate.wait_for(|now| now.obstacle().is_none())).await.is_err() {
-        let (reason, status) = (gate.get().obstacle(), handle.status());
+        let reason = gate.get().obstacle();
+        let status = handle.status();
         tracing::warn!(reason, applied = status.applied.0, commit = status.committed.0, "not serving clients yet");
     }
     while handle.status().leader.is_none() {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
+
     // A new cluster sets its version promptly, and the first client should see it. The wait is bounded because a member
     // may fail before publishing its version.
     let until = tokio::time::Instant::now() + VERSION_WAIT;
     while handle.agreed_versions().cluster.is_none() && tokio::time::Instant::now() < until {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
+
     let urls: Vec<String> = config.advertise_client.iter().map(Endpoint::to_string).collect();
     tracing::info!(advertise_client_urls = urls.join(","), "ready to serve client requests");
     start_log::serving_clients(&[config.listen_client, config.listen_client_http].concat());

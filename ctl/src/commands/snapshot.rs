@@ -8,7 +8,7 @@ use std::{
 };
 
 use conclave_node::runtime::thread::lower_priority;
-use conclave_offline::restore::Held;
+use conclave_offline::restore::SnapshotSummary;
 use conclave_wire::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
@@ -185,7 +185,7 @@ fn show(globals: &Globals, args: &[PathBuf], verify: bool) -> Result<(), Failure
         let name = if verify { "verify" } else { "status" };
         return Err(Failure::bad_args(format!("snapshot {name} requires exactly one argument")));
     };
-    let Held { meta, keys, counts, bytes, hash, version, .. } = restore::check(path, false)?.held;
+    let SnapshotSummary { meta, keys, counts, bytes, hash, version, .. } = restore::check(path, false)?.held;
     let revision = meta.revision.0;
     let size = humanize(bytes);
     if verify {

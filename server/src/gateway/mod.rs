@@ -129,9 +129,11 @@ impl Gateway {
         if parts.method != Method::POST {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
+
         let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
-        let (connection, readers) = (InFlightWrites::new(backlog.clone()), Arc::clone(&self.readers));
-        let mut requested = Requests::new(
+        let in_flight_writes = InFlightWrites::new(backlog.clone());
+        let readers = Arc::clone(&self.readers);
+        let mut request_body = Requests::new(
             body,
             self.max_request_bytes(),
             self.memory().clone(),
@@ -139,21 +141,24 @@ impl Gateway {
             route.request_type.clone(),
             readers,
         );
-        let first = requested.next().await?;
+        let first = request_body.next().await?;
         // For a single-message request, keep the rest of the body until the response is ready. Dropping a partly read
         // body closes its connection.
         let (messages, _rest) = if route.method.shape() == Shape::BidiStream {
-            (Body::other(Stream::new(first, requested)), None)
+            (Body::other(Stream::new(first, request_body)), None)
         } else {
-            (Body::full(first.unwrap_or_else(|| framed(&()))), Some(requested))
+            (Body::full(first.unwrap_or_else(|| framed(&()))), Some(request_body))
         };
-        let response = transport::serve(Rc::clone(&self.api), request(route, parts, messages), connection).await;
+
+        let response =
+            transport::serve(Rc::clone(&self.api), grpc_request(route, parts, messages), in_flight_writes).await;
         if response.status() == StatusCode::BAD_REQUEST {
             // An invalid timeout is the only gRPC request error that the gateway can cause.
             let given = parts.headers.get(TIMEOUT).map_or(&b""[..], HeaderValue::as_bytes);
             let text = format!("invalid grpc-timeout: {}", String::from_utf8_lossy(given));
             return Err(Status::with(Code::InvalidArgument, text));
         }
+
         let streamed = route.method.shape() != Shape::Unary;
         let mut replies = Replies::new(response, route.response_type.clone(), streamed, self.memory().clone(), backlog);
         match replies.next().await {
@@ -183,7 +188,7 @@ async fn offload<T: Send + 'static>(
 }
 
 /// Builds the equivalent gRPC request.
-fn request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
+fn grpc_request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
     let mut request = Request::new(messages.into());
     request.extensions_mut().clone_from(extensions);
     request.extensions_mut().insert(if is_path(uri.path()) { Protocol::Json } else { Protocol::Console });
@@ -193,6 +198,7 @@ fn request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, messag
     }
     *request.method_mut() = Method::POST;
     *request.uri_mut() = route.uri.clone();
+
     let metadata = request.headers_mut();
     for (name, value) in headers {
         // Clients cannot set gRPC's reserved headers as metadata.

@@ -64,12 +64,14 @@ fn calls(text: &mut Text, shared: &Shared) {
     text.single("etcd_network_client_grpc_received_bytes_total", Kind::Counter, help, received);
     let help = "The total number of bytes sent to grpc clients.";
     text.single("etcd_network_client_grpc_sent_bytes_total", Kind::Counter, help, sent);
+
     text.family("grpc_server_started_total", Kind::Counter, "Total number of RPCs started on the server.");
     for (number, method) in shared.methods.iter().enumerate() {
         let started: u64 = shared.calls.iter().map(|calls| calls.read_started(number)).sum();
         let MethodLabels { service, name, shape } = *method;
         text.sample(&[("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)], started);
     }
+
     let help = "Total number of RPCs completed on the server, regardless of success or failure.";
     text.family("grpc_server_handled_total", Kind::Counter, help);
     for (number, method) in shared.methods.iter().enumerate() {
@@ -90,24 +92,27 @@ fn calls(text: &mut Text, shared: &Shared) {
 
 /// Only with `--metrics=extensive`, as in etcd: a dozen series for each method.
 fn handling(text: &mut Text, shared: &Shared) {
-    let mut started = false;
+    let mut has_family = false;
     for (number, method) in shared.methods.iter().enumerate() {
-        let mut total = ([0; HANDLING_MS.len() + 1], 0);
+        let mut buckets = [0; HANDLING_MS.len() + 1];
+        let mut total_us = 0;
         for (counts, sum_us) in shared.calls.iter().filter_map(|calls| calls.read_times(number)) {
-            total.0.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
-            total.1 += sum_us;
+            buckets.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
+            total_us += sum_us;
         }
+
         // go-grpc-prometheus exports a method only after its first call.
-        if total.0.iter().all(|count| *count == 0) {
+        if buckets.iter().threads(|count| *count == 0) {
             continue;
         }
-        if !std::mem::replace(&mut started, true) {
+        if !has_family {
+            has_family = true;
             let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
             text.family("grpc_server_handling_seconds", Kind::Histogram, help);
         }
         let MethodLabels { service, name, shape } = *method;
         let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)];
-        text.histogram(&labels, &HANDLING_MS.map(|bound| bound / 1e3), &total.0, seconds(total.1));
+        text.histogram(&labels, &HANDLING_MS.map(|bound| bound / 1e3), &buckets, seconds(total_us));
     }
 }
 
@@ -122,6 +127,7 @@ fn requests(text: &mut Text, shared: &Shared) {
     };
     by_method("grpc_server_msg_received_total", "gRPC messages received.", |counts| counts.messages_received.get());
     by_method("grpc_server_msg_sent_total", "gRPC messages sent.", |counts| counts.messages_sent.get());
+
     text.family("etcd_server_client_requests_total", Kind::Counter, "Calls, by the API version that the client sent.");
     for (row, shape) in ["unary", "stream"].into_iter().enumerate() {
         for (column, version) in API_VERSIONS.into_iter().enumerate() {
@@ -131,18 +137,19 @@ fn requests(text: &mut Text, shared: &Shared) {
             }
         }
     }
+
     let help = "Leases renewed by LeaseKeepAlive calls to this member.";
     text.single("etcd_debugging_lease_renewed_total", Kind::Counter, help, sum(&|calls| calls.renewals.get()));
     if let Some(promote) = shared.methods.iter().position(|method| method.name == "MemberPromote") {
-        let (help, promoted) =
-            ("Learners promoted by calls to this member.", sum(&|calls| calls.read_handled(promote)[0]));
+        let help = "Learners promoted by calls to this member.";
+        let promoted = sum(&|calls| calls.read_handled(promote)[0]);
         text.single("etcd_server_learner_promote_successes", Kind::Counter, help, promoted);
     }
 }
 
 pub(super) fn durations(text: &mut Text, shared: &Shared) {
     const OUTCOMES: [(usize, &str); 2] = [(0, "false"), (1, "true")];
-    let all = || shared.calls.iter();
+    let threads = || shared.calls.iter();
     text.family("etcd_server_request_duration_seconds", Kind::Histogram, "Duration of unary calls, by request type.");
     for (number, method) in shared.methods.iter().enumerate() {
         let request = match (method.service, method.name) {
@@ -152,27 +159,30 @@ pub(super) fn durations(text: &mut Text, shared: &Shared) {
             _ => continue,
         };
         for (outcome, success) in OUTCOMES {
-            let durations = all().map(|calls| &calls.methods[number].durations[outcome]);
+            let durations = threads().map(|calls| &calls.methods[number].durations[outcome]);
             Durations::write(text, &[("success", success), ("type", &request)], durations);
         }
     }
+
     text.family("etcd_server_range_duration_seconds", Kind::Histogram, "Duration of Range and RangeStream calls.");
     for (outcome, success) in OUTCOMES {
-        Durations::write(text, &[("success", success)], all().map(|calls| &calls.ranges[outcome]));
+        Durations::write(text, &[("success", success)], threads().map(|calls| &calls.ranges[outcome]));
     }
+
     text.family("etcd_mvcc_hash_duration_seconds", Kind::Histogram, "Duration of Hash calls.");
-    Durations::write(text, &[], all().map(|calls| &calls.hashes));
+    Durations::write(text, &[], threads().map(|calls| &calls.hashes));
     text.family("etcd_mvcc_hash_rev_duration_seconds", Kind::Histogram, "Duration of HashKV calls.");
-    Durations::write(text, &[], all().map(|calls| &calls.kv_hashes));
+    Durations::write(text, &[], threads().map(|calls| &calls.kv_hashes));
     text.family("etcd_disk_backend_snapshot_duration_seconds", Kind::Histogram, "Duration of Snapshot calls.");
-    Durations::write(text, &[], all().map(|calls| &calls.snapshots));
+    Durations::write(text, &[], threads().map(|calls| &calls.snapshots));
+
     text.family(
         "conclave_lock_wait_seconds",
         Kind::Histogram,
         "Time from the request for a lock until this member granted it.",
     );
-    Durations::write(text, &[], all().map(|calls| &calls.lock_waits));
+    Durations::write(text, &[], threads().map(|calls| &calls.lock_waits));
     let help = "Time from the grant of a lock until its release or loss, for clients with a LockSession stream to this member.";
     text.family("conclave_lock_hold_seconds", Kind::Histogram, help);
-    Durations::write(text, &[], all().map(|calls| &calls.lock_holds));
+    Durations::write(text, &[], threads().map(|calls| &calls.lock_holds));
 }

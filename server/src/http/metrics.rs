@@ -6,7 +6,7 @@ use conclave_net::tls::{Certificates, Loaded};
 use conclave_node::{
     handle::Handle,
     metrics::{self, AuditCounters, CheckCounters, DropReason, Kind, Text},
-    runtime::stats::{BUCKETS_US, ROUND_TRIPS_US, Traffic},
+    runtime::stats::{BUCKETS_US, Histogram, ROUND_TRIPS_US, Traffic},
 };
 use conclave_replica::throttle::WorkClass;
 use conclave_state::{
@@ -28,6 +28,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     let mut text = Text::new();
     member(&mut text, handle);
     consensus(&mut text, handle);
+    disk_latencies(&mut text, handle);
     integrity(&mut text, handle);
     throttle(&mut text, handle);
     super::pool_metrics::write(&mut text, &shared.pools);
@@ -42,11 +43,12 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     contents(&mut text, handle);
     znodes(&mut text, handle);
     feature_gates(&mut text, shared);
+
     if let Some(counts) = &shared.audited {
-        audited(&mut text, counts);
+        audit_log(&mut text, counts);
     }
     if let Some(counts) = &shared.checked {
-        checked(&mut text, counts);
+        health_probes(&mut text, counts);
     }
     shared.registry.write_metrics(&mut text);
     if let Some(frontend) = shared.zookeeper.get() {
@@ -64,6 +66,7 @@ pub(super) fn render_summary(handle: &Handle, shared: &Shared) -> String {
     let mut text = Text::new();
     member(&mut text, handle);
     consensus(&mut text, handle);
+    disk_latencies(&mut text, handle);
     store(&mut text, handle, shared);
     watchers(&mut text, handle);
     certificates(&mut text, &shared.certificates);
@@ -99,6 +102,7 @@ fn member(text: &mut Text, handle: &Handle) {
         status.committed.0,
     );
     gauge("etcd_server_proposals_applied_total", "The total number of consensus proposals applied.", status.applied.0);
+
     text.family("etcd_server_id", Kind::Gauge, "Server or member ID in hexadecimal format. 1 for 'server_id' label.");
     text.sample(&[("server_id", &format!("{:x}", status.member.0))], 1);
     text.family("etcd_server_version", Kind::Gauge, "Which version is running. 1 for 'server_version' label.");
@@ -108,11 +112,13 @@ fn member(text: &mut Text, handle: &Handle) {
     if let Some(Version { major, minor, .. }) = agreed.cluster {
         text.sample(&[("cluster_version", &format!("{major}.{minor}"))], 1);
     }
+
     let help = "Feature level that the cluster uses.";
     text.single("conclave_feature_level", Kind::Gauge, help, u64::from(agreed.level));
     let is_pending = version::finalizable_level(&handle.read_view().view).is_some();
     let help = "1 if all voters were upgraded, and the upgrade has not been finalized.";
     text.single("conclave_upgrade_finalization_pending", Kind::Gauge, help, u64::from(is_pending));
+
     let alarms = handle.alarms();
     text.family(
         "etcd_debugging_server_alarms",
@@ -127,13 +133,13 @@ fn member(text: &mut Text, handle: &Handle) {
 
 fn integrity(text: &mut Text, handle: &Handle) {
     let stats = handle.stats();
-    let mut one = |name, kind, help, value: &AtomicU64| text.single(name, kind, help, value.load(Relaxed));
+    let mut write = |name, kind, help, value: &AtomicU64| text.single(name, kind, help, value.load(Relaxed));
     let help = "Entries whose result on this member matched the majority's.";
-    one("conclave_entries_compared_total", Kind::Counter, help, &stats.entries_compared);
-    one("conclave_scrubs_total", Kind::Counter, "Checksum scans of the log and the store.", &stats.scrubs);
-    one("conclave_data_damaged", Kind::Gauge, "1 if the last scrub found unrepaired corruption.", &stats.damaged);
+    write("conclave_entries_compared_total", Kind::Counter, help, &stats.entries_compared);
+    write("conclave_scrubs_total", Kind::Counter, "Checksum scans of the log and the store.", &stats.scrubs);
+    write("conclave_data_damaged", Kind::Gauge, "1 if the last scrub found unrepaired corruption.", &stats.damaged);
     let help = "Leadership transfers that this member made because its disk was slow.";
-    one("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_transfers);
+    write("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_transfers);
 }
 
 fn throttle(text: &mut Text, handle: &Handle) {
@@ -181,6 +187,7 @@ fn consensus(text: &mut Text, handle: &Handle) {
     );
     counter("etcd_debugging_server_lease_expired_total", "The total number of expired leases.", &stats.leases_expired);
     counter("conclave_write_turns_total", "Expensive writes that were given a turn.", &stats.write_turns);
+
     let help = "Expensive writes that wait for a turn.";
     text.single("conclave_writes_waiting", Kind::Gauge, help, stats.writes_waiting.load(Relaxed));
     let pending = handle.proposals_pending();
@@ -188,21 +195,23 @@ fn consensus(text: &mut Text, handle: &Handle) {
     text.single("etcd_server_proposals_pending", Kind::Gauge, help, pending);
     let help = "Total number of bytes written in WAL.";
     text.single("etcd_disk_wal_write_bytes_total", Kind::Gauge, help, stats.log_bytes.load(Relaxed));
-    let bounds = BUCKETS_US.map(seconds);
-    let (counts, sum_us) = stats.log_syncs.read();
+}
+
+fn disk_latencies(text: &mut Text, handle: &Handle) {
+    let stats = handle.stats();
+    let mut histogram = |name, help, durations: &Histogram| {
+        let (counts, sum_us) = durations.read();
+        text.family(name, Kind::Histogram, help);
+        text.histogram(&[], &BUCKETS_US.map(seconds), &counts, seconds(sum_us));
+    };
+
     let help = "The latency distributions of fsync called by WAL.";
-    text.family("etcd_disk_wal_fsync_duration_seconds", Kind::Histogram, help);
-    text.histogram(&[], &bounds, &counts, seconds(sum_us));
+    histogram("etcd_disk_wal_fsync_duration_seconds", help, &stats.log_syncs);
     // An etcd backend commit makes applied entries both readable and durable. Alerts concern the former, which this
     // metric reports. Flushes are rarer and larger, so they have their own metric.
-    let (counts, sum_us) = stats.applies.read();
     let help = "Time to write a batch of committed entries to the store.";
-    text.family("etcd_disk_backend_commit_duration_seconds", Kind::Histogram, help);
-    text.histogram(&[], &bounds, &counts, seconds(sum_us));
-    let (counts, sum_us) = stats.flushes.read();
-    let help = "Time to flush the store to disk.";
-    text.family("conclave_store_flush_duration_seconds", Kind::Histogram, help);
-    text.histogram(&[], &bounds, &counts, seconds(sum_us));
+    histogram("etcd_disk_backend_commit_duration_seconds", help, &stats.applies);
+    histogram("conclave_store_flush_duration_seconds", "Time to flush the store to disk.", &stats.flushes);
 }
 
 /// Writes the peer traffic metrics.
@@ -210,6 +219,7 @@ fn peers(text: &mut Text, handle: &Handle) {
     let local = format!("{:x}", handle.status().member.0);
     let all: Vec<_> =
         handle.stats().traffic().into_iter().map(|(id, traffic)| (format!("{:x}", id.0), traffic)).collect();
+
     type Value = fn(&Traffic) -> &AtomicU64;
     let counters: [(&str, &str, &str, Value); 4] = [
         ("etcd_network_peer_sent_bytes_total", "The total number of bytes sent to peers.", "To", |t| &t.sent_bytes),
@@ -232,12 +242,14 @@ fn peers(text: &mut Text, handle: &Handle) {
             text.sample(&[(label, id)], value(traffic).load(Relaxed));
         }
     }
+
     let help = "Round-Trip-Time histogram between peers";
     text.family("etcd_network_peer_round_trip_time_seconds", Kind::Histogram, help);
     for (id, traffic) in &all {
         let (counts, sum_us) = traffic.round_trips();
         text.histogram(&[("To", id)], &ROUND_TRIPS_US.map(seconds), &counts, seconds(sum_us));
     }
+
     text.family("etcd_network_known_peers", Kind::Gauge, "The current number of known peers.");
     for member in members::all(&handle.read_view().view) {
         text.sample(&[("Local", &local), ("Remote", &format!("{:x}", member.id.0))], 1);
@@ -280,6 +292,7 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
     );
     let help = "Size of the store on disk in bytes, including writes that are not flushed yet.";
     text.single("conclave_store_disk_bytes", Kind::Gauge, help, handle.size().on_disk);
+
     let space = handle.space();
     let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
     gauge(
@@ -361,6 +374,7 @@ fn health(text: &mut Text, checks: &Checks) {
     let mut counter = |name, help, value: u64| text.single(name, Kind::Counter, help, value);
     counter("etcd_server_health_success", "The total number of successful health checks", checks.success.load(Relaxed));
     counter("etcd_server_health_failures", "The total number of failed health checks", checks.failures.load(Relaxed));
+
     text.family("etcd_server_healthcheck", Kind::Gauge, "The result of each kind of healthcheck.");
     for (probe, counts) in PROBES.iter().zip(&checks.probes) {
         text.sample(&[("type", probe.kind), ("name", probe.name)], counts.healthy.load(Relaxed));
@@ -375,18 +389,18 @@ fn health(text: &mut Text, checks: &Checks) {
 
 /// Writes the expiry of the certificates that this member presents. CA expiry is left to the CA's owner.
 fn certificates(text: &mut Text, certificates: &Certificates) {
-    let cert: Vec<_> = certificates.loaded().into_iter().filter(|one| !one.certificate.is_ca).collect();
-    if cert.is_empty() {
+    let presented: Vec<_> = certificates.loaded().into_iter().filter(|one| !one.certificate.is_ca).collect();
+    if presented.is_empty() {
         return;
     }
     let help = "Expiry of the certificate in use, in Unix seconds. The door label names the listener.";
     text.family("conclave_tls_certificate_not_after_seconds", Kind::Gauge, help);
-    for Loaded { listener, certificate, .. } in cert {
+    for Loaded { listener, certificate, .. } in presented {
         text.sample(&[("door", listener)], certificate.not_after);
     }
 }
 
-fn audited(text: &mut Text, counts: &AuditCounters) {
+fn audit_log(text: &mut Text, counts: &AuditCounters) {
     let help = "Lines written to the audit log.";
     text.single("conclave_audit_lines_total", Kind::Counter, help, counts.read_written());
     text.family("conclave_audit_lines_missing_total", Kind::Counter, "Audit log lines dropped, by reason.");
@@ -395,7 +409,7 @@ fn audited(text: &mut Text, counts: &AuditCounters) {
     }
 }
 
-fn checked(text: &mut Text, counts: &CheckCounters) {
+fn health_probes(text: &mut Text, counts: &CheckCounters) {
     let [running, passed, failed] = counts.read();
     text.single("conclave_health_checks", Kind::Gauge, "Service instances that this member probes.", running);
     let help = "Probes of service instances, by result.";

@@ -14,25 +14,25 @@ use conclave_node::{
 };
 use conclave_replica::raft::message::{Message, PEER_PROTOCOL as PROTOCOL};
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
-use tokio::{net::TcpStream, sync::mpsc, time::MissedTickBehavior};
+use tokio::{net::TcpStream, sync::mpsc};
 
 use super::{
     convert::{self, is_valid_route},
     join,
     listener::{PeerConnection, Wire},
     snapshot,
-    start::{HANDSHAKE_TIMEOUT, POLL_INTERVAL, Shell},
+    start::{HANDSHAKE_TIMEOUT, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
 };
 
 /// Serves connections from the listener until it closes.
-pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<PeerConnection>) {
+pub(super) async fn serve_all(context: Rc<PeerContext>, mut arrived: mpsc::Receiver<PeerConnection>) {
     while let Some(PeerConnection { wire, slot }) = arrived.recv().await {
-        let shell = Rc::clone(&shell);
+        let context = Rc::clone(&context);
         tokio::task::spawn_local(async move {
             let served = match Inbound::new(wire) {
-                Ok(inbound) => serve(inbound, &shell, slot).await,
+                Ok(inbound) => serve(inbound, &context, slot).await,
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = served {
@@ -42,20 +42,22 @@ pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<Peer
     }
 }
 
-async fn serve(mut inbound: Inbound, shell: &Shell, slot: ConnectionSlot) -> Result<(), WireError> {
-    let grant = tokio::time::timeout(HANDSHAKE_TIMEOUT, inbound.handshake(shell));
-    let Some((admitted, purpose)) = grant.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
+async fn serve(mut inbound: Inbound, context: &PeerContext, slot: ConnectionSlot) -> Result<(), WireError> {
+    let admission_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, inbound.handshake(context));
+    let Some((admitted, purpose)) = admission_result.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
+
     // The connection is now bounded differently: only the newest per member and purpose is kept.
     drop(slot);
     let outcome = {
         // A member may reconnect before this end has noticed that the old connection is dead.
-        let active = shell.connections.take(admitted.member(), purpose);
+        let active = context.connections.take(admitted.member(), purpose);
         tokio::select! {
-            outcome = inbound.receive(shell, admitted, purpose) => outcome,
+            outcome = inbound.receive(context, admitted, purpose) => outcome,
             () = active.superseded() => Ok(()),
         }
     };
-    let traffic = &shell.transport.outbox(admitted.member()).traffic;
+
+    let traffic = &context.transport.outbox(admitted.member()).traffic;
     if !matches!(outcome, Ok(()) | Err(WireError::Closed | WireError::Io(_) | WireError::TimedOut)) {
         Stats::add(&traffic.receive_failures, 1);
         let member = format_args!("{:x}", admitted.member().0);
@@ -87,14 +89,15 @@ impl Inbound {
     }
 
     /// Reads the hello and replies. Returns `None` if the connection was not admitted.
-    async fn handshake(&mut self, shell: &Shell) -> Result<Option<(Admitted, Purpose)>, WireError> {
+    async fn handshake(&mut self, context: &PeerContext) -> Result<Option<(Admitted, Purpose)>, WireError> {
         self.reader.magic().await?;
         let hello: pb::Hello = self.reader.hello().await?;
         if hello.purpose() == pb::Purpose::Join {
-            self.handle_join(shell, &hello).await?;
+            self.handle_join(context, &hello).await?;
             return Ok(None);
         }
-        let decision = match shell.gate.validate_hello(&hello, shell.transport.last()) {
+
+        let decision = match context.gate.validate_hello(&hello, context.transport.last()) {
             Ok(decision) => decision,
             Err(error) => {
                 tracing::error!(target: "conclave", %error, "rejected peer because its incarnation cannot be saved");
@@ -104,61 +107,63 @@ impl Inbound {
         let mut out = BytesMut::from(&MAGIC[..]);
         wire::put(&mut out, &decision.reply);
         self.write.send(&out).await?;
+
         match decision.admitted {
             Ok((admitted, purpose, last)) => {
-                shell.transport.peer_log_ends_at(admitted.member(), last);
+                context.transport.peer_log_ends_at(admitted.member(), last);
                 if decision.moved {
-                    shell.moved.notify_one();
+                    context.moved.notify_one();
                 }
                 // The member is up, so dial it without waiting for the backoff.
-                shell.kick(admitted.member());
+                context.kick(admitted.member());
                 Ok(Some((admitted, purpose)))
             }
             Err((member, rejection)) => {
-                shell.log_rejection(member, rejection);
+                context.log_rejection(member, rejection);
                 Ok(None)
             }
         }
     }
 
     /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
-    async fn handle_join(&mut self, shell: &Shell, hello: &pb::Hello) -> Result<(), WireError> {
+    async fn handle_join(&mut self, context: &PeerContext, hello: &pb::Hello) -> Result<(), WireError> {
         let decision = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Rejection::Protocol) };
-        let response = match (decision, hello.join.clone().and_then(join::request_in), shell.join_handler.get()) {
-            (Ok(()), Some(request), Some(response)) => response(request).await,
+        let response = match (decision, hello.join.clone().and_then(join::request_in), context.join_handler.get()) {
+            (Ok(()), Some(request), Some(handler)) => handler(request).await,
             _ => JoinResponse::Unavailable,
         };
-        let local = shell.gate.identity();
+
+        let local = context.gate.identity();
         let mut out = BytesMut::from(&MAGIC[..]);
-        let reply = handshake::reply(local, shell.transport.last(), decision, None);
+        let reply = handshake::reply(local, context.transport.last(), decision, None);
         wire::put(&mut out, &pb::HelloReply { join: Some(join::response_out(response)), ..reply });
         self.write.send(&out).await?;
         Ok(())
     }
 
     /// Forwards incoming messages until the connection ends.
-    async fn receive(&mut self, shell: &Shell, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
+    async fn receive(&mut self, context: &PeerContext, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
         if purpose == Purpose::Snapshot {
-            return snapshot::take(shell, from, &mut self.reader, &mut self.write).await;
+            return snapshot::receive(context, from, &mut self.reader, &mut self.write).await;
         }
-        let outbox = shell.transport.outbox(from.member());
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        let outbox = context.transport.outbox(from.member());
+        let mut ticker = poll_ticker();
         let mut last_received = Instant::now();
         let mut messages = Vec::new();
         loop {
             tokio::select! {
                 frame = self.reader.frame() => {
-                    if !shell.gate.is_current(from) {
+                    if !context.gate.is_current(from) {
                         return Ok(());
                     }
                     let mut next = Some(frame?);
                     while let Some(frame) = next {
-                        self.take(frame, shell, from, &mut messages)?;
+                        self.handle_frame(frame, context, from, &mut messages)?;
                         next = self.reader.ready_frame()?;
                     }
                     if !messages.is_empty() {
-                        shell.transport.deliver(std::mem::take(&mut messages));
+                        context.transport.deliver(std::mem::take(&mut messages));
                     }
                 }
                 _ = ticker.tick() => {
@@ -168,7 +173,7 @@ impl Inbound {
                         Stats::add(&outbox.traffic.received_bytes, received);
                         // On a slow network a ping may queue behind megabytes, so treat any data as a ping.
                         self.pong(0)?;
-                    } else if last_received.elapsed() > shell.timing.receive_idle_timeout() {
+                    } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                         return Err(WireError::TimedOut);
                     }
                 }
@@ -176,10 +181,11 @@ impl Inbound {
         }
     }
 
-    fn take(
+    /// Answers a ping, or adds the frame's messages to `messages`.
+    fn handle_frame(
         &mut self,
         frame: frame::Kind,
-        shell: &Shell,
+        context: &PeerContext,
         from: Admitted,
         messages: &mut Vec<Message>,
     ) -> Result<(), WireError> {
@@ -187,7 +193,7 @@ impl Inbound {
             frame::Kind::Messages(batch) => {
                 for message in batch.messages {
                     let message = convert::message_in(message).ok_or(WireError::Unexpected("unknown message type"))?;
-                    if !is_valid_route(&message, from.member(), shell.gate.identity().member) {
+                    if !is_valid_route(&message, from.member(), context.gate.identity().member) {
                         return Err(WireError::Unexpected("wrong sender or recipient"));
                     }
                     messages.push(message);

@@ -23,14 +23,11 @@ use conclave_node::{
 use conclave_storage::types::MemberId;
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use rand::RngExt;
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    time::MissedTickBehavior,
-};
+use tokio::net::{TcpSocket, TcpStream};
 
 use super::{
     BATCH_BYTES,
-    start::{HELLO_TIMEOUT, POLL_INTERVAL, Shell},
+    start::{HELLO_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
 };
@@ -107,8 +104,8 @@ impl DialError {
 }
 
 /// Keeps one lane to a member connected for as long as the future is polled.
-pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
-    let outbox = shell.transport.outbox(target.member);
+pub(super) async fn dial(context: Rc<PeerContext>, target: Target, lane: Lane) {
+    let outbox = context.transport.outbox(target.member);
     let mut pause = MIN_PAUSE;
     let mut logged_error = String::new();
     // A reset can overtake a TLS alert, so one attempt without an answer does not show that the member is gone.
@@ -116,20 +113,20 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
     for attempt in 0_usize.. {
         let started = Instant::now();
         let outcome = match target.url(attempt) {
-            Some(url) => connect_and_send(&shell, &target, &url, lane, &outbox, &mut logged_error).await,
+            Some(url) => connect_and_send(&context, &target, &url, lane, &outbox, &mut logged_error).await,
             None => Err(DialError::Address("the peer has no known address".to_owned())),
         };
         let Err(error) = outcome else { continue };
 
         if error.is_connection_refused() {
-            shell.transport.connection_refused(target.member);
+            context.transport.connection_refused(target.member);
         }
         // The gate has already judged a reply that it could read.
         if !matches!(error, DialError::Rejected(_) | DialError::RejectedByPeer(_)) {
             if error.is_unreadable_answer() {
                 last_answer = Some(Instant::now());
             }
-            shell.gate.set_unidentified(target.member, last_answer.is_some_and(|at| at.elapsed() < GRACE_PERIOD));
+            context.gate.set_unidentified(target.member, last_answer.is_some_and(|at| at.elapsed() < GRACE_PERIOD));
         }
 
         // Log only when the error changes: a member may be down for days.
@@ -156,13 +153,13 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         let pause = pause.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = shell.kicked(target.member, lane) => {}
+            () = context.kicked(target.member, lane) => {}
         }
     }
 }
 
 async fn connect_and_send(
-    shell: &Shell,
+    context: &PeerContext,
     target: &Target,
     url: &str,
     lane: Lane,
@@ -173,13 +170,13 @@ async fn connect_and_send(
         Lane::Control => Purpose::Control,
         Lane::Append => Purpose::Append,
     };
-    let (peer, mut reader, mut write) = open(shell, target, url, purpose).await?;
+    let (peer, mut reader, mut write) = open(context, target, url, purpose).await?;
     let member = format_args!("{:x}", target.member.0);
     tracing::info!(target: "conclave", %member, url, ?lane, "connected to peer");
     logged_error.clear();
 
     outbox.open(lane);
-    let open = OpenLane { shell, peer, outbox, lane };
+    let open = OpenLane { context, peer, outbox, lane };
     let last_ping = Cell::new((0, Instant::now()));
     tokio::select! {
         outcome = write_all(&open, &mut write, &last_ping) => outcome?,
@@ -190,21 +187,21 @@ async fn connect_and_send(
 
 /// Opens a connection and completes the handshake, in which each end admits the other.
 pub(super) async fn open(
-    shell: &Shell,
+    context: &PeerContext,
     target: &Target,
     url: &str,
     purpose: Purpose,
 ) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
-    let (read, mut write) = connect(&shell.tls, url).await?;
+    let (read, mut write) = connect(&context.tls, url).await?;
     let mut reader = Reader::new(read);
-    let admission = handshake(shell, target, purpose, &mut reader, &mut write);
+    let admission = handshake(context, target, purpose, &mut reader, &mut write);
     let peer = tokio::time::timeout(HELLO_TIMEOUT, admission).await.map_err(|_| WireError::TimedOut)??;
     Ok((peer, reader, write))
 }
 
 /// A guard that closes an open lane on drop.
 struct OpenLane<'a> {
-    shell: &'a Shell,
+    context: &'a PeerContext,
     peer: Admitted,
     outbox: &'a Arc<Outbox>,
     lane: Lane,
@@ -212,7 +209,7 @@ struct OpenLane<'a> {
 
 impl Drop for OpenLane<'_> {
     fn drop(&mut self) {
-        self.shell.transport.close(self.outbox, self.lane);
+        self.context.transport.close(self.outbox, self.lane);
     }
 }
 
@@ -260,14 +257,14 @@ pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEn
 
 /// Sends a hello and validates the reply.
 async fn handshake(
-    shell: &Shell,
+    context: &PeerContext,
     target: &Target,
     purpose: Purpose,
     reader: &mut Reader<ReadEnd>,
     write: &mut WriteEnd,
 ) -> Result<Admitted, DialError> {
     let mut out = BytesMut::from(&MAGIC[..]);
-    wire::put(&mut out, &shell.gate.hello(target.member, purpose, shell.transport.last()));
+    wire::put(&mut out, &context.gate.hello(target.member, purpose, context.transport.last()));
     write.send(&out).await.map_err(|error| DialError::HungUp(error.into()))?;
 
     reader.magic().await.map_err(|error| match error {
@@ -275,22 +272,22 @@ async fn handshake(
         error => error.into(),
     })?;
     let reply: pb::HelloReply = reader.hello().await?;
-    let (admitted, last) = shell.gate.validate_reply(target.member, &reply).map_err(|failure| match failure {
+    let (admitted, last) = context.gate.validate_reply(target.member, &reply).map_err(|failure| match failure {
         HandshakeFailure::Rejected(rejection) => DialError::Rejected(rejection),
         HandshakeFailure::RejectedByPeer(rejection) => DialError::RejectedByPeer(rejection),
         HandshakeFailure::Emptied { known } => {
-            shell.emptied(target.member, known);
+            context.emptied(target.member, known);
             DialError::RejectedByPeer(Rejection::Incarnation)
         }
         HandshakeFailure::Removed => {
-            shell.removed(target.member);
+            context.removed(target.member);
             DialError::RejectedByPeer(Rejection::Removed)
         }
         HandshakeFailure::Disk(error) => DialError::Disk(error),
     })?;
 
-    shell.accepted(admitted.member());
-    shell.transport.peer_log_ends_at(admitted.member(), last);
+    context.accepted(admitted.member());
+    context.transport.peer_log_ends_at(admitted.member(), last);
     Ok(admitted)
 }
 
@@ -300,8 +297,7 @@ async fn write_all(
     write: &mut WriteEnd,
     last_ping: &Cell<(u64, Instant)>,
 ) -> Result<(), WireError> {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = poll_ticker();
     let mut messages = Vec::new();
     let mut out = BytesMut::with_capacity(BATCH_BYTES);
     loop {
@@ -310,7 +306,7 @@ async fn write_all(
             _ = ticker.tick() => {}
         }
         while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || last_ping.get().1.elapsed() >= POLL_INTERVAL {
-            if !open.shell.gate.is_current(open.peer) {
+            if !open.context.gate.is_current(open.peer) {
                 return Ok(());
             }
             if last_ping.get().1.elapsed() >= POLL_INTERVAL {
@@ -336,9 +332,8 @@ async fn read_pongs(
     reader: &mut Reader<ReadEnd>,
     last_ping: &Cell<(u64, Instant)>,
 ) -> Result<(), WireError> {
-    let idle_timeout = open.shell.timing.send_idle_timeout(open.lane);
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let idle_timeout = open.context.timing.send_idle_timeout(open.lane);
+    let mut ticker = poll_ticker();
     let mut last_received = Instant::now();
     loop {
         tokio::select! {

@@ -12,25 +12,25 @@ use conclave_node::{
     snapshot::pipe::ReceiverEnd,
 };
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
-use tokio::{sync::mpsc, time::MissedTickBehavior};
+use tokio::sync::mpsc;
 
 use super::{
     convert,
     dial::{self, Target},
-    start::{POLL_INTERVAL, Shell},
+    start::{PeerContext, poll_ticker},
     stream::{ReadEnd, WriteEnd},
     wire::{self, Reader, WireError},
 };
 
 /// Connects the snapshot pipes that `node` opens, each in a task of its own.
-pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<ReceiverEnd>) {
+pub(super) async fn connect_all(context: Rc<PeerContext>, mut opened: mpsc::Receiver<ReceiverEnd>) {
     while let Some(pipe) = opened.recv().await {
-        let shell = Rc::clone(&shell);
+        let context = Rc::clone(&context);
         tokio::task::spawn_local(async move {
-            let Some(target) = shell.target(pipe.member()) else { return };
+            let Some(target) = context.target(pipe.member()) else { return };
             let member = format_args!("{:x}", target.member.0);
             // Dropping the pipe notifies `node`, which opens another if needed.
-            if let Err(error) = run_sender(&shell, &target, pipe).await {
+            if let Err(error) = run_sender(&context, &target, pipe).await {
                 tracing::warn!(target: "conclave", %member, %error, "snapshot connection closed");
             }
         });
@@ -38,33 +38,33 @@ pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<Rec
 }
 
 /// Runs the sending side of a snapshot transfer.
-async fn run_sender(shell: &Shell, target: &Target, pipe: ReceiverEnd) -> Result<(), dial::DialError> {
-    let mut last = None;
+async fn run_sender(context: &PeerContext, target: &Target, pipe: ReceiverEnd) -> Result<(), dial::DialError> {
+    let mut last_error = None;
     let urls = target.urls.borrow().clone();
     for url in urls {
-        match dial::open(shell, target, &url, Purpose::Snapshot).await {
-            Ok((_, reader, write)) => return Ok(send(shell, target, reader, write, pipe).await?),
-            Err(error) => last = Some(error),
+        match dial::open(context, target, &url, Purpose::Snapshot).await {
+            Ok((_, reader, write)) => return Ok(send(context, target, reader, write, pipe).await?),
+            Err(error) => last_error = Some(error),
         }
     }
-    last.map_or(Ok(()), Err)
+    last_error.map_or(Ok(()), Err)
 }
 
 async fn send(
-    shell: &Shell,
+    context: &PeerContext,
     target: &Target,
     mut reader: Reader<ReadEnd>,
     mut write: WriteEnd,
     mut pipe: ReceiverEnd,
 ) -> Result<(), WireError> {
-    let outbox = shell.transport.outbox(target.member);
+    let outbox = context.transport.outbox(target.member);
     let (responses, frames) = pipe.split();
+
     // Both loops end with the connection, and one of them with the pipe.
     let writing = async {
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = poll_ticker();
         let mut out = BytesMut::new();
-        let mut number = 0;
+        let mut ping_number = 0;
         loop {
             tokio::select! {
                 frame = frames.recv() => match frame {
@@ -72,8 +72,8 @@ async fn send(
                     None => return Ok(()),
                 },
                 _ = ticker.tick() => {
-                    number += 1;
-                    wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
+                    ping_number += 1;
+                    wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number: ping_number }));
                 }
             }
             write.send(&out).await?;
@@ -81,10 +81,10 @@ async fn send(
             out.clear();
         }
     };
+
     let reading = async {
-        let timed_out = shell.timing.send_idle_timeout(Lane::Append);
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let idle_timeout = context.timing.send_idle_timeout(Lane::Append);
+        let mut ticker = poll_ticker();
         let mut last_received = Instant::now();
         loop {
             tokio::select! {
@@ -101,7 +101,7 @@ async fn send(
                 _ = ticker.tick() => {
                     if reader.received() > 0 {
                         last_received = Instant::now();
-                    } else if last_received.elapsed() > timed_out {
+                    } else if last_received.elapsed() > idle_timeout {
                         return Err(WireError::TimedOut);
                     }
                 }
@@ -115,18 +115,17 @@ async fn send(
 }
 
 /// Runs the receiving side of a snapshot transfer on an admitted connection.
-pub(super) async fn take(
-    shell: &Shell,
+pub(super) async fn receive(
+    context: &PeerContext,
     from: Admitted,
     reader: &mut Reader<ReadEnd>,
     write: &mut WriteEnd,
 ) -> Result<(), WireError> {
     // If `node` does not accept the pipe, close the connection. The sender retries later.
-    let Some(mut pipe) = shell.transport.accept_pipe(from.member()) else { return Ok(()) };
-    let outbox = shell.transport.outbox(from.member());
+    let Some(mut pipe) = context.transport.accept_pipe(from.member()) else { return Ok(()) };
+    let outbox = context.transport.outbox(from.member());
     let (frames, responses) = pipe.split();
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = poll_ticker();
     let mut last_received = Instant::now();
     let mut out = BytesMut::new();
     loop {
@@ -162,7 +161,7 @@ pub(super) async fn take(
                     last_received = Instant::now();
                     Stats::add(&outbox.traffic.received_bytes, received);
                     wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: 0 }));
-                } else if last_received.elapsed() > shell.timing.receive_idle_timeout() {
+                } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                     return Err(WireError::TimedOut);
                 }
             }

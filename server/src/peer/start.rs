@@ -33,6 +33,7 @@ use tokio::{
     runtime,
     sync::{Notify, mpsc, watch},
     task::{JoinHandle as TaskHandle, LocalSet},
+    time::{Interval, MissedTickBehavior},
 };
 
 use super::{
@@ -50,6 +51,13 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle timeout, regardless of the election timeout. A busy machine can stall this long.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Ticks every [`POLL_INTERVAL`], and does not make up for missed ticks.
+pub(super) fn poll_ticker() -> Interval {
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker
+}
 
 /// Configurable timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -104,7 +112,7 @@ pub(super) type JoinHandler =
     Box<dyn Fn(JoinRequest) -> Pin<Box<dyn Future<Output = JoinResponse> + Send>> + Send + Sync>;
 
 /// State shared by the tasks of the peer thread.
-pub(super) struct Shell {
+pub(super) struct PeerContext {
     pub(super) gate: Arc<Gate<RealIo>>,
     pub(super) transport: Transport,
     pub(super) timing: Timing,
@@ -123,14 +131,14 @@ pub(super) struct Shell {
 /// A member that is dialled.
 struct Dialled {
     target: Target,
-    kicks: Rc<[Notify; 2]>,
+    redial: Rc<[Notify; 2]>,
     lanes: Vec<TaskHandle<()>>,
 }
 
 /// Maximum rejected members tracked. Unauthenticated peers can claim any ID.
 const MAX_LOGGED_REJECTIONS: usize = 64;
 
-impl Shell {
+impl PeerContext {
     /// Records that a peer admitted this member.
     pub(super) fn accepted(&self, by: MemberId) {
         self.handshakes.borrow_mut().accepted(by);
@@ -161,14 +169,14 @@ impl Shell {
     /// Makes a member's dialers retry immediately.
     pub(super) fn kick(&self, member: MemberId) {
         if let Some(dialled) = self.dialled.borrow().get(&member) {
-            dialled.kicks.iter().for_each(Notify::notify_waiters);
+            dialled.redial.iter().for_each(Notify::notify_waiters);
         }
     }
 
     pub(super) async fn kicked(&self, member: MemberId, lane: Lane) {
-        let kicks = self.dialled.borrow().get(&member).map(|dialled| Rc::clone(&dialled.kicks));
-        match kicks {
-            Some(kicks) => kicks[lane as usize].notified().await,
+        let redial = self.dialled.borrow().get(&member).map(|dialled| Rc::clone(&dialled.redial));
+        match redial {
+            Some(redial) => redial[lane as usize].notified().await,
             None => std::future::pending().await,
         }
     }
@@ -179,12 +187,12 @@ impl Shell {
     }
 
     /// Starts and stops dialers to match the current membership.
-    fn follow(self: &Rc<Self>) {
+    fn update_dialers(self: &Rc<Self>) {
         let mut wanted = self.gate.addresses();
         wanted.remove(&self.gate.identity().member);
         let mut dialled = self.dialled.borrow_mut();
-        let all_gone: Vec<_> = dialled.keys().copied().filter(|member| !wanted.contains_key(member)).collect();
-        for gone in all_gone {
+        let removed: Vec<_> = dialled.keys().copied().filter(|member| !wanted.contains_key(member)).collect();
+        for gone in removed {
             let lanes = dialled.remove(&gone).map_or_else(Vec::new, |dialled| dialled.lanes);
             // Aborting the task drops its connection, which closes its lane.
             lanes.iter().for_each(TaskHandle::abort);
@@ -192,6 +200,7 @@ impl Shell {
             self.connections.end(gone);
             tracing::info!(target: "conclave", member = %format_args!("{:x}", gone.0), "peer is no longer a member");
         }
+
         for (member, urls) in wanted {
             if let Some(dialled) = dialled.get(&member) {
                 dialled.target.urls.replace(urls);
@@ -200,18 +209,18 @@ impl Shell {
             let target = Target { member, urls: Rc::new(RefCell::new(urls)) };
             let dial = |lane| tokio::task::spawn_local(dial::dial(Rc::clone(self), target.clone(), lane));
             let lanes = Lane::ALL.into_iter().map(dial).collect();
-            dialled.insert(member, Dialled { target: target.clone(), kicks: Rc::default(), lanes });
+            dialled.insert(member, Dialled { target: target.clone(), redial: Rc::default(), lanes });
         }
     }
 
     pub(super) fn log_rejection(&self, member: MemberId, rejection: Rejection) {
-        let mut message = self.logged_rejections.borrow_mut();
-        if message.get(&member) == Some(&rejection)
-            || (message.len() >= MAX_LOGGED_REJECTIONS && !message.contains_key(&member))
+        let mut logged = self.logged_rejections.borrow_mut();
+        if logged.get(&member) == Some(&rejection)
+            || (logged.len() >= MAX_LOGGED_REJECTIONS && !logged.contains_key(&member))
         {
             return;
         }
-        message.insert(member, rejection);
+        logged.insert(member, rejection);
         let member = format_args!("{:x}", member.0);
         tracing::warn!(target: "conclave", %member, why = rejection.text(), "rejected peer connection");
     }
@@ -235,11 +244,11 @@ impl ActiveConnections {
 
     /// Ends all connections of a member.
     pub(super) fn end(&self, member: MemberId) {
-        self.0.borrow_mut().retain(|(of, _), active| {
-            if *of == member {
+        self.0.borrow_mut().retain(|(owner, _), active| {
+            if *owner == member {
                 active.notify_one();
             }
-            *of != member
+            *owner != member
         });
     }
 }
@@ -272,32 +281,40 @@ impl Peers {
         transport: Transport,
         known: KnownPeers<RealIo>,
     ) -> io::Result<Self> {
-        let runtime = || runtime::Builder::new_current_thread().enable_all().build();
-        let (runtime, accept_runtime) = (runtime()?, runtime()?);
+        let new_runtime = || runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = new_runtime()?;
+        let accept_runtime = new_runtime()?;
+
         let local = config.identity.member;
         let others: BTreeSet<_> = config.members.keys().copied().filter(|member| *member != local).collect();
         let handshakes = Handshakes::new(others);
         // Subscribe before anything can change the membership, so that no change is missed.
         let mut member_list = transport.member_list();
-        let begin_with = MemberList { members: config.members, ..member_list.borrow_and_update().clone() };
-        let (handshake_status, watching) = watch::channel(handshakes.state().clone());
+        let initial_members = MemberList { members: config.members, ..member_list.borrow_and_update().clone() };
+        let (handshake_status, status_receiver) = watch::channel(handshakes.state().clone());
         let (stop, mut stopped) = watch::channel(false);
-        let (http, join_handler) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let http = Arc::new(OnceLock::new());
+        let join_handler = Arc::new(OnceLock::new());
+
         let (members, arrived) = mpsc::channel(MAX_UNAUTHENTICATED);
-        let (handed_on, until) = (Arc::clone(&http), stop.subscribe());
+        let http_handler = Arc::clone(&http);
+        let listener_stopped = stop.subscribe();
         let listener = spawn("peer-door", move || {
-            LocalSet::new().block_on(&accept_runtime, listener::open(listeners, members, handed_on, until));
+            LocalSet::new()
+                .block_on(&accept_runtime, listener::open(listeners, members, http_handler, listener_stopped));
         })?;
-        let gate = Arc::new(Gate::new(config.identity, config.role, begin_with, config.named, known));
-        let (request, shared_gate) = (Arc::clone(&join_handler), Arc::clone(&gate));
+
+        let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.named, known));
+        let shared_join_handler = Arc::clone(&join_handler);
+        let shared_gate = Arc::clone(&gate);
         let shared_transport = transport.clone();
         let thread = spawn("peer", move || {
-            let shell = Rc::new(Shell {
+            let context = Rc::new(PeerContext {
                 gate: shared_gate,
                 transport: shared_transport,
                 timing: config.timing,
                 tls: config.tls,
-                join_handler: request,
+                join_handler: shared_join_handler,
                 connections: ActiveConnections::default(),
                 moved: Notify::new(),
                 handshakes: RefCell::new(handshakes),
@@ -306,25 +323,33 @@ impl Peers {
                 logged_rejections: RefCell::default(),
             });
             LocalSet::new().block_on(&runtime, async move {
-                tokio::task::spawn_local(accept::serve_all(Rc::clone(&shell), arrived));
-                if let Some(opened) = shell.transport.opened_pipes() {
-                    tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&shell), opened));
+                tokio::task::spawn_local(accept::serve_all(Rc::clone(&context), arrived));
+                if let Some(opened) = context.transport.opened_pipes() {
+                    tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&context), opened));
                 }
-                shell.follow();
+                context.update_dialers();
                 loop {
                     tokio::select! {
                         // An error means that all senders were dropped.
                         _ = stopped.wait_for(|stop| *stop) => break,
                         Ok(()) = member_list.changed() => {
-                            shell.gate.follow(member_list.borrow_and_update().clone());
-                            shell.follow();
+                            context.gate.follow(member_list.borrow_and_update().clone());
+                            context.update_dialers();
                         }
-                        () = shell.moved.notified() => shell.follow(),
+                        () = context.moved.notified() => context.update_dialers(),
                     }
                 }
             });
         })?;
-        Ok(Self { gate, transport, threads: [listener, thread], stop, handshake_status: watching, http, join_handler })
+        Ok(Self {
+            gate,
+            transport,
+            threads: [listener, thread],
+            stop,
+            handshake_status: status_receiver,
+            http,
+            join_handler,
+        })
     }
 
     /// Returns the local member's ID.
@@ -358,12 +383,12 @@ impl Peers {
     }
 
     /// Sets the handler for join requests. Until then, they get `Unavailable`.
-    pub fn set_join_handler<Answer>(&self, response: impl Fn(JoinRequest) -> Answer + Send + Sync + 'static)
+    pub fn set_join_handler<Answer>(&self, handler: impl Fn(JoinRequest) -> Answer + Send + Sync + 'static)
     where
         Answer: Future<Output = JoinResponse> + Send + 'static,
     {
         // Later calls are ignored.
-        let _ = self.join_handler.set(Box::new(move |request| Box::pin(response(request))));
+        let _ = self.join_handler.set(Box::new(move |request| Box::pin(handler(request))));
     }
 
     /// Closes all connections and drops queued messages.

@@ -22,9 +22,9 @@ use super::{convert, count};
 
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
-const HEAD: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// Enough of a payload to hold the key and length of its field.
-const FIELD_HEAD: usize = 7;
+const FIELD_HEADER_BYTES: usize = 7;
 /// Largest payload: the largest entry, and the messages that may share its frame.
 pub const MAX_FRAME: usize = conclave_storage::types::MAX_ENTRY_BYTES + (8 << 20);
 /// Maximum hello size. The fixed fields take under 100 bytes, but a join response lists the addresses of all members.
@@ -85,24 +85,26 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some(payload) = self.buffered_payload(max)? {
                 return Ok(payload);
             }
-            self.more().await?;
+            self.fill_buffer().await?;
         }
     }
 
     /// Returns the next payload if it is fully buffered.
     fn buffered_payload(&mut self, max: usize) -> Result<Option<Bytes>, WireError> {
-        if self.buffer.len() < HEAD {
+        if self.buffer.len() < HEADER_BYTES {
             return Ok(None);
         }
-        let (mut len, mut crc) = (&self.buffer[..4], &self.buffer[4..HEAD]);
-        let (len, crc) = (len.get_u32_le() as usize, crc.get_u32_le());
+        let mut header = &self.buffer[..HEADER_BYTES];
+        let len = header.get_u32_le() as usize;
+        let crc = header.get_u32_le();
         if len > max {
             return Err(WireError::TooLong(len));
         }
-        if self.buffer.len() < HEAD + len {
+        if self.buffer.len() < HEADER_BYTES + len {
             return Ok(None);
         }
-        self.buffer.advance(HEAD);
+
+        self.buffer.advance(HEADER_BYTES);
         // Copy small payloads. Long-lived log entries share their payload's memory, so they would pin the entire buffer
         // and force a new one for every read.
         let payload = if len < READ_BYTES {
@@ -118,7 +120,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(Some(payload))
     }
 
-    async fn more(&mut self) -> Result<(), WireError> {
+    async fn fill_buffer(&mut self) -> Result<(), WireError> {
         // Grow with the bytes received, not with the declared length.
         let capacity = READ_BYTES.max(self.buffer.len());
         self.buffer.reserve(capacity);
@@ -133,7 +135,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     pub(super) async fn magic(&mut self) -> Result<(), WireError> {
         while self.buffer.len() < MAGIC.len() {
-            self.more().await?;
+            self.fill_buffer().await?;
         }
         if self.buffer[..MAGIC.len()] != MAGIC {
             return Err(WireError::Unexpected("wrong magic number"));
@@ -151,14 +153,14 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some(frame) = self.ready_frame()? {
                 return Ok(frame);
             }
-            self.more().await?;
+            self.fill_buffer().await?;
         }
     }
 
     /// Like [`Reader::frame`], but returns only a buffered frame.
     pub(super) fn ready_frame(&mut self) -> Result<Option<frame::Kind>, WireError> {
         match self.buffered_payload(MAX_FRAME)? {
-            Some(payload) => kind(payload).map(Some),
+            Some(payload) => decode_frame(payload).map(Some),
             None => self.check_pending_length().map(|()| None),
         }
     }
@@ -168,17 +170,17 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// The checksum cannot be tested until the frame is complete. A length that damage has made longer would swallow
     /// the frames after it for hours, while their bytes keep the connection from timing out.
     fn check_pending_length(&self) -> Result<(), WireError> {
-        let Some(mut field) = self.buffer.get(HEAD..HEAD + FIELD_HEAD) else { return Ok(()) };
+        let Some(mut field) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + FIELD_HEADER_BYTES) else { return Ok(()) };
         let content = decode_key(&mut field).and_then(|_| decode_varint(&mut field));
         let declared = u64::from((&self.buffer[..]).get_u32_le());
         match content {
-            Ok(content) if content + (FIELD_HEAD - field.len()) as u64 == declared => Ok(()),
+            Ok(content) if content + (FIELD_HEADER_BYTES - field.len()) as u64 == declared => Ok(()),
             _ => Err(WireError::WrongLength),
         }
     }
 }
 
-fn kind(payload: Bytes) -> Result<frame::Kind, WireError> {
+fn decode_frame(payload: Bytes) -> Result<frame::Kind, WireError> {
     count::within_bounds(&payload)?;
     pb::Frame::decode(payload)?.kind.ok_or(WireError::Unexpected("unknown frame type"))
 }
@@ -186,13 +188,14 @@ fn kind(payload: Bytes) -> Result<frame::Kind, WireError> {
 /// Appends one frame.
 pub(super) fn put(out: &mut BytesMut, message: &impl prost::Message) {
     let len = message.encoded_len();
-    out.reserve(HEAD + len);
-    let at = out.len();
+    out.reserve(HEADER_BYTES + len);
+    let start = out.len();
     out.put_u32_le(u32::try_from(len).expect("a frame is far below 4 GiB"));
     out.put_u32_le(0);
     message.encode(out).expect("the buffer grows as needed");
-    let crc = crc32c::crc32c(&out[at + HEAD..]);
-    out[at + 4..at + HEAD].copy_from_slice(&crc.to_le_bytes());
+
+    let crc = crc32c::crc32c(&out[start + HEADER_BYTES..]);
+    out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 pub(super) fn put_kind(out: &mut BytesMut, kind: frame::Kind) {
@@ -227,16 +230,17 @@ fn split(message: Message) -> impl Iterator<Item = Message> {
         let mut message = rest.take()?;
         let mut bytes = 0;
         let end = message.entries.iter().position(|entry| {
-            let over = bytes >= SPLIT_BYTES;
+            let is_full = bytes >= SPLIT_BYTES;
             bytes += ENTRY_BYTES + entry.data.len();
-            over
+            is_full
         });
         if let Some(end) = end
             && message.kind == MessageKind::Append
         {
             let entries = message.entries.split_off(end);
             let last = message.entries.last().expect("the message was split after an entry");
-            let (index, log_term) = (last.index, last.term);
+            let index = last.index;
+            let log_term = last.term;
             rest = Some(Message { entries, index, log_term, ..message.clone_head() });
         }
         Some(message)

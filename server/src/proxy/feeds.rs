@@ -75,16 +75,19 @@ pub(super) struct Watcher {
     pub(super) feed: RefCell<Weak<Feed>>,
 }
 
+/// One watcher on a member, and the client watchers that it serves.
 pub(super) struct Feed {
     options: FeedOptions,
+    /// The first revision that the feed has not delivered.
     next: Cell<i64>,
     /// The revision that the member last reported.
-    known: Cell<i64>,
+    member_revision: Cell<i64>,
+    /// The feed has caught up with the member.
     synced: Cell<bool>,
     /// May include watchers that have left.
     watchers: RefCell<Vec<Rc<Watcher>>>,
     /// The number of active watchers.
-    alive: Cell<usize>,
+    active_count: Cell<usize>,
     requests: RefCell<Option<mpsc::Sender<Bytes>>>,
     /// The number of progress notifications received, and the last one's revision.
     progress: watch::Sender<(u64, i64)>,
@@ -94,7 +97,7 @@ pub(super) struct Feed {
 /// How an upstream watch ended.
 enum Ended {
     /// The watchers have moved to another feed or ended.
-    Joined,
+    Merged,
     Canceled(pb::WatchResponse),
     Broken(Option<Status>),
 }
@@ -111,13 +114,14 @@ pub(super) struct Feeds {
 
 impl Feeds {
     pub(super) fn new(upstream: Rc<Upstream>, namespace: Namespace) -> Self {
-        let (main, catch_up_permits) = (RefCell::default(), Semaphore::new(MAX_CATCH_UP_FEEDS));
+        let main = RefCell::default();
+        let catch_up_permits = Semaphore::new(MAX_CATCH_UP_FEEDS);
         Self { upstream, namespace, main, catch_up_permits, watchers: Cell::new(0), shared_events: Cell::new(0) }
     }
 
     /// Returns the number of watchers served by another watcher's feed.
     pub(super) fn sharing(&self) -> usize {
-        self.main.borrow().values().map(|feed| feed.alive.get().saturating_sub(1)).sum()
+        self.main.borrow().values().map(|feed| feed.active_count.get().saturating_sub(1)).sum()
     }
 
     /// # Errors
@@ -136,15 +140,15 @@ impl Feeds {
         let feed = Rc::new(Feed {
             options: watcher.options.clone(),
             next: Cell::new(watcher.next.get()),
-            known: Cell::new(0),
+            member_revision: Cell::new(0),
             synced: Cell::new(false),
             watchers: RefCell::default(),
-            alive: Cell::new(0),
+            active_count: Cell::new(0),
             requests: RefCell::default(),
             progress: watch::Sender::new((0, 0)),
             task: RefCell::default(),
         });
-        feed.take_in(watcher);
+        feed.add_watcher(watcher);
         let task = tokio::task::spawn_local(Rc::clone(self).run(Rc::clone(&feed)));
         *feed.task.borrow_mut() = Some(task.abort_handle());
     }
@@ -153,7 +157,7 @@ impl Feeds {
     pub(super) fn stop(&self) {
         let stopped = Error::Stopped.into();
         let feeds: Vec<_> = self.main.borrow().values().cloned().collect();
-        feeds.iter().flat_map(Feed::all).for_each(|watcher| watcher.stream.fail(&stopped));
+        feeds.iter().flat_map(Feed::active_watchers).for_each(|watcher| watcher.stream.fail(&stopped));
     }
 
     /// Cancels a watcher.
@@ -168,13 +172,13 @@ impl Feeds {
 
     /// Records that a watcher has left the feed.
     fn release(&self, feed: &Rc<Feed>) {
-        feed.alive.set(feed.alive.get() - 1);
-        if feed.alive.get() == 0 {
+        feed.active_count.set(feed.active_count.get() - 1);
+        if feed.active_count.get() == 0 {
             self.forget(feed);
             if let Some(task) = feed.task.take() {
                 task.abort();
             }
-        } else if feed.watchers.borrow().len() > 2 * feed.alive.get() {
+        } else if feed.watchers.borrow().len() > 2 * feed.active_count.get() {
             feed.watchers.borrow_mut().retain(|watcher| feed.delivers_to(watcher));
         }
     }
@@ -186,17 +190,19 @@ impl Feeds {
         }
     }
 
+    /// Keeps the feed open on some member for as long as it has watchers. It uses the first one's credentials.
     async fn run(self: Rc<Self>, feed: Rc<Feed>) {
-        let (mut pause, mut permit) = (*PAUSES.start(), self.catch_up_permits.acquire().await.ok());
+        let mut pause = *PAUSES.start();
+        let mut permit = self.catch_up_permits.acquire().await.ok();
         while let Some(first) = feed.first() {
             // Boxed to keep tasks small while they wait for a permit.
-            match Box::pin(self.listen(&feed, &first.caller, &mut permit)).await {
-                Ended::Joined => return,
+            match Box::pin(self.watch_upstream(&feed, &first.caller, &mut permit)).await {
+                Ended::Merged => return,
                 // The member may still count watchers that the proxy has just canceled.
                 Ended::Canceled(response) if response.cancel_reason == Error::RequestTooManyRequests.text() => {
                     sleep(pause).await;
                 }
-                Ended::Canceled(response) => self.canceled(&feed, &first, &response),
+                Ended::Canceled(response) => self.handle_cancellation(&feed, &first, &response),
                 Ended::Broken(Some(status)) if is_caller_error(&status) => {
                     first.stream.fail(&status);
                     self.end(&first);
@@ -217,15 +223,15 @@ impl Feeds {
 
     /// Handles an upstream cancellation. A compaction cancels all watchers that need compacted revisions; any other
     /// cause cancels only the watcher whose credentials were used.
-    fn canceled(&self, feed: &Rc<Feed>, first: &Rc<Watcher>, response: &pb::WatchResponse) {
+    fn handle_cancellation(&self, feed: &Rc<Feed>, first: &Rc<Watcher>, response: &pb::WatchResponse) {
         let compacted = response.compact_revision;
         let affected = |watcher: &Rc<Watcher>| match compacted {
             0 => Rc::ptr_eq(watcher, first),
             _ => watcher.next.get().max(feed.next.get()) < compacted,
         };
-        let over: Vec<_> =
+        let canceled: Vec<_> =
             feed.watchers.borrow().iter().filter(|one| feed.delivers_to(one) && affected(one)).cloned().collect();
-        for watcher in over {
+        for watcher in canceled {
             let created = !watcher.created.replace(true);
             watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, created, ..response.clone() });
             watcher.stream.forget(watcher.id);
@@ -234,7 +240,8 @@ impl Feeds {
         feed.next.set(feed.next.get().max(compacted));
     }
 
-    async fn listen<'a>(
+    /// Opens the watch on a member and delivers its responses. A main feed gives up `permit`.
+    async fn watch_upstream<'a>(
         &'a self,
         feed: &Rc<Feed>,
         caller: &CallerKey,
@@ -260,8 +267,10 @@ impl Feeds {
         if let Some(status) = Status::read(response.headers()) {
             return Ended::Broken(Some(status));
         }
+
         let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), MAX_BYTES, None, true);
-        let (mut ticker, mut slow_ticker) = (interval(POLL_INTERVAL), interval(SLOW_POLL_INTERVAL));
+        let mut ticker = interval(POLL_INTERVAL);
+        let mut slow_ticker = interval(SLOW_POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         slow_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -274,6 +283,7 @@ impl Feeds {
                 _ = ticker.tick(), if !is_main => { feed.request_progress(); continue }
                 _ = slow_ticker.tick(), if is_main => { feed.request_progress(); continue }
             };
+
             let response = match message {
                 Ok(Some(message)) => pb::WatchResponse::decode(message),
                 Ok(None) => return Ended::Broken(messages.status()),
@@ -284,20 +294,21 @@ impl Feeds {
                 return Ended::Canceled(response);
             }
             self.deliver(feed, response);
-            if self.join(feed) {
-                return Ended::Joined;
+            if self.try_merge(feed) {
+                return Ended::Merged;
             }
         }
     }
 
+    /// Handles one of the three kinds of response: creation, progress or events.
     fn deliver(&self, feed: &Rc<Feed>, mut response: pb::WatchResponse) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        feed.known.set(revision);
+        feed.member_revision.set(revision);
         if response.created {
             let start = feed.next.get();
             feed.synced.set(start == 0 || start > revision);
             feed.next.set(if start == 0 { revision + 1 } else { start });
-            for watcher in feed.all().into_iter().filter(|watcher| !watcher.created.get()) {
+            for watcher in feed.active_watchers().into_iter().filter(|watcher| !watcher.created.get()) {
                 watcher.created.set(true);
                 watcher.next.set(feed.next.get());
                 watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, ..response.clone() });
@@ -306,10 +317,11 @@ impl Feeds {
             feed.synced.set(true);
             feed.next.set(feed.next.get().max(revision + 1));
             feed.progress.send_modify(|(count, last)| (*count, *last) = (*count + 1, revision));
+            // The answer to a progress request has ID -1. Only periodic notifications go on to the clients.
             if response.watch_id >= 0 {
                 response.watch_id = 0;
                 let body = Bytes::from(response.encode_to_vec());
-                for watcher in feed.all().into_iter().filter(|watcher| watcher.progress_notify) {
+                for watcher in feed.active_watchers().into_iter().filter(|watcher| watcher.progress_notify) {
                     // A lagging watcher needs no progress notification.
                     let _ = watcher.stream.push(watcher.id, body.clone());
                 }
@@ -324,13 +336,14 @@ impl Feeds {
     fn deliver_events(&self, feed: &Rc<Feed>, response: &pb::WatchResponse) {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let first = response.events.first().map_or(0, revision);
-        let whole = Bytes::from(response.encode_to_vec());
-        let watchers = feed.all();
+        let shared_body = Bytes::from(response.encode_to_vec());
+        let watchers = feed.active_watchers();
         self.shared_events.set(self.shared_events.get() + watchers.len() as u64 - 1);
+
         for watcher in watchers {
             let next = watcher.next.get();
             let body = if next <= first {
-                whole.clone()
+                shared_body.clone()
             } else {
                 let events: Vec<_> = response.events.iter().filter(|event| revision(event) >= next).cloned().collect();
                 if events.is_empty() {
@@ -350,19 +363,19 @@ impl Feeds {
     }
 
     /// Tries to merge the feed into the main feed. Returns whether its watchers moved.
-    fn join(&self, feed: &Rc<Feed>) -> bool {
-        if !feed.synced.get() || feed.alive.get() == 0 {
+    fn try_merge(&self, feed: &Rc<Feed>) -> bool {
+        if !feed.synced.get() || feed.active_count.get() == 0 {
             return false;
         }
         let main = self.main.borrow().get(&feed.options).cloned();
         match main {
             // A main feed that starts at a future revision would keep others from joining.
-            None if feed.next.get() > feed.known.get() + 1 => {}
+            None if feed.next.get() > feed.member_revision.get() + 1 => {}
             None => drop(self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed))),
             Some(main) if !Rc::ptr_eq(&main, feed) && main.next.get() <= feed.next.get() => {
-                for watcher in feed.all() {
+                for watcher in feed.active_watchers() {
                     watcher.next.set(watcher.next.get().max(feed.next.get()));
-                    main.take_in(watcher);
+                    main.add_watcher(watcher);
                 }
                 feed.watchers.take();
                 return true;
@@ -379,9 +392,9 @@ fn is_caller_error(status: &Status) -> bool {
 }
 
 impl Feed {
-    fn take_in(self: &Rc<Self>, watcher: Rc<Watcher>) {
+    fn add_watcher(self: &Rc<Self>, watcher: Rc<Watcher>) {
         *watcher.feed.borrow_mut() = Rc::downgrade(self);
-        self.alive.set(self.alive.get() + 1);
+        self.active_count.set(self.active_count.get() + 1);
         self.watchers.borrow_mut().push(watcher);
     }
 
@@ -389,7 +402,7 @@ impl Feed {
         !watcher.closed.get() && watcher.feed.borrow().as_ptr() == Rc::as_ptr(self)
     }
 
-    fn all(self: &Rc<Self>) -> Vec<Rc<Watcher>> {
+    fn active_watchers(self: &Rc<Self>) -> Vec<Rc<Watcher>> {
         self.watchers.borrow().iter().filter(|watcher| self.delivers_to(watcher)).cloned().collect()
     }
 

@@ -214,14 +214,15 @@ impl ProxyFlags {
     /// # Errors
     /// Returns etcd's error for conflicting flags.
     pub fn check(&self) -> Result<(), String> {
-        let (named, duration) = (!self.resolver_prefix.is_empty(), self.resolver_ttl > 0);
-        if named && !duration {
+        let has_prefix = !self.resolver_prefix.is_empty();
+        let has_ttl = self.resolver_ttl > 0;
+        if has_prefix && !has_ttl {
             return Err(format!("invalid resolver-ttl {}", self.resolver_ttl));
         }
-        if duration && !named {
+        if has_ttl && !has_prefix {
             return Err(format!("invalid resolver-prefix {:?}", self.resolver_prefix));
         }
-        if named && self.advertise_client_url.is_empty() {
+        if has_prefix && self.advertise_client_url.is_empty() {
             return Err(format!("invalid advertise-client-url {:?}", self.advertise_client_url));
         }
         if !self.others.experimental_leasing_prefix.is_empty() {

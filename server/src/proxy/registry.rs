@@ -16,7 +16,7 @@ use super::{Proxy, caller::CallerKey};
 /// Timeout for upstream requests (etcd's request timeout).
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay before retrying registration.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// `naming/endpoints/internal.Update`.
 #[derive(Serialize, Deserialize)]
@@ -69,15 +69,16 @@ impl Proxy {
     }
 
     async fn registered(&self, registry: &Registry) -> Result<Vec<pb::Member>, Status> {
-        let (mut key, mut range_end) =
-            (Bytes::from(format!("{}/", registry.prefix)), Bytes::from(format!("{}0", registry.prefix)));
+        let mut key = Bytes::from(format!("{}/", registry.prefix));
+        let mut range_end = Bytes::from(format!("{}0", registry.prefix));
         self.namespace.range(&mut key, &mut range_end);
         let request = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
         let reply: pb::RangeResponse = self.request_anonymously("/etcdserverpb.KV/Range", &request).await?;
+
         let member = |value: &Bytes| {
             let entry: Entry = serde_json::from_slice(value).ok()?;
-            let about: EndpointMetadata = serde_json::from_str(entry.metadata.as_deref()?).ok()?;
-            Some(pb::Member { name: about.name, client_ur_ls: vec![entry.addr], ..Default::default() })
+            let metadata: EndpointMetadata = serde_json::from_str(entry.metadata.as_deref()?).ok()?;
+            Some(pb::Member { name: metadata.name, client_ur_ls: vec![entry.addr], ..Default::default() })
         };
         Ok(reply.kvs.iter().filter_map(|kv| member(&kv.value)).collect())
     }
@@ -97,7 +98,7 @@ impl Proxy {
             if let Err(status) = self.keep_registered(registry).await {
                 tracing::warn!(target: "conclave", error = %status.text, "cannot register this proxy; retrying");
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -106,18 +107,20 @@ impl Proxy {
         let grant = pb::LeaseGrantRequest { ttl: registry.ttl, id: 0 };
         let pb::LeaseGrantResponse { id, ttl, .. } =
             self.request_anonymously("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
-        let about = serde_json::to_string(&EndpointMetadata { name: host() }).expect("a string serializes to JSON");
-        let entry = Entry { op: 0, addr: self.options.advertised.clone(), metadata: Some(about) };
+
+        let metadata = serde_json::to_string(&EndpointMetadata { name: host() }).expect("a string serializes to JSON");
+        let entry = Entry { op: 0, addr: self.options.advertised.clone(), metadata: Some(metadata) };
         let mut put = pb::PutRequest { key: registry.key.clone(), lease: id, ..Default::default() };
         put.value = serde_json::to_vec(&entry).expect("strings serialize to JSON").into();
         self.namespace.put(&mut put);
         let _: pb::PutResponse = self.request_anonymously("/etcdserverpb.KV/Put", &put).await?;
         tracing::info!(target: "conclave", addr = self.options.advertised, lease_ttl = ttl, "registered session with lease");
-        let (line, third) =
-            (self.renewals.stream_for(&CallerKey::default()), Duration::from_secs(ttl.max(1).unsigned_abs()) / 3);
+
+        let renewals = self.renewals.stream_for(&CallerKey::default());
+        let renew_interval = Duration::from_secs(ttl.max(1).unsigned_abs()) / 3;
         loop {
-            sleep(third).await;
-            let Some(response) = line.renew(id) else { return Ok(()) };
+            sleep(renew_interval).await;
+            let Some(response) = renewals.renew(id) else { return Ok(()) };
             let renewed = response.await.ok().and_then(|response| pb::LeaseKeepAliveResponse::decode(response).ok());
             if renewed.is_none_or(|renewed| renewed.ttl <= 0) {
                 return Ok(());

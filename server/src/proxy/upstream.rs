@@ -132,23 +132,26 @@ impl Upstream {
         Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
     }
 
-    async fn connected(&self, number: usize) -> Result<Connection, String> {
+    /// Returns the endpoint's connection, opening it if necessary. Callers that waited for a failed attempt fail too.
+    async fn connection_to(&self, endpoint: usize) -> Result<Connection, String> {
         let requested_at = Instant::now();
-        let mut existing = self.connections[number].lock().await;
+        let mut existing = self.connections[endpoint].lock().await;
         if let Some(existing) = existing.as_ref().filter(|existing| !existing.is_closed()) {
             return Ok(existing.clone());
         }
-        if self.endpoints.failed_since(number, requested_at) {
+        if self.endpoints.failed_since(endpoint, requested_at) {
             return Err("the last connection attempt failed".to_owned());
         }
+
         let mut builder = http2::Builder::new(LocalExecutor);
         builder.timer(TokioTimer::new()).initial_stream_window_size(STREAM_WINDOW);
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         if let Some(Pings { interval, timeout: time_limit, when_idle }) = self.pings {
             builder.keep_alive_interval(interval).keep_alive_timeout(time_limit).keep_alive_while_idle(when_idle);
         }
+
         let connecting = async {
-            let stream = self.connect(self.endpoints.url(number), "h2").await.map_err(|error| error.to_string())?;
+            let stream = self.connect(self.endpoints.url(endpoint), "h2").await.map_err(|error| error.to_string())?;
             builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
         let (sender, connection) =
@@ -170,40 +173,41 @@ impl Upstream {
         &self,
         path: &str,
         headers: &HeaderMap,
-        body: UpstreamBody,
+        mut body: UpstreamBody,
     ) -> Result<Response<Incoming>, Status> {
-        let (mut body, mut reason) = (body, "no endpoints are configured".to_owned());
+        let mut reason = "no endpoints are configured".to_owned();
         // Try each twice, because a cached connection may have closed unnoticed.
-        for number in self.endpoints.order().into_iter().flat_map(|number| [number, number]) {
-            let mut connection = match self.connected(number).await {
+        for endpoint in self.endpoints.order().into_iter().flat_map(|endpoint| [endpoint, endpoint]) {
+            let mut connection = match self.connection_to(endpoint).await {
                 Ok(connection) => connection,
                 Err(error) => {
-                    self.endpoints.failed(number, &error);
+                    self.endpoints.failed(endpoint, &error);
                     reason = error;
                     continue;
                 }
             };
-            let uri = format!("{}{path}", self.endpoints.url(number));
+
+            let uri = format!("{}{path}", self.endpoints.url(endpoint));
             let uri = uri.parse::<Uri>().map_err(|error| unavailable(&error.to_string()))?;
             let mut request = Request::post(uri).body(body).expect("the method and URI are valid");
             *request.headers_mut() = forwarded_headers(headers);
             match connection.try_send_request(request).await {
                 Ok(response) => {
-                    self.endpoints.works(number);
+                    self.endpoints.works(endpoint);
                     return Ok(response);
                 }
                 Err(mut error) => {
                     reason = error.error().to_string();
                     let Some(unsent) = error.take_message() else { return Err(unavailable(&reason)) };
                     body = unsent.into_body();
-                    self.connections[number].lock().await.take();
+                    self.connections[endpoint].lock().await.take();
                 }
             }
         }
         Err(unavailable(&reason))
     }
 
-    /// Makes a unary call and returns a response of up to `max` bytes.
+    /// Makes a unary call and returns a response of up to `max_bytes` bytes.
     ///
     /// # Errors
     /// Returns the member's error or that of [`Upstream::send`].
@@ -212,14 +216,15 @@ impl Upstream {
         path: &str,
         caller: &HeaderMap,
         message: Bytes,
-        max: usize,
+        max_bytes: usize,
     ) -> Result<Bytes, Status> {
         let framed = transport::in_frame(&message);
         let response = self.send(path, caller, UpstreamBody::Complete(Some(framed))).await?;
         if let Some(status) = Status::read(response.headers()) {
             return Err(status);
         }
-        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), max, None, true);
+
+        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), max_bytes, None, true);
         let message = messages.next().await;
         if message.is_ok() {
             // The status follows the message, in the trailers.
@@ -237,12 +242,12 @@ impl Upstream {
     /// Fails if no member is reachable.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Incoming>, String> {
         let mut reason = "no endpoints are configured".to_owned();
-        for number in self.endpoints.order() {
-            let url = self.endpoints.url(number);
+        for endpoint in self.endpoints.order() {
+            let url = self.endpoints.url(endpoint);
             let requesting = async {
                 let stream = self.connect(url, "http/1.1").await.map_err(|error| error.to_string())?;
-                let created = http1::handshake(TokioIo::new(stream)).await;
-                let (mut sender, connection) = created.map_err(|error| error.to_string())?;
+                let handshake = http1::handshake(TokioIo::new(stream)).await;
+                let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
                 tokio::task::spawn_local(connection);
                 let host = format!("{}:{}", url.host, url.port);
                 let request = Request::get(path).header(header::HOST, host).body(UpstreamBody::Complete(None));

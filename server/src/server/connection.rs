@@ -86,8 +86,8 @@ pub(super) struct Service {
 impl Service {
     /// Returns the clients' memory budget, if this port serves clients.
     pub(super) fn memory(&self) -> Option<&Budget> {
-        let of_api = self.api.as_ref().map(|api| api.memory());
-        of_api.or(self.gateway.as_ref().map(Gateway::memory)).or(self.console.as_ref().map(Console::memory))
+        let api_memory = self.api.as_ref().map(|api| api.memory());
+        api_memory.or(self.gateway.as_ref().map(Gateway::memory)).or(self.console.as_ref().map(Console::memory))
     }
 
     pub(super) async fn call(
@@ -191,15 +191,15 @@ impl Wire {
 
     /// Completes the TLS handshake, if there is one.
     async fn accept(self, timeout: Duration) -> Result<(Box<dyn Duplex>, Option<tls::PresentedCertificate>), Error> {
-        let arrived = tokio::net::TcpStream::from_std;
+        let register = tokio::net::TcpStream::from_std;
         Ok(match self.detect(timeout).await? {
             Self::Either(..) => unreachable!("the protocol was detected above"),
-            Self::Plain(Stream::Tcp(stream)) => (Box::new(arrived(stream)?), None),
+            Self::Plain(Stream::Tcp(stream)) => (Box::new(register(stream)?), None),
             Self::Plain(Stream::Unix(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
             Self::Inside(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
             Self::Tls(Stream::Tcp(stream), tls) => {
                 let from = stream.peer_addr()?.ip();
-                let (stream, caller) = tls.accept(arrived(stream)?, Some(from)).await?;
+                let (stream, caller) = tls.accept(register(stream)?, Some(from)).await?;
                 (Box::new(stream), Some(tls::PresentedCertificate(caller)))
             }
             Self::Tls(Stream::Unix(stream), tls) => {
@@ -230,6 +230,7 @@ async fn serve(
         }
         call(request)
     };
+
     // Box the futures, or every connection would be as large as the largest of the three.
     if !is_http2 {
         return Box::pin(serve_http1(stream, &call, settings, shutdown)).await;
@@ -292,6 +293,7 @@ where
         .keep_alive_interval(settings.keepalive_interval)
         .keep_alive_timeout(settings.keepalive_timeout)
         .auto_date_header(false);
+
     let respond = service_fn(move |request: Request<_>| call(request.map(Incoming::Hyper)).map(Ok::<_, Infallible>));
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream.clone()), respond));
     let step =
@@ -313,17 +315,27 @@ where
     };
     let stream = BufferedConnection::new(stream);
     let mut connection = http1::Connection::new(stream.clone(), &respond, settings);
-    let (mut end, mut is_finished, mut inside) = (stream.clone(), false, None);
+
+    // After the last request the connection is closed, unless that request upgraded it to a WebSocket.
+    let mut writer = stream.clone();
+    let mut is_finished = false;
+    let mut upgraded = None;
     let step = |connection: &mut http1::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
         if !is_finished {
             ready!(connection.poll_requests(cx))?;
-            (is_finished, inside) = (true, upgrade.take());
+            is_finished = true;
+            upgraded = upgrade.take();
         }
-        if inside.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut end).poll_shutdown(cx).map_err(Into::into) }
+        if upgraded.is_some() {
+            Poll::Ready(Ok(()))
+        } else {
+            Pin::new(&mut writer).poll_shutdown(cx).map_err(Into::into)
+        }
     };
     run(&mut connection, step, http1::Connection::finish, &stream, shutdown.clone()).await?;
-    if let Some(inside) = inside {
-        Box::pin(relay(&stream, &connection.stop_hyper(), inside, shutdown)).await?;
+
+    if let Some(upgraded) = upgraded {
+        Box::pin(relay(&stream, &connection.stop_hyper(), upgraded, shutdown)).await?;
     }
     Ok(())
 }
@@ -332,18 +344,19 @@ where
 async fn relay<S>(
     stream: &BufferedConnection<S>,
     first: &[u8],
-    inside: DuplexStream,
+    upgraded: DuplexStream,
     shutdown: ShutdownSignal,
 ) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut responses, mut requests) = tokio::io::split(inside);
-    let (mut received, mut writer) = (stream.clone(), stream.clone());
-    let recv = async {
+    let (mut responses, mut requests) = tokio::io::split(upgraded);
+    let mut reader = stream.clone();
+    let mut writer = stream.clone();
+    let inward = async {
         // Ignore errors: the inner side's output must still be sent after it stops reading.
         let _ = requests.write_all(first).await;
-        let _ = tokio::io::copy(&mut received, &mut requests).await;
+        let _ = tokio::io::copy(&mut reader, &mut requests).await;
         let _ = requests.shutdown().await;
         std::future::pending().await
     };
@@ -351,8 +364,9 @@ where
         tokio::io::copy(&mut responses, &mut writer).await?;
         writer.shutdown().await
     };
+
     let mut both = pin!(async {
-        tokio::select! { ended = outward => ended, ended = recv => ended }
+        tokio::select! { ended = outward => ended, ended = inward => ended }
     });
     run(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, shutdown).await
 }
@@ -411,6 +425,7 @@ async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
         outcome = poll_fn(|cx| step(connection, cx)) => return outcome,
         () = shutdown.wait_in_task() => {}
     }
+
     finish(connection);
     let outcome = poll_fn(|cx| step(connection, cx)).await;
     _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;

@@ -35,7 +35,7 @@ use conclave_state::memory::Budget;
 use conclave_storage::failure::Failure;
 use tokio::sync::{oneshot, watch};
 
-use super::{Ends, services::node_config, starting::Probes, tls_setup::TlsSetup};
+use super::{StopSignals, services::node_config, starting::Probes, tls_setup::TlsSetup};
 use crate::{
     config::{Config, Mode},
     listener::ListenSocket,
@@ -56,7 +56,11 @@ pub(super) struct Ports<'a> {
 }
 
 /// Returns the configuration to start with, or `None` if a signal asked the member to stop.
-pub(super) async fn run(mut config: Config, ports: Ports<'_>, ends: &mut Ends) -> Result<Option<Config>, Failure> {
+pub(super) async fn run(
+    mut config: Config,
+    ports: Ports<'_>,
+    stop_signals: &mut StopSignals,
+) -> Result<Option<Config>, Failure> {
     let paths = EtcdPaths { data_dir: config.data_dir.clone(), wal_dir: config.log_dir.clone() };
     // Administrators delete `member` as a leftover of etcd.
     config.log_dir.take_if(|log_dir| etcd::is_in_member(&paths.data_dir, log_dir));
@@ -67,7 +71,7 @@ pub(super) async fn run(mut config: Config, ports: Ports<'_>, ends: &mut Ends) -
     let result = tokio::select! {
         biased;
         result = take_over(&mut config, paths, ports) => result,
-        _ = ends.next() => return Ok(None),
+        _ = stop_signals.next() => return Ok(None),
     };
     result.map_err(|reason| {
         let text = format!(

@@ -69,34 +69,36 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     fence::start(handle, tls, config);
     if !config.checks.periodic.is_zero() {
-        let (handle, tls, interval) = (handle.clone(), Arc::clone(tls), config.checks.periodic);
-        tokio::task::spawn_local(async move {
-            let mut non_voter_check = None;
-            loop {
-                tokio::time::sleep(interval).await;
-                if is_leader(&handle) && compare_members(&handle, &tls, Revision(0), &mut non_voter_check).await {
-                    tracing::info!("finished peer corruption check");
-                }
-            }
-        });
+        tokio::task::spawn_local(check_periodically(handle.clone(), Arc::clone(tls), config.checks.periodic));
     }
     if let Some(interval) = config.checks.compacted {
-        let (handle, tls) = (handle.clone(), Arc::clone(tls));
-        tokio::task::spawn_local(async move {
-            let mut non_voter_check = None;
-            let mut checked = Revision::NEVER;
-            loop {
-                tokio::time::sleep(interval).await;
-                let compacted = handle.read_view().position.compacted;
-                if is_leader(&handle)
-                    && compacted > checked.max(Revision(0))
-                    && compare_members(&handle, &tls, compacted, &mut non_voter_check).await
-                {
-                    tracing::info!(revision = compacted.0, "finished compaction hash check");
-                    checked = compacted;
-                }
-            }
-        });
+        tokio::task::spawn_local(check_compactions(handle.clone(), Arc::clone(tls), interval));
+    }
+}
+
+/// While this member leads, compares the members at the current revision.
+async fn check_periodically(handle: Handle, tls: Arc<Dialer>, interval: Duration) {
+    let mut non_voter_check = None;
+    loop {
+        tokio::time::sleep(interval).await;
+        if is_leader(&handle) && compare_members(&handle, &tls, Revision(0), &mut non_voter_check).await {
+            tracing::info!("finished peer corruption check");
+        }
+    }
+}
+
+/// While this member leads, compares the members once at each new compacted revision.
+async fn check_compactions(handle: Handle, tls: Arc<Dialer>, interval: Duration) {
+    let mut non_voter_check = None;
+    let mut checked = Revision::NEVER;
+    loop {
+        tokio::time::sleep(interval).await;
+        let compacted = handle.read_view().position.compacted;
+        let is_new = compacted > checked.max(Revision(0));
+        if is_leader(&handle) && is_new && compare_members(&handle, &tls, compacted, &mut non_voter_check).await {
+            tracing::info!(revision = compacted.0, "finished compaction hash check");
+            checked = compacted;
+        }
     }
 }
 
@@ -114,7 +116,7 @@ async fn compare_members(
     non_voter_check: &mut Option<JoinHandle<()>>,
 ) -> bool {
     // A member clears its alarm when it exits to repair itself, which may happen during the comparison.
-    let known = handle.alarms();
+    let earlier_alarms = handle.alarms();
     let Some(comparison) = Comparison::with_voters(handle, tls, revision, REQUEST_TIMEOUT).await else { return false };
     let revision = comparison.revision;
     let result = comparison.decision();
@@ -132,7 +134,8 @@ async fn compare_members(
         // There is no majority. ID 0 raises the alarm for the entire cluster.
         Decision::NoMajority => vec![MemberId(0)],
     };
-    for member in corrupt.into_iter().filter(|&member| !known.contains(&Alarm { kind: Kind::CORRUPT, member })) {
+    for member in corrupt.into_iter().filter(|&member| !earlier_alarms.contains(&Alarm { kind: Kind::CORRUPT, member }))
+    {
         let id = format_args!("{:x}", member.0);
         tracing::error!(member = %id, revision = revision.0, "a member's data differs from the other members'");
         if let Err(error) = handle.report_corrupt(member).await {

@@ -24,7 +24,7 @@ use conclave_storage::{
 };
 use tokio::sync::watch;
 
-use super::{Ends, causes};
+use super::{StopSignals, causes};
 use crate::{
     config::{Config, Discovery, Mode},
     discovery,
@@ -44,20 +44,20 @@ const REMOVAL_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Discovers the initial members if discovery is configured and the data directory holds no member. Returns `None` if a
 /// signal arrives first.
-pub(super) async fn discover(mut config: Config, ends: &mut Ends) -> Result<Option<Config>, Failure> {
+pub(super) async fn discover(mut config: Config, stop_signals: &mut StopSignals) -> Result<Option<Config>, Failure> {
     if has_member(&config.data_dir) {
         return Ok(Some(config));
     }
     let Some(discovery) = config.discovery.take() else {
         tokio::select! {
             checked = check_own_urls(&config) => checked.map_err(String::from)?,
-            _ = ends.next() => return Ok(None),
+            _ = stop_signals.next() => return Ok(None),
         }
         return Ok(Some(config));
     };
     let found = tokio::select! {
         found = discovery::members(&config, &discovery) => found?,
-        signal = ends.next() => {
+        signal = stop_signals.next() => {
             tracing::info!(signal, "stopping before the members of the new cluster were found");
             return Ok(None);
         }
@@ -110,16 +110,20 @@ pub(super) fn start(
 }
 
 /// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives first.
-pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
+pub(super) async fn check_first_start(
+    prepared: &Prepared,
+    peers: &Peers,
+    stop_signals: &mut StopSignals,
+) -> Result<bool, Failure> {
     if prepared.needs_handshake() {
-        return wait_for_admission(prepared.role(), peers, ends).await;
+        return wait_for_admission(prepared.role(), peers, stop_signals).await;
     }
     let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
     tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
     tokio::select! {
         biased;
         failure = expel(peers) => return Err(failure),
-        signal = ends.next() => {
+        signal = stop_signals.next() => {
             tracing::info!(signal, "stopping before the first start was finished");
             return Ok(false);
         }
@@ -139,7 +143,7 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
 }
 
 /// Waits until enough initial members have admitted this one. Returns false if a signal arrives first.
-async fn wait_for_admission(role: StartRole, peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
+async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut StopSignals) -> Result<bool, Failure> {
     let mut handshake = peers.handshake_status();
     let started = tokio::time::Instant::now();
     let mut next_log = WAITING_LOG_INTERVAL;
@@ -178,7 +182,7 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, ends: &mut Ends) -> 
         }
         tokio::select! {
             changed = handshake.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
-            signal = ends.next() => {
+            signal = stop_signals.next() => {
                 tracing::info!(signal, "stopping during the first start");
                 return Ok(false);
             }
@@ -240,7 +244,7 @@ pub(super) async fn join(
     config: &Config,
     mut opening: Opening,
     tls: &Dialer,
-    ends: &mut Ends,
+    stop_signals: &mut StopSignals,
 ) -> Result<Option<Opening>, Failure> {
     if opening.claim().is_none() {
         return Ok(Some(opening));
@@ -260,7 +264,7 @@ pub(super) async fn join(
         let request = JoinRequest { peer_urls: own_urls.clone(), claim: claimed };
         let response = tokio::select! {
             response = peer::request_join(tls, url, &request) => response,
-            signal = ends.next() => {
+            signal = stop_signals.next() => {
                 tracing::info!(signal, "stopping before this member joined a cluster");
                 return Ok(None);
             }

@@ -79,7 +79,7 @@ fn start_log(debug: bool) -> Result<(), String> {
 }
 
 fn gateway(flags: &GatewayFlags) -> Result<(), String> {
-    let MainRuntime { runtime, mut ends } = MainRuntime::new().map_err(|failure| failure.text)?;
+    let MainRuntime { runtime, mut stop_signals } = MainRuntime::new().map_err(|failure| failure.text)?;
     start_log(false)?;
     let listener = listen(&flags.listen_addr)?;
     let limits = descriptors::proxy_limits();
@@ -102,7 +102,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                signal = ends.next() => {
+                signal = stop_signals.next() => {
                     tracing::info!(signal, "stopping");
                     return Ok(());
                 }
@@ -201,7 +201,7 @@ async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) ->
 }
 
 fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
-    let MainRuntime { runtime, mut ends } = MainRuntime::new().map_err(|failure| failure.text)?;
+    let MainRuntime { runtime, mut stop_signals } = MainRuntime::new().map_err(|failure| failure.text)?;
     start_log(flags.debug)?;
     for (name, given) in [
         ("endpoints-auto-sync-interval", !flags.others.endpoints_auto_sync_interval.is_zero()),
@@ -253,13 +253,13 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         tracing::info!(address = flags.listen_addr, "started gRPC proxy");
         notify::ready();
 
-        let signal = ends.next().await;
+        let signal = stop_signals.next().await;
         tracing::info!(signal, "stopping");
         stop.send_replace(true);
         proxy.stop();
         tokio::select! {
             () = async { while servers.join_next().await.is_some() {} } => {}
-            _ = ends.next() => {}
+            _ = stop_signals.next() => {}
         }
         Ok(())
     }))

@@ -11,7 +11,7 @@ use std::sync::{
 use conclave_node::startup::Prepared;
 use conclave_storage::failure::Failure;
 
-use super::{Ends, starting::Probes};
+use super::{StopSignals, starting::Probes};
 use crate::peer::Peers;
 
 /// Recovers the member if needed. Returns `None` if a signal arrives first.
@@ -19,7 +19,7 @@ pub(super) async fn recover(
     prepared: Prepared,
     probes: &Probes,
     peers: &Peers,
-    ends: &mut Ends,
+    stop_signals: &mut StopSignals,
 ) -> Result<Option<Prepared>, Failure> {
     let Some(recovery) = prepared.recovery() else { return Ok(Some(prepared)) };
     probes.set_recovering(recovery);
@@ -35,7 +35,7 @@ pub(super) async fn recover(
                 stop.store(true, Release);
                 return Err(failure);
             }
-            signal = ends.next() => {
+            signal = stop_signals.next() => {
                 tracing::info!(signal, "stopping before the member has recovered");
                 stop.store(true, Release);
             }

@@ -50,7 +50,7 @@ pub(super) fn memory_budget(config: &Config) -> Budget {
 
 /// Derives the node's configuration.
 pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
-    let texts = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
+    let url_strings = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
     let client_urls = config.advertise_client.iter().map(Endpoint::to_string).collect();
     NodeConfig {
         data_dir: config.data_dir.clone(),
@@ -60,7 +60,10 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         client_urls,
         mode: mode(&config.mode),
         initial: config.initial_cluster.clone().map(|members| {
-            members.iter().map(|(name, urls)| InitialMember { name: name.clone(), peer_urls: texts(urls) }).collect()
+            members
+                .iter()
+                .map(|(name, urls)| InitialMember { name: name.clone(), peer_urls: url_strings(urls) })
+                .collect()
         }),
         token: config.initial_cluster_token.clone(),
         join_grant: None,
@@ -209,6 +212,7 @@ impl Services {
             name: method.name(),
             shape: method.shape().label(),
         };
+
         let console = ConsoleSettings::new(config).map(Arc::new);
         let (readers, passwords) = start_pools(config).map_err(thread_failed)?;
         let audited = config.log.audit.is_some().then(Arc::default);
@@ -234,6 +238,7 @@ impl Services {
             registry: front_ends::registry(config, dialer)?,
             front_ends: front_ends::metrics(config),
         });
+
         let jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let common = Common {
@@ -281,23 +286,26 @@ impl Services {
 
     /// Returns the constructor of a front-end thread's gate.
     pub(super) fn for_front_end(&self, thread: usize) -> impl FnOnce(Handle) -> Gate + Send + use<> {
-        let (common, calls) = (self.common.clone(), Arc::clone(&self.front_end_calls[thread]));
+        let common = self.common.clone();
+        let calls = Arc::clone(&self.front_end_calls[thread]);
         move |handle| Gate::new(Rc::new(Api::new(handle, common, calls)))
     }
 
     /// Returns gRPC and HTTP services, one per API thread.
     pub(super) fn for_clients(&self) -> Vec<MakeService> {
-        self.calls.iter().map(|calls| self.with_calls(calls, self.endpoint_set, true)).collect()
+        self.calls.iter().map(|calls| self.api_service(calls, self.endpoint_set, true)).collect()
     }
 
     /// Returns the service for the separate HTTP port.
     pub(super) fn for_http(&self) -> Vec<MakeService> {
-        vec![self.with_calls(&self.separate_metrics, EndpointSet::Client, false)]
+        vec![self.api_service(&self.separate_metrics, EndpointSet::Client, false)]
     }
 
     /// Serves the JSON gateway if `endpoint_set` includes it, and gRPC if `grpc` is set.
-    fn with_calls(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, grpc: bool) -> MakeService {
-        let (common, calls, http) = (self.common.clone(), Arc::clone(calls), Arc::clone(&self.http));
+    fn api_service(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, grpc: bool) -> MakeService {
+        let common = self.common.clone();
+        let calls = Arc::clone(calls);
+        let http = Arc::clone(&self.http);
         let routes = self.routes.clone().filter(|_| endpoint_set == EndpointSet::Client);
         let console = self.console.clone().filter(|_| endpoint_set == EndpointSet::Client);
         Box::new(move |handle| {

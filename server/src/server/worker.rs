@@ -107,17 +107,19 @@ impl Workers {
             let (connections, handed_over) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
             let open = Arc::new(AtomicUsize::new(0));
             workers.push(Worker { connections, open: Arc::clone(&open) });
+
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
             // The handle's task must run on the worker's runtime.
             let handle = {
                 let _worker = runtime.enter();
                 node.handle()
             };
+
             let shutdown = ShutdownSignal { stopping: stopping.clone(), draining: handle.draining() };
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
                     let service = Rc::new(make(handle));
-                    work(handed_over, service, settings, shutdown, open).await;
+                    serve_connections(handed_over, service, settings, shutdown, open).await;
                 });
             })?;
             threads.push(thread);
@@ -126,7 +128,7 @@ impl Workers {
     }
 
     /// Takes a connection accepted elsewhere, or closes it if the limit is reached.
-    pub(super) fn take_in(&self, wire: Wire, limits: &Arc<ConnectionLimits>) {
+    pub(super) fn dispatch_within_limits(&self, wire: Wire, limits: &Arc<ConnectionLimits>) {
         if let Ok(slot) = limits.take(None) {
             self.dispatch(wire, slot);
         }
@@ -143,7 +145,7 @@ impl Workers {
     }
 }
 
-async fn work(
+async fn serve_connections(
     mut handed_over: mpsc::Receiver<(Wire, ConnectionSlot)>,
     service: Rc<impl Protocol>,
     settings: Settings,
@@ -153,7 +155,9 @@ async fn work(
     let mut connections = JoinSet::new();
     let mut stop = shutdown.stopping.clone();
     let serve = |connections: &mut JoinSet<()>, (wire, slot): (Wire, ConnectionSlot)| {
-        let (service, shutdown, open) = (Rc::clone(&service), shutdown.clone(), Arc::clone(&open));
+        let service = Rc::clone(&service);
+        let shutdown = shutdown.clone();
+        let open = Arc::clone(&open);
         connections.spawn_local(async move {
             let _slot = slot;
             if let Err(error) = service.serve(wire, settings, shutdown).await {
@@ -163,6 +167,7 @@ async fn work(
             open.fetch_sub(1, Relaxed);
         });
     };
+
     loop {
         tokio::select! {
             Some(connection) = handed_over.recv() => serve(&mut connections, connection),
@@ -170,6 +175,7 @@ async fn work(
             _ = stop.wait_for(|stopping| *stopping) => break,
         }
     }
+
     // Close queued connections gracefully too.
     handed_over.close();
     while let Some(connection) = handed_over.recv().await {

@@ -30,10 +30,12 @@ impl<'a> Leaf<'a> {
     }
 
     fn rewrite(mut certificate: &'a [u8]) -> Option<Self> {
+        // Each `take` consumes its input, so only the signature remains after the body.
         let mut signature = der::take(&mut certificate, SEQUENCE)?;
         let signed_body = der::take_encoded(&mut signature)?;
         let mut fields = der::take(&mut &*signed_body, SEQUENCE)?;
         let version = der::take(&mut fields, der::FIELD_0).unwrap_or(&[der::INTEGER, 1, 0]);
+
         let mut body = der::encode(der::FIELD_0, VERSION_3);
         // Serial number, algorithm, issuer, validity, subject and public key.
         for _ in 0..6 {
@@ -42,10 +44,12 @@ impl<'a> Leaf<'a> {
         for unique_identifier in [0x81, 0x82] {
             der::take(&mut fields, unique_identifier);
         }
+
         if version == VERSION_3
             && let Some(mut field) = der::take(&mut fields, EXTENSIONS)
         {
-            let (mut extensions, mut kept) = (der::take(&mut field, SEQUENCE)?, Vec::new());
+            let mut extensions = der::take(&mut field, SEQUENCE)?;
+            let mut kept = Vec::new();
             while !extensions.is_empty() {
                 let extension = der::take(&mut extensions, SEQUENCE)?;
                 if !DROPPED_EXTENSIONS.iter().any(|id| extension.starts_with(id)) {
@@ -54,6 +58,7 @@ impl<'a> Leaf<'a> {
             }
             body.extend(der::encode(EXTENSIONS, &der::encode(SEQUENCE, &kept)));
         }
+
         let rewritten_body = der::encode(SEQUENCE, &body);
         let der = der::encode(SEQUENCE, &[&rewritten_body, signature].concat()).into();
         let is_valid = certificate.is_empty() && fields.is_empty() && matches!(version, [der::INTEGER, 1, 0..=2]);

@@ -49,14 +49,16 @@ impl Backup {
     /// Starts a backup of a store of about `estimate` bytes. Returns `None` if too many are running.
     pub(crate) fn begin(shared: &Arc<Shared>, format: BackupFormat, estimate: u64) -> Option<Self> {
         let (view, point, pin) = shared.snapshots.backup(&shared.published)?;
-        let (to, chunks) = mpsc::channel(QUEUED_CHUNKS);
-        let (shared, revision) = (Arc::clone(shared), point.revision);
-        let sender = BackupSender { to, remaining: estimate, uncharged: 0, applied: point.index, shared };
+        let (channel, chunks) = mpsc::channel(QUEUED_CHUNKS);
+        let shared = Arc::clone(shared);
+        let revision = point.revision;
+        let sender = BackupSender { channel, remaining: estimate, uncharged: 0, applied: point.index, shared };
+
         let work = move || {
             let _pin = pin;
             match format {
                 BackupFormat::Snapshot => sender.write_snapshot(view, point),
-                BackupFormat::Etcd => sender.etcd(view, point),
+                BackupFormat::Etcd => sender.write_etcd_file(view, point),
             }
         };
         spawn_background("backup", work).ok().map(|_| Self { revision, chunks })
@@ -65,7 +67,7 @@ impl Backup {
 
 /// The sending side of a backup. Writes fail once the reader is gone.
 struct BackupSender {
-    to: mpsc::Sender<(Bytes, u64)>,
+    channel: mpsc::Sender<(Bytes, u64)>,
     remaining: u64,
     /// Bytes not yet charged to the throttle.
     uncharged: u64,
@@ -81,20 +83,23 @@ impl BackupSender {
         Point { index, term, revision, compacted, conf_state }: Point,
     ) -> io::Result<()> {
         let meta = SnapshotMeta { cluster: self.shared.identity.cluster, index, term, revision, conf_state };
-        let (mut writer, mut saving) = (SnapshotWriter::new(view, meta, compacted), TrailerBuilder::new());
+        let mut writer = SnapshotWriter::new(view, meta, compacted);
+        let mut trailer = TrailerBuilder::new();
         for number in 0.. {
             let Some(chunk) = writer.chunk(number) else { break };
+            // The size is only an estimate, which must not reach 0 before the end.
             self.remaining = self.remaining.max(chunk.bytes.len() as u64 + 1);
             for part in chunk.bytes.chunks(CHUNK_BYTES) {
-                saving.pass(part);
+                trailer.pass(part);
                 self.send(chunk.bytes.slice_ref(part))?;
             }
         }
+
         self.remaining = 0;
-        self.send(saving.end().into())
+        self.send(trailer.end().into())
     }
 
-    fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
+    fn write_etcd_file(mut self, view: View, point: Point) -> io::Result<()> {
         let export = Export::measure(view, point, &self.shared.temp_dir.clone(), &mut |bytes| self.throttle(bytes));
         self.remaining = export.bytes();
         export.write(&mut BufWriter::with_capacity(ETCD_CHUNK_BYTES, self)).inspect_err(|error| {
@@ -107,14 +112,15 @@ impl BackupSender {
     fn send(&mut self, chunk: Bytes) -> io::Result<()> {
         self.remaining = self.remaining.saturating_sub(chunk.len() as u64);
         self.throttle(chunk.len());
-        self.to.blocking_send((chunk, self.remaining)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.channel.blocking_send((chunk, self.remaining)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     /// Does not pause once the reader is gone, to free the backup slot sooner.
     fn throttle(&mut self, bytes: usize) {
         self.uncharged += bytes as u64;
-        if self.uncharged >= QUANTUM_BYTES && !self.to.is_closed() {
-            let (throttle, applied) = (&self.shared.throttle, self.shared.applied());
+        if self.uncharged >= QUANTUM_BYTES && !self.channel.is_closed() {
+            let throttle = &self.shared.throttle;
+            let applied = self.shared.applied();
             let is_idle = std::mem::replace(&mut self.applied, applied) == applied;
             throttle.pause(throttle.charge_backup(std::mem::take(&mut self.uncharged), is_idle));
         }

@@ -21,7 +21,7 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use super::{BadFile, BadIncrement, Held, Increments, Source};
+use super::{BadFile, BadIncrement, Increments, SnapshotSummary, Source};
 use crate::census::Census;
 
 /// Restore options.
@@ -77,7 +77,7 @@ pub struct Restored {
     pub members: Vec<Member>,
     pub origin: Origin,
     /// Describes the file, except that the counts include the increments.
-    pub held: Held,
+    pub held: SnapshotSummary,
 }
 
 impl Restore {
@@ -174,7 +174,7 @@ impl Restore {
     }
 
     /// Derives the new cluster from the file's state, advanced to `point`.
-    fn cluster(&self, held: &Held, point: &Point) -> Result<(Origin, InitialMembers), RestoreFailed> {
+    fn cluster(&self, held: &SnapshotSummary, point: &Point) -> Result<(Origin, InitialMembers), RestoreFailed> {
         let Point { index, term, revision, compacted, .. } = *point;
         let after = BootstrapParams { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
         let after = after.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;

@@ -54,12 +54,12 @@ pub(super) struct SnapshotFile {
     /// The file size.
     pub(super) bytes: u64,
     /// The file must end with the trailer of a saved snapshot.
-    saved: bool,
+    has_trailer: bool,
 }
 
 /// A summary of a valid file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct SnapshotSummary {
     /// The cluster ID is 0 for an etcd snapshot, which does not record it.
     pub meta: SnapshotMeta,
     pub point: Point,
@@ -89,9 +89,9 @@ impl SnapshotFile {
         if !meta.is_file() {
             return Err(unread(std::io::Error::other("not a regular file")));
         }
-        let mut opened = Self { path: path.to_owned(), file, bytes: meta.len(), saved: true };
+        let mut opened = Self { path: path.to_owned(), file, bytes: meta.len(), has_trailer: true };
         if bare {
-            opened.saved = opened.begin()?.is_ok();
+            opened.has_trailer = opened.read_trailer()?.is_ok();
         }
         Ok(opened)
     }
@@ -105,7 +105,7 @@ impl SnapshotFile {
     }
 
     /// Creates a validator from the file's trailer.
-    fn begin(&mut self) -> Result<Result<SavedValidator, InvalidSnapshot>, BadFile> {
+    fn read_trailer(&mut self) -> Result<Result<SavedValidator, InvalidSnapshot>, BadFile> {
         let mut tail = [0; SAVED_TAIL_BYTES];
         if self.bytes < tail.len() as u64 {
             return Ok(Err(InvalidSnapshot::Short));
@@ -116,17 +116,17 @@ impl SnapshotFile {
         Ok(SavedValidator::new(self.bytes, &tail))
     }
 
-    /// Reads the entire file and passes each block to `each`. The blocks are valid only if this returns `Ok`.
+    /// Reads the entire file and passes each block to `visit`. The blocks are valid only if this returns `Ok`.
     ///
     /// # Errors
     /// See [`BadFile`].
     pub(super) fn read(
         &mut self,
         progress: &mut dyn FnMut(u64),
-        each: &mut dyn FnMut(Records) -> Result<(), BadFile>,
-    ) -> Result<Held, BadFile> {
-        let mut validator = if self.saved {
-            FileValidator::Saved(Box::new(self.begin()?.map_err(|reason| self.broken(reason))?))
+        visit: &mut dyn FnMut(Records) -> Result<(), BadFile>,
+    ) -> Result<SnapshotSummary, BadFile> {
+        let mut validator = if self.has_trailer {
+            FileValidator::Saved(Box::new(self.read_trailer()?.map_err(|reason| self.broken(reason))?))
         } else {
             FileValidator::Bare(Box::default())
         };
@@ -134,31 +134,37 @@ impl SnapshotFile {
             FileValidator::Saved(saved) => saved.snapshot_bytes(),
             FileValidator::Bare(_) => self.bytes,
         };
+
         self.file.rewind().map_err(|source| self.unread(source))?;
-        let mut sum = Summary::new(self.path.clone());
-        let (mut chunk, mut at, mut sha) = (vec![0; CHUNK_BYTES], 0, Context::new(&SHA256));
+        let mut summary = Summary::new(self.path.clone());
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut offset = 0;
+        let mut sha = Context::new(&SHA256);
         loop {
             let read = self.file.read(&mut chunk).map_err(|source| self.unread(source))?;
             if read == 0 {
                 break;
             }
-            let of_snapshot = usize::try_from((snapshot_bytes - at.min(snapshot_bytes)).min(read as u64))
-                .expect("the chunk size is bounded");
-            sha.update(&chunk[..of_snapshot]);
-            at += read as u64;
+
+            // The digest does not cover the trailer.
+            let before_trailer = snapshot_bytes.saturating_sub(offset).min(read as u64) as usize;
+            sha.update(&chunk[..before_trailer]);
+            offset += read as u64;
+
             let mut blocks = Vec::new();
             validator
                 .push(&chunk[..read], &mut |records| blocks.push(records))
                 .map_err(|reason| self.broken(reason))?;
             for block in blocks {
-                sum.add(&block)?;
-                each(block)?;
+                summary.add(&block)?;
+                visit(block)?;
             }
-            progress(at);
+            progress(offset);
         }
+
         let meta = validator.finish().map_err(|reason| self.broken(reason))?;
         let digest = sha.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        sum.finish(meta, digest, self.bytes)
+        summary.finish(meta, digest, self.bytes)
     }
 }
 
@@ -168,10 +174,10 @@ enum FileValidator {
 }
 
 impl FileValidator {
-    fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+    fn push(&mut self, bytes: &[u8], visit: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         match self {
-            Self::Saved(saved) => saved.push(bytes, each),
-            Self::Bare(checker) => checker.push(bytes, each),
+            Self::Saved(saved) => saved.push(bytes, visit),
+            Self::Bare(checker) => checker.push(bytes, visit),
         }
     }
 
@@ -220,16 +226,17 @@ impl Summary {
         Ok(())
     }
 
-    fn finish(self, meta: SnapshotMeta, digest: String, bytes: u64) -> Result<Held, BadFile> {
-        let wrong = |description| BadFile::Inconsistent { path: self.path.clone(), description };
-        let applied = self.applied.as_ref().ok_or_else(|| wrong("the applied index is missing"))?;
+    fn finish(self, meta: SnapshotMeta, digest: String, bytes: u64) -> Result<SnapshotSummary, BadFile> {
+        let inconsistent = |description| BadFile::Inconsistent { path: self.path.clone(), description };
+        let applied = self.applied.as_ref().ok_or_else(|| inconsistent("the applied index is missing"))?;
         let point = Point::of_value(applied).ok_or_else(|| self.newer("an applied index format"))?;
         let declared = (point.index, point.term, point.revision, &point.conf_state);
         if declared != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
-            return Err(wrong("the header does not match the records"));
+            return Err(inconsistent("the header does not match the records"));
         }
+
         let hash = u32::from_str_radix(&digest[..8], 16).expect("a digest is hexadecimal");
-        Ok(Held {
+        Ok(SnapshotSummary {
             meta,
             point,
             digest,

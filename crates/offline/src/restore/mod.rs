@@ -52,7 +52,7 @@ mod tests;
 
 pub use data_dir::{Restore, RestoreFailed, Restored, Stage};
 pub use etcd_dir::EtcdDir;
-pub use file::{BadFile, Held};
+pub use file::{BadFile, SnapshotSummary};
 pub use increment::{BadIncrement, Increments, MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 pub(crate) use locked_file::LockedFile;
 pub use recover::{RecoverFailed, Recovered, Recovery};

@@ -18,14 +18,14 @@ use conclave_storage::{
 };
 
 use super::{
-    file::{BadFile, Held, SnapshotFile},
+    file::{BadFile, SnapshotFile, SnapshotSummary},
     locked_file::LockedFile,
 };
 use crate::census::Census;
 
 /// A fully validated snapshot file of either format.
 pub struct Source {
-    pub held: Held,
+    pub held: SnapshotSummary,
     /// The old cluster's members. Set only for an etcd snapshot.
     pub members: Vec<Member>,
     path: PathBuf,
@@ -38,28 +38,30 @@ enum Kind {
 }
 
 impl Source {
-    /// Validates a file. With `bare`, the trailing digest is optional. `progress` receives the completed and total
-    /// bytes.
+    /// Validates a file. `progress` receives the completed and total bytes.
     ///
     /// # Errors
     /// See [`BadFile`].
-    pub fn check(path: &Path, bare: bool, progress: &mut dyn FnMut(u64, u64)) -> Result<Self, BadFile> {
+    pub fn check(path: &Path, digest_is_optional: bool, progress: &mut dyn FnMut(u64, u64)) -> Result<Self, BadFile> {
         let unread = |source| BadFile::Unread { path: path.to_owned(), source };
-        let mut writer = SnapshotFile::open(path, bare)?;
-        let (file, total, mut first) = (File::open(path).map_err(unread)?, writer.bytes, Vec::new());
+        let mut snapshot = SnapshotFile::open(path, digest_is_optional)?;
+        let file = File::open(path).map_err(unread)?;
+        let total = snapshot.bytes;
+        let mut first_bytes = Vec::new();
         let progress = &mut |at| progress(at, total);
-        (&file).take(64).read_to_end(&mut first).map_err(unread)?;
-        if !has_bolt_header(&first) {
-            let held = writer.read(progress, &mut |_| Ok(()))?;
-            return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Snapshot(writer) });
+        (&file).take(64).read_to_end(&mut first_bytes).map_err(unread)?;
+        if !has_bolt_header(&first_bytes) {
+            let held = snapshot.read(progress, &mut |_| Ok(()))?;
+            return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Snapshot(snapshot) });
         }
+
         let Some(file) = LockedFile::try_shared(file) else {
             return Err(unread(std::io::Error::other(
                 "etcd is still running on it. Stop etcd first, or take a snapshot",
             )));
         };
         let invalid = |reason| BadFile::Etcd { path: path.to_owned(), reason };
-        let mut file = EtcdFile::open(file, bare).map_err(invalid)?;
+        let mut file = EtcdFile::open(file, digest_is_optional).map_err(invalid)?;
         let mut census = Census::default();
         let contents = file.check_and_visit(progress, &mut |change| census.add_change(change)).map_err(invalid)?;
         census.add_totals(&contents);
@@ -67,7 +69,7 @@ impl Source {
         let Contents { point, digest, hash, bytes, version, keys, alarms, .. } = contents;
         let Point { index, term, revision, conf_state, .. } = point.clone();
         let meta = SnapshotMeta { cluster: ClusterId(0), index, term, revision, conf_state };
-        let held = Held { meta, point, digest, hash, version, keys, counts: census.counts(), alarms, bytes };
+        let held = SnapshotSummary { meta, point, digest, hash, version, keys, counts: census.counts(), alarms, bytes };
         Ok(Self {
             held,
             members: file.members().map_err(invalid)?,
@@ -76,11 +78,11 @@ impl Source {
         })
     }
 
-    /// Reads the file again into an empty store. History may be skipped unless `history` is set.
+    /// Reads the file again into an empty store. History may be skipped unless `with_history` is set.
     pub(super) fn load(
         &mut self,
         engine: Engine,
-        history: bool,
+        with_history: bool,
         progress: &mut dyn FnMut(u64),
     ) -> Result<State, BadFile> {
         let file = match &mut self.file {
@@ -90,18 +92,20 @@ impl Source {
                 return Ok(State::open(engine));
             }
         };
+
         let mut next = NextState::new(&engine);
-        let again = file.read(progress, &mut |block| {
+        let reread = file.read(progress, &mut |block| {
             let is_history = |key| {
                 record_action(&Key::decode(block.family, key).expect("the source was validated"))
                     == RecordAction::History
             };
-            let wanted = block.records.iter().filter(|(key, _)| history || !is_history(key));
+            let wanted = block.records.iter().filter(|(key, _)| with_history || !is_history(key));
             next.add(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
             Ok(())
         })?;
+
         // The installed bytes must be exactly those that were validated.
-        if again != self.held {
+        if reread != self.held {
             return Err(BadFile::Inconsistent {
                 path: self.path.clone(),
                 description: "the file changed while it was being read",

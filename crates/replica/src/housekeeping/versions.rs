@@ -13,21 +13,21 @@ const RETRY_MS: u64 = 1_000;
 /// The leader's polling interval when there is nothing to decide (etcd's `monitorVersionInterval`).
 const POLL_INTERVAL_MS: u64 = 5_000;
 /// How long a new cluster waits for all members to publish their capabilities before setting its first version.
-const FIRST_MS: u64 = 5_000;
+const FIRST_VERSION_WAIT_MS: u64 = 5_000;
 
 #[derive(Debug)]
 pub(crate) struct Versions {
     member: MemberId,
     capabilities: Capabilities,
     published: bool,
-    publish_ms: u64,
-    decide_ms: u64,
+    next_publish_ms: u64,
+    next_decision_ms: u64,
     /// The level that was proposed last, until it is applied.
     proposed_level: Option<u32>,
     /// When this leader started waiting for members to publish their capabilities.
     waits_since_ms: Option<u64>,
     downgrade_check_ms: u64,
-    end_downgrade_ms: u64,
+    next_downgrade_check_ms: u64,
 }
 
 impl Versions {
@@ -37,18 +37,18 @@ impl Versions {
             member,
             capabilities: Capabilities { level, serves: ETCD },
             published: false,
-            publish_ms: 0,
-            decide_ms: 0,
+            next_publish_ms: 0,
+            next_decision_ms: 0,
             proposed_level: None,
             waits_since_ms: None,
             downgrade_check_ms,
-            end_downgrade_ms: 0,
+            next_downgrade_check_ms: 0,
         }
     }
 
     /// Returns a command that publishes this member's capabilities, until the table contains them.
     pub(crate) fn publish(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
-        if self.published || now_ms < self.publish_ms {
+        if self.published || now_ms < self.next_publish_ms {
             return None;
         }
         // The proposal would be ignored until this member has been added.
@@ -57,7 +57,8 @@ impl Versions {
             self.published = true;
             return None;
         }
-        self.publish_ms = now_ms + RETRY_MS;
+
+        self.next_publish_ms = now_ms + RETRY_MS;
         let Version { major, minor, patch } = self.capabilities.serves;
         Some(Kind::MemberVersion(MemberVersion {
             member: self.member.0,
@@ -70,16 +71,18 @@ impl Versions {
 
     /// Resets the leader's timers while this member is not the leader.
     pub(crate) fn follow(&mut self) {
-        (self.waits_since_ms, self.decide_ms) = (None, 0);
+        self.waits_since_ms = None;
+        self.next_decision_ms = 0;
     }
 
     /// Returns the command to propose as leader, if any.
     pub(crate) fn decide(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
         // A new cluster agrees on its level first. Its version must follow without waiting for a retry.
         let level_applied = self.proposed_level.take_if(|level| version::cluster(view).level >= *level).is_some();
-        if now_ms < self.decide_ms && !level_applied {
+        if now_ms < self.next_decision_ms && !level_applied {
             return None;
         }
+
         let agreed = version::cluster(view);
         // This member knows its own capabilities without the table.
         let capabilities = |id| if id == self.member { Some(self.capabilities) } else { version::member(view, id) };
@@ -87,18 +90,20 @@ impl Versions {
             members::all(view).iter().map(|member| (member.limits_level(), capabilities(member.id))).collect();
         if agreed.cluster.is_none() && parties.iter().any(|(_, capabilities)| capabilities.is_none()) {
             let since_ms = *self.waits_since_ms.get_or_insert(now_ms);
-            if now_ms - since_ms < FIRST_MS {
+            if now_ms - since_ms < FIRST_VERSION_WAIT_MS {
                 return None;
             }
         }
+
         let decision = decide(&agreed, &parties);
         if decision == Some(Decision::EndDowngrade) {
-            if self.downgrade_check_ms == 0 || now_ms < self.end_downgrade_ms {
+            if self.downgrade_check_ms == 0 || now_ms < self.next_downgrade_check_ms {
                 return None;
             }
-            self.end_downgrade_ms = now_ms + self.downgrade_check_ms;
+            self.next_downgrade_check_ms = now_ms + self.downgrade_check_ms;
         }
-        self.decide_ms = now_ms + if decision.is_some() { RETRY_MS } else { POLL_INTERVAL_MS };
+
+        self.next_decision_ms = now_ms + if decision.is_some() { RETRY_MS } else { POLL_INTERVAL_MS };
         Some(match decision? {
             Decision::Cluster(Version { major, minor, .. }) => Kind::ClusterVersion(ClusterVersion { major, minor }),
             Decision::Level(level) => {

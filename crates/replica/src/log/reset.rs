@@ -87,10 +87,11 @@ pub fn renew<I: LogIo>(
     let io = Arc::new(io);
     let mut hard = HardStateFile::open(Arc::clone(&io), options.log_id)?;
     let before = *hard.now();
-    let seen = quarantine(&io, &before)?;
+    let highest = quarantine(&io, &before)?;
+
     let header = Header {
         log_id: options.log_id,
-        generation: seen.generation + 1,
+        generation: highest.generation + 1,
         size: options.segment_bytes,
         prev_generation: 0,
         prev_index: base.0,
@@ -98,7 +99,9 @@ pub fn renew<I: LogIo>(
         prev_end: 0,
         prev_chain: 0,
     };
-    make(&io, &header, &segment::file_name(seen.slot + 1))?;
+    create_segment(&io, &header, &segment::file_name(highest.slot + 1))?;
+
+    // This is the commit point.
     hard.save(|slot| {
         slot.first_generation = header.generation;
         slot.active_generation = header.generation;
@@ -124,24 +127,28 @@ struct HighestNumbers {
     generation: u64,
 }
 
+/// Renames the log's files. Returns the highest numbers in use, which the new segment must exceed.
 fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, OpenError> {
     let names = recover::list(io)?;
     let quarantined = |name: &str| format!("{name}{QUARANTINE_INFIX}{}", slot.epoch);
-    let of_segment = |name: &String| segment::slot_of(name.split_once(QUARANTINE_INFIX).map_or(name, |(name, _)| name));
-    let mut seen = HighestNumbers {
-        slot: names.iter().filter_map(of_segment).max().unwrap_or(0),
+    let file_number =
+        |name: &String| segment::slot_of(name.split_once(QUARANTINE_INFIX).map_or(name, |(name, _)| name));
+    let mut highest = HighestNumbers {
+        slot: names.iter().filter_map(file_number).max().unwrap_or(0),
         generation: slot.active_generation,
     };
+
     for name in names.iter().filter(|name| [NEW_SEGMENT, NEW_QUARANTINED].contains(&name.as_str())) {
         remove(io, name)?;
     }
     copy_hard_state(io, &names, &quarantined(hard_state::FILE))?;
+
     for name in names.iter().filter(|name| segment::slot_of(name).is_some()) {
         let header = recover::inspect_segment(io, name)?.header;
         if header.is_some_and(|header| header.log_id != slot.log_id) {
             return Err(OpenError::Foreign { file: name.clone() });
         }
-        seen.generation = seen.generation.max(header.map_or(0, |header| header.generation));
+        highest.generation = highest.generation.max(header.map_or(0, |header| header.generation));
         match header {
             // Empty: left by an interrupted attempt, or preallocated for the old log.
             Some(header) if header.generation > slot.active_generation => remove(io, name)?,
@@ -159,7 +166,7 @@ fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, Open
         }
     }
     sync_dir(io)?;
-    Ok(seen)
+    Ok(highest)
 }
 
 /// Copies the HardState for diagnosis. The segments alone do not show which of them formed the log.
@@ -172,6 +179,7 @@ fn copy_hard_state<I: LogIo>(io: &Arc<I>, names: &[String], to: &str) -> Result<
     let length = io.len(&from).map_err(failed("measure"))?;
     let mut bytes = vec![0; usize::try_from(length.min(CHUNK)).expect("bounded")];
     io.read_at(&from, 0, &mut bytes).map_err(failed("read"))?;
+
     let failed = |action| move |source| LogFailed::new(action, NEW_QUARANTINED, source);
     let copy = io.create(NEW_QUARANTINED).map_err(failed("create"))?;
     io.write_at(&copy, 0, &bytes).map_err(failed("write"))?;
@@ -179,20 +187,21 @@ fn copy_hard_state<I: LogIo>(io: &Arc<I>, names: &[String], to: &str) -> Result<
     io.rename(NEW_QUARANTINED, to).map_err(failed("rename"))
 }
 
-fn make<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFailed> {
+fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFailed> {
     let failed = |action| move |source| LogFailed::new(action, NEW_SEGMENT, source);
     let file = io.create(NEW_SEGMENT).map_err(failed("create"))?;
-    let mut at = 0;
-    while at < header.size {
-        let chunk = CHUNK.min(header.size - at);
+    let mut offset = 0;
+    while offset < header.size {
+        let chunk = CHUNK.min(header.size - offset);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
-        match io.write_at(&file, at, &zeros).map_err(failed("fill")) {
+        match io.write_at(&file, offset, &zeros).map_err(failed("fill")) {
             Err(full) if full.is_full() && io.free_space() => continue,
             filled => filled?,
         }
         io.sync_data(&file).map_err(failed("sync"))?;
-        at += chunk;
+        offset += chunk;
     }
+
     io.write_at(&file, 0, &header.head()).map_err(failed("write the header of"))?;
     io.sync_data(&file).map_err(failed("sync"))?;
     io.rename(NEW_SEGMENT, name).map_err(failed("rename"))?;

@@ -61,7 +61,7 @@ pub struct LogStore<I: LogIo> {
     shared: Arc<Shared<I>>,
     hard: HardStateFile<I>,
     spares: Spares<I>,
-    active: Active<I>,
+    active: ActiveSegment<I>,
     next_generation: u64,
     /// Commit index as of the last synced batch. Every on-disk entry at or below it is committed.
     ///
@@ -75,7 +75,7 @@ pub struct LogStore<I: LogIo> {
 }
 
 /// The segment that is being written.
-struct Active<I: LogIo> {
+struct ActiveSegment<I: LogIo> {
     header: Header,
     file: Arc<SegmentFile<I::File>>,
     /// Offset of the next record. Everything before it is synced.
@@ -95,6 +95,7 @@ impl<I: LogIo> LogStore<I> {
         if size < LogOptions::MIN_SEGMENT_BYTES || !size.is_multiple_of(PAGE as u64) || u32::try_from(size).is_err() {
             return Err(OpenError::SegmentSize(size));
         }
+
         let io = Arc::new(io);
         if !recover::list(&io)?.iter().any(|name| name == hard_state::FILE) {
             if options.must_exist {
@@ -128,33 +129,31 @@ impl<I: LogIo> LogStore<I> {
             shared: Arc::new(Shared::new(Arc::clone(&io), index, skipped)),
             io,
             hard,
-            active: Active { header: active, file, end, chain, watermark },
+            active: ActiveSegment { header: active, file, end, chain, watermark },
             next_generation,
             commit,
             buffer: Vec::new(),
             failed: false,
         };
+
         let repaired_hard_state = store.hard.was_damaged();
         store.hard.save(|slot| slot.epoch += 1)?;
         store.spares.follow(active.size);
         for file in free {
             store.spares.recycle(file)?;
         }
+
         // After a process crash, the data just read may exist only in the page cache. Make it and the file names
         // durable before a watermark covers it.
         store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))?;
-        store.rewrite()?;
+        store.rewrite_unproven()?;
         store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
         // Reading the segment cached it in large pages, each of which a small write would mark dirty as a whole.
         store.io.uncache(&store.active.file.file, 0..active.size);
-        if store.remaining_capacity() < record::OPENED_LEN {
-            store.roll(record::OPENED_LEN)?;
-        }
-        let (meta, epoch) = (store.meta(store.last().next(), store.last_term()), store.hard.now().epoch);
-        let mut buffer = Vec::with_capacity(record::OPENED_LEN);
-        let chain = record::write_opened(&mut buffer, meta, epoch, store.active.chain);
-        store.write(&mut buffer, chain)?;
-        store.write_watermark()?;
+
+        let epoch = store.hard.now().epoch;
+        store.write_opened_record(epoch)?;
+
         let index = store.shared.index();
         let recovered = Recovered {
             hard_state: HardState { commit, ..store.hard.now().hard_state },
@@ -170,12 +169,25 @@ impl<I: LogIo> LogStore<I> {
         Ok((store, recovered))
     }
 
+    /// Appends the record that begins `epoch`, and covers it with the watermark.
+    fn write_opened_record(&mut self, epoch: u64) -> Result<(), LogFailed> {
+        if self.remaining_capacity() < record::OPENED_LEN {
+            self.roll(record::OPENED_LEN)?;
+        }
+
+        let meta = self.meta(self.last().next(), self.last_term());
+        let mut buffer = Vec::with_capacity(record::OPENED_LEN);
+        let chain = record::write_opened(&mut buffer, meta, epoch, self.active.chain);
+        self.write(&mut buffer, chain)?;
+        self.write_watermark()
+    }
+
     /// Rewrites data that is readable but not known to be durable.
     ///
     /// A failed sync in an earlier run leaves its pages readable and *clean*, so the next sync succeeds without writing
     /// them (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). Data below the watermark is
     /// trusted, since it was synced before the watermark was written.
-    fn rewrite(&self) -> Result<(), LogFailed> {
+    fn rewrite_unproven(&self) -> Result<(), LogFailed> {
         // Large enough to be fast, with negligible memory use.
         const CHUNK: u64 = 1 << 20;
         let active = &self.active;
@@ -215,15 +227,16 @@ impl<I: LogIo> LogStore<I> {
     pub fn persist(&mut self, batch: &LogBatch) -> Result<Persisted, LogFailed> {
         self.guarded(|store| {
             if let Some(state) = batch.hard_state {
-                store.keep(state)?;
+                store.save_term_and_vote(state)?;
             }
             if let Some((index, term)) = batch.reset {
                 store.restart_after(index, term)?;
             }
-            store.check(&batch.entries);
+
+            store.assert_appendable(&batch.entries);
             let commit = batch.hard_state.map_or(store.commit, |state| state.commit.max(store.commit));
             if !batch.entries.is_empty() {
-                store.check_term(&batch.entries);
+                store.assert_term_is_saved(&batch.entries);
                 store.append(&batch.entries, commit)?;
             }
             store.commit = commit;
@@ -292,8 +305,9 @@ impl<I: LogIo> LogStore<I> {
     fn restart_after(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
         assert!(index > self.shared.index().base().0, "the log cannot move back to entry {index}");
         assert!(term <= self.hard.now().hard_state.term, "the snapshot's term exceeds the HardState's");
+
         let header = Header { prev_generation: 0, prev_index: index, prev_term: term, ..self.next_header() };
-        let active = self.begin(header)?;
+        let active = self.create_segment(header)?;
         let commit = self.commit.max(index);
         self.hard.save(|slot| {
             slot.first_generation = header.generation;
@@ -301,6 +315,7 @@ impl<I: LogIo> LogStore<I> {
             slot.hard_state.commit = commit;
         })?;
         self.commit = commit;
+
         let dropped = {
             let mut shared = self.shared.index_mut();
             let mut index = Index::new((index, term));
@@ -320,7 +335,7 @@ impl<I: LogIo> LogStore<I> {
         result
     }
 
-    fn keep(&mut self, state: HardState) -> Result<(), LogFailed> {
+    fn save_term_and_vote(&mut self, state: HardState) -> Result<(), LogFailed> {
         let before = self.hard.now().hard_state;
         assert!(state.term >= before.term, "the term never decreases");
         assert!(
@@ -358,7 +373,7 @@ impl<I: LogIo> LogStore<I> {
         Ok(())
     }
 
-    fn check(&self, entries: &[LogEntry]) {
+    fn assert_appendable(&self, entries: &[LogEntry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let index = self.shared.index();
         assert!(first <= index.last().next(), "gap in the log: entry {first} follows {}", index.last());
@@ -372,7 +387,7 @@ impl<I: LogIo> LogStore<I> {
         }
     }
 
-    fn check_term(&self, entries: &[LogEntry]) {
+    fn assert_term_is_saved(&self, entries: &[LogEntry]) {
         let last = entries.last().map(|entry| entry.term);
         assert!(last <= Some(self.hard.now().hard_state.term), "an entry's term exceeds the HardState's");
     }
@@ -381,17 +396,19 @@ impl<I: LogIo> LogStore<I> {
     fn append_to_active(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<usize, LogFailed> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
-        let (mut chain, mut taken) = (self.active.chain, 0);
+        let mut chain = self.active.chain;
+        let mut taken = 0;
         let mut records = Vec::new();
         let mut prev_term = {
             let index = self.shared.index();
             index.term(LogIndex(entries[0].index.0 - 1)).expect("the index was checked to be in the log")
         };
+
         while taken < entries.len() {
             let rest = &entries[taken..];
             let start = buffer.len();
             let meta = Meta { commit, ..self.meta(rest[0].index, prev_term) };
-            let (count, after) =
+            let (count, next_chain) =
                 record::write_entries(&mut buffer, meta, rest, self.remaining_capacity() - start, chain);
             if count == 0 {
                 break;
@@ -407,8 +424,9 @@ impl<I: LogIo> LogStore<I> {
             });
             prev_term = rest[count - 1].term;
             taken += count;
-            chain = after;
+            chain = next_chain;
         }
+
         if taken > 0 {
             self.write(&mut buffer, chain)?;
             // Expose the entries to readers only now that they are durable.
@@ -431,10 +449,12 @@ impl<I: LogIo> LogStore<I> {
             self.write_watermark_unsynced()?;
         }
         let active = &mut self.active;
-        let (length, left_of_page) = (records.len(), (active.end.wrapping_neg() % PAGE as u64) as usize);
-        if length > left_of_page {
-            records.resize(left_of_page + (length - left_of_page).next_multiple_of(PAGE), 0);
+        let length = records.len();
+        let page_remainder = (active.end.wrapping_neg() % PAGE as u64) as usize;
+        if length > page_remainder {
+            records.resize(page_remainder + (length - page_remainder).next_multiple_of(PAGE), 0);
         }
+
         let write = self.io.write_at(&active.file.file, active.end, records);
         write.map_err(|source| active.failed("write", source))?;
         if !mutants::is(Mutant::AckBeforeFsync) {
@@ -442,6 +462,7 @@ impl<I: LogIo> LogStore<I> {
             let synced = sync().or_else(|error| if mutants::is(Mutant::SyncedAgain) { sync() } else { Err(error) });
             synced.map_err(|source| active.failed("sync", source))?;
         }
+
         active.end += length as u64;
         active.chain = chain;
         self.spares.record_appended(length as u64);
@@ -474,7 +495,7 @@ impl<I: LogIo> LogStore<I> {
         if !mutants::is(Mutant::EntryExceedsSegment) {
             header.size = header.size.max(RECORDS + record_bytes.next_multiple_of(PAGE) as u64);
         }
-        let active = self.begin(header)?;
+        let active = self.create_segment(header)?;
         // This adds the new, still empty segment to the log.
         let commit = self.commit;
         self.hard.save(|slot| {
@@ -502,14 +523,14 @@ impl<I: LogIo> LogStore<I> {
         }
     }
 
-    fn begin(&mut self, header: Header) -> Result<Active<I>, LogFailed> {
+    fn create_segment(&mut self, header: Header) -> Result<ActiveSegment<I>, LogFailed> {
         let file = self.spares.take_sized(header.size)?;
         let write = self.io.write_at(&file.file, 0, &header.head());
         write.map_err(|source| LogFailed::new("write the header of", &file.name, source))?;
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
         self.io.uncache(&file.file, 0..RECORDS);
         self.spares.follow(header.size);
-        Ok(Active { file, end: RECORDS, chain: header.seed(), watermark: header.first_watermark(2), header })
+        Ok(ActiveSegment { file, end: RECORDS, chain: header.seed(), watermark: header.first_watermark(2), header })
     }
 
     fn drop_before(&mut self, generation: u64) -> Result<(), LogFailed> {
@@ -543,7 +564,7 @@ impl<I: LogIo> LogStore<I> {
 /// Write buffer capacity kept between batches, which are rarely larger.
 const RETAINED_BUFFER_BYTES: usize = 1024 * 1024;
 
-impl<I: LogIo> Active<I> {
+impl<I: LogIo> ActiveSegment<I> {
     fn failed(&self, action: &'static str, source: std::io::Error) -> LogFailed {
         LogFailed::new(action, &self.file.name, source)
     }

@@ -101,7 +101,7 @@ pub struct Staging<I: LogIo> {
 enum Slot<F> {
     Empty,
     /// A partial snapshot left by an earlier boot.
-    Left(F),
+    Leftover(F),
     Partial {
         file: F,
         receiver: Box<Receiver>,
@@ -141,6 +141,7 @@ impl<I: LogIo> Staging<I> {
             building: Weak::new(),
             chunk_bytes: CHUNK_BYTES as u64,
         };
+
         let names = staging.io.list().map_err(failed("list", "the snapshot directory"))?;
         let has = |name: &str| names.iter().any(|found| found == name);
         if has(STAGED) {
@@ -158,7 +159,9 @@ impl<I: LogIo> Staging<I> {
         }
         if has(PARTIAL) {
             match staging.slot {
-                Slot::Empty => staging.slot = Slot::Left(staging.io.open(PARTIAL).map_err(failed("open", PARTIAL))?),
+                Slot::Empty => {
+                    staging.slot = Slot::Leftover(staging.io.open(PARTIAL).map_err(failed("open", PARTIAL))?)
+                }
                 _ => staging.remove(PARTIAL)?,
             }
         }
@@ -172,31 +175,32 @@ impl<I: LogIo> Staging<I> {
     }
 
     fn receiver(&self, meta: &SnapshotMeta) -> Receiver {
-        Receiver::new(meta.clone())
-            .in_chunks_of(usize::try_from(self.chunk_bytes).expect("the variant was checked above"))
+        Receiver::new(meta.clone()).in_chunks_of(usize::try_from(self.chunk_bytes).expect("a chunk fits in memory"))
     }
 
     fn verify_file(&self, file: &I::File) -> Result<Result<SnapshotMeta, InvalidSnapshot>, StagingFailed> {
-        let (mut checker, mut at) = (Checker::new(), 0);
+        let mut checker = Checker::new();
+        let mut offset = 0;
         let length = self.io.len(file).map_err(failed("measure", STAGED))?;
-        while at < length {
-            let bytes = self.read(file, STAGED, at, READ_BYTES.min(length - at))?;
+        while offset < length {
+            let bytes = self.read(file, STAGED, offset, READ_BYTES.min(length - offset))?;
             if let Err(broken) = checker.push(&bytes, &mut |_| {}) {
                 return Ok(Err(broken));
             }
-            at += bytes.len() as u64;
+            offset += bytes.len() as u64;
         }
+
         if !checker.is_complete() {
             return Ok(Err(InvalidSnapshot::Short));
         }
         let meta = checker.meta().expect("a complete snapshot has a header").clone();
-        let fits = meta.cluster == self.cluster && fits(&meta, checker.applied());
-        Ok(if fits { Ok(meta) } else { Err(InvalidSnapshot::Another) })
+        let is_expected = meta.cluster == self.cluster && matches_header(&meta, checker.applied());
+        Ok(if is_expected { Ok(meta) } else { Err(InvalidSnapshot::Another) })
     }
 
-    fn read(&self, file: &I::File, name: &'static str, at: u64, length: u64) -> Result<Vec<u8>, StagingFailed> {
+    fn read(&self, file: &I::File, name: &'static str, offset: u64, length: u64) -> Result<Vec<u8>, StagingFailed> {
         let mut bytes = vec![0; usize::try_from(length).expect("a chunk fits in memory")];
-        self.io.read_at(file, at, &mut bytes).map_err(failed("read", name))?;
+        self.io.read_at(file, offset, &mut bytes).map_err(failed("read", name))?;
         Ok(bytes)
     }
 
@@ -235,6 +239,7 @@ impl<I: LogIo> Staging<I> {
         if meta.cluster != self.cluster || meta.index <= applied {
             return Ok(self.reject(Rejection::Unwanted));
         }
+
         let response = match &mut self.slot {
             Slot::Staged { claim: Claim::Held, .. } => return Ok(self.reject(Rejection::Busy)),
             Slot::Staged { meta: staged, .. } if staged == meta => self.finish(None)?,
@@ -247,10 +252,11 @@ impl<I: LogIo> Staging<I> {
                 *current = term;
                 ToSender::Have(receiver.have())
             }
-            Slot::Empty | Slot::Left(_) | Slot::Partial { .. } | Slot::Staged { .. } => {
-                ToSender::Have(self.take_up(meta, term)?)
+            Slot::Empty | Slot::Leftover(_) | Slot::Partial { .. } | Slot::Staged { .. } => {
+                ToSender::Have(self.start_partial(meta, term)?)
             }
         };
+
         self.session += 1;
         let earlier = self.building.upgrade().and_then(|built| lock(&built).take());
         let built = Arc::new(Mutex::new(match response {
@@ -263,9 +269,9 @@ impl<I: LogIo> Staging<I> {
     }
 
     /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
-    fn take_up(&mut self, meta: &SnapshotMeta, term: Term) -> Result<u64, StagingFailed> {
+    fn start_partial(&mut self, meta: &SnapshotMeta, term: Term) -> Result<u64, StagingFailed> {
         match std::mem::replace(&mut self.slot, Slot::Empty) {
-            Slot::Left(file) => {
+            Slot::Leftover(file) => {
                 let receiver = self.recover_partial(&file, meta)?;
                 if receiver.have() > 0 {
                     let have = receiver.have();
@@ -278,6 +284,7 @@ impl<I: LogIo> Staging<I> {
             Slot::Staged { .. } => self.remove(STAGED)?,
             Slot::Empty => {}
         }
+
         let file = self.io.create(PARTIAL).map_err(failed("create", PARTIAL))?;
         let receiver = Box::new(self.receiver(meta));
         self.slot = Slot::Partial { file, receiver, term };
@@ -287,28 +294,29 @@ impl<I: LogIo> Staging<I> {
     /// Rewrites the file's leading chunks that belong to this snapshot, and returns a receiver positioned after them.
     fn recover_partial(&self, file: &I::File, meta: &SnapshotMeta) -> Result<Receiver, StagingFailed> {
         let length = self.io.len(file).map_err(failed("measure", PARTIAL))?;
-        let mut whole = length / self.chunk_bytes;
+        let mut valid_chunks = length / self.chunk_bytes;
         let chunk = |number: u64| -> Result<Chunk, StagingFailed> {
             let bytes = self.read(file, PARTIAL, number * self.chunk_bytes, self.chunk_bytes)?;
             Ok(Chunk { number, bytes: bytes.into(), last: false })
         };
         let mut receiver = self.receiver(meta);
-        for number in 0..whole {
+        for number in 0..valid_chunks {
             if receiver.chunk(&chunk(number)?, &mut drop).is_err() {
-                whole = number;
+                valid_chunks = number;
                 break;
             }
         }
+
         // Refetch the last accepted chunk. It ends inside a block that is not verified yet, or it is the snapshot's
         // final one, which only the sender knows.
         let mut receiver = self.receiver(meta);
-        for number in 0..whole.saturating_sub(1) {
+        for number in 0..valid_chunks.saturating_sub(1) {
             let chunk = chunk(number)?;
             if receiver.chunk(&chunk, &mut drop).is_err() {
                 return Ok(self.receiver(meta));
             }
-            let at = number * self.chunk_bytes;
-            self.io.write_at(file, at, &chunk.bytes).map_err(failed("write", PARTIAL))?;
+            let offset = number * self.chunk_bytes;
+            self.io.write_at(file, offset, &chunk.bytes).map_err(failed("write", PARTIAL))?;
             Self::sync_if_due(&self.io, file, &chunk, self.chunk_bytes)?;
         }
         Ok(receiver)
@@ -324,14 +332,16 @@ impl<I: LogIo> Staging<I> {
             return busy;
         }
         let Slot::Partial { file, receiver, .. } = &mut self.slot else { return busy };
+
         let mut blocks = Vec::new();
         let (offset, last) = match receiver.chunk(chunk, &mut |block| blocks.push(block)) {
             Ok(ChunkAction::Duplicate) => return Ok(ToSender::Have(receiver.have())),
             Ok(ChunkAction::Write { offset }) => (offset, false),
-            Ok(ChunkAction::Last { offset }) if fits(receiver.meta(), receiver.applied()) => (offset, true),
+            Ok(ChunkAction::Last { offset }) if matches_header(receiver.meta(), receiver.applied()) => (offset, true),
             Ok(ChunkAction::Last { .. }) => return self.abort(&InvalidSnapshot::Another, Rejection::Broken),
             Err(broken) => return self.abort(&broken, Rejection::Broken),
         };
+
         if let Some(built) = &mut *lock(&session.built) {
             built.add_blocks(&blocks);
             if last {
@@ -341,6 +351,7 @@ impl<I: LogIo> Staging<I> {
                 return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace);
             }
         }
+
         match self.io.write_at(file, offset, &chunk.bytes) {
             // A full disk loses no acknowledged data here, so keep serving without this snapshot.
             Err(error) if failure::is_full(error.kind()) => {
@@ -372,7 +383,7 @@ impl<I: LogIo> Staging<I> {
                 (file, receiver.meta().clone())
             }
             Slot::Staged { file, meta, .. } => (file, meta),
-            Slot::Empty | Slot::Left(_) => unreachable!("the slot holds a complete snapshot"),
+            Slot::Empty | Slot::Leftover(_) => unreachable!("the slot holds a complete snapshot"),
         };
         self.slot = Slot::Staged { file, meta, claim: Claim::Held, built };
         Ok(ToSender::Staged)
@@ -472,7 +483,7 @@ impl<I: LogIo> Staging<I> {
 }
 
 /// Returns whether the snapshot's contents match its header.
-fn fits(meta: &SnapshotMeta, applied: Option<&bytes::Bytes>) -> bool {
+fn matches_header(meta: &SnapshotMeta, applied: Option<&bytes::Bytes>) -> bool {
     applied.and_then(Point::of_value).is_some_and(|point| {
         (point.index, point.term, point.revision) == (meta.index, meta.term, meta.revision)
             && point.conf_state == meta.conf_state
