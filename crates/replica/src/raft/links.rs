@@ -27,15 +27,20 @@ pub(crate) struct Links {
     /// A live leader sends a message within this time.
     max_silence_ms: u64,
     activity: BTreeMap<MemberId, LinkActivity>,
-    /// A member that refused a connection at this time and has been silent since.
-    missed: Option<(MemberId, u64)>,
+    /// When each member first refused a connection, if it has been silent since.
+    refused_ms: BTreeMap<MemberId, u64>,
 }
 
 impl Links {
     pub(crate) fn new(election_ms: u64, heartbeat_ms: u64) -> Self {
         // Half an interval more, for a heartbeat that is late.
         let max_silence_ms = heartbeat_ms + heartbeat_ms / 2;
-        Self { disconnect_after_ms: election_ms, max_silence_ms, activity: BTreeMap::new(), missed: None }
+        Self {
+            disconnect_after_ms: election_ms,
+            max_silence_ms,
+            activity: BTreeMap::new(),
+            refused_ms: BTreeMap::new(),
+        }
     }
 
     /// A connection to the member closed, or dropped messages.
@@ -54,19 +59,21 @@ impl Links {
     /// Records that nothing is listening at the member's address.
     pub(crate) fn connection_refused(&mut self, member: MemberId, now_ms: u64) {
         self.disconnected(member);
-        if self.missed.is_none_or(|(missed, _)| missed != member) {
-            self.missed = Some((member, now_ms));
-        }
+        self.refused_ms.entry(member).or_insert(now_ms);
     }
 
     /// Returns whether the leader refused a connection and has since been silent for longer than `max_silence_ms`. Returns
     /// `true` once per such event.
     pub(crate) fn is_down(&mut self, leader: MemberId, now_ms: u64) -> bool {
-        self.missed.take_if(|(missed, at_ms)| *missed == leader && now_ms > *at_ms + self.max_silence_ms).is_some()
+        let is_down = self.refused_ms.get(&leader).is_some_and(|at_ms| now_ms > at_ms + self.max_silence_ms);
+        if is_down {
+            self.refused_ms.remove(&leader);
+        }
+        is_down
     }
 
     pub(crate) fn record_contact(&mut self, from: MemberId, now_ms: u64) {
-        self.missed.take_if(|(missed, _)| *missed == from);
+        self.refused_ms.remove(&from);
         let activity = self.activity.entry(from).or_insert(LinkActivity {
             since_ms: now_ms,
             last_ms: now_ms,
@@ -127,6 +134,15 @@ mod tests {
         links.record_contact(MemberId(5), 50);
         assert_eq!(links.quorum_since_ms(others(), 60), Some(30));
         assert_eq!(links.quorum_since_ms(std::iter::empty(), 9_000), Some(0), "a sole voter is its own quorum");
+    }
+
+    #[test]
+    fn another_dead_member_does_not_hide_a_dead_leader() {
+        let mut links = Links::new(1_000, 100);
+        let leader = MemberId(2);
+        links.connection_refused(leader, 1_000);
+        links.connection_refused(MemberId(3), 1_100);
+        assert!(links.is_down(leader, 1_151));
     }
 
     #[test]
