@@ -132,6 +132,10 @@ pub struct Followers(BTreeMap<MemberId, u64>);
 
 impl Followers {
     pub fn record_contact(&mut self, member: MemberId, now_ms: u64) {
+        // Removed members must not keep the places of new ones.
+        if self.0.len() >= MAX_TRACKED_SENDERS {
+            self.0.retain(|_, last_contact_ms| now_ms < *last_contact_ms + ALIVE_MS);
+        }
         if self.0.len() < MAX_TRACKED_SENDERS || self.0.contains_key(&member) {
             self.0.insert(member, now_ms);
         }
@@ -151,5 +155,21 @@ impl Followers {
             move |member| self.0.get(&member).is_some_and(|last_contact_ms| now_ms < last_contact_ms + ALIVE_MS);
         // A match index of 0 means that the follower's position is not known yet.
         matched.filter(move |(member, matched)| alive(*member) && *matched > LogIndex(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_keeps_its_entries_however_many_members_came_before() {
+        let mut followers = Followers::default();
+        for id in 1..=2 * MAX_TRACKED_SENDERS as u64 {
+            let now_ms = id * ALIVE_MS;
+            followers.record_contact(MemberId(id), now_ms);
+            let matched = std::iter::once((MemberId(id), LogIndex(7)));
+            assert_eq!(followers.needed_from(matched, now_ms), Some(LogIndex(8)), "member {id}");
+        }
     }
 }
