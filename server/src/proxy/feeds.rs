@@ -84,7 +84,7 @@ pub(super) struct Feed {
     member_revision: Cell<i64>,
     /// The feed has caught up with the member.
     synced: Cell<bool>,
-    /// May include watchers that have left.
+    /// May include watchers that were canceled.
     watchers: RefCell<Vec<Rc<Watcher>>>,
     /// The number of active watchers.
     active_count: Cell<usize>,
@@ -339,6 +339,7 @@ impl Feeds {
         let shared_body = Bytes::from(response.encode_to_vec());
         let watchers = feed.active_watchers();
         self.shared_events.set(self.shared_events.get() + watchers.len() as u64 - 1);
+        let served_before = feed.active_count.get();
 
         for watcher in watchers {
             let next = watcher.next.get();
@@ -358,6 +359,11 @@ impl Feeds {
                 watcher.stream.hold(Rc::clone(&watcher));
                 self.release(feed);
             }
+        }
+
+        // A paused watcher may return to this feed. If it were still listed, it would then get every event twice.
+        if feed.active_count.get() < served_before {
+            feed.watchers.borrow_mut().retain(|watcher| feed.delivers_to(watcher));
         }
         feed.next.set(response.events.last().map_or(0, revision) + 1);
     }

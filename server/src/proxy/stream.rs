@@ -19,7 +19,7 @@ use conclave_state::{
 };
 use conclave_wire::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use prost::Message;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{
     caller::CallerKey,
@@ -34,6 +34,8 @@ const OUTBOX_BYTES: usize = 1 << 20;
 const MAX_BYTES: usize = 2 << 20;
 /// How long to wait for a progress response before retrying with the current feeds.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// An attempt may fail without waiting, so the retry must give the other tasks their turn.
+const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// etcd's watch ID for responses that belong to no watcher.
 const NONE: i64 = -1;
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -44,6 +46,8 @@ pub(super) struct Stream {
     watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     /// Watchers paused until the outbox has space.
     held: RefCell<Vec<Rc<Watcher>>>,
+    /// How often a watcher was paused.
+    pauses: Cell<u64>,
     /// Responses waiting for outbox space. Bounded by the requests read before it filled.
     pending: RefCell<VecDeque<Frame>>,
     failed: RefCell<Option<Status>>,
@@ -57,6 +61,7 @@ impl Stream {
             outbox: Outbox::new(OUTBOX_BYTES),
             watchers: RefCell::default(),
             held: RefCell::default(),
+            pauses: Cell::new(0),
             pending: RefCell::default(),
             failed: RefCell::default(),
             progress_request: Cell::new(false),
@@ -78,6 +83,7 @@ impl Stream {
 
     pub(super) fn hold(&self, watcher: Rc<Watcher>) {
         self.held.borrow_mut().push(watcher);
+        self.pauses.set(self.pauses.get() + 1);
     }
 
     pub(super) fn forget(&self, id: i64) {
@@ -111,20 +117,26 @@ impl Stream {
         pending.is_empty()
     }
 
-    /// Sends the client the revision that all its watchers have reached.
+    /// Sends the client the revision that all its watchers have reached. As in etcd, it gets none if a watcher lags.
     async fn send_progress(self: Rc<Self>) {
-        let mut reported = None;
-        while reported.is_none() && !self.watchers.borrow().is_empty() {
-            // Retry if a feed lags or was merged in the meantime.
-            reported = timeout(PROGRESS_TIMEOUT, self.delivered_up_to()).await.ok().flatten();
+        while !self.watchers.borrow().is_empty() && self.held.borrow().is_empty() {
+            let pauses_before = self.pauses.get();
+            let reported = timeout(PROGRESS_TIMEOUT, self.delivered_up_to()).await.ok().flatten();
+
+            // A watcher that was paused meanwhile has missed events that its former feed counts as delivered.
+            if let Some(revision) = reported
+                && self.pauses.get() == pauses_before
+            {
+                let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+                self.queue_response(NONE, &pb::WatchResponse { header, ..Default::default() });
+                break;
+            }
+            sleep(PROGRESS_RETRY_DELAY).await;
         }
         self.progress_request.set(false);
-        if let Some(revision) = reported.filter(|_| self.held.borrow().is_empty()) {
-            let header = Some(pb::ResponseHeader { revision, ..Default::default() });
-            self.queue_response(NONE, &pb::WatchResponse { header, ..Default::default() });
-        }
     }
 
+    /// Returns the lowest progress of the watchers' feeds, or `None` if one of them has ended or was merged.
     async fn delivered_up_to(&self) -> Option<i64> {
         let feeds: Vec<_> = self.watchers.borrow().values().map(|watcher| watcher.feed.borrow().clone()).collect();
         let mut seen: Vec<*const _> = Vec::new();
@@ -134,7 +146,7 @@ impl Stream {
                 continue;
             }
             seen.push(feed.as_ptr());
-            let Some(feed) = Weak::upgrade(&feed) else { continue };
+            let feed = Weak::upgrade(&feed)?;
             let reported = feed.delivered_up_to().await;
             min = Some(min.map_or(reported, |min: i64| min.min(reported)));
         }
@@ -206,6 +218,7 @@ impl WatchBody {
             key = Bytes::from_static(&[0]);
         }
         self.namespace.range(&mut key, &mut range_end);
+
         let mut id = create.watch_id;
         if id == 0 {
             while self.stream.watchers.borrow().contains_key(&self.next_id) {
@@ -217,6 +230,7 @@ impl WatchBody {
         if self.stream.watchers.borrow().contains_key(&id) {
             return self.reject(DUPLICATE);
         }
+
         let watcher = Rc::new(Watcher {
             id,
             options: FeedOptions {
@@ -288,6 +302,7 @@ impl http_body::Body for WatchBody {
                     None => {}
                 }
             }
+
             let this = &mut *self;
             let Poll::Ready(taken) = this.stream.outbox.poll_take(cx, &mut this.frames) else { return Poll::Pending };
             let chunk = this.chunk();
@@ -320,17 +335,52 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn a_progress_request_ends_unanswered_while_a_watcher_is_paused() {
+        let stream = Rc::new(Stream::new());
+        let options = FeedOptions {
+            key: Bytes::from_static(b"key"),
+            end: Bytes::new(),
+            prev_kv: false,
+            filters: Vec::new(),
+            require_leader: false,
+        };
+        let watcher = Rc::new(Watcher {
+            id: 1,
+            options,
+            caller: CallerKey::default(),
+            progress_notify: false,
+            stream: Rc::clone(&stream),
+            next: Cell::new(2),
+            created: Cell::new(true),
+            closed: Cell::new(false),
+            feed: RefCell::default(),
+        });
+        stream.watchers.borrow_mut().insert(1, Rc::clone(&watcher));
+        stream.hold(watcher);
+
+        stream.progress_request.set(true);
+        Rc::clone(&stream).send_progress().await;
+        assert!(!stream.progress_request.get());
+        assert!(stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut Vec::new()).is_pending());
+
+        // The stream and its watcher refer to each other.
+        stream.held.take();
+        stream.watchers.take();
+    }
+
     #[test]
     fn responses_that_overflow_the_outbox_arrive_in_order() {
-        let (stream, mut reported) = (Stream::new(), Vec::new());
+        let stream = Stream::new();
+        let mut reported = Vec::new();
         let response = pb::WatchResponse { cancel_reason: "x".repeat(OUTBOX_BYTES / 3), ..Default::default() };
         (0..12).for_each(|id| stream.queue_response(id, &response));
-        let paid = [(); 12].map(|()| {
+        let all_fit = [(); 12].map(|()| {
             let _ = stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut reported);
             stream.outbox.release();
             stream.flush_pending()
         });
-        assert!(!paid[0] && paid[11]);
+        assert!(!all_fit[0] && all_fit[11]);
         assert!(reported.iter().map(|frame| frame.watch_id).eq(0..12));
     }
 }

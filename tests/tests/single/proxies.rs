@@ -304,15 +304,31 @@ async fn a_slow_watcher_catches_up() -> Result<()> {
     let between = start(Kind::Conclave, "grpc-proxy", &server.client.to_string(), &[])?;
     let url = format!("http://{}", between.address);
     let (slow, quick) = (Client::connect(&url).await?, Client::connect(&url).await?);
-    let (mut late, mut prompt) = (watch(&slow, 0).await?, watch(&quick, 0).await?);
-    // Write many times the proxy's buffer for one client.
-    for n in 0..200 {
-        put(&quick, &format!("k/{n}"), 64 << 10).await?;
-    }
-    put(&quick, "k/last", 1).await?;
-    let expected = event_revisions(&mut prompt).await?;
+    let mut late = watch(&slow, 0).await?;
+    let mut prompt = watch(&quick, 0).await?;
+
+    // Write many times the proxy's buffer for one client. The other client keeps reading, and so keeps its feed.
+    let write = async {
+        for n in 0..200 {
+            put(&quick, &format!("k/{n}"), 64 << 10).await?;
+        }
+        put(&quick, "k/last", 1).await
+    };
+    let ((), expected) = tokio::try_join!(write, event_revisions(&mut prompt))?;
     ensure!(expected.len() == 201, "{}", expected.len());
     ensure!(event_revisions(&mut late).await? == expected);
+
+    // Back on the shared feed, it must get each event once.
+    eventually("single shared upstream watch", async || {
+        let (_, metrics) = get(between.address, "/proxy/metrics")?;
+        ensure!(metrics.contains("\netcd_grpc_proxy_watchers_coalescing_total 1\n"), "{metrics}");
+        Ok(())
+    })
+    .await?;
+    put(&quick, "k/again", 1).await?;
+    put(&quick, "k/last", 1).await?;
+    let revisions = event_revisions(&mut late).await?;
+    ensure!(revisions == event_revisions(&mut prompt).await?, "{revisions:?}");
     Ok(())
 }
 
