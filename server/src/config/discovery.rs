@@ -56,15 +56,16 @@ impl RegistryTls {
             ));
         }
         let skip_verify = values.boolean("discovery-insecure-skip-tls-verify");
-        let named = is_given(&cert_file) || is_given(&trusted_ca_file);
-        let by_default = named || skip_verify || !values.boolean("discovery-insecure-transport");
+        let has_files = is_given(&cert_file) || is_given(&trusted_ca_file);
+        let by_default = has_files || skip_verify || !values.boolean("discovery-insecure-transport");
         Ok(Self { by_default, cert_file, key_file, trusted_ca_file, skip_verify })
     }
 }
 
 pub(super) fn check(values: &Values<'_>) -> Result<Option<Discovery>, String> {
-    let (domain, endpoints, token) =
-        (values.text("discovery-srv"), values.text("discovery-endpoints"), values.text("discovery-token"));
+    let domain = values.text("discovery-srv");
+    let endpoints = values.text("discovery-endpoints");
+    let token = values.text("discovery-token");
     let modes = [values.text("initial-cluster").is_empty(), domain.is_empty(), endpoints.is_empty()];
     if modes.iter().filter(|empty| !**empty).count() > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
@@ -74,20 +75,24 @@ pub(super) fn check(values: &Values<'_>) -> Result<Option<Discovery>, String> {
     if token.is_empty() != endpoints.is_empty() {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
+
     if !domain.is_empty() {
         return Ok(Some(Discovery::Srv(SrvDomain { domain, service: values.text("discovery-srv-name") })));
     }
     if endpoints.is_empty() {
         return Ok(None);
     }
+
     let endpoints: Vec<_> = endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
     if endpoints.iter().any(String::is_empty) {
         return Err("--discovery-endpoints must not contain empty endpoints".to_owned());
     }
+
     // etcd's `user:password`.
-    let (user, password) = (values.text("discovery-user"), values.text("discovery-password"));
+    let user = values.text("discovery-user");
+    let password = values.text("discovery-password");
     let (user, password) = match user.split_once(':') {
-        Some((user, inside)) if password.is_empty() => (user.to_owned(), inside.to_owned()),
+        Some((user, attached)) if password.is_empty() => (user.to_owned(), attached.to_owned()),
         _ => (user, password),
     };
     if !user.is_empty() && password.is_empty() {

@@ -102,6 +102,7 @@ pub(super) fn parse(
     if provided.help.is_some() || provided.get("version").and_then(value::boolean) == Some(true) {
         return Ok(provided);
     }
+
     let environment: Vec<(String, String)> = environment.into_iter().collect();
     let by_variable = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, value)| &**value);
     let file =
@@ -110,16 +111,17 @@ pub(super) fn parse(
         from_environment(&mut provided, environment)?;
         return Ok(provided);
     };
-    let mut read = file::read(&path).map_err(StartError::rejected)?;
-    read.info("loaded the configuration file; flags and environment variables are ignored", "path", path);
+
+    let mut from_file = file::read(&path).map_err(StartError::rejected)?;
+    from_file.info("loaded the configuration file; flags and environment variables are ignored", "path", path);
     for (flag, _) in provided.all().filter(|(flag, _)| flag.name != "config-file") {
-        read.warn("ignored: the configuration comes from a file", "flag", format!("--{}", flag.name));
+        from_file.warn("ignored: the configuration comes from a file", "flag", format!("--{}", flag.name));
     }
-    let counted = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && is_ours(name);
-    for (variable, _) in environment.iter().filter(counted) {
-        read.warn("ignored: the configuration comes from a file", "environment-variable", variable.clone());
+    let is_ignored = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && is_ours(name);
+    for (variable, _) in environment.iter().filter(is_ignored) {
+        from_file.warn("ignored: the configuration comes from a file", "environment-variable", variable.clone());
     }
-    Ok(read)
+    Ok(from_file)
 }
 
 fn is_ours(variable: &str) -> bool {
@@ -146,35 +148,48 @@ fn from_arguments(
         if body.starts_with(['-', '=']) {
             return Err(StartError::usage(format!("bad flag syntax: {argument}")));
         }
+
         let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
         if matches!(name, "help" | "h") {
             provided.help = Some(value.unwrap_or_default().to_owned());
             return Ok(());
         }
         let Some(flag) = find(name) else {
-            let undefined = || StartError::usage(format!("flag provided but not defined: -{name}{}", similar(name)));
-            let legacy = Legacy::find(name).ok_or_else(undefined)?;
-            let value = take_value(name, value, legacy.is_boolean(), &mut arguments)?;
-            if name == "proxy" && !matches!(&*value, "off" | "") {
-                // Ignoring the flag would start a member where the operator expects a proxy.
-                return Err(StartError::rejected(
-                    "--proxy: the v2 proxy is not supported; use `grpc-proxy` or `gateway`".to_owned(),
-                ));
-            }
-            provided.v2_discovery |= name == "discovery" && !value.is_empty();
-            let invalid = |reason| StartError::usage(format!("invalid value {value:?} for flag -{name}: {reason}"));
-            legacy.apply(provided, name, &value).map_err(invalid)?;
+            set_legacy_flag(provided, name, value, &mut arguments)?;
             continue;
         };
+
         let value = take_value(name, value, flag.kind == Kind::Bool, &mut arguments)?;
         provided.on_command_line.insert(flag.name);
         let description = if flag.kind == Kind::Bool { "invalid boolean value" } else { "invalid value" };
-        let joint = if flag.kind == Kind::Bool { "for" } else { "for flag" };
+        let preposition = if flag.kind == Kind::Bool { "for" } else { "for flag" };
         provided
             .set(flag, &value)
-            .map_err(|reason| StartError::usage(format!("{description} {value:?} {joint} -{name}: {reason}")))?;
+            .map_err(|reason| StartError::usage(format!("{description} {value:?} {preposition} -{name}: {reason}")))?;
     }
     Ok(())
+}
+
+/// Handles a flag that only older etcd versions define. Fails if none does.
+fn set_legacy_flag(
+    provided: &mut ProvidedValues,
+    name: &str,
+    attached: Option<&str>,
+    rest: &mut impl Iterator<Item = String>,
+) -> Result<(), StartError> {
+    let undefined = || StartError::usage(format!("flag provided but not defined: -{name}{}", spelling_hint(name)));
+    let legacy = Legacy::find(name).ok_or_else(undefined)?;
+    let value = take_value(name, attached, legacy.is_boolean(), rest)?;
+    if name == "proxy" && !matches!(&*value, "off" | "") {
+        // Ignoring the flag would start a member where the operator expects a proxy.
+        return Err(StartError::rejected(
+            "--proxy: the v2 proxy is not supported; use `grpc-proxy` or `gateway`".to_owned(),
+        ));
+    }
+
+    provided.v2_discovery |= name == "discovery" && !value.is_empty();
+    let invalid = |reason| StartError::usage(format!("invalid value {value:?} for flag -{name}: {reason}"));
+    legacy.apply(provided, name, &value).map_err(invalid)
 }
 
 /// The value after `=`, or else the next argument. A boolean flag takes no separate argument.
@@ -209,6 +224,7 @@ fn from_environment(
             }
             continue;
         };
+
         if provided.on_command_line.contains(flag.name) {
             return Err(StartError::rejected(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
@@ -277,7 +293,7 @@ fn check(flag: &Flag, text: &str) -> Result<(), String> {
 }
 
 /// A hint when a known flag is a letter or two away.
-fn similar(name: &str) -> String {
+fn spelling_hint(name: &str) -> String {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
     closest(name, FLAGS.iter().map(|flag| flag.name))
         .map_or(String::new(), |close| format!(" (did you mean -{close}?)"))
@@ -289,7 +305,7 @@ pub(super) fn closest(name: &str, names: impl Iterator<Item = &'static str>) -> 
         .filter(|known| known.len().abs_diff(name.len()) <= 2)
         .map(|known| (distance(known, name), known))
         .min()
-        .filter(|(far, _)| *far <= 2)
+        .filter(|(edits, _)| *edits <= 2)
         .map(|(_, close)| close)
 }
 

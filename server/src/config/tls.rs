@@ -23,8 +23,7 @@ pub struct TlsConfig {
 /// An explicit certificate overrides automatic TLS.
 fn check_auto(tls: &mut TlsFlags, flag: &'static str, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
     if tls.auto && !tls.is_empty() {
-        let message = "ignoring auto TLS since certs given".to_owned();
-        messages.push(DeferredLog { warning: true, message, field: ("flag", flag.to_owned()) });
+        messages.push(DeferredLog::warning("ignoring auto TLS since certs given", "flag", flag.to_owned()));
         tls.auto = false;
     }
     if tls.auto && tls.self_signed_years == 0 {
@@ -54,10 +53,12 @@ pub(super) fn check(
 }
 
 fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConfig, String> {
-    let (versions, cipher_suites) = (versions(values)?, list(values, "cipher-suites"));
+    let versions = versions(values)?;
+    let cipher_suites = list(values, "cipher-suites");
     if versions == TlsVersions::Only13 && values.text("tls-min-version") == "TLS1.3" && !cipher_suites.is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
     }
+
     let path = |name: &str| PathBuf::from(values.text(name));
     let mut client = TlsFlags {
         prefix: "",
@@ -94,6 +95,7 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
         versions: if versions == TlsVersions::Both { TlsVersions::Only13 } else { versions },
         cipher_suites,
     };
+
     if client.client_cert_optional && client.allowed != AllowedNames::Any {
         return Err(
             "--client-cert-optional would let clients bypass the allowed certificate names: remove one of the flags"
@@ -125,7 +127,7 @@ fn pre_auth(values: &Values<'_>, client: &TlsFlags) -> Result<PreAuth, String> {
     Ok(PreAuth { users, needs_certificate: client.client_cert_optional && client.requires_client_cert() })
 }
 
-/// `side`: client or peer.
+/// Reads the names that certificates must have. `side` is `client` or `peer`.
 fn allowed(values: &Values<'_>, side: &str) -> Result<AllowedNames, String> {
     let names = |of: &str| list(values, &format!("{side}-cert-allowed-{of}"));
     match (names("cn"), names("hostname")) {
@@ -139,7 +141,8 @@ fn allowed(values: &Values<'_>, side: &str) -> Result<AllowedNames, String> {
 }
 
 fn versions(values: &Values<'_>) -> Result<TlsVersions, String> {
-    let (min, max) = (values.text("tls-min-version"), values.text("tls-max-version"));
+    let min = values.text("tls-min-version");
+    let max = values.text("tls-max-version");
     match (min.as_str(), max.as_str()) {
         ("TLS1.3", "TLS1.2") => Err(format!("min version ({min}) is greater than max version ({max})")),
         ("TLS1.3", _) => Ok(TlsVersions::Only13),
@@ -165,13 +168,7 @@ impl Listeners<'_> {
     fn check(&self, secure_by_default: bool, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
         let Self { flag, urls, tls } = *self;
         for url in urls {
-            let mut warn = |message: &str| {
-                messages.push(DeferredLog {
-                    warning: true,
-                    message: message.to_owned(),
-                    field: (flag, url.to_string()),
-                });
-            };
+            let mut warn = |message: &str| messages.push(DeferredLog::warning(message, flag, url.to_string()));
             if url.tls() {
                 if !tls.can_serve() {
                     return Err(without_certificate(flag, url));
@@ -185,6 +182,7 @@ impl Listeners<'_> {
                 }
                 continue;
             }
+
             // The purpose of a metrics URL is often to let probes avoid TLS.
             let expects_tls = flag != "listen-metrics-urls";
             if expects_tls && !tls.is_empty() {
@@ -193,6 +191,7 @@ impl Listeners<'_> {
             if expects_tls && tls.client_cert_auth {
                 warn("scheme is http while client cert auth is enabled; ignoring client cert auth for this URL");
             }
+
             if url.is_loopback() {
                 continue;
             }

@@ -32,7 +32,7 @@ type Key = (CallerKey, Bytes);
 pub(super) struct Range(pub(super) Bytes, pub(super) Bytes);
 
 impl Range {
-    fn reaches(&self, key: &Bytes) -> bool {
+    fn contains(&self, key: &Bytes) -> bool {
         match &self.1[..] {
             b"" => self.0 == key,
             b"\0" => self.0 <= key,
@@ -41,7 +41,7 @@ impl Range {
     }
 
     fn intersects(&self, other: &Self) -> bool {
-        self.reaches(&other.0) || other.reaches(&self.0)
+        self.contains(&other.0) || other.contains(&self.0)
     }
 }
 
@@ -86,12 +86,13 @@ impl Default for ResponseCache {
 
 impl ResponseCache {
     pub(super) fn get(&self, key: &Key, seen: &HighestRevision) -> Option<Bytes> {
-        let found = self.cache.borrow().get(key).cloned();
-        let is_good = |response: &CachedResponse| response.at.elapsed() < FRESH && response.revision >= seen.revision();
-        let good = found.filter(|response| is_good(response) && !self.is_overwritten(response));
-        let count = if good.is_some() { &self.hits } else { &self.misses };
+        let cached = self.cache.borrow().get(key).cloned();
+        let is_fresh =
+            |response: &CachedResponse| response.at.elapsed() < FRESH && response.revision >= seen.revision();
+        let hit = cached.filter(|response| is_fresh(response) && !self.is_overwritten(response));
+        let count = if hit.is_some() { &self.hits } else { &self.misses };
         count.set(count.get() + 1);
-        good.inspect(|response| seen.observe(response.revision)).map(|response| response.message)
+        hit.inspect(|response| seen.observe(response.revision)).map(|response| response.message)
     }
 
     fn is_overwritten(&self, response: &CachedResponse) -> bool {
@@ -112,7 +113,8 @@ impl ResponseCache {
     /// Records a write. `revision` is `None` if the outcome is unknown.
     pub(super) fn written(&self, ranges: Vec<Range>, revision: Option<i64>) {
         let mut writes = self.writes.borrow_mut();
-        let (at, revision) = (Instant::now(), revision.unwrap_or(i64::MAX));
+        let at = Instant::now();
+        let revision = revision.unwrap_or(i64::MAX);
         while writes.front().is_some_and(|write| write.at.elapsed() >= FRESH) {
             writes.pop_front();
         }

@@ -59,7 +59,7 @@ struct HeaderOnly {
 }
 
 fn revision_of(message: &Bytes) -> i64 {
-    HeaderOnly::decode(message.clone()).ok().and_then(|headed| headed.header).map_or(0, |header| header.revision)
+    HeaderOnly::decode(message.clone()).ok().and_then(|response| response.header).map_or(0, |header| header.revision)
 }
 
 /// A single-threaded gRPC proxy.
@@ -101,11 +101,13 @@ impl Proxy {
     /// Handles a gRPC call. `seen` belongs to its connection.
     pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: HighestRevision) -> Response<Body> {
         let path = request.uri().path();
-        let by_keys = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
-        let by_namespace = !self.namespace.is_none() && path == TIME_TO_LIVE;
+        let is_kv = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
+        let returns_lease_keys = !self.namespace.is_none() && path == TIME_TO_LIVE;
+
         if path == feeds::PATH {
             let (parts, body) = request.into_parts();
-            let (feeds, namespace) = (Rc::clone(&self.feeds), self.namespace.clone());
+            let feeds = Rc::clone(&self.feeds);
+            let namespace = self.namespace.clone();
             return transport::stream(Body::other(WatchBody::new(
                 feeds,
                 namespace,
@@ -125,7 +127,7 @@ impl Proxy {
         if path == MEMBER_LIST && !self.options.advertised.is_empty() {
             return respond(self.members().await);
         }
-        if by_keys || by_namespace {
+        if is_kv || returns_lease_keys {
             let (parts, body) = request.into_parts();
             return respond(self.intercept(&parts, body, &seen).await);
         }
@@ -141,6 +143,7 @@ impl Proxy {
         }
     }
 
+    /// Handles a unary call that concerns the cache or the namespace.
     async fn intercept(&self, parts: &Parts, body: Incoming, seen: &HighestRevision) -> Result<Bytes, Status> {
         let encoding = transport::encoding(&parts.headers);
         let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, false);
@@ -195,12 +198,15 @@ impl Proxy {
     ) -> Result<Bytes, Status> {
         self.namespace.range(&mut request.key, &mut request.range_end);
         let message = Bytes::from(request.encode_to_vec());
+
+        // A linearizable read bypasses the cache, but its response is stored for serializable ones.
         let serializable = std::mem::replace(&mut request.serializable, true);
         let key = (CallerKey::of(headers), Bytes::from(request.encode_to_vec()));
         let range = Range(request.key, request.range_end);
         if serializable && let Some(response) = self.cache.get(&key, seen) {
             return Ok(response);
         }
+
         let reply = self.read(RANGE, headers, message, seen).await?;
         let revision = revision_of(&reply);
         seen.observe(revision);
@@ -234,7 +240,7 @@ impl Proxy {
             RANGE => with(message, |range: &mut pb::RangeResponse| namespace.strip_all(&mut range.kvs))?,
             PUT => with(message, |put: &mut pb::PutResponse| namespace.strip_all(&mut put.prev_kv))?,
             DELETE_RANGE => {
-                with(message, |gone: &mut pb::DeleteRangeResponse| namespace.strip_all(&mut gone.prev_kvs))?
+                with(message, |delete: &mut pb::DeleteRangeResponse| namespace.strip_all(&mut delete.prev_kvs))?
             }
             TXN => with(message, |txn| namespace.strip_transaction(txn))?,
             TIME_TO_LIVE => {
@@ -254,18 +260,18 @@ fn written(path: &str, message: &Bytes) -> Result<Vec<Range>, Status> {
             let delete: pb::DeleteRangeRequest = conclave_api::decode(message.clone())?;
             ranges.push(Range(delete.key, delete.range_end));
         }
-        TXN => written_by(conclave_api::decode(message.clone())?, &mut ranges),
+        TXN => add_written_ranges(conclave_api::decode(message.clone())?, &mut ranges),
         _ => {}
     }
     Ok(ranges)
 }
 
-fn written_by(txn: pb::TxnRequest, ranges: &mut Vec<Range>) {
+fn add_written_ranges(txn: pb::TxnRequest, ranges: &mut Vec<Range>) {
     for operation in txn.success.into_iter().chain(txn.failure) {
         match operation.request {
             Some(Operation::RequestPut(put)) => ranges.push(Range(put.key, Bytes::new())),
             Some(Operation::RequestDeleteRange(delete)) => ranges.push(Range(delete.key, delete.range_end)),
-            Some(Operation::RequestTxn(txn)) => written_by(txn, ranges),
+            Some(Operation::RequestTxn(txn)) => add_written_ranges(txn, ranges),
             Some(Operation::RequestRange(_)) | None => {}
         }
     }

@@ -31,13 +31,13 @@ pub(super) const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Maximum pending renewals across all clients with the same credentials.
 const MAX_IN_FLIGHT: usize = 16_384;
 /// Maximum pending renewals per client stream. Reading pauses at this limit.
-const OF_A_STREAM: usize = 256;
+const MAX_PER_CLIENT_STREAM: usize = 256;
 /// Maximum message size. A request holds only a lease ID.
 const MAX_BYTES: usize = 4_096;
 
 pub(super) struct Renewals {
     upstream: Rc<Upstream>,
-    lines: RefCell<HashMap<CallerKey, Weak<RenewalStream>>>,
+    streams: RefCell<HashMap<CallerKey, Weak<RenewalStream>>>,
 }
 
 /// One stream to a member.
@@ -50,24 +50,25 @@ pub(super) struct RenewalStream {
 /// The callers waiting for renewals of one lease.
 #[derive(Default)]
 struct Waiting {
-    for_this: Vec<oneshot::Sender<Bytes>>,
+    in_flight: Vec<oneshot::Sender<Bytes>>,
     next_batch: Vec<oneshot::Sender<Bytes>>,
 }
 
 impl Renewals {
     pub(super) fn new(upstream: Rc<Upstream>) -> Self {
-        Self { upstream, lines: RefCell::default() }
+        Self { upstream, streams: RefCell::default() }
     }
 
     pub(super) fn stream_for(&self, caller: &CallerKey) -> Rc<RenewalStream> {
-        let mut lines = self.lines.borrow_mut();
-        if let Some(stream) = lines.get(caller).and_then(Weak::upgrade).filter(|stream| !stream.broken.get()) {
+        let mut streams = self.streams.borrow_mut();
+        if let Some(stream) = streams.get(caller).and_then(Weak::upgrade).filter(|stream| !stream.broken.get()) {
             return stream;
         }
-        lines.retain(|_, stream| stream.strong_count() > 0);
+
+        streams.retain(|_, stream| stream.strong_count() > 0);
         let (requests, request_rx) = mpsc::channel(MAX_IN_FLIGHT);
         let stream = Rc::new(RenewalStream { requests, waiting: RefCell::default(), broken: Cell::new(false) });
-        lines.insert(caller.clone(), Rc::downgrade(&stream));
+        streams.insert(caller.clone(), Rc::downgrade(&stream));
         tokio::task::spawn_local(listen(Rc::clone(&self.upstream), caller.clone(), request_rx, Rc::downgrade(&stream)));
         stream
     }
@@ -106,7 +107,7 @@ impl RenewalStream {
         if self.broken.get() || !self.send_renewal(id) {
             return None;
         }
-        waiting.insert(id, Waiting { for_this: vec![response], next_batch: Vec::new() });
+        waiting.insert(id, Waiting { in_flight: vec![response], next_batch: Vec::new() });
         Some(response_rx)
     }
 
@@ -120,12 +121,12 @@ impl RenewalStream {
         };
         let mut waiting = self.waiting.borrow_mut();
         let Some(lease) = waiting.remove(&id) else { return };
-        for response in lease.for_this {
+        for response in lease.in_flight {
             // The caller may have left.
             let _ = response.send(message.clone());
         }
         if !lease.next_batch.is_empty() && self.send_renewal(id) {
-            waiting.insert(id, Waiting { for_this: lease.next_batch, next_batch: Vec::new() });
+            waiting.insert(id, Waiting { in_flight: lease.next_batch, next_batch: Vec::new() });
         }
     }
 }
@@ -151,7 +152,7 @@ impl KeepAliveBody {
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        while self.listening && self.waits.len() < OF_A_STREAM {
+        while self.listening && self.waits.len() < MAX_PER_CLIENT_STREAM {
             match self.messages.poll_next(cx)? {
                 Poll::Ready(Some(message)) => {
                     let request = conclave_api::decode_streamed::<pb::LeaseKeepAliveRequest>(message)?;

@@ -71,7 +71,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedConnection<S> {
 }
 
 impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
-    fn result(&mut self) -> io::Result<()> {
+    fn take_failure(&mut self) -> io::Result<()> {
         self.failure.take().map_or(Ok(()), Err)
     }
 
@@ -103,9 +103,9 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedConnection<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let line = &mut *self.0.borrow_mut();
-        line.result()?;
-        Pin::new(&mut line.stream).poll_read(cx, buffer)
+        let connection = &mut *self.0.borrow_mut();
+        connection.take_failure()?;
+        Pin::new(&mut connection.stream).poll_read(cx, buffer)
     }
 }
 
@@ -120,7 +120,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let buffer = &mut *self.0.borrow_mut();
-        buffer.result()?;
+        buffer.take_failure()?;
         buffer.is_writing = true;
         let length = slices.iter().map(|slice| slice.len()).sum();
         if buffer.waiting.len() + length > BUFFER_BYTES {
@@ -142,7 +142,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let buffer = &mut *self.0.borrow_mut();
         buffer.is_writing = false;
-        Poll::Ready(buffer.result())
+        Poll::Ready(buffer.take_failure())
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -23,13 +23,13 @@ use tokio::{
 const MAX_PING_STRIKES: u32 = 2;
 
 /// Minimum ping interval while no call is active (grpc-go's `defaultPingTimeout`).
-const WITHOUT_CALLS: Duration = Duration::from_secs(2 * 60 * 60);
+const MIN_INTERVAL_WITHOUT_CALLS: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// How long a client has to read the GOAWAY before the connection is closed.
 const GOAWAY_GRACE: Duration = Duration::from_secs(1);
 
 /// Size of a frame header: length, type, flags and stream (RFC 9113, 4.1).
-const HEAD: usize = 9;
+const HEADER_BYTES: usize = 9;
 /// Size of the client preface (RFC 9113, 3.4).
 const PREFACE: usize = 24;
 
@@ -41,7 +41,7 @@ const CONTINUATION: u8 = 9;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const ENHANCE_YOUR_CALM: u32 = 11;
-const WORDS: &[u8] = b"too_many_pings";
+const GOAWAY_TEXT: &[u8] = b"too_many_pings";
 
 /// The number of active calls on a connection.
 #[derive(Clone, Default)]
@@ -69,45 +69,48 @@ impl Drop for Call {
 }
 
 /// Tracks frame boundaries in one direction.
-struct Frames {
-    head: [u8; HEAD],
-    known: usize,
+struct FrameTracker {
+    head: [u8; HEADER_BYTES],
+    /// How much of `head` has arrived.
+    head_len: usize,
     /// Payload bytes remaining in the current frame.
     remaining: usize,
 }
 
-struct Head {
+struct FrameHeader {
     kind: u8,
     flags: u8,
     stream: u32,
 }
 
-impl Frames {
+impl FrameTracker {
     fn after(bytes: usize) -> Self {
-        Self { head: [0; HEAD], known: 0, remaining: bytes }
+        Self { head: [0; HEADER_BYTES], head_len: 0, remaining: bytes }
     }
 
     /// Advances past the next frame header, or to the end of `bytes`.
-    fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
+    fn next(&mut self, bytes: &mut &[u8]) -> Option<FrameHeader> {
         let passed = self.remaining.min(bytes.len());
         *bytes = &bytes[passed..];
         self.remaining -= passed;
-        let taken = (HEAD - self.known).min(bytes.len());
-        self.head[self.known..self.known + taken].copy_from_slice(&bytes[..taken]);
+
+        let taken = (HEADER_BYTES - self.head_len).min(bytes.len());
+        self.head[self.head_len..self.head_len + taken].copy_from_slice(&bytes[..taken]);
         *bytes = &bytes[taken..];
-        self.known += taken;
-        if self.known < HEAD {
+        self.head_len += taken;
+        if self.head_len < HEADER_BYTES {
             return None;
         }
+
         let [a, b, c, kind, flags, stream @ ..] = self.head;
-        self.known = 0;
+        self.head_len = 0;
         self.remaining = u32::from_be_bytes([0, a, b, c]) as usize;
-        Some(Head { kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
+        Some(FrameHeader { kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
     }
 
     /// Returns the bytes known to remain in the current frame, or 0 at a frame boundary.
     fn missing(&self) -> usize {
-        if self.known > 0 { HEAD - self.known } else { self.remaining }
+        if self.head_len > 0 { HEADER_BYTES - self.head_len } else { self.remaining }
     }
 }
 
@@ -129,8 +132,8 @@ impl Policy {
             self.strikes = 0;
             return true;
         }
-        let due = if self.calls.0.get() == 0 { WITHOUT_CALLS } else { self.min_time };
-        if last.is_some_and(|last| now.duration_since(last) < due) {
+        let min_interval = if self.calls.0.get() == 0 { MIN_INTERVAL_WITHOUT_CALLS } else { self.min_time };
+        if last.is_some_and(|last| now.duration_since(last) < min_interval) {
             self.strikes += 1;
         }
         self.strikes <= MAX_PING_STRIKES
@@ -147,7 +150,7 @@ enum State {
 }
 
 /// Tracks an incomplete header block and its deadline.
-struct Headers {
+struct HeaderDeadline {
     timeout: Duration,
     /// The last frame was HEADERS or CONTINUATION.
     last: bool,
@@ -156,9 +159,9 @@ struct Headers {
     until: Option<Pin<Box<Sleep>>>,
 }
 
-impl Headers {
+impl HeaderDeadline {
     /// Records a new frame, which implies that the previous one is complete.
-    fn next(&mut self, head: &Head) {
+    fn next(&mut self, head: &FrameHeader) {
         if !self.unfinished {
             self.until = None;
         }
@@ -167,8 +170,8 @@ impl Headers {
     }
 
     /// Called when no input is available. Fails once incomplete headers time out.
-    fn poll(&mut self, incoming: &Frames, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if incoming.known == 0 && !self.unfinished && !(self.last && incoming.remaining > 0) {
+    fn poll(&mut self, incoming: &FrameTracker, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if incoming.head_len == 0 && !self.unfinished && !(self.last && incoming.remaining > 0) {
             self.until = None;
             return Poll::Pending;
         }
@@ -182,11 +185,11 @@ impl Headers {
 /// A connection whose frames are watched.
 pub(super) struct Watched<S> {
     stream: S,
-    incoming: Frames,
-    outgoing: Frames,
+    incoming: FrameTracker,
+    outgoing: FrameTracker,
     newest_call: u32,
     policy: Policy,
-    headers: Headers,
+    headers: HeaderDeadline,
     state: State,
 }
 
@@ -195,8 +198,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
     /// header timeout.
     pub(super) fn new(stream: S, min_time: Duration, timeout: Duration, calls: ActiveCalls) -> Self {
         let policy = Policy { min_time, calls, last: None, strikes: 0, excused: false };
-        let headers = Headers { timeout, last: false, unfinished: false, until: None };
-        let (incoming, outgoing) = (Frames::after(PREFACE), Frames::after(0));
+        let headers = HeaderDeadline { timeout, last: false, unfinished: false, until: None };
+        let incoming = FrameTracker::after(PREFACE);
+        let outgoing = FrameTracker::after(0);
         Self { stream, incoming, outgoing, newest_call: 0, policy, headers, state: State::Open }
     }
 
@@ -220,15 +224,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
     }
 
     /// Sends GOAWAY if the output is at a frame boundary.
-    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let State::SendingGoAway(words) = &mut self.state {
+    fn poll_send_goaway(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let State::SendingGoAway(unsent) = &mut self.state {
             if self.outgoing.missing() > 0 {
                 // The writer finishes its frame and then calls this again.
                 return Poll::Pending;
             }
-            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, words))?;
-            words.drain(..written);
-            if words.is_empty() {
+            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))?;
+            unsent.drain(..written);
+            if unsent.is_empty() {
                 self.state = State::GoAwaySent(Box::pin(tokio::time::sleep(GOAWAY_GRACE)));
             }
         }
@@ -236,7 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
     }
 
     /// Discards input until the client closes its side or times out.
-    fn poll_leave(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_discard_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let State::GoAwaySent(until) = &mut self.state else { return Poll::Ready(Ok(())) };
         if until.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Ok(()));
@@ -254,20 +258,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
 }
 
 fn goaway(newest_call: u32) -> Vec<u8> {
-    let length = 8 + WORDS.len();
+    let length = 8 + GOAWAY_TEXT.len();
     let mut frame = vec![0, 0, u8::try_from(length).expect("the length is small"), GOAWAY, 0, 0, 0, 0, 0];
     frame.extend(newest_call.to_be_bytes());
     frame.extend(ENHANCE_YOUR_CALM.to_be_bytes());
-    frame.extend(WORDS);
+    frame.extend(GOAWAY_TEXT);
     frame
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !matches!(self.state, State::Open) {
-            ready!(self.poll_part(cx))?;
+            ready!(self.poll_send_goaway(cx))?;
             // An empty read signals EOF.
-            return self.poll_leave(cx);
+            return self.poll_discard_input(cx);
         }
         let before = buffer.filled().len();
         if Pin::new(&mut self.stream).poll_read(cx, buffer)?.is_pending() {
@@ -287,7 +291,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
             // Finish the current frame and drop later ones.
             State::SendingGoAway(_) if missing > 0 => &bytes[..missing.min(bytes.len())],
             State::SendingGoAway(_) | State::GoAwaySent(_) => {
-                ready!(self.poll_part(cx))?;
+                ready!(self.poll_send_goaway(cx))?;
                 return Poll::Ready(Ok(bytes.len()));
             }
         };
@@ -383,7 +387,7 @@ mod tests {
         let frames = [frame(HEADERS, 4, 5, &[1; 30]), ping(), frame(DATA, 1, 5, &[]), frame(DATA, 0, 7, &[2; 300])];
         let bytes = [&[0; PREFACE][..], &frames.concat()].concat();
         for size in 1..bytes.len() {
-            let mut seen = Frames::after(PREFACE);
+            let mut seen = FrameTracker::after(PREFACE);
             let mut heads = Vec::new();
             for mut chunk in bytes.chunks(size) {
                 while let Some(head) = seen.next(&mut chunk) {
@@ -427,7 +431,8 @@ mod tests {
     async fn goaway_does_not_interrupt_a_frame() {
         let (mut client, mut server) = watched();
         let long = frame(DATA, 0, 1, &[9; 200]);
-        let (mut reader, mut writer) = (vec![0; 64], &long[..]);
+        let mut reader = vec![0; 64];
+        let mut writer = &long[..];
         let started = server.write(writer).await.unwrap();
         assert!(started < long.len());
         writer = &writer[started..];

@@ -28,7 +28,8 @@ type Outcome = Result<Response<SmallMessages>, tonic::Status>;
 ///
 /// The response is a stream of one message, which is the same on the wire and lets a large one be sent in chunks.
 pub(super) async fn unary(call: &mut Call, reader: Reader) -> Result<http::Response<Body>, Status> {
-    let (codec, bypass) = (Codec::new(reader), Bypass::default());
+    let codec = Codec::new(reader);
+    let bypass = Bypass::default();
     let service = UnaryMethod(Some((call, &bypass)));
     let response = server(&codec).server_streaming(service, http::Request::new(codec.clone())).await;
     codec.take_failure()?;
@@ -37,7 +38,8 @@ pub(super) async fn unary(call: &mut Call, reader: Reader) -> Result<http::Respo
 
 /// Serves a streaming call. Its handler reads the requests, so that a shutdown also ends a call that has sent none.
 pub(super) async fn streaming(call: Call, reader: Reader, deadline: Option<Duration>) -> http::Response<Body> {
-    let (codec, bypass) = (Codec::new(reader), Bypass::default());
+    let codec = Codec::new(reader);
+    let bypass = Bypass::default();
     let metadata = MetadataMap::from_headers(call.response_metadata().await);
     let service = StreamingMethod { call: Some(SendWrapper::new((call, &bypass))), codec: &codec, metadata, deadline };
     let response = server(&codec).streaming(service, http::Request::new(codec.clone())).await;

@@ -70,6 +70,7 @@ impl RestoreDir {
         let building = Self { dir: LockedDir::open(path)?, created, format: Arc::default() };
         let dir = &building.dir;
         Self::may_take(dir)?;
+
         let failed = |error| dir.failed("start the restore", error);
         dir.sync_above()?;
         Unfinished::Restore.write(&dir.io).map_err(failed)?;
@@ -227,7 +228,8 @@ impl DataDir {
         let dir = &self.dir;
         if self.identity.incarnation != identity.incarnation {
             let failed = |error| dir.failed("replace its log", error);
-            let (log, new) = (self.log_dir(), dir.path.join(LOG_NEW));
+            let log = self.log_dir();
+            let new = dir.path.join(LOG_NEW);
             if self.needs_successor_log() {
                 sync_dir(dir, LOG_NEW)?;
                 fs::rename(&log, dir.path.join(self.quarantine_name(LOG_QUARANTINED))).map_err(failed)?;
@@ -236,6 +238,7 @@ impl DataDir {
             if new.is_dir() {
                 fs::rename(&new, &log).map_err(failed)?;
             }
+
             if dir.has(KNOWN)? {
                 fs::rename(dir.path.join(KNOWN), dir.path.join(self.quarantine_name(KNOWN_QUARANTINED)))
                     .map_err(failed)?;
@@ -245,6 +248,7 @@ impl DataDir {
             remove(dir, SNAPSHOT_DIR)?;
             DirBuilder::new().mode(MODE).create(self.snapshot_dir()).map_err(failed)?;
             dir.sync()?;
+
             write_identity(&dir.io, identity).map_err(|error| error.at(&dir.path))?;
         }
         Unfinished::remove(&dir.io).map_err(|error| dir.failed("finalize it", error))

@@ -220,7 +220,7 @@ impl<Io: LogIo> RaftStage<Io> {
         // Add the inputs that this member produces itself.
         if more_leases_expired {
             self.propose_lease_commands(&mut inputs, |lessor, term| {
-                lessor.ends(term, &self.shared.throttle, now_ms).into_iter().collect()
+                lessor.due_expiry(term, &self.shared.throttle, now_ms).into_iter().collect()
             });
         }
         if with_timers {

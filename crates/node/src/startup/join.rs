@@ -126,8 +126,8 @@ impl JoinRequest {
     pub fn has_claimed(&self, view: &View) -> Option<JoinResponse> {
         let (claimed, incarnation) = self.claim?;
         let all = members::all(view);
-        let predicate = |member: &&Member| member.id == claimed && member.joined == Joined::As(incarnation);
-        let member = all.iter().find(predicate).filter(|member| same(&member.peer_urls, &self.peer_urls))?.id;
+        let is_claimant = |member: &&Member| member.id == claimed && member.joined == Joined::As(incarnation);
+        let member = all.iter().find(is_claimant).filter(|member| same_urls(&member.peer_urls, &self.peer_urls))?.id;
         Some(JoinResponse::Expected { member, join_grant: join_grant(view, &all) })
     }
 
@@ -135,7 +135,7 @@ impl JoinRequest {
     #[must_use]
     pub fn decide(&self, view: &View) -> JoinDecision {
         let all = members::all(view);
-        let Some(member) = all.iter().find(|member| same(&member.peer_urls, &self.peer_urls)) else {
+        let Some(member) = all.iter().find(|member| same_urls(&member.peer_urls, &self.peer_urls)) else {
             return JoinDecision::Respond(JoinResponse::Unknown(all.iter().map(Member::address).collect()));
         };
         let id = member.id;
@@ -177,7 +177,7 @@ fn join_grant(view: &View, all: &members::Members) -> JoinGrant {
     JoinGrant { initial_members: members::initial_members(view), members: all.iter().map(Member::address).collect() }
 }
 
-fn same(ours: &[String], theirs: &[String]) -> bool {
+fn same_urls(ours: &[String], theirs: &[String]) -> bool {
     let sorted = |urls: &[String]| {
         let mut urls = urls.to_vec();
         urls.sort_unstable();

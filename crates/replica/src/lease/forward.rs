@@ -117,9 +117,11 @@ impl LeaseQueries {
         out: &mut Vec<(RequestToken, Option<LeaseTime>)>,
     ) {
         for &LeaseQueryResponse { token, mut lease } in responses {
-            let (key, attempt) = (token.0 & !ATTEMPT_MASK, (token.0 & ATTEMPT_MASK) as usize);
+            let key = token.0 & !ATTEMPT_MASK;
+            let attempt = (token.0 & ATTEMPT_MASK) as usize;
             let Some(waiting) = self.waiting.get(&key) else { continue };
             let Some(sent_ms) = waiting.attempts_ms.get(attempt) else { continue };
+
             let late_ms = now_ms.saturating_sub(sent_ms + self.fresh_ms);
             if let Some(lease) = lease.as_mut().filter(|_| late_ms > 0) {
                 lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(lease.remaining_ms.min(0));

@@ -50,8 +50,8 @@ struct Inner {
     throttled_until_ms: u64,
 }
 
-#[derive(Debug)]
 /// Tracks lease deadlines while this member leads.
+#[derive(Debug)]
 pub struct Lessor {
     inner: Mutex<Inner>,
     /// Time that a new leader adds to each lease, since clients could not renew without a leader.
@@ -95,18 +95,23 @@ impl Lessor {
     /// Processes lease effects in apply order. Returns `true` if some leases were revoked and more have expired.
     pub fn follow(&self, effects: impl Iterator<Item = LeaseEffect>, now_ms: u64) -> bool {
         let mut inner = self.lock();
-        let own = inner.term;
+        let own_term = inner.term;
         let mut revoked = false;
         for effect in effects {
             match effect {
                 // This leader has counted its own checkpoint since it proposed it, and may have cleared it by now.
-                LeaseEffect::Checkpointed { checkpointed: true, term, .. } if own == Some(term) => {}
+                LeaseEffect::Checkpointed { checkpointed: true, term, .. } if own_term == Some(term) => {}
                 LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
-                    inner.expiry.checkpoint_applied(id, checkpointed, (own == Some(term)).then_some(number), now_ms);
+                    inner.expiry.checkpoint_applied(
+                        id,
+                        checkpointed,
+                        (own_term == Some(term)).then_some(number),
+                        now_ms,
+                    );
                 }
                 LeaseEffect::Granted { id, grant, term } => {
                     inner.expiry.granted(id, grant, now_ms);
-                    if own != Some(term) {
+                    if own_term != Some(term) {
                         inner.expiry.inherited(id, now_ms);
                     }
                 }
@@ -148,19 +153,20 @@ impl Lessor {
     /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
     /// tick.
     pub fn due(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Vec<command::Kind> {
-        let ends = self.ends(term, throttle, now_ms);
+        let expired = self.due_expiry(term, throttle, now_ms);
         let checkpoints =
             self.with(term, |expiry| expiry.take_checkpoints(now_ms, MAX_CLEARS_PER_POLL, MAX_CHECKPOINTS_PER_POLL));
         let leases: Vec<_> = checkpoints.unwrap_or_default().into_iter().map(remaining).collect();
         let checkpoints = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
         let sessions =
             self.with_target(LeaseOp::RenewZooKeeper, term, |expiry| zookeeper::take_expired(expiry, now_ms));
-        ends.into_iter().chain(checkpoints).chain(sessions.unwrap_or_default()).collect()
+        expired.into_iter().chain(checkpoints).chain(sessions.unwrap_or_default()).collect()
     }
 
     /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.
-    pub fn ends(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Option<command::Kind> {
-        let (mut inner, mut expired) = (self.lock(), Vec::new());
+    pub fn due_expiry(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Option<command::Kind> {
+        let mut inner = self.lock();
+        let mut expired = Vec::new();
         let is_leader = inner.term == Some(term);
         if is_leader && now_ms >= inner.throttled_until_ms {
             let batch = throttle.rate(WorkClass::LeaseExpiry).unwrap_or(u64::MAX).min(EXPIRY_BATCH as u64);
@@ -169,6 +175,7 @@ impl Lessor {
             inner.throttled_until_ms = now_ms + delay.as_millis() as u64;
         }
         self.backlog.store(is_leader && inner.expiry.has_due(now_ms), Relaxed);
+
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
         (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }))

@@ -91,14 +91,15 @@ pub(super) fn write_entries(
     if count == 0 {
         return (0, chain);
     }
-    let start = begin(out, meta, ENTRIES, u32::try_from(count).expect("a record holds few entries"), body);
+
+    let start = write_header(out, meta, ENTRIES, u32::try_from(count).expect("a record holds few entries"), body);
     for entry in &entries[..count] {
         out.extend_from_slice(&u32::try_from(entry.data.len()).expect("fits a segment").to_le_bytes());
         out.extend_from_slice(&kind_code(entry.kind).to_le_bytes());
         out.extend_from_slice(&entry.term.0.to_le_bytes());
         out.extend_from_slice(&entry.data);
     }
-    (count, finish(out, start, chain))
+    (count, write_chain(out, start, chain))
 }
 
 /// Length of the opened record.
@@ -107,12 +108,12 @@ pub(super) const OPENED_LEN: usize = HEADER + 8;
 /// Appends the record written at each open. Its epoch is unique, so stale records after a torn one can never rejoin the
 /// chain.
 pub(super) fn write_opened(out: &mut Vec<u8>, meta: Meta, epoch: u64, chain: u32) -> u32 {
-    let start = begin(out, meta, OPENED, 0, 8);
+    let start = write_header(out, meta, OPENED, 0, 8);
     out.extend_from_slice(&epoch.to_le_bytes());
-    finish(out, start, chain)
+    write_chain(out, start, chain)
 }
 
-fn begin(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usize) -> usize {
+fn write_header(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usize) -> usize {
     let start = out.len();
     out.reserve(HEADER + body);
     out.extend_from_slice(&u32::try_from(body).expect("fits a segment").to_le_bytes());
@@ -126,7 +127,7 @@ fn begin(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usize) -> u
     start
 }
 
-fn finish(out: &mut [u8], start: usize, chain: u32) -> u32 {
+fn write_chain(out: &mut [u8], start: usize, chain: u32) -> u32 {
     let (header, body) = out[start..].split_at(HEADER);
     let chain = chained(chain, &header[..HEADER - 4], body);
     out[start + HEADER - 4..start + HEADER].copy_from_slice(&chain.to_le_bytes());
@@ -157,11 +158,13 @@ pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous: u32)
     if buf.len() < len {
         return Parsed::Need(len);
     }
+
     let (header, body) = buf[..len].split_at(HEADER);
     let chain = chained(previous, &header[..HEADER - 4], body);
     if chain != u32_at(buf, 40) {
         return Parsed::Broken;
     }
+
     let count = u32_at(buf, 12);
     let content = match u32_at(buf, 8) {
         ENTRIES if count > 0 => Content::Entries { count },
@@ -185,6 +188,7 @@ impl Record<'_> {
         if [first.0, prev_term.0, commit.0].into_iter().any(|number| number >= NUMBER_END) {
             return false;
         }
+
         let Content::Entries { count } = self.content else { return true };
         let mut at = 0;
         for _ in 0..count {
@@ -194,8 +198,8 @@ impl Record<'_> {
             {
                 return false;
             }
+            let len = u32_at(self.body, at) as usize;
             at += ENTRY_HEADER;
-            let len = u32_at(self.body, at - ENTRY_HEADER) as usize;
             if self.body.len() - at < len {
                 return false;
             }

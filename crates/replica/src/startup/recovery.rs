@@ -95,12 +95,12 @@ impl SurvivingState {
         state: &State,
         stateless: bool,
     ) -> Result<Self, Mismatch> {
-        let whole = !stateless && state.unfinished().is_none();
+        let is_complete = !stateless && state.unfinished().is_none();
         let (applied, in_state) = state.applied();
         if in_state > hard_state.term {
             return Err(Mismatch::Votes { in_log: hard_state.term, index: applied, in_state });
         }
-        let applied = (whole && !state.conf_state().is_empty()).then_some((applied, in_state));
+        let applied = (is_complete && !state.conf_state().is_empty()).then_some((applied, in_state));
         Ok(Self { member, others, hard_state, applied })
     }
 }
@@ -158,13 +158,13 @@ impl Recovering {
             return Vec::new();
         }
         self.next_request_ms = now_ms + REQUEST_INTERVAL_MS;
-        let send = |to: &MemberId| {
+        let request_to = |to: &MemberId| {
             let index = self.surviving.applied.map_or(LogIndex(0), |(index, _)| index);
             let recover = Recover { nonce: self.nonce, state: RecoverState::Requesting };
             let message = Message::new(MessageKind::RecoverRequest, self.surviving.member, *to, self.term());
             Message { index, ..message }.with(Extension::Recover(recover))
         };
-        self.surviving.others.iter().map(send).collect()
+        self.surviving.others.iter().map(request_to).collect()
     }
 
     /// Handles a peer's message and returns any response. Raft messages serve only to discover the leader.
@@ -184,7 +184,9 @@ impl Recovering {
             }
             MessageKind::RecoverResponse if known && recover.nonce == self.nonce => {
                 self.responses.insert(message.from, (recover.state, now_ms));
-                let (leader, term, index) = (message.from, message.term, message.index);
+                let leader = message.from;
+                let term = message.term;
+                let index = message.index;
                 let newest = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
                 // A leader of an earlier term does not know of later acknowledgements (see the safety argument).
                 if recover.state == RecoverState::Target && term >= self.surviving.hard_state.term && newest {

@@ -33,13 +33,14 @@ pub(super) struct RaftContext {
     pub(super) last: LogIndex,
     /// The sender is in the configuration that is applied here.
     pub(super) known: bool,
+    /// The number of pending ReadIndex rounds.
     pub(super) rounds: usize,
 }
 
 /// Returns the reason to reject a message, or `None` if it is valid.
-pub(super) fn rejection_reason(facts: RaftContext, message: &Message) -> Option<&'static str> {
+pub(super) fn rejection_reason(raft: RaftContext, message: &Message) -> Option<&'static str> {
     use MessageKind as Kind;
-    if message.to != facts.local_id || message.from == facts.local_id || message.from == MemberId(0) {
+    if message.to != raft.local_id || message.from == raft.local_id || message.from == MemberId(0) {
         return Some("wrong sender or recipient");
     }
     // A follower that has missed a membership change must follow, and vote for, a leader that it does not know yet.
@@ -48,9 +49,10 @@ pub(super) fn rejection_reason(facts: RaftContext, message: &Message) -> Option<
         message.kind,
         Kind::Append | Kind::Heartbeat | Kind::RequestVote | Kind::RequestPreVote | Kind::Snapshot
     );
-    if !facts.known && !may_be_new {
+    if !raft.known && !may_be_new {
         return Some("the sender is not a member");
     }
+
     let Message { term, log_term, index, commit, commit_term, reject_hint, request_snapshot, .. } = *message;
     let numbers = [term.0, log_term.0, index.0, commit.0, commit_term.0, reject_hint.0, request_snapshot.0];
     if numbers.into_iter().any(|number| number >= NUMBER_END)
@@ -65,21 +67,22 @@ pub(super) fn rejection_reason(facts: RaftContext, message: &Message) -> Option<
     if message.priority != 0 || message.context.len() > MAX_CONTEXT {
         return Some("an unexpected field is set");
     }
+
     match message.kind {
-        Kind::Append => entries(message),
-        Kind::RequestVote | Kind::RequestPreVote => origin(message),
+        Kind::Append => check_entries(message),
+        Kind::RequestVote | Kind::RequestPreVote => check_log_position(message),
         Kind::Snapshot => check_snapshot(message),
-        Kind::AppendResponse if facts.leading && term == facts.term && index > facts.last => {
+        Kind::AppendResponse if raft.leading && term == raft.term && index > raft.last => {
             Some("the acknowledged entry does not exist")
         }
-        Kind::TimeoutNow if term != facts.term || facts.leader != Some(message.from) => {
+        Kind::TimeoutNow if term != raft.term || raft.leader != Some(message.from) => {
             Some("only the leader may trigger an election")
         }
         // No need to forward it: the requester finds the leader and retries.
-        Kind::ReadIndex if !facts.leading => Some("this member is not the leader"),
-        Kind::ReadIndex if facts.rounds >= MAX_ROUNDS => Some("too many pending read rounds"),
-        Kind::ReadIndex | Kind::ReadIndexResponse => context(&message.entries),
-        Kind::Propose | Kind::ProposeRejected => proposals(&message.entries),
+        Kind::ReadIndex if !raft.leading => Some("this member is not the leader"),
+        Kind::ReadIndex if raft.rounds >= MAX_ROUNDS => Some("too many pending read rounds"),
+        Kind::ReadIndex | Kind::ReadIndexResponse => check_read_context(&message.entries),
+        Kind::Propose | Kind::ProposeRejected => check_proposals(&message.entries),
         Kind::LeaseQuery | Kind::LeaseQueryResponse
             if message.lease_queries().len().max(message.lease_responses().len()) > MAX_LEASE_QUERIES =>
         {
@@ -93,13 +96,14 @@ pub(super) fn rejection_reason(facts: RaftContext, message: &Message) -> Option<
 }
 
 /// Checks that the log term is 0 exactly at index 0, which precedes the first entry.
-fn origin(message: &Message) -> Option<&'static str> {
+fn check_log_position(message: &Message) -> Option<&'static str> {
     ((message.index == LogIndex(0)) != (message.log_term == Term(0))).then_some("an entry cannot have term 0")
 }
 
 /// Checks that the entries follow the previous index consecutively.
-fn entries(message: &Message) -> Option<&'static str> {
-    let (mut last, mut last_term) = (message.index, message.log_term);
+fn check_entries(message: &Message) -> Option<&'static str> {
+    let mut last = message.index;
+    let mut last_term = message.log_term;
     for entry in &message.entries {
         if entry.index != last.next() {
             return Some("the entries are not consecutive");
@@ -110,9 +114,10 @@ fn entries(message: &Message) -> Option<&'static str> {
         if entry.data.len() > MAX_ENTRY_BYTES {
             return Some("an entry is too large for the log");
         }
-        (last, last_term) = (entry.index, entry.term);
+        last = entry.index;
+        last_term = entry.term;
     }
-    origin(message)
+    check_log_position(message)
 }
 
 fn check_snapshot(message: &Message) -> Option<&'static str> {
@@ -122,13 +127,13 @@ fn check_snapshot(message: &Message) -> Option<&'static str> {
     (!fits).then_some("the snapshot metadata is invalid for this cluster")
 }
 
-fn context(entries: &[LogEntry]) -> Option<&'static str> {
+fn check_read_context(entries: &[LogEntry]) -> Option<&'static str> {
     let fits = |data: &[u8]| (1..=MAX_CONTEXT).contains(&data.len());
     (!matches!(entries, [one] if fits(&one.data))).then_some("the read context is missing or invalid")
 }
 
 /// Checks forwarded proposals. Only the leader creates configuration changes and empty entries.
-fn proposals(entries: &[LogEntry]) -> Option<&'static str> {
+fn check_proposals(entries: &[LogEntry]) -> Option<&'static str> {
     let fits = |entry: &LogEntry| {
         entry.kind == EntryKind::Normal && !entry.data.is_empty() && entry.data.len() <= MAX_ENTRY_BYTES
     };
