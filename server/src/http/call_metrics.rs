@@ -102,7 +102,7 @@ fn handling(text: &mut Text, shared: &Shared) {
         }
 
         // go-grpc-prometheus exports a method only after its first call.
-        if buckets.iter().threads(|count| *count == 0) {
+        if buckets.iter().all(|count| *count == 0) {
             continue;
         }
         if !has_family {

@@ -39,7 +39,7 @@ use tokio::{
 use super::{
     MAX_UNAUTHENTICATED, accept,
     dial::{self, Target},
-    listener::{self, PeerPort},
+    listener::{self, PeerConnection, PeerPort},
     snapshot,
 };
 
@@ -139,6 +139,31 @@ struct Dialled {
 const MAX_LOGGED_REJECTIONS: usize = 64;
 
 impl PeerContext {
+    /// Serves inbound connections, and keeps one dialer per member and lane, until `stopped` is set.
+    async fn run(
+        self: Rc<Self>,
+        arrived: mpsc::Receiver<PeerConnection>,
+        mut member_list: watch::Receiver<MemberList>,
+        mut stopped: watch::Receiver<bool>,
+    ) {
+        tokio::task::spawn_local(accept::serve_all(Rc::clone(&self), arrived));
+        if let Some(opened) = self.transport.opened_pipes() {
+            tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&self), opened));
+        }
+
+        loop {
+            self.update_dialers();
+            tokio::select! {
+                // An error means that all senders were dropped.
+                _ = stopped.wait_for(|stop| *stop) => break,
+                Ok(()) = member_list.changed() => {
+                    self.gate.follow(member_list.borrow_and_update().clone());
+                }
+                () = self.moved.notified() => {}
+            }
+        }
+    }
+
     /// Records that a peer admitted this member.
     pub(super) fn accepted(&self, by: MemberId) {
         self.handshakes.borrow_mut().accepted(by);
@@ -292,7 +317,7 @@ impl Peers {
         let mut member_list = transport.member_list();
         let initial_members = MemberList { members: config.members, ..member_list.borrow_and_update().clone() };
         let (handshake_status, status_receiver) = watch::channel(handshakes.state().clone());
-        let (stop, mut stopped) = watch::channel(false);
+        let (stop, stopped) = watch::channel(false);
         let http = Arc::new(OnceLock::new());
         let join_handler = Arc::new(OnceLock::new());
 
@@ -322,24 +347,7 @@ impl Peers {
                 dialled: RefCell::default(),
                 logged_rejections: RefCell::default(),
             });
-            LocalSet::new().block_on(&runtime, async move {
-                tokio::task::spawn_local(accept::serve_all(Rc::clone(&context), arrived));
-                if let Some(opened) = context.transport.opened_pipes() {
-                    tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&context), opened));
-                }
-                context.update_dialers();
-                loop {
-                    tokio::select! {
-                        // An error means that all senders were dropped.
-                        _ = stopped.wait_for(|stop| *stop) => break,
-                        Ok(()) = member_list.changed() => {
-                            context.gate.follow(member_list.borrow_and_update().clone());
-                            context.update_dialers();
-                        }
-                        () = context.moved.notified() => context.update_dialers(),
-                    }
-                }
-            });
+            LocalSet::new().block_on(&runtime, context.run(arrived, member_list, stopped));
         })?;
         Ok(Self {
             gate,

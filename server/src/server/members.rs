@@ -270,15 +270,10 @@ pub(super) async fn join(
             }
         };
 
+        if let (Some(own_cluster), Ok((their_cluster, _))) = (cluster, &response) {
+            check_same_cluster(own_cluster, *their_cluster, url)?;
+        }
         let reason = match response {
-            Ok((their_cluster, _)) if cluster.is_some_and(|ours| ours != their_cluster) => {
-                return Err(causes::rejected(format!(
-                    "the data directory belongs to cluster {:x}, but {url} belongs to cluster {:x}. Nothing was \
-                     changed",
-                    cluster.map_or(0, |cluster| cluster.0),
-                    their_cluster.0
-                )));
-            }
             Ok((_, JoinResponse::Expected { join_grant, .. })) if claimed.is_some() => {
                 return Ok(Some(opening.record_admission(join_grant)));
             }
@@ -311,6 +306,16 @@ pub(super) async fn join(
         tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
     Ok(Some(opening))
+}
+
+fn check_same_cluster(own: ClusterId, theirs: ClusterId, url: &str) -> Result<(), Failure> {
+    if own == theirs {
+        return Ok(());
+    }
+    Err(causes::rejected(format!(
+        "the data directory belongs to cluster {:x}, but {url} belongs to cluster {:x}. Nothing was changed",
+        own.0, theirs.0
+    )))
 }
 
 fn urls(urls: &[Endpoint]) -> Vec<String> {

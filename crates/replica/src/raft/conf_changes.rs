@@ -16,7 +16,7 @@ use prost::{
     encoding::{WireType, decode_key, decode_varint, skip_field},
 };
 
-use super::driver::Proposal;
+use super::call::Proposal;
 use crate::raft::request::RequestToken;
 
 /// Maximum queued changes. They come from operators and their tools, so more indicate a mistake.

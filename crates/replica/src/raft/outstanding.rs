@@ -20,7 +20,7 @@ use conclave_storage::{
 use conclave_wire::conclave::raft::v1::RequestId;
 use prost::Message as _;
 
-use super::{conf_changes, core::unwrap_change, driver::Proposal, request::RequestToken};
+use super::{call::Proposal, conf_changes, core::unwrap_change, request::RequestToken};
 use crate::log::{EntryKind, LogEntry};
 
 const SWEEP_INTERVAL_MS: u64 = 250;

@@ -18,7 +18,7 @@ use conclave_wire::conclave::raft::v1 as entry;
 use prost::Message as _;
 
 use super::{
-    driver::Proposal,
+    call::Proposal,
     forward::{ForwardAction, Intake, ReplayWindow},
     isolation::Isolation,
     message::{Extension, Forward, Message, MessageKind},
