@@ -13,7 +13,8 @@ pub struct AuditConfig {
 }
 
 pub(super) fn check(values: &Values<'_>) -> Result<Option<AuditConfig>, String> {
-    let (output, rotation) = (values.text("audit-log"), values.text("audit-log-rotation"));
+    let output = values.text("audit-log");
+    let rotation = values.text("audit-log-rotation");
     let rotation = logs::parse_rotation(&rotation).map_err(|reason| format!("--audit-log-rotation: {reason}"))?;
     if output.is_empty() {
         return Ok(None);

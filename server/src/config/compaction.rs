@@ -28,23 +28,25 @@ pub enum AutoCompaction {
 
 pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<Compaction, String> {
     let batch = Some(values.number("compaction-batch-limit")).filter(|batch| *batch != 0);
-    let rest = Some(values.duration("compaction-sleep-interval")).filter(|rest| !rest.is_zero());
+    let pause = Some(values.duration("compaction-sleep-interval")).filter(|pause| !pause.is_zero());
     Ok(Compaction {
         automatic: auto_compaction(values, messages)?,
         batch: batch.unwrap_or(DEFAULT_BATCH),
-        pause: rest.unwrap_or(DEFAULT_PAUSE),
+        pause: pause.unwrap_or(DEFAULT_PAUSE),
     })
 }
 
 /// A plain number is hours, or revisions; as etcd reads it, 0 is off.
 fn auto_compaction(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<Option<AutoCompaction>, String> {
     const HOUR: Duration = Duration::from_secs(3_600);
-    let (mode, text) = (values.text("auto-compaction-mode"), values.text("auto-compaction-retention"));
-    let wrong = |wanted| Err(format!("--auto-compaction-retention={text}: mode {mode} requires {wanted}"));
+    let mode = values.text("auto-compaction-mode");
+    let text = values.text("auto-compaction-retention");
+    let invalid = |wanted| Err(format!("--auto-compaction-retention={text}: mode {mode} requires {wanted}"));
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     if !matches!(mode.as_str(), "periodic" | "revision") {
         return Err(format!("unknown auto-compaction-mode {mode:?}"));
     }
+
     match (mode.as_str(), number, value::duration(&text)) {
         (_, Some(0), _) => Ok(None),
         ("revision", Some(number), _) => Ok(Some(AutoCompaction::Revisions(number))),
@@ -54,9 +56,9 @@ fn auto_compaction(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Resu
             messages.push(DeferredLog::warning(message, "auto-compaction-retention", text.clone()));
             Ok(Some(AutoCompaction::Revisions(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))))
         }
-        ("revision", None, None) => wrong("a number of revisions, such as 1000"),
+        ("revision", None, None) => invalid("a number of revisions, such as 1000"),
         (_, Some(hours), _) => Ok(Some(AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX)))),
         (_, None, Some(time)) => Ok(Some(AutoCompaction::Periodic(time))),
-        (_, None, None) => wrong("a duration, such as 30m, or a number of hours"),
+        (_, None, None) => invalid("a duration, such as 30m, or a number of hours"),
     }
 }

@@ -32,9 +32,12 @@ pub(super) fn check(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".to_owned()
         );
     }
-    let own = |url: &Url| url.host.parse().ok().filter(|host: &IpAddr| !host.is_loopback() && !host.is_unspecified());
-    let local_address =
-        gates.on("SetMemberLocalAddr").then(|| advertised.iter().filter_map(Endpoint::network).find_map(own));
+
+    let routable_address =
+        |url: &Url| url.host.parse().ok().filter(|host: &IpAddr| !host.is_loopback() && !host.is_unspecified());
+    let local_address = gates
+        .on("SetMemberLocalAddr")
+        .then(|| advertised.iter().filter_map(Endpoint::network).find_map(routable_address));
     if local_address == Some(None) {
         messages.push(DeferredLog {
             warning: true,
@@ -44,6 +47,7 @@ pub(super) fn check(
             field: ("feature-gates", "SetMemberLocalAddr".to_owned()),
         });
     }
+
     let all = GATES.map(|gate| (gate.name, if gate.on { "BETA" } else { "ALPHA" }, gates.on(gate.name))).into();
     Ok(GateConfig {
         all,
@@ -61,27 +65,27 @@ pub(super) struct Gate {
     pub(super) support: Support,
 }
 
-const fn acts(name: &'static str) -> Gate {
+const fn implemented(name: &'static str) -> Gate {
     Gate { name, on: false, support: Support::Works }
 }
 
 /// A gate whose non-default setting requests behaviour that Conclave always has.
-const fn always(name: &'static str, on: bool) -> Gate {
+const fn built_in(name: &'static str, on: bool) -> Gate {
     Gate { name, on, support: Support::Works }
 }
 
 pub(super) const GATES: [Gate; 9] = [
-    acts("CompactHashCheck"),
+    implemented("CompactHashCheck"),
     // Off: a renewal waits until the leader has applied what was committed before it (`replica::lease`).
-    always("FastLeaseKeepAlive", true),
-    acts("InitialCorruptCheck"),
+    built_in("FastLeaseKeepAlive", true),
+    implemented("InitialCorruptCheck"),
     // On: a lease's remaining TTL survives leader changes and restarts (docs/decisions/leases-and-locks.md).
-    always("LeaseCheckpoint", false),
-    always("LeaseCheckpointPersist", false),
+    built_in("LeaseCheckpoint", false),
+    built_in("LeaseCheckpointPersist", false),
     // On: revoking expired leases takes priority over other requests.
-    always("PriorityRequest", false),
-    acts("SetMemberLocalAddr"),
-    acts("StopGRPCServiceOnDefrag"),
+    built_in("PriorityRequest", false),
+    implemented("SetMemberLocalAddr"),
+    implemented("StopGRPCServiceOnDefrag"),
     Gate { name: "TxnModeWriteWithSharedBuffer", on: true, support: Support::NoEffect("the store has no such buffer") },
 ];
 
@@ -99,7 +103,8 @@ impl Gates {
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, value) =
                 part.split_once('=').ok_or_else(|| format!("missing bool value for {}", part.trim()))?;
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let on =
                 value::boolean(value).ok_or_else(|| format!("invalid value of {name}={value}, err: not a boolean"))?;
             let names = GATES.iter().map(|gate| gate.name).chain(["AllAlpha", "AllBeta"]);
@@ -111,9 +116,9 @@ impl Gates {
 
     /// Returns a gate's value: its own setting, else that of `AllAlpha` or `AllBeta`, else its default.
     pub(super) fn on(&self, name: &str) -> bool {
-        let automatic = GATES.iter().any(|gate| gate.name == name && gate.on);
-        let all = if automatic { "AllBeta" } else { "AllAlpha" };
-        *self.0.get(name).or_else(|| self.0.get(all)).unwrap_or(&automatic)
+        let is_on_by_default = GATES.iter().any(|gate| gate.name == name && gate.on);
+        let all = if is_on_by_default { "AllBeta" } else { "AllAlpha" };
+        *self.0.get(name).or_else(|| self.0.get(all)).unwrap_or(&is_on_by_default)
     }
 
     /// Returns the gates explicitly set to a non-default value.

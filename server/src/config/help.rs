@@ -107,7 +107,8 @@ Common flags:
 }
 
 fn details(wanted: impl Fn(&Flag) -> bool) -> String {
-    let (mut text, mut group) = (String::new(), "");
+    let mut text = String::new();
+    let mut group = "";
     for flag in FLAGS.iter().filter(|flag| wanted(flag)) {
         if flag.group != group {
             group = flag.group;

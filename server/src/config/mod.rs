@@ -391,7 +391,8 @@ fn keepalive_min_time(values: &Values<'_>) -> Duration {
 
 /// As in etcd, a zero interval or timeout turns pings off.
 fn keepalive_interval(values: &Values<'_>) -> Option<Duration> {
-    let (interval, timeout) = (values.duration("grpc-keepalive-interval"), values.duration("grpc-keepalive-timeout"));
+    let interval = values.duration("grpc-keepalive-interval");
+    let timeout = values.duration("grpc-keepalive-timeout");
     (!interval.is_zero() && !timeout.is_zero()).then_some(interval)
 }
 
@@ -473,7 +474,8 @@ fn is_default(flag: &Flag, provided: &str) -> bool {
 /// Conclave's own modes are mutually exclusive. They are explicit where etcd's flags depend on the disk's contents.
 fn mode(values: &Values<'_>) -> Result<Mode, String> {
     let join = values.endpoints("join")?;
-    let (bootstrap, resume) = (values.boolean("bootstrap"), values.boolean("resume"));
+    let bootstrap = values.boolean("bootstrap");
+    let resume = values.boolean("resume");
     let existing = values.text("initial-cluster-state") == "existing";
     let modes = [("--bootstrap", bootstrap), ("--join", !join.is_empty()), ("--resume", resume)];
     let requested: Vec<_> = modes.into_iter().filter(|(_, requested)| *requested).map(|(name, _)| name).collect();
@@ -525,7 +527,8 @@ fn forced(values: &Values<'_>) -> ForcedConfig {
 }
 
 fn timing(values: &Values<'_>) -> Result<(Duration, Duration), String> {
-    let (heartbeat, election) = (values.number("heartbeat-interval"), values.number("election-timeout"));
+    let heartbeat = values.number("heartbeat-interval");
+    let election = values.number("election-timeout");
     if heartbeat == 0 {
         return Err("--heartbeat-interval must be >0 (set to 0ms)".to_owned());
     }
@@ -568,7 +571,8 @@ fn http(values: &Values<'_>) -> HttpConfig {
 
 /// Memory for the block cache, and the part of it for memtables.
 fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
-    let (blocks, memtables) = (values.size("block-cache-bytes")?, values.size("memtable-bytes")?);
+    let blocks = values.size("block-cache-bytes")?;
+    let memtables = values.size("memtable-bytes")?;
     if memtables > blocks {
         return Err(format!(
             "--memtable-bytes[{memtables}] is part of --block-cache-bytes[{blocks}] and must not be larger"

@@ -18,7 +18,8 @@ pub(super) fn check(values: &Values<'_>) -> Result<RaftLogConfig, String> {
     // Records are written in pages of this size.
     const PAGE: u64 = 4096;
     if !SEGMENT.contains(&segment_bytes) || !segment_bytes.is_multiple_of(PAGE) {
-        let (min, max) = (SEGMENT.start(), SEGMENT.end());
+        let min = SEGMENT.start();
+        let max = SEGMENT.end();
         return Err(format!("--log-segment-bytes[{segment_bytes}] must be a multiple of {PAGE} from {min} to {max}"));
     }
     Ok(RaftLogConfig {

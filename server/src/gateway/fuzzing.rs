@@ -28,7 +28,9 @@ pub(crate) fn gateway(input: &[u8]) {
 }
 
 fn values(body: &[u8], chunk_size: usize) -> Vec<BytesMut> {
-    let (mut scan, mut rest, mut values) = (Scan::default(), BytesMut::new(), Vec::new());
+    let mut scan = Scan::default();
+    let mut rest = BytesMut::new();
+    let mut values = Vec::new();
     for chunk_size in body.chunks(chunk_size) {
         rest.extend_from_slice(chunk_size);
         while let Some(end) = scan.end(&rest) {

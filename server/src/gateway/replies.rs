@@ -38,13 +38,14 @@ pub(super) struct Replies {
 impl Replies {
     pub(super) fn new(
         response: Response<Body>,
-        of: MessageDescriptor,
+        message_type: MessageDescriptor,
         streamed: bool,
         memory: Budget,
         backlog: Backlog,
     ) -> Self {
         let (head, body) = response.into_parts();
-        let (status, transcoder) = (Status::read(&head.headers), Transcoder::new(of, streamed, CHUNK_BYTES));
+        let status = Status::read(&head.headers);
+        let transcoder = Transcoder::new(message_type, streamed, CHUNK_BYTES);
         Self { body, status, frame: Bytes::new(), input: BytesMut::new(), transcoder, memory, backlog }
     }
 

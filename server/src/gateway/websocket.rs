@@ -106,7 +106,8 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
     let (request, request_rx) = mpsc::channel(1);
     let (response_tx, mut response_rx) = mpsc::channel(1);
     let mut call = pin!(call(&gateway, &head, Chunks { from: request_rx, ends_line: false }, response_tx));
-    let (mut is_in_progress, mut waits) = (true, None);
+    let mut is_in_progress = true;
+    let mut unsent = None;
     loop {
         tokio::select! {
             () = &mut call, if is_in_progress => is_in_progress = false,
@@ -114,14 +115,14 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
                 Some(line) => if socket.send(Message::Frame(line)).await.is_err() { return },
                 None => break,
             },
-            message = socket.next(), if waits.is_none() => match message {
-                Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => waits = Some(message.into_data()),
+            message = socket.next(), if unsent.is_none() => match message {
+                Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => unsent = Some(message.into_data()),
                 // The library responds to control frames.
                 Some(Ok(_)) => {}
                 Some(Err(_)) | None => return,
             },
             // The receiver is dropped once the call needs no more input.
-            capacity = request.reserve(), if waits.is_some() => if let (Ok(capacity), Some(chunk)) = (capacity, waits.take()) {
+            capacity = request.reserve(), if unsent.is_some() => if let (Ok(capacity), Some(chunk)) = (capacity, unsent.take()) {
                 capacity.send(chunk);
             },
         }

@@ -148,7 +148,8 @@ struct Group {
 
 impl Group {
     fn of(instance: &Instance) -> Self {
-        let (address, tags) = (instance.address(), format!(",{},", instance.tags.join(",")));
+        let address = instance.address();
+        let tags = format!(",{},", instance.tags.join(","));
         let own: [(&str, &str); 6] = [
             ("service", &instance.service),
             ("id", &instance.id),

@@ -81,7 +81,8 @@ fn validate_handshake(payload: &[u8]) {
 /// The first byte selects the receiving member. Messages follow, each with a two-byte length prefix.
 pub(crate) fn messages(input: &[u8]) {
     let Some((&member, mut rest)) = input.split_first() else { return };
-    let (mut group, local) = (Group::with_leader(), 1 + u64::from(member % 3));
+    let mut group = Group::with_leader();
+    let local = 1 + u64::from(member % 3);
     while let Some((length, after)) = rest.split_first_chunk() {
         let (message, after) = after.split_at(after.len().min(usize::from(u16::from_le_bytes(*length))));
         rest = after;

@@ -43,7 +43,8 @@ pub(crate) fn requests(input: &[u8]) {
 /// Returns the messages and any error that followed them.
 fn read(body: &[u8], chunk_size: usize) -> (Vec<Bytes>, Option<String>) {
     let chunks = Chunks(body.chunks(chunk_size).map(Bytes::copy_from_slice).collect());
-    let (mut messages, mut read) = (Messages::new(Body::other(chunks), MAX_BYTES, None, true), Vec::new());
+    let mut messages = Messages::new(Body::other(chunks), MAX_BYTES, None, true);
+    let mut read = Vec::new();
     loop {
         match messages.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(Some(message))) => read.push(message),

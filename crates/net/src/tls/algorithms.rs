@@ -105,7 +105,8 @@ impl SignatureVerificationAlgorithm for Rsa {
         if !key_is_valid || signature.len() != modulus.len() || s >= n {
             return Err(InvalidSignature);
         }
-        let (encoded, hash) = (s.modpow(&e, &n), digest(self.1, message));
+        let encoded = s.modpow(&e, &n);
+        let hash = digest(self.1, message);
         let is_valid = match self.2 {
             Padding::Pkcs1 { hash_arc } => encoded == pkcs1_encoding(hash_arc, hash.as_ref(), modulus.len()),
             Padding::Pss => is_pss_encoding(&encoded, n.bits() as usize - 1, &hash),
@@ -131,7 +132,9 @@ fn pkcs1_encoding(hash_arc: u8, hash: &[u8], length: usize) -> BigUint {
 
 /// RFC 8017, section 9.1.2, with a salt as long as the hash.
 fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> bool {
-    let (algorithm, length, hash_length) = (hash.algorithm(), bits.div_ceil(8), hash.as_ref().len());
+    let algorithm = hash.algorithm();
+    let length = bits.div_ceil(8);
+    let hash_length = hash.as_ref().len();
     if encoded.bits() > bits as u64 || length < 2 * hash_length + 2 {
         return false;
     }

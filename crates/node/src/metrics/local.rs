@@ -51,7 +51,8 @@ impl<const FIRST_US: u64, const BUCKETS: usize> Durations<FIRST_US, BUCKETS> {
 
     /// Adds the sum of `all` to the open family. As in etcd, a labelled series appears with its first observation.
     pub fn write<'a>(text: &mut Text, labels: &[(&str, &str)], all: impl IntoIterator<Item = &'a Self>) {
-        let (mut counts, mut sum_us) = (vec![0; BUCKETS + 1], 0.0);
+        let mut counts = vec![0; BUCKETS + 1];
+        let mut sum_us = 0.0;
         for one in all {
             counts.iter_mut().zip(one.buckets.iter().chain([&one.above])).for_each(|(sum, count)| *sum += count.get());
             sum_us += one.sum_us.get() as f64;

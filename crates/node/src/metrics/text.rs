@@ -79,7 +79,8 @@ impl Text {
     /// Adds a histogram. `counts` are not cumulative, and end with the count above the last bound.
     pub fn histogram(&mut self, labels: &[(&str, &str)], bounds: &[f64], counts: &[u64], sum: f64) {
         assert_eq!(bounds.len() + 1, counts.len(), "the last bucket has no bound");
-        let (mut histogram, mut total) = (proto::Histogram::default(), 0);
+        let mut histogram = proto::Histogram::default();
+        let mut total = 0;
         let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
             total += count;
             let mut bucket = proto::Bucket::default();

@@ -80,7 +80,8 @@ pub fn entries<I: LogIo>(
     each: &mut dyn FnMut(&LogEntry) -> bool,
 ) -> Result<(), ReadError> {
     let end = log.last.0.next();
-    let (mut next, to) = (from.max(log.base.0.next()), to.min(end));
+    let mut next = from.max(log.base.0.next());
+    let to = to.min(end);
     while next < to {
         for entry in log.entries.read(next, to, BATCH_BYTES)? {
             next = entry.index.next();

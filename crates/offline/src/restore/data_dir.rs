@@ -157,7 +157,8 @@ impl Restore {
     ) -> Result<Restored, RestoreFailed> {
         let engine = building.open_store(&conclave_disk::RocksDb, &EngineOptions::default())?;
         // Replayed transactions may read past revisions.
-        let (history, total) = (self.bump == 0 || self.increments.is_some(), source.held.bytes);
+        let history = self.bump == 0 || self.increments.is_some();
+        let total = source.held.bytes;
         let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
         self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
         let point = Point::of_view(&state.read_view().view).expect("every entry was applied in full");

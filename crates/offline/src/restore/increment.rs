@@ -81,21 +81,23 @@ pub fn encode_increment(response: &admin::LogResponse) -> Vec<u8> {
 /// # Errors
 /// Fails if it is corrupt or from a later version.
 pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadIncrement> {
-    let mut next = |length: u64| {
+    let mut read_exactly = |length: u64| {
         let mut bytes = Vec::new();
         from.by_ref().take(length.min(MAX_INCREMENT_BYTES)).read_to_end(&mut bytes)?;
         if bytes.len() as u64 == length { Ok(bytes) } else { Err(BadIncrement::Damaged) }
     };
-    let head = next(16)?;
+
+    let head = read_exactly(16)?;
     let mut numbers = head.strip_prefix(MAGIC).ok_or(BadIncrement::Damaged)?;
     if numbers.get_u32_le() > VERSION {
         return Err(BadIncrement::Newer);
     }
-    let body = next(numbers.get_u32_le().into())?;
-    let mut found = Context::new(&SHA256);
-    found.update(&head);
-    found.update(&body);
-    if found.finish().as_ref() != next(32)? {
+
+    let body = read_exactly(numbers.get_u32_le().into())?;
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(&head);
+    hasher.update(&body);
+    if hasher.finish().as_ref() != read_exactly(32)? {
         return Err(BadIncrement::Damaged);
     }
     admin::LogResponse::decode(bytes::Bytes::from(body)).map_err(|_| BadIncrement::Damaged)
@@ -105,6 +107,7 @@ fn committed(admin::LogEntry { index, term, membership, data }: admin::LogEntry)
     let data = if membership { unwrap_change(&data).map_err(|_| BadIncrement::Damaged)? } else { Some(data) };
     let entry =
         data.filter(|data| !data.is_empty()).map(decode_entry).transpose().map_err(|_| BadIncrement::Damaged)?;
+
     let is_understood = |entry: &Entry| {
         entry.header.as_ref().is_none_or(|header| header.required_level <= LEVEL)
             && entry.command.as_ref().is_some_and(|command| command.kind.is_some())
@@ -116,7 +119,7 @@ fn committed(admin::LogEntry { index, term, membership, data }: admin::LogEntry)
 }
 
 /// A callback for an increment's new entries and, if recorded, the revision after the last one.
-type Each<'e> = dyn FnMut(Vec<Committed>, Option<Revision>) -> Result<ControlFlow<()>, BadIncrement> + 'e;
+type Visitor<'e> = dyn FnMut(Vec<Committed>, Option<Revision>) -> Result<ControlFlow<()>, BadIncrement> + 'e;
 
 impl Increments {
     /// Validates the entire file.
@@ -138,10 +141,11 @@ impl Increments {
                 state.apply(entries.drain(..due).collect()).map_err(|_| BadIncrement::Newer)?;
             }
             match ends_at {
-                Some(response) if response != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
+                Some(expected) if expected != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
                 _ => Ok(ControlFlow::Continue(())),
             }
         })?;
+
         match self.until {
             Until::Revision(wanted) if wanted != revision(state) => Err(BadIncrement::Short(revision(state))),
             Until::Index(wanted) if wanted != state.applied().0.0 => Err(BadIncrement::Gap(LogIndex(wanted))),
@@ -150,23 +154,26 @@ impl Increments {
     }
 
     /// Returns how many entries can be applied without passing the target.
-    fn due(&self, entries: &[Committed], at: Revision) -> usize {
-        let proposed = |one: &Committed| Some(one.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
+    fn due(&self, entries: &[Committed], revision: Revision) -> usize {
+        let proposed = |committed: &Committed| Some(committed.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
         match self.until {
             Until::End => entries.len(),
-            Until::Index(last) => entries.partition_point(|one| one.index.0 <= last),
+            Until::Index(last) => entries.partition_point(|committed| committed.index.0 <= last),
             // An entry makes one revision at most.
-            Until::Revision(last) => entries.len().min(usize::try_from(last.0.saturating_sub(at.0)).unwrap_or(0)),
-            Until::Time(last) => entries.iter().take_while(|one| proposed(one).is_none_or(|ms| ms <= last)).count(),
+            Until::Revision(last) => entries.len().min(usize::try_from(last.0.saturating_sub(revision.0)).unwrap_or(0)),
+            Until::Time(last) => {
+                entries.iter().take_while(|committed| proposed(committed).is_none_or(|ms| ms <= last)).count()
+            }
         }
     }
 
-    fn read(&self, snapshot: &SnapshotMeta, each: &mut Each<'_>) -> Result<(), BadIncrement> {
+    fn read(&self, snapshot: &SnapshotMeta, visit: &mut Visitor<'_>) -> Result<(), BadIncrement> {
         let mut file = BufReader::new(File::open(&self.file)?);
         let mut last = (snapshot.index.0, snapshot.term.0);
         while !file.fill_buf()?.is_empty() {
             let increment = decode_increment(&mut file)?;
-            let (header, mut new) = (increment.header.unwrap_or_default(), Vec::new());
+            let header = increment.header.unwrap_or_default();
+            let mut new = Vec::new();
             for entry in increment.entries {
                 if header.cluster_id != snapshot.cluster.0 || (entry.index == last.0 && entry.term != last.1) {
                     return Err(BadIncrement::Foreign(LogIndex(entry.index)));
@@ -179,7 +186,7 @@ impl Increments {
                     new.push(committed(entry)?);
                 }
             }
-            if each(new, (increment.applied_index == last.0).then_some(Revision(header.revision)))?.is_break() {
+            if visit(new, (increment.applied_index == last.0).then_some(Revision(header.revision)))?.is_break() {
                 break;
             }
         }

@@ -37,7 +37,8 @@ pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
     peer: Peer,
     shutdown: ShutdownSignal,
 ) {
-    let (backlog, memory) = (Backlog::default(), service.memory.clone());
+    let backlog = Backlog::default();
+    let memory = service.memory.clone();
     let origin = Some(peer.address);
     let mut driver = Driver {
         service,

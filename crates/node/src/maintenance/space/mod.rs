@@ -118,7 +118,8 @@ impl SpaceMonitor {
 
     fn poll(&mut self, may_make: bool) {
         let Some((free, total)) = self.measure() else { return };
-        let (floors, previous) = (Floors::of(total), self.status.read());
+        let floors = Floors::of(total);
+        let previous = self.status.read();
         if let Some(ballast) = &self.ballast {
             let bytes = floors.ballast_for(free, ballast.bytes());
             if free < floors.last && ballast.release() {
