@@ -8,6 +8,9 @@ use serde_json::{Map, json};
 
 use super::{Http, reply};
 
+/// Flags whose values are redacted. `--discovery-user` may have the form `user:password`.
+const SECRET_FLAGS: [&str; 3] = ["discovery-password", "discovery-user", "zookeeper-super-digest"];
+
 impl Http {
     pub(super) fn variables(&self) -> Response<Bytes> {
         let status = self.handle.status();
@@ -48,8 +51,7 @@ fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
             return "...".to_owned();
         }
         let (flag, value) = argument.split_once('=').map_or((&*argument, None), |(flag, value)| (flag, Some(value)));
-        // The user flag may have the form `user:password`.
-        if !["discovery-password", "discovery-user"].contains(&flag.trim_start_matches('-')) {
+        if !SECRET_FLAGS.contains(&flag.trim_start_matches('-')) {
             return argument;
         }
         is_value = value.is_none();
@@ -69,5 +71,11 @@ mod tests {
         let expected = "conclave --name=a --discovery-password=... -discovery-password ... --discovery-user ... \
                         --discovery-user=... -b";
         assert_eq!(displayed, expected);
+    }
+
+    #[test]
+    fn the_super_digest_is_redacted() {
+        let arguments = ["--zookeeper-super-digest=super:aGFzaA==".to_owned()];
+        assert_eq!(without_secrets(arguments.into_iter()), ["--zookeeper-super-digest=..."]);
     }
 }
