@@ -55,16 +55,20 @@ impl RotatingFile {
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         if self.size > 0 && self.size + line.len() as u64 > self.max_bytes {
-            self.renew()?;
+            self.rotate()?;
         }
         self.file.write_all(line)?;
         self.size += line.len() as u64;
         Ok(())
     }
 
-    fn renew(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.permissions().mode();
-        fs::rename(&self.path, self.rotated_path())?;
+        match fs::rename(&self.path, self.rotated_path()) {
+            // The file was removed, or an earlier rotation renamed it and then failed to create the new one.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
+        }
         self.file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
         self.size = 0;
         self.wake();
@@ -160,12 +164,24 @@ mod tests {
         names
     }
 
-    fn until(description: impl Fn() -> bool) {
+    fn until(condition: impl Fn() -> bool) {
         let started = Instant::now();
-        while !description() {
+        while !condition() {
             assert!(started.elapsed() < Duration::from_secs(20), "it never came");
             thread::yield_now();
         }
+    }
+
+    #[test]
+    fn a_removed_file_is_recreated_at_the_next_rotation() {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let path = dir.path().join("etcd.log");
+        let mut log = RotatingFile::open(&path, Rotation { maxsize: 1, ..Rotation::default() }).expect("open the log");
+        log.write(&vec![b'a'; 1 << 20]).expect("fill the file");
+        fs::remove_file(&path).expect("remove the file");
+
+        log.write(b"next").expect("rotate and write");
+        assert_eq!(fs::read(&path).expect("read the new file"), b"next");
     }
 
     /// After two rotations, only the newer old file is kept and compressed. Unrelated files are untouched.
