@@ -35,7 +35,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
         }
         let found = inspect(&block);
         let corrupt = match found {
-            Found::Corrupt(at) => Some(at),
+            BlockState::Corrupt(at) => Some(at),
             // A later valid record proves that the invalid one was once complete.
             _ if invalid.is_some() && valid_record_len(&block, 0).is_some() => invalid,
             _ => None,
@@ -44,7 +44,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
             let at = if invalid.is_some() { at } else { number * BLOCK + at };
             return Err(OpenError::corrupt(&path, format!("the record at byte {at} is damaged")));
         }
-        if let (Found::Torn(at), None) = (found, invalid) {
+        if let (BlockState::Torn(at), None) = (found, invalid) {
             invalid = Some(number * BLOCK + at);
         }
     }
@@ -52,27 +52,27 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
 }
 
 #[derive(Clone, Copy)]
-enum Found {
+enum BlockState {
     Intact,
     /// Unreadable from this offset, possibly because of an interrupted write.
     Torn(usize),
     Corrupt(usize),
 }
 
-fn inspect(block: &[u8]) -> Found {
+fn inspect(block: &[u8]) -> BlockState {
     let mut at = 0;
     while block.len() - at >= HEADER {
         match valid_record_len(block, at) {
             Some(length) => at += length,
-            None if block[at + 6] > LAST_TYPE => return Found::Corrupt(at),
+            None if block[at + 6] > LAST_TYPE => return BlockState::Corrupt(at),
             None if (at + 1..block.len()).any(|later| valid_record_len(block, later).is_some()) => {
-                return Found::Corrupt(at);
+                return BlockState::Corrupt(at);
             }
-            None => return Found::Torn(at),
+            None => return BlockState::Torn(at),
         }
     }
     // The remainder is padding or, in the last block, an incomplete header.
-    Found::Intact
+    BlockState::Intact
 }
 
 /// Returns the record's length including its header, if it is valid.

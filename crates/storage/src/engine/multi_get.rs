@@ -19,13 +19,13 @@ const MAX_BATCH_KEYS: usize = 32;
 
 /// The values read so far.
 #[derive(Default)]
-struct Found {
+struct ValuesRead {
     values: Vec<Option<Bytes>>,
     bytes: usize,
     largest: usize,
 }
 
-impl Found {
+impl ValuesRead {
     fn push(&mut self, value: Option<Bytes>) {
         let bytes = value.as_ref().map_or(0, Bytes::len);
         (self.bytes, self.largest) = (self.bytes + bytes, self.largest.max(bytes));
@@ -61,10 +61,10 @@ impl View {
     }
 
     /// Reads ascending `keys` with a cursor while they stay close together.
-    fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough: usize) -> Found {
+    fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough: usize) -> ValuesRead {
         let after_last = [&keys[keys.len() - 1][..], &[0]].concat();
         let mut cursor = self.scan(family, &keys[0], Some(&after_last));
-        let mut found = Found { values: Vec::with_capacity(keys.len()), ..Found::default() };
+        let mut found = ValuesRead { values: Vec::with_capacity(keys.len()), ..ValuesRead::default() };
         for key in keys.iter().map(AsRef::as_ref) {
             let mut steps = 0;
             while cursor.valid() && cursor.key() < key {

@@ -31,12 +31,12 @@ const CACHED: [Family; 2] = [Family::Cur, Family::Zk];
 /// Cached values by family and key. A missing key may still be in the store.
 pub(super) struct ValueCache {
     values: [Mutex<Values>; CACHED.len()],
-    found: Mutex<Found>,
+    seeks: Mutex<SeekCaches>,
     written: AtomicU64,
 }
 
 /// The seek caches, valid for a store with exactly `batches` batches.
-struct Found {
+struct SeekCaches {
     families: [SeekCache; Family::STORED.len()],
     batches: u64,
 }
@@ -63,13 +63,13 @@ impl ValueCache {
         let (firsts, rest) = (bytes / SEEK_CACHE_DIVISOR, bytes - bytes / SEEK_CACHE_DIVISOR);
         Self {
             values: CACHED.map(|_| Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight))),
-            found: Mutex::new(Found { families: Family::STORED.map(|_| SeekCache::new(firsts)), batches: 0 }),
+            seeks: Mutex::new(SeekCaches { families: Family::STORED.map(|_| SeekCache::new(firsts)), batches: 0 }),
             written: AtomicU64::new(0),
         }
     }
 
-    fn found(&self) -> MutexGuard<'_, Found> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+    fn seeks(&self) -> MutexGuard<'_, SeekCaches> {
+        self.seeks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn cache_of(&self, family: Family) -> &Mutex<Values> {
@@ -99,11 +99,11 @@ impl ValueCache {
         batches: u64,
         seek: impl FnOnce() -> Option<(Vec<u8>, Bytes)>,
     ) -> Option<(Vec<u8>, Bytes)> {
-        let mut found = self.found();
-        if found.batches != batches {
+        let mut seeks = self.seeks();
+        if seeks.batches != batches {
             return seek();
         }
-        let firsts = &mut found.families[family as usize];
+        let firsts = &mut seeks.families[family as usize];
         firsts.get(at).or_else(|| seek().inspect(|(key, value)| firsts.found(at.to_vec(), key.clone(), value.clone())))
     }
 
@@ -113,12 +113,12 @@ impl ValueCache {
         for family in CACHED.into_iter().filter(|family| batch.written(*family).next().is_some()) {
             self.record_family(&batch, family, number);
         }
-        let mut found = self.found();
-        found.batches = number;
-        for (family, firsts) in Family::STORED.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
+        let mut seeks = self.seeks();
+        seeks.batches = number;
+        for (family, firsts) in Family::STORED.into_iter().zip(&mut seeks.families).filter(|(_, of)| !of.is_empty()) {
             batch.written(family).for_each(|(key, value)| firsts.written(key, value));
         }
-        drop(found);
+        drop(seeks);
         write(batch);
         self.written.store(number, SeqCst);
     }
@@ -143,15 +143,15 @@ impl ValueCache {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.values(Family::Cur).weight() as usize + self.found().families.iter().map(SeekCache::bytes).sum::<usize>()
+        self.values(Family::Cur).weight() as usize + self.seeks().families.iter().map(SeekCache::bytes).sum::<usize>()
     }
 
     /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
     pub(super) fn replace(&self, replace: impl FnOnce()) {
-        let (mut found, number) = (self.found(), self.written() + 1);
-        found.families.iter_mut().for_each(SeekCache::clear);
-        found.batches = number;
-        drop(found);
+        let (mut seeks, number) = (self.seeks(), self.written() + 1);
+        seeks.families.iter_mut().for_each(SeekCache::clear);
+        seeks.batches = number;
+        drop(seeks);
         CACHED.into_iter().for_each(|family| self.values(family).clear());
         replace();
         self.written.store(number, SeqCst);
