@@ -7,6 +7,7 @@ mod churn;
 mod corruption;
 mod defragment;
 mod empty_ranges;
+mod export;
 mod heads;
 mod large_values;
 mod multi_get;

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Batch, Key, Read},
+    engine::{Batch, Key, Read, View},
     types::{LeaseId, Revision, Sub},
 };
 use conclave_wire::mvccpb::KeyValue;
@@ -110,9 +110,9 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
 }
 
 /// Visits the records after the compacted revision, in order. They must not be dropped meanwhile.
-pub fn export_history(read: &impl Read, at: Position, visit: &mut dyn FnMut(Exported<'_>) -> ControlFlow<()>) {
+pub fn export_history(view: &View, at: Position, visit: &mut dyn FnMut(Exported<'_>) -> ControlFlow<()>) {
     let walked =
-        feed::walk(read, at.compacted.max(Revision::FIRST).next(), at.revision, &mut |revision, sub, encoded| {
+        feed::sweep(view, at.compacted.max(Revision::FIRST).next(), at.revision, &mut |revision, sub, encoded| {
             let Record { key, new, .. } = Record::decode(encoded);
             visit(Exported { revision, sub, key, new })
         });

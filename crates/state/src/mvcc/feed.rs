@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Family, Key, Read},
+    engine::{Family, Key, Read, Sweep, View},
     types::{Revision, Sub},
 };
 use conclave_wire::mvccpb::KeyValue;
@@ -231,21 +231,59 @@ pub(super) fn walk_from(
 
     let bound = |revision, sub| Key::Log { revision, sub }.encode();
     let mut log = read.scan(Family::Log, &bound(from, first_sub), Some(&bound(to.next(), Sub(0))));
-    let mut expected = (from, first_sub);
+    let mut gaps = GapCheck { expected: (from, first_sub) };
     while log.valid() {
-        let Ok(Key::Log { revision, sub }) = Key::decode(Family::Log, log.key()) else {
-            corrupt("change's key", log.key())
-        };
-        let begins_next = expected.1 > Sub(0) && (revision, sub) == (expected.0.next(), Sub(0));
-        if (revision, sub) != expected && !begins_next {
-            return Err(MissingHistory);
-        }
-        expected = (revision, sub.next());
+        let (revision, sub) = gaps.accept(log.key())?;
         if visit(revision, sub, log.value()).is_break() {
             return Ok(());
         }
         log.next();
     }
-    // The last revision must have been reached, and with it all before it.
-    if expected.0 == to && expected.1 > Sub(0) { Ok(()) } else { Err(MissingHistory) }
+    gaps.finish(to)
+}
+
+/// As [`walk`], for an export: it reads ahead, and leaves the block cache to the clients.
+pub(super) fn sweep(
+    view: &View,
+    from: Revision,
+    to: Revision,
+    visit: &mut VisitChange<'_>,
+) -> Result<(), MissingHistory> {
+    if from > to {
+        return Ok(());
+    }
+
+    let [start, end] = [from, to.next()].map(|revision| Key::Log { revision, sub: Sub(0) }.encode());
+    let mut log = Sweep::new(view.clone(), Family::Log, &start);
+    let mut gaps = GapCheck { expected: (from, Sub(0)) };
+    while let Some((key, encoded)) = log.entry().filter(|(key, _)| *key < end.as_slice()) {
+        let (revision, sub) = gaps.accept(key)?;
+        if visit(revision, sub, encoded).is_break() {
+            return Ok(());
+        }
+        log.advance();
+    }
+    gaps.finish(to)
+}
+
+/// Checks that a pass over `log` misses no change.
+struct GapCheck {
+    expected: ChangePosition,
+}
+
+impl GapCheck {
+    fn accept(&mut self, key: &[u8]) -> Result<ChangePosition, MissingHistory> {
+        let Ok(Key::Log { revision, sub }) = Key::decode(Family::Log, key) else { corrupt("change's key", key) };
+        let begins_next = self.expected.1 > Sub(0) && (revision, sub) == (self.expected.0.next(), Sub(0));
+        if (revision, sub) != self.expected && !begins_next {
+            return Err(MissingHistory);
+        }
+        self.expected = (revision, sub.next());
+        Ok((revision, sub))
+    }
+
+    /// The last revision must have been reached, and with it all before it.
+    fn finish(self, last: Revision) -> Result<(), MissingHistory> {
+        if self.expected.0 == last && self.expected.1 > Sub(0) { Ok(()) } else { Err(MissingHistory) }
+    }
 }
