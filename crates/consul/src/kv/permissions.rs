@@ -1,9 +1,11 @@
 //! A caller's rights to Consul's keys and sessions, which follow from its permissions below `/consul/kv/`.
 
+use std::sync::Arc;
+
 use conclave_api::Principal;
 use conclave_registry::consul_records::{Session, Table};
 use conclave_state::{
-    auth::{Access, PermittedRanges},
+    auth::{self, Access, Account, PermittedRanges},
     mvcc::ReadView,
     state::prefix_end,
 };
@@ -15,8 +17,7 @@ pub(crate) enum Permissions {
     All,
     Limited {
         user: String,
-        readable: PermittedRanges,
-        writable: PermittedRanges,
+        account: Arc<Account>,
     },
 }
 
@@ -32,11 +33,7 @@ impl Permissions {
         if user.is_root() {
             return Ok(Self::All);
         }
-        Ok(Self::Limited {
-            user: name.to_owned(),
-            readable: PermittedRanges::of(&view.view, &user, Access::Read),
-            writable: PermittedRanges::of(&view.view, &user, Access::Write),
-        })
+        Ok(Self::Limited { user: name.to_owned(), account: auth::account(&view.view, name) })
     }
 
     /// Callers for which this is equal get the same replies.
@@ -48,10 +45,9 @@ impl Permissions {
     }
 
     fn ranges(&self, access: Access) -> Option<&PermittedRanges> {
-        match (self, access) {
-            (Self::All, _) => None,
-            (Self::Limited { readable, .. }, Access::Read) => Some(readable),
-            (Self::Limited { writable, .. }, Access::Write) => Some(writable),
+        match self {
+            Self::All => None,
+            Self::Limited { account, .. } => Some(account.permitted(access)),
         }
     }
 

@@ -11,7 +11,7 @@ use conclave_tests::{
 };
 
 const SESSION: &str = r#"{"TTL":"10m","LockDelay":"1ms"}"#;
-const PATIENCE: Duration = Duration::from_secs(2);
+const RIVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Restarts member `n` with a Consul port, and returns a client with a token of `user`.
 async fn connect(cluster: &mut Cluster, n: usize, user: &str) -> Result<KeyClient> {
@@ -43,7 +43,7 @@ pub(crate) async fn consul_lock(cluster: &mut Cluster) -> Result<()> {
     ensure!(app.acquire("lock", &first)? && app.acquire("spare", &first)?, "a new lock is not free");
 
     cluster.disturb().await?;
-    let early = KeyClient { timeout: PATIENCE, ..rival.clone() }.acquire("lock", &second);
+    let early = KeyClient { timeout: RIVAL_TIMEOUT, ..rival.clone() }.acquire("lock", &second);
     ensure!(!early.unwrap_or(false), "the lock has two holders");
     if situation.condition != Condition::NoQuorum && situation.access != Access::Revoked {
         ensure!(app.renew(&first)?, "the session ended early");
