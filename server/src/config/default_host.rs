@@ -21,7 +21,8 @@ pub(super) fn guess(url: &mut Url, default: &str, listen: &Url) {
         && listen.host == "0.0.0.0"
         && let Some(host) = default_host()
     {
-        (url.host, url.port) = (host.to_string(), listen.port);
+        url.host = host.to_string();
+        url.port = listen.port;
     }
 }
 

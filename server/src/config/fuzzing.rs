@@ -11,15 +11,15 @@ use super::{Invocation, check, file, read};
 
 /// The first byte selects how the rest is interpreted.
 pub(crate) fn config(input: &[u8]) {
-    let Some((&description, rest)) = input.split_first() else { return };
+    let Some((&selector, rest)) = input.split_first() else { return };
     let Ok(text) = std::str::from_utf8(rest) else { return };
-    match description % 4 {
+    match selector % 4 {
         0 => drop(file::parse_text(text).and_then(check)),
         1 => {
             // This target must not read files.
             let words = text.lines().filter(|line| !line.contains("config-file")).map(str::to_owned);
-            if let Ok(Invocation::Help(description)) = read(words, []) {
-                drop(super::help(&description));
+            if let Ok(Invocation::Help(topic)) = read(words, []) {
+                drop(super::help(&topic));
             }
         }
         2 => {

@@ -65,6 +65,7 @@ impl Reader<'_> {
         if depth > MAX_DEPTH || self.anchors.len() > MAX_ANCHORS {
             return Err(format!("line {line}: the file has too many nested sections or anchors"));
         }
+
         let (node, anchor) = match event {
             Event::StreamStart | Event::DocumentStart(_) => return self.node(depth),
             Event::Alias(anchor) => {
@@ -100,6 +101,7 @@ impl Reader<'_> {
             }
             _ => return Ok(None),
         };
+
         let node = Rc::new(node);
         if anchor != 0 {
             self.anchors.insert(anchor, Rc::clone(&node));
@@ -115,15 +117,15 @@ struct Flattened {
 
 impl Flattened {
     fn add(&mut self, path: &str, line: usize, node: &Node, depth: usize) -> Result<(), String> {
-        self.count(path, line, depth)?;
+        self.charge(path, line, depth)?;
         let value = match node {
             Node::Null => Value::Nothing,
-            Node::Scalar(text) => Value::Scalar(self.count(text, line, depth)?.to_owned()),
+            Node::Scalar(text) => Value::Scalar(self.charge(text, line, depth)?.to_owned()),
             Node::Sequence(items) => {
                 let mut texts = Vec::new();
                 for item in items {
                     let text = if let Node::Scalar(text) = &**item { text } else { "" };
-                    texts.push(self.count(text, line, depth)?.to_owned());
+                    texts.push(self.charge(text, line, depth)?.to_owned());
                 }
                 let is_flat = items.iter().all(|item| matches!(**item, Node::Scalar(_) | Node::Null));
                 if is_flat { Value::List(texts) } else { Value::NestedList }
@@ -132,7 +134,7 @@ impl Flattened {
                 return pairs.iter().try_for_each(|(key, line, value)| match (&**key, &**value) {
                     // Of several merged mappings the first takes precedence, so it is added last.
                     ("<<", Node::Sequence(all)) => {
-                        all.iter().rev().try_for_each(|one| self.add(path, *line, one, depth + 1))
+                        all.iter().rev().try_for_each(|mapping| self.add(path, *line, mapping, depth + 1))
                     }
                     ("<<", _) => self.add(path, *line, value, depth + 1),
                     _ if path.is_empty() => self.add(key, *line, value, depth + 1),
@@ -144,7 +146,8 @@ impl Flattened {
         Ok(())
     }
 
-    fn count<'a>(&mut self, text: &'a str, line: usize, depth: usize) -> Result<&'a str, String> {
+    /// Counts `text` against the size limit and returns it.
+    fn charge<'a>(&mut self, text: &'a str, line: usize, depth: usize) -> Result<&'a str, String> {
         self.bytes += size_of::<Entry>() + text.len();
         if self.bytes > MAX_EXPANDED_BYTES || depth > MAX_DEPTH {
             return Err(format!("line {line}: the file is too large once its aliases are expanded"));

@@ -27,12 +27,12 @@ pub(super) struct Requests<B> {
     /// Received bytes that are not yet consumed.
     read: BytesMut,
     scan: Scan,
-    held: RequestCharge,
+    charge: RequestCharge,
     memory: Budget,
     backlog: Backlog,
     /// Maximum size of a value in bytes.
     max_bytes: usize,
-    of: MessageDescriptor,
+    message_type: MessageDescriptor,
     readers: Arc<Readers>,
 }
 
@@ -42,20 +42,20 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         max_bytes: usize,
         memory: Budget,
         backlog: Backlog,
-        of: MessageDescriptor,
+        message_type: MessageDescriptor,
         readers: Arc<Readers>,
     ) -> Self {
-        let held = RequestCharge::new(&memory, &backlog);
+        let charge = RequestCharge::new(&memory, &backlog);
         Self {
             body,
             ended: false,
             read: BytesMut::new(),
             scan: Scan::default(),
-            held,
+            charge,
             memory,
             backlog,
             max_bytes,
-            of,
+            message_type,
             readers,
         }
     }
@@ -63,13 +63,14 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
     /// Returns the next framed message, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let value = self.value().await?;
-        let _charge = std::mem::replace(&mut self.held, RequestCharge::new(&self.memory, &self.backlog)).complete();
+        let _charge = std::mem::replace(&mut self.charge, RequestCharge::new(&self.memory, &self.backlog)).complete();
         if self.read.is_empty() {
+            // Free the buffer, which may have grown for a large value.
             self.read = BytesMut::new();
         }
         let Some(value) = value else { return Ok(None) };
-        let of = self.of.clone();
-        offload(&self.readers, value.len(), move || json::read(&value, &of)).await?.map(Some)
+        let message_type = self.message_type.clone();
+        offload(&self.readers, value.len(), move || json::read(&value, &message_type)).await?.map(Some)
     }
 
     async fn value(&mut self) -> Result<Option<BytesMut>, Status> {
@@ -84,7 +85,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
             if self.read.len() + data.len() > self.max_bytes {
                 return Err(self.too_long().await);
             }
-            self.held.grow_to(self.read.len() + data.len())?;
+            self.charge.grow_to(self.read.len() + data.len())?;
             self.backlog.record_transfer(data.len());
             self.read.extend_from_slice(&data);
         }
@@ -106,14 +107,14 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         Ok(None)
     }
 
-    /// Discards about `max` further bytes before returning the error, because a client that is still writing would
+    /// Discards about `max_bytes` further bytes before returning the error, because a client that is still writing would
     /// miss the response.
     async fn too_long(&mut self) -> Status {
-        let mut forgotten = 0;
-        while forgotten <= self.max_bytes
+        let mut discarded = 0;
+        while discarded <= self.max_bytes
             && let Ok(Some(data)) = self.data().await
         {
-            forgotten += data.len();
+            discarded += data.len();
         }
         let max = self.max_bytes;
         let text = format!("conclave: the body is larger than {max} bytes; send less or raise --max-request-bytes");
@@ -196,8 +197,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin + 'static> http_body::Body for Str
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first))));
         }
-        let Some(coming) = &mut self.next else { return Poll::Ready(None) };
-        let (requests, outcome) = ready!(coming.as_mut().poll(cx));
+        let Some(pending) = &mut self.next else { return Poll::Ready(None) };
+        let (requests, outcome) = ready!(pending.as_mut().poll(cx));
         let message = outcome.unwrap_or_default();
         self.next = message.is_some().then(|| -> Next<B> { Box::pin(next(requests)) });
         Poll::Ready(message.map(|message| Ok(Frame::data(message))))

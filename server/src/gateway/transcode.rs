@@ -14,7 +14,7 @@ use prost_reflect::{Kind, MessageDescriptor};
 use super::json;
 
 pub(super) struct Transcoder {
-    of: MessageDescriptor,
+    message_type: MessageDescriptor,
     streamed: bool,
     /// A message or a run of fields up to this size is converted at once.
     batch_bytes: usize,
@@ -25,7 +25,7 @@ pub(super) struct Transcoder {
 }
 
 struct Object {
-    of: MessageDescriptor,
+    message_type: MessageDescriptor,
     remaining: usize,
     /// The number of the field that was written last, and whether its array is open.
     last: Option<(u32, bool)>,
@@ -39,8 +39,8 @@ pub(super) enum Step {
 }
 
 impl Transcoder {
-    pub(super) fn new(of: MessageDescriptor, streamed: bool, batch_bytes: usize) -> Self {
-        Self { of, streamed, batch_bytes, open: Vec::new(), bytes_left: 0 }
+    pub(super) fn new(message_type: MessageDescriptor, streamed: bool, batch_bytes: usize) -> Self {
+        Self { message_type, streamed, batch_bytes, open: Vec::new(), bytes_left: 0 }
     }
 
     pub(super) fn is_inside_message(&self) -> bool {
@@ -61,22 +61,28 @@ impl Transcoder {
             }
             return Ok(if self.open.is_empty() { Step::MessageEnded } else { Step::Continues });
         }
+
         let available = &input[..input.len().min(object.remaining)];
-        let Some((number, head, mut length)) = field_at(available) else { return Ok(Step::NeedsInput) };
-        let field = object.of.get_field(number).filter(|_| length <= object.remaining).ok_or_else(malformed)?;
-        if length - head > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
+        let Some((number, header_bytes, mut length)) = field_at(available) else { return Ok(Step::NeedsInput) };
+        let field =
+            object.message_type.get_field(number).filter(|_| length <= object.remaining).ok_or_else(malformed)?;
+
+        // Open a large value now. Later steps convert its contents.
+        if length - header_bytes > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
             object.begin_value(&field, out);
             object.remaining -= length;
-            input.advance(head);
-            if let Kind::Message(of) = field.kind() {
+            input.advance(header_bytes);
+            if let Kind::Message(message_type) = field.kind() {
                 out.push(b'{');
-                self.open.push(Object { of, remaining: length - head, last: None });
+                self.open.push(Object { message_type, remaining: length - header_bytes, last: None });
             } else {
                 out.push(b'"');
-                self.bytes_left = length - head;
+                self.bytes_left = length - header_bytes;
             }
             return Ok(Step::Continues);
         }
+
+        // Convert a small value together with the following elements of the same field.
         if length > available.len() {
             return Ok(Step::NeedsInput);
         }
@@ -87,10 +93,11 @@ impl Transcoder {
             length += more;
         }
         object.remaining -= length;
+
         // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value.
-        let alone = json::write(input.split_to(length).freeze(), &object.of, false)?;
+        let field_json = json::write(input.split_to(length).freeze(), &object.message_type, false)?;
         let brackets = usize::from(field.is_list());
-        if let Some(values) = alone.get(field.name().len() + 4 + brackets..alone.len() - 1 - brackets) {
+        if let Some(values) = field_json.get(field.name().len() + 4 + brackets..field_json.len() - 1 - brackets) {
             object.begin_value(&field, out);
             out.extend_from_slice(values);
         }
@@ -107,14 +114,15 @@ impl Transcoder {
                 out.extend_from_slice(json::RESULT_BEGIN.as_bytes());
             }
             out.push(b'{');
-            self.open.push(Object { of: self.of.clone(), remaining: length, last: None });
+            self.open.push(Object { message_type: self.message_type.clone(), remaining: length, last: None });
             return Ok(Step::Continues);
         }
+
         if input.len() < PREFIX + length {
             return Ok(Step::NeedsInput);
         }
         input.advance(PREFIX);
-        out.extend_from_slice(&json::write(input.split_to(length).freeze(), &self.of, self.streamed)?);
+        out.extend_from_slice(&json::write(input.split_to(length).freeze(), &self.message_type, self.streamed)?);
         Ok(Step::MessageEnded)
     }
 
@@ -156,8 +164,8 @@ fn field_at(bytes: &[u8]) -> Option<(u32, usize, usize)> {
         WireType::ThirtyTwoBit => 4,
         WireType::StartGroup | WireType::EndGroup => 0,
     };
-    let head = bytes.len() - rest.len();
-    Some((number, head, head.checked_add(payload)?))
+    let header_bytes = bytes.len() - rest.len();
+    Some((number, header_bytes, header_bytes.checked_add(payload)?))
 }
 
 fn malformed() -> Status {
@@ -192,18 +200,18 @@ mod tests {
         let inner =
             txn(vec![Response::ResponsePut(pb::PutResponse::default()), Response::ResponseRange(range.clone())]);
         let message = framed(&txn(vec![Response::ResponseRange(range), Response::ResponseTxn(inner)]));
-        let of = Routes::load().find("/v3/kv/txn").expect("a route").response_type.clone();
+        let message_type = Routes::load().find("/v3/kv/txn").expect("a route").response_type.clone();
         for (batch, chunk, streamed) in
             [(3, 1, true), (10, 7, false), (100, 999, true), (2000, 1, false), (9999, 5, true)]
         {
-            let mut transcoder = Transcoder::new(of.clone(), streamed, batch);
+            let mut transcoder = Transcoder::new(message_type.clone(), streamed, batch);
             let (mut input, mut out) = (BytesMut::new(), Vec::new());
             for chunk in message.repeat(2).chunks(chunk) {
                 input.extend_from_slice(chunk);
                 while transcoder.step(&mut input, &mut out).expect("valid") != Step::NeedsInput {}
                 assert!(input.len() < batch + 16);
             }
-            let expected = json::write(message.slice(5..), &of, streamed).expect("valid").repeat(2);
+            let expected = json::write(message.slice(5..), &message_type, streamed).expect("valid").repeat(2);
             assert_eq!(Bytes::from(out), Bytes::from(expected), "batches of {batch}");
         }
     }

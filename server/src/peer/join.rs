@@ -26,7 +26,7 @@ const RESPONSE_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_add(Duration::fr
 /// # Errors
 /// Returns the reason why no response was obtained.
 pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Result<(ClusterId, JoinResponse), String> {
-    let requesting = async {
+    let exchange = async {
         let (read, mut write) = dial::connect(tls, url).await?;
         let mut reader = Reader::new(read);
         let (member, incarnation) = request.claim.unwrap_or((MemberId(0), 0));
@@ -37,6 +37,7 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
             join: Some(join),
             ..pb::Hello::default()
         };
+
         let mut out = BytesMut::from(&MAGIC[..]);
         wire::put(&mut out, &hello);
         write.send(&out).await.map_err(WireError::from)?;
@@ -44,10 +45,12 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
         let reply: pb::HelloReply = reader.hello().await?;
         Ok::<_, DialError>(reply)
     };
-    let reply = tokio::time::timeout(RESPONSE_TIMEOUT, requesting)
+
+    let reply = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
         .map_err(|_| format!("{url} does not respond"))?
         .map_err(|error| format!("{url}: {error}"))?;
+
     let (peer, rejected) = handshake::read_reply(&reply, MemberId(0));
     if let Some(rejection) = rejected {
         return Err(format!("{url} rejected the request: {}", rejection.text()));
@@ -72,16 +75,17 @@ pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
     let addresses = |all: Vec<(MemberId, Vec<String>)>| {
         all.into_iter().map(|(member, peer_urls)| pb::Address { member: member.0, peer_urls }).collect()
     };
-    let of = |state: State, member: MemberId| pb::JoinAnswer {
+    let answer = |state: State, member: MemberId| pb::JoinAnswer {
         state: state.into(),
         member: member.0,
         ..pb::JoinAnswer::default()
     };
+
     match response {
-        JoinResponse::Unavailable => of(State::Unavailable, MemberId(0)),
-        JoinResponse::AlreadyClaimed(member) => of(State::Taken, member),
+        JoinResponse::Unavailable => answer(State::Unavailable, MemberId(0)),
+        JoinResponse::AlreadyClaimed(member) => answer(State::Taken, member),
         JoinResponse::Unknown(members) => {
-            pb::JoinAnswer { members: addresses(members), ..of(State::Unknown, MemberId(0)) }
+            pb::JoinAnswer { members: addresses(members), ..answer(State::Unknown, MemberId(0)) }
         }
         JoinResponse::Expected { member, join_grant } => {
             // After `Expected`, a member of the first release would start without the handshake.
@@ -89,7 +93,7 @@ pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
             pb::JoinAnswer {
                 founders: addresses(join_grant.initial_members),
                 members: addresses(join_grant.members),
-                ..of(state, member)
+                ..answer(state, member)
             }
         }
     }
@@ -99,7 +103,8 @@ pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
 pub(super) fn response_in(response: pb::JoinAnswer) -> JoinResponse {
     use pb::join_answer::State;
     let state = State::try_from(response.state).unwrap_or(State::Unavailable);
-    let addresses = |all: Vec<pb::Address>| all.into_iter().map(|one| (MemberId(one.member), one.peer_urls)).collect();
+    let addresses =
+        |all: Vec<pb::Address>| all.into_iter().map(|address| (MemberId(address.member), address.peer_urls)).collect();
     let member = MemberId(response.member);
     match state {
         State::Unavailable => JoinResponse::Unavailable,

@@ -4,7 +4,7 @@
 //! frames, and drops its end when the connection fails. Chunks are numbered, so a new pipe resumes where the old one
 //! ended.
 //!
-//! Each direction holds [`WAITING`] frames, more than a transfer has in flight. A full pipe therefore indicates a
+//! Each direction holds [`CAPACITY`] frames, more than a transfer has in flight. A full pipe therefore indicates a
 //! protocol violation and is closed. Receives have a timeout, since a connection can outlive a hung thread.
 
 use std::{
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 /// Capacity per direction. Exceeds the transfer window (`snapshot::WINDOW_CHUNKS` of 256 KiB) plus the first and last
 /// frames.
-const WAITING: usize = 16;
+const CAPACITY: usize = 16;
 /// Maximum pipes waiting to be connected or accepted. There is at most one transfer per follower.
 pub(crate) const WAITING_PIPES: usize = 16;
 
@@ -28,8 +28,8 @@ pub(crate) const WAITING_PIPES: usize = 16;
 #[derive(Debug)]
 pub struct Pipe<Out, In> {
     member: MemberId,
-    out: mpsc::Sender<Out>,
-    back: mpsc::Receiver<In>,
+    outgoing: mpsc::Sender<Out>,
+    incoming: mpsc::Receiver<In>,
 }
 
 /// The snapshot sender's end. On the receiving member, `peer` holds it.
@@ -40,9 +40,11 @@ pub type ReceiverEnd = Pipe<ToSender, ToReceiver>;
 /// Both ends of a connection with a member.
 #[must_use]
 pub fn pipe(member: MemberId) -> (SenderEnd, ReceiverEnd) {
-    let (out, taken) = mpsc::channel(WAITING);
-    let (responses, back) = mpsc::channel(WAITING);
-    (Pipe { member, out, back }, Pipe { member, out: responses, back: taken })
+    let (frames_tx, frames_rx) = mpsc::channel(CAPACITY);
+    let (responses_tx, responses_rx) = mpsc::channel(CAPACITY);
+    let sender = Pipe { member, outgoing: frames_tx, incoming: responses_rx };
+    let receiver = Pipe { member, outgoing: responses_tx, incoming: frames_rx };
+    (sender, receiver)
 }
 
 impl<Out, In> Pipe<Out, In> {
@@ -55,25 +57,25 @@ impl<Out, In> Pipe<Out, In> {
     /// Sends a frame. Returns `false` if the pipe is closed or full, and so unusable.
     #[must_use]
     pub fn send(&self, frame: Out) -> bool {
-        self.out.try_send(frame).is_ok()
+        self.outgoing.try_send(frame).is_ok()
     }
 
     /// Blocks for the next frame. Returns `None` on disconnection or timeout.
-    pub fn receive(&mut self, within: Duration) -> Option<In> {
-        let until = Instant::now() + within;
+    pub fn receive(&mut self, timeout: Duration) -> Option<In> {
+        let deadline = Instant::now() + timeout;
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         loop {
-            if let Poll::Ready(frame) = self.back.poll_recv(&mut Context::from_waker(&waker)) {
+            if let Poll::Ready(frame) = self.incoming.poll_recv(&mut Context::from_waker(&waker)) {
                 return frame;
             }
-            let remaining = until.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())?;
+            let remaining = deadline.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())?;
             thread::park_timeout(remaining);
         }
     }
 
     /// Returns both channels, so that `peer` can wait on them together.
     pub fn split(&mut self) -> (&mpsc::Sender<Out>, &mut mpsc::Receiver<In>) {
-        (&self.out, &mut self.back)
+        (&self.outgoing, &mut self.incoming)
     }
 }
 
@@ -105,12 +107,12 @@ mod tests {
         let long = Duration::from_secs(60);
         assert_eq!(sender.receive(long), Some(ToSender::Staged));
         let receiver = sends.join().expect("its assert holds");
-        for n in 0..WAITING as u64 {
+        for n in 0..CAPACITY as u64 {
             assert!(receiver.send(ToSender::Have(n)));
         }
         assert!(!receiver.send(ToSender::Staged), "full");
         drop(receiver);
-        for n in 0..WAITING as u64 {
+        for n in 0..CAPACITY as u64 {
             assert_eq!(sender.receive(long), Some(ToSender::Have(n)));
         }
         assert_eq!(sender.receive(long), None, "the other end is gone");

@@ -86,13 +86,13 @@ pub fn ensure_cluster_is_dead(
 
 /// Probes the peer URLs of the members whose state is not `known`.
 fn probe<'a>(others: impl Iterator<Item = &'a Member>, known: &BTreeMap<MemberId, PeerState>) -> Vec<OldPeer> {
-    let one = &|member: &Member| {
+    let probe_member = &|member: &Member| {
         let dial = || member.peer_urls.iter().find(|url| listens(url)).cloned().map(PeerState::Listening);
         let state = known.get(&member.id).cloned().or_else(dial).unwrap_or(PeerState::Unreachable);
         OldPeer { member: member.clone(), state }
     };
     thread::scope(|scope| {
-        let probes: Vec<_> = others.map(|member| scope.spawn(move || one(member))).collect();
+        let probes: Vec<_> = others.map(|member| scope.spawn(move || probe_member(member))).collect();
         probes.into_iter().map(|probe| probe.join().expect("a probe does not panic")).collect()
     })
 }

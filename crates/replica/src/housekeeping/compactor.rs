@@ -36,10 +36,10 @@ pub(crate) struct Compactor {
     samples: VecDeque<Revision>,
     next_ms: Option<u64>,
     /// Time of the last compaction or, initially, of the first sample.
-    done_ms: u64,
-    done: Revision,
+    last_compacted_ms: u64,
+    last_compacted: Revision,
     /// The first compaction waits a full retention period. Later ones wait at most an hour.
-    first: bool,
+    is_first: bool,
     /// Proposed, and not seen applied yet.
     proposed: Option<(u64, Revision)>,
 }
@@ -50,49 +50,55 @@ impl Compactor {
             mode,
             samples: VecDeque::new(),
             next_ms: None,
-            done_ms: 0,
-            done: Revision(0),
-            first: true,
+            last_compacted_ms: 0,
+            last_compacted: Revision(0),
+            is_first: true,
             proposed: None,
         }
     }
 
     /// Returns the revision to compact to, if this member leads and a compaction is due. Call frequently.
-    pub(crate) fn poll(&mut self, now_ms: u64, at: Position, leading: bool) -> Option<Revision> {
+    pub(crate) fn poll(&mut self, now_ms: u64, position: Position, leading: bool) -> Option<Revision> {
         let next_ms = *self.next_ms.get_or_insert_with(|| {
-            self.done_ms = now_ms;
+            self.last_compacted_ms = now_ms;
             if matches!(self.mode, AutoCompaction::Periodic { .. }) {
-                self.samples.push_back(at.revision);
+                self.samples.push_back(position.revision);
             }
             now_ms + interval_ms(self.mode)
         });
-        if let Some((then_ms, revision)) = self.proposed.filter(|(_, revision)| at.compacted >= *revision) {
-            (self.done, self.done_ms, self.proposed, self.first) = (revision, then_ms, None, false);
+
+        if let Some((proposed_ms, revision)) = self.proposed.filter(|(_, revision)| position.compacted >= *revision) {
+            self.last_compacted = revision;
+            self.last_compacted_ms = proposed_ms;
+            self.proposed = None;
+            self.is_first = false;
         }
+
         if now_ms < next_ms {
             return None;
         }
         self.next_ms = Some(now_ms + interval_ms(self.mode));
         // A proposal still unapplied after an interval was lost with a leader, so it is due again.
         self.proposed = None;
+
         let due = match self.mode {
-            AutoCompaction::Periodic { retention_ms } => self.by_time(now_ms, retention_ms, at.revision),
-            AutoCompaction::Revisions { retention } => Some(Revision(at.revision.0.saturating_sub(retention))),
+            AutoCompaction::Periodic { retention_ms } => self.by_time(now_ms, retention_ms, position.revision),
+            AutoCompaction::Revisions { retention } => Some(Revision(position.revision.0.saturating_sub(retention))),
         };
-        let due = due.filter(|due| leading && due.0 > 0 && *due != self.done && *due > at.compacted);
+        let due = due.filter(|due| leading && due.0 > 0 && *due != self.last_compacted && *due > position.compacted);
         self.proposed = due.map(|due| (now_ms, due));
         due
     }
 
     fn by_time(&mut self, now_ms: u64, retention_ms: u64, revision: Revision) -> Option<Revision> {
         let oldest = self.samples.front().copied();
-        let wait_ms = if self.first { retention_ms } else { retention_ms.min(HOUR_MS) };
+        let wait_ms = if self.is_first { retention_ms } else { retention_ms.min(HOUR_MS) };
         self.samples.push_back(revision);
         let kept = retention_ms / interval_ms(self.mode) + 1;
         while self.samples.len() as u64 > kept {
             self.samples.pop_front();
         }
-        oldest.filter(|_| now_ms - self.done_ms >= wait_ms)
+        oldest.filter(|_| now_ms - self.last_compacted_ms >= wait_ms)
     }
 }
 
@@ -111,15 +117,15 @@ mod tests {
     fn run(mode: AutoCompaction, seconds: u64, leading: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
         let mut compactor = Compactor::new(mode);
         let mut compacted = Revision::NEVER;
-        let mut found = Vec::new();
+        let mut compactions = Vec::new();
         for second in 0..=seconds {
-            let at = Position { revision: Revision(second.cast_signed() + 1), compacted };
-            if let Some(revision) = compactor.poll(second * 1_000, at, leading(second)) {
+            let position = Position { revision: Revision(second.cast_signed() + 1), compacted };
+            if let Some(revision) = compactor.poll(second * 1_000, position, leading(second)) {
                 compacted = revision;
-                found.push((second, revision.0));
+                compactions.push((second, revision.0));
             }
         }
-        found
+        compactions
     }
 
     #[test]
@@ -128,17 +134,20 @@ mod tests {
         // 10 min: sample every minute, and compact every 10 min to the sample from 10 min earlier.
         assert_eq!(run(minutes(10), 1_900, |_| true), [(600, 1), (1_200, 541), (1_800, 1_141)]);
         // 2 h: for the first time after 2 h, then each hour.
-        let found = run(minutes(120), 5 * 3_600, |_| true);
-        assert_eq!(found.iter().map(|(second, _)| second / 3_600).collect::<Vec<_>>(), [2, 3, 4, 5]);
-        assert!(found.iter().all(|(second, revision)| revision.cast_unsigned() <= second - 7_200 + 361), "{found:?}");
+        let compactions = run(minutes(120), 5 * 3_600, |_| true);
+        assert_eq!(compactions.iter().map(|(second, _)| second / 3_600).collect::<Vec<_>>(), [2, 3, 4, 5]);
+        assert!(
+            compactions.iter().all(|(second, revision)| revision.cast_unsigned() <= second - 7_200 + 361),
+            "{compactions:?}"
+        );
         assert_eq!(run(minutes(10), 599, |_| true), []);
     }
 
     #[test]
     fn a_new_leader_uses_samples_taken_as_a_follower() {
         let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
-        let found = run(minutes(10), 1_000, |second| second > 700);
-        assert_eq!(found, [(720, 61)], "to the revision sampled ten minutes earlier");
+        let compactions = run(minutes(10), 1_000, |second| second > 700);
+        assert_eq!(compactions, [(720, 61)], "to the revision sampled ten minutes earlier");
     }
 
     #[test]
@@ -151,11 +160,12 @@ mod tests {
     #[test]
     fn a_failed_compaction_is_retried() {
         let mut compactor = Compactor::new(AutoCompaction::Periodic { retention_ms: 10_000 });
-        let at = |revision| Position { revision: Revision(revision), compacted: Revision::NEVER };
-        let found: Vec<_> = (0..14).filter_map(|s| compactor.poll(s * 1_000, at(s.cast_signed() + 1), true)).collect();
-        assert_eq!(found, [Revision(1), Revision(1), Revision(2), Revision(3)]);
+        let position = |revision| Position { revision: Revision(revision), compacted: Revision::NEVER };
+        let compactions: Vec<_> =
+            (0..14).filter_map(|s| compactor.poll(s * 1_000, position(s.cast_signed() + 1), true)).collect();
+        assert_eq!(compactions, [Revision(1), Revision(1), Revision(2), Revision(3)]);
         // A manual compaction went further, so nothing is due.
-        let at = Position { revision: Revision(15), compacted: Revision(15) };
-        assert_eq!(compactor.poll(14_000, at, true), None);
+        let position = Position { revision: Revision(15), compacted: Revision(15) };
+        assert_eq!(compactor.poll(14_000, position, true), None);
     }
 }

@@ -22,7 +22,7 @@ use super::{
 
 /// Minimum interval between alarm proposals. A proposal may be lost with a leader, and an operator should be able to
 /// see a disarmed alarm being raised again while its cause persists.
-const ALARM_MS: u64 = 1_000;
+const ALARM_INTERVAL_MS: u64 = 1_000;
 
 /// A release of large values that has had no effect for this long is proposed again.
 const RELEASE_RETRY_MS: u64 = 1_000;
@@ -32,7 +32,7 @@ pub struct Housekeeping {
     publisher: Publisher,
     versions: Versions,
     compactor: Option<Compactor>,
-    alarm_ms: u64,
+    next_alarm_ms: u64,
     /// The alarm for a diverged member, until it is active.
     corrupt: Option<Alarm>,
     /// The position from which a release was last proposed, and when.
@@ -54,7 +54,7 @@ impl Housekeeping {
             publisher,
             versions,
             compactor: compaction.map(Compactor::new),
-            alarm_ms: 0,
+            next_alarm_ms: 0,
             corrupt: None,
             release: (Bytes::new(), 0),
         }
@@ -66,16 +66,17 @@ impl Housekeeping {
 
     /// Returns the proposals in which this member publishes its own state.
     pub fn of_member(&mut self, now_ms: u64, published: &Published) -> Vec<Kind> {
-        let mut messages: Vec<_> = self.publisher.due(now_ms, published).into_iter().collect();
+        let mut commands: Vec<_> = self.publisher.due(now_ms, published).into_iter().collect();
         let view = published.load_full();
-        messages.extend(self.versions.publish(now_ms, &view.view));
+        commands.extend(self.versions.publish(now_ms, &view.view));
+
         let is_new = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
         self.corrupt = self.corrupt.filter(is_new);
-        if let Some(alarm) = self.corrupt.filter(|_| now_ms >= self.alarm_ms) {
-            self.alarm_ms = now_ms + ALARM_MS;
-            messages.push(raise(alarm));
+        if let Some(alarm) = self.corrupt.filter(|_| now_ms >= self.next_alarm_ms) {
+            self.next_alarm_ms = now_ms + ALARM_INTERVAL_MS;
+            commands.push(raise(alarm));
         }
-        messages
+        commands
     }
 
     /// Returns the proposals due as leader. Followers must call this too, to record the history that they will need as
@@ -83,23 +84,24 @@ impl Housekeeping {
     pub fn of_leader(&mut self, now_ms: u64, published: &Published, leading: bool) -> Vec<Kind> {
         let view = published.load_full();
         let due = self.compactor.as_mut().and_then(|compactor| compactor.poll(now_ms, view.position, leading));
-        let mut messages = Vec::new();
+        let mut commands = Vec::new();
         if let Some(revision) = due {
             tracing::info!(target: "conclave", revision = revision.0, "starting automatic compaction");
-            messages.push(Kind::Compact(entry::Compact { revision: revision.0, automatic: true }));
+            commands.push(Kind::Compact(entry::Compact { revision: revision.0, automatic: true }));
         }
+
         if leading {
-            messages.extend(self.versions.decide(now_ms, &view.view));
+            commands.extend(self.versions.decide(now_ms, &view.view));
             if let Some(position) = mvcc::pending_release(&view.view)
                 && (position != self.release.0 || now_ms >= self.release.1 + RELEASE_RETRY_MS)
             {
                 self.release = (position, now_ms);
-                messages.push(Kind::ReleaseValues(entry::ReleaseValues {}));
+                commands.push(Kind::ReleaseValues(entry::ReleaseValues {}));
             }
         } else {
             self.versions.follow();
         }
-        messages
+        commands
     }
 }
 

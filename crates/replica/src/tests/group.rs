@@ -101,6 +101,23 @@ pub(crate) struct Member {
     memberships: Vec<(LogIndex, Configuration)>,
 }
 
+impl Member {
+    /// Creates a stopped member with an empty disk.
+    fn new(id: MemberId, seed: u64) -> Self {
+        Self {
+            id,
+            io: MemoryIo::default(),
+            seed,
+            boots: 0,
+            running: None,
+            applied: Vec::new(),
+            flushed: 0,
+            memberships: Vec::new(),
+        }
+    }
+}
+
+/// The state that a member loses in a crash.
 pub struct Running {
     pub driver: Driver<MemoryIo>,
     pub store: LogStore<MemoryIo>,
@@ -154,27 +171,16 @@ impl Group {
 
     pub fn new(members: u64, seed: u64) -> Self {
         let voters: Vec<_> = (1..=members).map(MemberId).collect();
-        let member = |&id: &MemberId| Member {
-            id,
-            io: MemoryIo::default(),
-            seed: seed.wrapping_mul(1_000).wrapping_add(id.0),
-            boots: 0,
-            running: None,
-            applied: Vec::new(),
-            flushed: 0,
-            memberships: Vec::new(),
-        };
-        let members = voters.iter().map(member).collect();
-        let (network, confirmed, rejected) = (Vec::new(), Vec::new(), Vec::new());
+        let members = voters.iter().map(|&id| Member::new(id, seed.wrapping_mul(1_000).wrapping_add(id.0))).collect();
         Self {
             members,
             voters,
-            network,
+            network: Vec::new(),
             delayed: Vec::new(),
             cut: BTreeSet::new(),
             now_ms: 0,
-            confirmed,
-            rejected,
+            confirmed: Vec::new(),
+            rejected: Vec::new(),
             lease_responses: Vec::new(),
             recoveries: Vec::new(),
             leases: Engine::memory(),
@@ -193,14 +199,16 @@ impl Group {
 
     /// Starts a member from its disk, as the server does.
     pub fn start(&mut self, id: u64) -> String {
-        let first = Configuration::of_voters(&self.voters);
+        let initial = Configuration::of_voters(&self.voters);
         let elections = self.elections;
         let member = self.member(id);
+
+        // A crash loses the state that was not flushed.
         member.boots += 1;
         member.applied.truncate(member.flushed);
         let last = member.applied.last().map_or(LogIndex(0), |last| last.index);
         member.memberships.retain(|(index, _)| *index <= last);
-        let conf_state = member.memberships.last().map_or(first, |(_, now)| now.clone()).encode().to_vec();
+        let conf_state = member.memberships.last().map_or(initial, |(_, now)| now.clone()).encode().to_vec();
         let (store, recovered) = LogStore::open(member.io.clone(), LOG).unwrap();
         let applied = member.applied.last().map_or((LogIndex(0), Term(0)), |last| (last.index, last.term));
         let reader = store.reader();
@@ -210,6 +218,7 @@ impl Group {
             StatePosition { applied, unfinished: None, conf_state },
         )
         .unwrap();
+
         let config = DriverConfig {
             member: member.id,
             boot: member.boots,
@@ -222,12 +231,11 @@ impl Group {
         };
         let HardState { term, commit, .. } = start.hard_state;
         let driver = Driver::new(config, &start, store.reader()).unwrap();
-        let (to_persist, to_apply) = (VecDeque::new(), VecDeque::new());
         member.running = Some(Running {
             driver,
             store,
-            to_persist,
-            to_apply,
+            to_persist: VecDeque::new(),
+            to_apply: VecDeque::new(),
             to_fetch: VecDeque::new(),
             committed: applied.0,
             lessor: Lessor::new(1_000),
@@ -257,23 +265,13 @@ impl Group {
     /// Adds a new member that has an empty disk and knows the initial members.
     pub fn add_new_member(&mut self) {
         let id = MemberId(self.members.len() as u64 + 1);
-        let member = Member {
-            id,
-            io: MemoryIo::default(),
-            seed: 7_000 + id.0,
-            boots: 0,
-            running: None,
-            applied: Vec::new(),
-            flushed: 0,
-            memberships: Vec::new(),
-        };
-        self.members.push(member);
+        self.members.push(Member::new(id, 7_000 + id.0));
     }
 
     /// Raft's membership as a member has applied it.
     pub(crate) fn membership(&mut self, id: u64) -> String {
-        let first = Configuration::of_voters(&self.voters);
-        let now = self.member(id).memberships.last().map_or(&first, |(_, now)| now);
+        let initial = Configuration::of_voters(&self.voters);
+        let now = self.member(id).memberships.last().map_or(&initial, |(_, now)| now);
         let list = |name: &str, ids: &BTreeSet<MemberId>| {
             let ids: String = ids.iter().map(|id| format!(" {id}")).collect();
             if ids.is_empty() { String::new() } else { format!(" {name}{ids}") }
@@ -338,6 +336,7 @@ impl Group {
             writeln!(out, "n{id} fetches from {}", fetch.from).unwrap();
             self.running(id).to_fetch.push_back(fetch);
         }
+
         if let Some(persist) = effects.persist {
             let held = if persist.held.is_empty() { "" } else { " (holds messages)" };
             let entries = entries(&persist.batch.entries);
@@ -348,6 +347,7 @@ impl Group {
             writeln!(out, "n{id} persist {ready}:{hard}{entries}{held}").unwrap();
             self.running(id).to_persist.push_back(persist);
         }
+
         if !effects.committed.is_empty() {
             writeln!(out, "n{id} committed{}", entries(&effects.committed)).unwrap();
         }
@@ -361,6 +361,7 @@ impl Group {
             running.committed = entry.index;
             running.to_apply.push_back(entry);
         }
+
         if let Some(reads) = effects.reads {
             let (rounds, reads_of_handlers): (Vec<_>, Vec<_>) =
                 reads.tokens.into_iter().partition(|token| token.is_lease_query());
@@ -385,15 +386,16 @@ impl Group {
     /// The log thread: merges the first `count` batches that wait, syncs, releases, reports.
     pub fn persist(&mut self, id: u64, count: usize) -> String {
         let running = self.running(id);
-        let Some(mut all) = running.to_persist.pop_front() else { return String::new() };
+        let Some(mut merged) = running.to_persist.pop_front() else { return String::new() };
         for _ in 1..count {
             let Some(later) = running.to_persist.pop_front() else { break };
-            all.batch.merge(later.batch);
-            all.held.merge(later.held);
+            merged.batch.merge(later.batch);
+            merged.held.merge(later.held);
         }
-        let persisted = running.store.persist(&all.batch).unwrap();
+
+        let persisted = running.store.persist(&merged.batch).unwrap();
         let mut out = String::new();
-        for message in all.held.release(&persisted) {
+        for message in merged.held.release(&persisted) {
             writeln!(out, "{} (released)", show(&message)).unwrap();
             self.network.push(message);
         }
@@ -410,7 +412,8 @@ impl Group {
 
     /// Acts as the apply thread: applies up to `count` entries, then completes the lease queries that waited for them.
     pub fn apply(&mut self, id: u64, count: usize) -> String {
-        let (now_ms, leases) = (self.now_ms, self.leases.view());
+        let now_ms = self.now_ms;
+        let leases = self.leases.view();
         let member = &mut self.members[usize::try_from(id - 1).unwrap()];
         let running = member.running.as_mut().expect("the member runs");
         match running.promotion.take() {
@@ -422,6 +425,7 @@ impl Group {
             Some(None) => running.lessor.demote(),
             None => {}
         }
+
         let count = count.min(running.to_apply.len());
         let entries: Vec<_> = running.to_apply.drain(..count).collect();
         running.lessor.follow(entries.iter().filter_map(super::leases::effect), now_ms);
@@ -430,18 +434,20 @@ impl Group {
             entries.iter().filter_map(|entry| reconfigured(entry, &before, &mut member.memberships)).collect();
         member.applied.extend(entries);
         let index = member.applied.last().map_or(LogIndex(0), |last| last.index);
+
         let done: Vec<_> =
             running.rounds.extract_if(.., |(needs, _)| *needs <= index).flat_map(|(_, round)| round).collect();
-        let mut told = running.pending_queries.confirmed(&running.lessor, now_ms, done);
-        told.extend(running.pending_queries.settled(&running.lessor, now_ms));
+        let mut lease_responses = running.pending_queries.confirmed(&running.lessor, now_ms, done);
+        lease_responses.extend(running.pending_queries.settled(&running.lessor, now_ms));
+
         let mut inputs = Vec::new();
         if count > 0 {
             inputs.push(Input::Applied(index));
         }
         // Report membership results after the applied index, as the apply thread may.
         inputs.extend(responses);
-        if !told.is_empty() {
-            inputs.push(Input::LeaseResponses(told));
+        if !lease_responses.is_empty() {
+            inputs.push(Input::LeaseResponses(lease_responses));
         }
         if inputs.is_empty() { String::new() } else { self.drive(id, inputs) }
     }
@@ -557,13 +563,13 @@ fn command(data: &Bytes) -> Option<entry::command::Kind> {
 /// Models the state machine's result for a configuration change. Accepts every valid change.
 fn reconfigured(
     entry: &LogEntry,
-    first: &Configuration,
+    initial: &Configuration,
     memberships: &mut Vec<(LogIndex, Configuration)>,
 ) -> Option<Input> {
     if entry.kind == EntryKind::Normal {
         return None;
     }
-    let before = memberships.last().map_or(first, |(_, now)| now).clone();
+    let before = memberships.last().map_or(initial, |(_, now)| now).clone();
     // A crafted entry may be undecodable. Unlike a real member, treat that as a rejected change.
     let change = match core::unwrap_change(&entry.data) {
         Ok(None) => Some(Change::Leave),
@@ -619,11 +625,11 @@ pub(crate) fn text(data: &Bytes) -> (String, Option<entry::RequestId>) {
 }
 
 fn entries(entries: &[LogEntry]) -> String {
-    let one = |entry: &LogEntry| match entry.index.0 {
+    let format_entry = |entry: &LogEntry| match entry.index.0 {
         0 => format!(" {:?}", text(&entry.data).0),
         index => format!(" {index}@{} {:?}", entry.term, text(&entry.data).0),
     };
-    entries.iter().map(one).collect()
+    entries.iter().map(format_entry).collect()
 }
 
 fn show(message: &Message) -> String {

@@ -48,13 +48,13 @@ fn message(kind: MessageKind, from: u64, to: u64, term: u64) -> Message {
 }
 
 /// Delivers the message to its addressee and returns whether it was accepted.
-fn listens(group: &mut Group, message: Message) -> bool {
+fn accepts(group: &mut Group, message: Message) -> bool {
     let to = message.to.0;
-    listens_at(group, to, message)
+    accepts_at(group, to, message)
 }
 
-/// Like `listens`, but delivers to `to` regardless of the addressee.
-fn listens_at(group: &mut Group, to: u64, message: Message) -> bool {
+/// Like `accepts`, but delivers to `to` regardless of the addressee.
+fn accepts_at(group: &mut Group, to: u64, message: Message) -> bool {
     let out = group.drive(to, vec![Input::Message(message)]);
     group.persist(to, usize::MAX);
     group.apply(to, usize::MAX);
@@ -78,7 +78,7 @@ fn messages_that_would_panic_raft_are_rejected() {
         proposal.with(Extension::Forward(Forward { boot: 1, number }))
     };
     let rejected = [
-        ("an end of proposals", proposal(u64::MAX, put("last", Default::default()))),
+        ("the maximum proposal number", proposal(u64::MAX, put("last", Default::default()))),
         ("an empty proposal", proposal(1, Bytes::new())),
         ("from itself", message(MessageKind::AppendResponse, 1, 1, 1)),
         ("from nobody", message(MessageKind::RequestVote, 0, 2, 1)),
@@ -87,9 +87,15 @@ fn messages_that_would_panic_raft_are_rejected() {
         ("an index read in a term", message(MessageKind::ReadIndex, 2, 1, 1)),
         ("an index read that names no round", message(MessageKind::ReadIndex, 2, 1, 0)),
         ("nothing proposed", message(MessageKind::Propose, 2, 1, 1)),
-        ("a membership", Message { entries: vec![conf_change], ..message(MessageKind::Propose, 2, 1, 1) }),
-        ("an end of terms", message(MessageKind::Heartbeat, 1, 2, u64::MAX)),
-        ("an end of the log", Message { commit: LogIndex(1 << 62), ..message(MessageKind::Heartbeat, 1, 2, 1) }),
+        (
+            "a forwarded configuration entry",
+            Message { entries: vec![conf_change], ..message(MessageKind::Propose, 2, 1, 1) },
+        ),
+        ("the maximum term", message(MessageKind::Heartbeat, 1, 2, u64::MAX)),
+        (
+            "a commit index out of range",
+            Message { commit: LogIndex(1 << 62), ..message(MessageKind::Heartbeat, 1, 2, 1) },
+        ),
         ("an entry of term 0", append(4, 1, vec![entry(5, 0)])),
         ("an entry of a later term", append(4, 1, vec![entry(5, 2)])),
         ("a gap in front", append(4, 1, vec![entry(6, 1)])),
@@ -97,13 +103,16 @@ fn messages_that_would_panic_raft_are_rejected() {
         ("entries that go back", append(4, 1, vec![entry(5, 1), entry(5, 1)])),
         ("behind an entry of term 0", append(9, 0, vec![entry(10, 1)])),
         ("more than a segment", append(4, 1, vec![large])),
-        ("an entry that is nowhere", Message { index: LogIndex(99), ..message(MessageKind::AppendResponse, 2, 1, 1) }),
-        ("an order of no leader", message(MessageKind::TimeoutNow, 3, 2, 1)),
-        ("a priority", Message { priority: -1, ..message(MessageKind::RequestPreVote, 3, 2, 2) }),
+        (
+            "an acknowledgement beyond the log",
+            Message { index: LogIndex(99), ..message(MessageKind::AppendResponse, 2, 1, 1) },
+        ),
+        ("a transfer from a follower", message(MessageKind::TimeoutNow, 3, 2, 1)),
+        ("a negative priority", Message { priority: -1, ..message(MessageKind::RequestPreVote, 3, 2, 2) }),
     ];
     for (description, message) in rejected {
         let mut group = Group::with_leader();
-        assert!(!listens(&mut group, message), "{description}");
+        assert!(!accepts(&mut group, message), "{description}");
         group.propose(1, &["after"]);
         group.settle();
         assert!(group.keys().lines().all(|line| line.ends_with("a b c after")), "{description}: {}", group.keys());
@@ -114,7 +123,7 @@ fn messages_that_would_panic_raft_are_rejected() {
 fn a_commit_index_beyond_the_log_is_ignored() {
     let mut group = Group::with_leader();
     let heartbeat = Message { commit: LogIndex(50), ..message(MessageKind::Heartbeat, 1, 2, 1) };
-    assert!(listens(&mut group, heartbeat), "the leader lives");
+    assert!(accepts(&mut group, heartbeat), "the leader lives");
     assert_eq!(group.running(2).driver.raft_status().commit, LogIndex(4));
 }
 
@@ -126,7 +135,7 @@ fn an_undecodable_proposal_is_dropped() {
         extension: Some(Box::new(Extension::Forward(Forward { boot: 1, number: 1 }))),
         ..message(MessageKind::Propose, 2, 1, 1)
     };
-    listens(&mut group, garbage);
+    accepts(&mut group, garbage);
     group.settle();
     assert!(group.keys().lines().all(|line| line.ends_with("a b c")), "{}", group.keys());
 }
@@ -205,7 +214,7 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
 
 #[test]
 fn random_messages_do_not_panic() {
-    let (mut listened, mut rejected) = (0, 0);
+    let (mut accepted, mut rejected) = (0, 0);
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut group = if seed % 6 == 0 { Group::new(1, seed) } else { Group::with_leader() };
@@ -230,12 +239,12 @@ fn random_messages_do_not_panic() {
                         ],
                     );
                 }
-                _ if listens_at(&mut group, to, random_message(&mut rng, to)) => listened += 1,
+                _ if accepts_at(&mut group, to, random_message(&mut rng, to)) => accepted += 1,
                 _ => rejected += 1,
             }
             group.now_ms += 10;
             group.network.clear();
         }
     }
-    assert!(listened > 10_000 && rejected > 5_000, "{listened} looked at, {rejected} not");
+    assert!(accepted > 10_000 && rejected > 5_000, "{accepted} accepted, {rejected} rejected");
 }

@@ -13,6 +13,7 @@ use crate::{
     raft::{driver::Input, request::RequestToken},
 };
 
+/// Checks the members against everything that it has observed so far.
 #[derive(Default)]
 struct Oracle {
     committed: BTreeMap<LogIndex, LogEntry>,
@@ -42,6 +43,7 @@ impl Oracle {
                 self.reads_confirmed += 1;
             }
         }
+
         for member in &group.members {
             for entry in &member.applied {
                 if let Some(known) = self.committed.get(&entry.index) {
@@ -65,13 +67,14 @@ impl Oracle {
     }
 }
 
+/// Performs one random action. The width of a range is the action's probability in percent.
 fn step(group: &mut Group, oracle: &mut Oracle, rng: &mut ChaCha8Rng, proposals: &mut u64) {
     let id = rng.random_range(1..=group.members.len() as u64);
-    let runs = group.member(id).running.is_some();
+    let is_running = group.member(id).running.is_some();
     match rng.random_range(0..100) {
-        0 if runs => group.stop(id),
-        0..=4 if !runs => drop(group.start(id)),
-        _ if !runs => {}
+        0 if is_running => group.stop(id),
+        0..=4 if !is_running => drop(group.start(id)),
+        _ if !is_running => {}
         1..=10 => {
             *proposals += 1;
             let one = format!("p{proposals}");
@@ -125,8 +128,18 @@ fn step(group: &mut Group, oracle: &mut Oracle, rng: &mut ChaCha8Rng, proposals:
     }
 }
 
-/// Returns the numbers of entries, terms, reads and forwarded proposals, and a trace of the applied entries.
-fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, String) {
+/// The amount of work that a run completed.
+#[derive(Debug, PartialEq)]
+struct Summary {
+    entries: usize,
+    terms: usize,
+    reads: usize,
+    forwarded: usize,
+    /// The terms and data of the applied entries.
+    trace: String,
+}
+
+fn run(members: u64, seed: u64, steps: usize) -> Summary {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut group = Group::new(members, seed);
     let mut oracle = Oracle::default();
@@ -138,13 +151,15 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
         step(&mut group, &mut oracle, &mut rng, &mut proposals);
         oracle.observe(&mut group);
     }
+
     // Restart all members and stop injecting faults. The group must make progress.
     for id in 1..=members {
         if group.member(id).running.is_none() {
             group.start(id);
         }
     }
-    let (before, reads) = (oracle.committed.len(), oracle.reads_confirmed);
+    let before = oracle.committed.len();
+    let reads = oracle.reads_confirmed;
     for round in 0..400 {
         group.now_ms += 10;
         for id in 1..=members {
@@ -158,12 +173,19 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
     }
     group.settle();
     oracle.observe(&mut group);
-    assert!(oracle.committed.len() > before, "seed {seed}: the group does not get on");
+
+    assert!(oracle.committed.len() > before, "seed {seed}: the group makes no progress");
     assert!(oracle.reads_confirmed >= reads + 4, "seed {seed}: reads wait for ever");
     let lengths: Vec<_> = group.members.iter().map(|member| member.applied.len()).collect();
     assert!(lengths.iter().all(|len| *len == lengths[0]), "seed {seed}: not all caught up: {lengths:?}");
     let trace = format!("{:?}", oracle.committed.values().map(|entry| (&entry.term, &entry.data)).collect::<Vec<_>>());
-    (oracle.committed.len(), oracle.leaders.len(), oracle.reads_confirmed, oracle.forwarded, trace)
+    Summary {
+        entries: oracle.committed.len(),
+        terms: oracle.leaders.len(),
+        reads: oracle.reads_confirmed,
+        forwarded: oracle.forwarded,
+        trace,
+    }
 }
 
 #[test]
@@ -171,12 +193,13 @@ fn members_apply_the_same_entries_under_random_faults() {
     let (mut entries, mut terms, mut reads, mut forwarded) = (0, 0, 0, 0);
     for seed in 0..40 {
         let members = [1, 3, 3, 5][(seed % 4) as usize];
-        let (more_entries, more_terms, more_reads, more_forwarded, _) = run(members, seed, 3_000);
-        entries += more_entries;
-        terms += more_terms;
-        reads += more_reads;
-        forwarded += more_forwarded;
+        let summary = run(members, seed, 3_000);
+        entries += summary.entries;
+        terms += summary.terms;
+        reads += summary.reads;
+        forwarded += summary.forwarded;
     }
+
     // The schedules must not be so harsh that nothing is tested.
     let description = format!("{entries} entries in {terms} terms, {reads} reads, {forwarded} forwarded");
     assert!(entries > 2_000 && terms > 100 && reads > 500 && forwarded > 200, "{description}");

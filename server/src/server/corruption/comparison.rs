@@ -90,7 +90,7 @@ impl Comparison {
             let tls = Arc::clone(&self.tls);
             calls.spawn(async move {
                 let path = format!("/members/hashkv?revision={revision}{role}");
-                let parse = |response: &str| read(response, cluster.0, member.id, revision);
+                let parse = |response: &str| parse_sample(response, cluster.0, member.id, revision);
                 (member.id, get(&tls, &member, &path, timeout, parse).await)
             });
         }
@@ -133,17 +133,17 @@ fn body(response: &str) -> Result<&str, String> {
     if head.starts_with("HTTP/1.1 200") { Ok(body.trim()) } else { Err(body.trim().to_owned()) }
 }
 
-fn read(response: &str, cluster: u64, member: MemberId, revision: Revision) -> Result<Sample, String> {
-    let found: serde_json::Value = serde_json::from_str(body(response)?).map_err(|error| error.to_string())?;
-    let id = |field: &str| found[field].as_str().and_then(|text| u64::from_str_radix(text, 16).ok());
+fn parse_sample(response: &str, cluster: u64, member: MemberId, revision: Revision) -> Result<Sample, String> {
+    let json: serde_json::Value = serde_json::from_str(body(response)?).map_err(|error| error.to_string())?;
+    let id = |field: &str| json[field].as_str().and_then(|text| u64::from_str_radix(text, 16).ok());
     if (id("cluster_id"), id("member_id")) != (Some(cluster), Some(member.0)) {
         return Err("a different member responded".to_owned());
     }
-    if found["hash_revision"].as_i64() != Some(revision.0) {
+    if json["hash_revision"].as_i64() != Some(revision.0) {
         return Err("the hash is for a different revision".to_owned());
     }
-    let hash = found["hash"].as_u64().and_then(|hash| u32::try_from(hash).ok());
-    match (hash, found["compact_revision"].as_i64()) {
+    let hash = json["hash"].as_u64().and_then(|hash| u32::try_from(hash).ok());
+    match (hash, json["compact_revision"].as_i64()) {
         (Some(hash), Some(compacted)) => Ok(Sample { hash, compacted: Revision(compacted) }),
         _ => Err("the response has no hash".to_owned()),
     }
@@ -156,7 +156,12 @@ mod tests {
     #[test]
     fn hash_responses_are_validated() {
         let response = |status: &str, body: &str| {
-            read(&format!("HTTP/1.1 {status}\r\ncontent-type: x\r\n\r\n{body}"), 0xab, MemberId(0xcd), Revision(7))
+            parse_sample(
+                &format!("HTTP/1.1 {status}\r\ncontent-type: x\r\n\r\n{body}"),
+                0xab,
+                MemberId(0xcd),
+                Revision(7),
+            )
         };
         let body = |member: &str, revision: i64| {
             format!(
@@ -167,6 +172,6 @@ mod tests {
         assert_eq!(response("200 OK", &body("ce", 7)), Err("a different member responded".to_owned()));
         assert_eq!(response("200 OK", &body("cd", 8)), Err("the hash is for a different revision".to_owned()));
         assert_eq!(response("400 Bad Request", "it is a future revision\n"), Err("it is a future revision".to_owned()));
-        assert!(response("200 OK", "{}").is_err() && read("nonsense", 1, MemberId(1), Revision(1)).is_err());
+        assert!(response("200 OK", "{}").is_err() && parse_sample("nonsense", 1, MemberId(1), Revision(1)).is_err());
     }
 }
