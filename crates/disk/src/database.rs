@@ -509,7 +509,7 @@ impl RocksView {
     /// Returns a cursor that has no position yet.
     fn cursor<'a>(&'a self, family: Family, options: ReadOptions, gave_up: Option<&'a AtomicBool>) -> BoxedCursor<'a> {
         match self.iterator(family, options) {
-            Some(inner) => Box::new(RocksCursor { inner, gave_up }),
+            Some(inner) => Box::new(RocksCursor { inner, is_valid: false, gave_up }),
             None => Box::new(EmptyCursor),
         }
     }
@@ -588,19 +588,22 @@ impl RawView for RocksView {
 
 struct RocksCursor<'a> {
     inner: RawIterator<'a>,
+    /// Saves several calls into RocksDB for each key.
+    is_valid: bool,
     gave_up: Option<&'a AtomicBool>,
 }
 
 impl<'a> RocksCursor<'a> {
     fn checked(inner: RawIterator<'a>) -> Self {
-        let cursor = Self { inner, gave_up: None };
+        let mut cursor = Self { inner, is_valid: false, gave_up: None };
         cursor.check();
         cursor
     }
 
     /// Checks the iterator's status, which is the only way to distinguish a corrupt block from the end.
-    fn check(&self) {
-        if self.inner.valid() {
+    fn check(&mut self) {
+        self.is_valid = self.inner.valid();
+        if self.is_valid {
             return;
         }
         match (self.inner.status(), self.gave_up) {
@@ -615,7 +618,7 @@ impl<'a> RocksCursor<'a> {
 
 impl RawCursor for RocksCursor<'_> {
     fn valid(&self) -> bool {
-        self.inner.valid()
+        self.is_valid
     }
 
     fn key(&self) -> &[u8] {

@@ -71,14 +71,16 @@ impl Sink for RangeReply {
         }
         self.grow(whole)?;
         self.keys += 1;
-        self.buffer.put_u8(RESPONSE_KVS);
-        encode_varint(length as u64, &mut self.buffer);
-        put_bytes(&mut self.buffer, KV_KEY, version.key);
-        put_number(&mut self.buffer, KV_CREATE, version.create.0);
-        put_number(&mut self.buffer, KV_MOD, version.modified.0);
-        put_number(&mut self.buffer, KV_VERSION, version.version);
-        put_bytes(&mut self.buffer, KV_VALUE, version.value);
-        put_number(&mut self.buffer, KV_LEASE, version.lease.0);
+
+        let mut numbers = Numbers::new();
+        numbers.add_length(RESPONSE_KVS, length);
+        numbers.write_before(KV_KEY, version.key, &mut self.buffer);
+        numbers.add(KV_CREATE, version.create.0);
+        numbers.add(KV_MOD, version.modified.0);
+        numbers.add(KV_VERSION, version.version);
+        numbers.write_before(KV_VALUE, version.value, &mut self.buffer);
+        numbers.add(KV_LEASE, version.lease.0);
+        numbers.write(&mut self.buffer);
         ControlFlow::Continue(())
     }
 
@@ -154,8 +156,10 @@ impl RangeReply {
     }
 
     pub(crate) fn summary(&mut self, summary: Summary) {
-        put_number(&mut self.buffer, RESPONSE_MORE, i64::from(summary.more));
-        put_number(&mut self.buffer, RESPONSE_COUNT, summary.count);
+        let mut numbers = Numbers::new();
+        numbers.add(RESPONSE_MORE, i64::from(summary.more));
+        numbers.add(RESPONSE_COUNT, summary.count);
+        numbers.write(&mut self.buffer);
     }
 
     pub(crate) fn keys(&self) -> usize {
@@ -236,18 +240,45 @@ fn number_len(number: i64) -> usize {
     if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) }
 }
 
-fn put_bytes(buffer: &mut BytesMut, tag: u8, bytes: &[u8]) {
-    if !bytes.is_empty() {
-        buffer.put_u8(tag);
-        encode_varint(bytes.len() as u64, buffer);
-        buffer.put_slice(bytes);
-    }
+/// Collects tags and varints, because `BytesMut` calls `memcpy` for each single byte.
+struct Numbers {
+    /// Holds the five that can be adjacent, of up to eleven bytes each.
+    bytes: [u8; 64],
+    len: usize,
 }
 
-#[expect(clippy::cast_sign_loss, reason = "proto3 writes a negative int64 as its two's complement in 64 bits")]
-fn put_number(buffer: &mut BytesMut, tag: u8, number: i64) {
-    if number != 0 {
-        buffer.put_u8(tag);
-        encode_varint(number as u64, buffer);
+impl Numbers {
+    fn new() -> Self {
+        Self { bytes: [0; 64], len: 0 }
+    }
+
+    fn add(&mut self, tag: u8, number: i64) {
+        if number != 0 {
+            self.add_varint(tag, number.cast_unsigned());
+        }
+    }
+
+    fn add_length(&mut self, tag: u8, length: usize) {
+        self.add_varint(tag, length as u64);
+    }
+
+    fn add_varint(&mut self, tag: u8, number: u64) {
+        self.bytes[self.len] = tag;
+        encode_varint(number, &mut &mut self.bytes[self.len + 1..]);
+        self.len += 1 + encoded_len_varint(number);
+    }
+
+    /// Writes the numbers so far and then a field of bytes, unless that is empty.
+    fn write_before(&mut self, tag: u8, bytes: &[u8], buffer: &mut BytesMut) {
+        if !bytes.is_empty() {
+            self.add_length(tag, bytes.len());
+            self.write(buffer);
+            buffer.extend_from_slice(bytes);
+        }
+    }
+
+    fn write(&mut self, buffer: &mut BytesMut) {
+        let len = std::mem::take(&mut self.len);
+        buffer.extend_from_slice(&self.bytes[..len]);
     }
 }
