@@ -172,9 +172,10 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
     table.set_pin_top_level_index_and_filter(true);
     table.set_block_size(match family {
         // A get that misses the cache reads a whole block, and a list pays for each block that it enters.
-        Family::Cur => 8 << 10,
-        // A list reads one block for each large value, and at a past revision for each key that has changed since.
-        Family::Val | Family::Log => 16 << 10,
+        // At a past revision, it also reads a block of `log` for each key that has changed since.
+        Family::Cur | Family::Log => 8 << 10,
+        // A list reads one block for each large value.
+        Family::Val => 16 << 10,
         _ => 4 << 10,
     });
     if family == Family::Cur {

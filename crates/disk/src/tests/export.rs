@@ -35,5 +35,5 @@ fn an_export_reads_ahead_and_ends_at_its_revision() {
     let calls = read_calls() - before;
 
     assert!(revisions.into_iter().eq(11..=1000));
-    assert!(calls < 30, "{calls} reads for about 250 blocks");
+    assert!(calls < 30, "{calls} reads for about 500 blocks");
 }

@@ -5,7 +5,7 @@
 //! their positions as hints for the rest of this page and for later ones.
 //!
 //! The pass may also find nothing, in a log full of other keys. So it is paid for by the lookups that a hint would have
-//! saved: each allows it to read one more block. A list therefore costs at most about twice as much as without it.
+//! saved: each allows it to read a little further. A list therefore costs at most about twice as much as without it.
 
 use std::ops::ControlFlow;
 
@@ -20,7 +20,7 @@ use super::{
     value::{ChangePosition, Record},
 };
 
-/// What one avoidable lookup costs: a block of `log`.
+/// One avoidable lookup costs about as much as reading this much of `log` in order.
 const LOOKUP_BYTES: i64 = 16 << 10;
 /// A short change costs as much as one of this size.
 const MIN_CHANGE_BYTES: usize = 512;
