@@ -341,7 +341,16 @@ pub(crate) struct AgentHealth<'a> {
 
 impl<'a> AgentHealth<'a> {
     pub(crate) fn of(instance: &'a Instance) -> Self {
-        let checks = Check::with_node(instance);
+        // Only on these routes, Consul lists the fields of an empty definition.
+        let unset = serde_json::json!({
+            "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s",
+            "HTTP": "", "Header": null, "Method": "", "Body": "", "TLSSkipVerify": false, "TCP": "",
+        });
+        let mut checks = Check::with_node(instance);
+        for check in checks.iter_mut().filter(|check| check.definition.is_empty()) {
+            check.definition = unset.as_object().cloned().unwrap_or_default();
+        }
+
         Self { aggregated_status: instance.health().as_str(), service: Service::of(instance), checks }
     }
 }
