@@ -1,4 +1,4 @@
-//! Runs the benchmarks. See `docs/benchmarking.md`.
+//! Runs the benchmarks. See `docs/benchmarks.md`.
 
 fn main() -> anyhow::Result<()> {
     conclave_tests::bench::program::main()
