@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_http2::Cancelled;
-use http_body::{Body, Frame};
+use http_body::{Body, Frame, SizeHint};
 
 /// A request body. Reading fails if the stream is reset or the connection closes early.
 pub enum Incoming {
@@ -33,6 +33,14 @@ impl Body for Incoming {
             Self::Own(body) => Pin::new(body).poll_frame(cx),
             Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(|_| Cancelled),
             Self::Local(body) => Pin::new(body).poll_frame(cx).map_err(|never| match never {}),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Own(body) => body.size_hint(),
+            Self::Hyper(body) => body.size_hint(),
+            Self::Local(body) => body.size_hint(),
         }
     }
 
