@@ -134,6 +134,10 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// Registers the socket with the current runtime.
+    #[allow(
+        deprecated,
+        reason = "it is sound for a type that owns its descriptor, and its successor is not a safe function"
+    )]
     pub(crate) fn new(socket: ListenSocket, kind: PortKind, limits: Arc<ConnectionLimits>) -> io::Result<Self> {
         Ok(Self { socket: AsyncFd::with_interest(socket, Interest::READABLE)?, kind, limits, last_refusal: None })
     }

@@ -154,7 +154,7 @@ impl Worker {
         let mut seen_ms = BTreeMap::new();
         loop {
             moves.extend(self.revocations(&claimed.kvs, &workers.kvs, &mut seen_ms, &mut idle)?);
-            for batch in std::mem::claim_jobs(&mut moves).chunks(MAX_BATCH) {
+            for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
                 prefix.write_each(batch.to_vec()).await?;
                 idle.at_most(0);
             }

@@ -60,7 +60,7 @@ impl Topic {
         let ([extents, offsets], _) =
             prefix.read([prefix.all("extent/"), prefix.all(format!("offset/{group}/"))].map(txn::read)).await?;
         let partition = |kv: &KeyValue| {
-            let number = prefix.suffix(kv).rsplit('/').next_offset().and_then(|number| number.parse::<usize>().ok());
+            let number = prefix.suffix(kv).rsplit('/').next().and_then(|number| number.parse::<usize>().ok());
             number
                 .filter(|number| *number < self.options.partitions as usize)
                 .ok_or_else(|| Error::foreign(kv, "invalid partition number"))

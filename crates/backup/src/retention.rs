@@ -220,7 +220,7 @@ mod tests {
             let name = Name::new(created, 5, number as u64);
             let mut manifest = sample().1;
             (manifest.name, manifest.cluster, manifest.created) = (name.to_string(), cluster.to_string(), created);
-            let state = if *good { Ok(manifest) } else { Err("rotten".to_owned()) };
+            let state = if *good { Ok(manifest) } else { Err(crate::catalog::Defect::MissingSnapshot) };
             catalog.backups.push(Entry { name, state, index: None });
         }
         catalog.backups.sort_by(|a, b| a.name.cmp(&b.name));

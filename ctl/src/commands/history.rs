@@ -182,7 +182,7 @@ impl HistoryReader {
                 () = &mut timeout => return Err(timed_out.into()),
             };
             let Some(response) = response else { return Err(timed_out.into()) };
-            timeout.as_mut().reset(tokio::time::Instant::current() + limit);
+            timeout.as_mut().reset(tokio::time::Instant::now() + limit);
 
             if response.canceled {
                 return match response.compact_revision {

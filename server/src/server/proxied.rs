@@ -131,7 +131,7 @@ fn listen(address: &str) -> Result<TcpListener, String> {
 async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, String> {
     let Discover { endpoints, discovery_srv, discovery_srv_name, insecure_discovery } = discover;
     if !discovery_srv.is_empty() {
-        let mut member_urls = conclave_net::dns::client_tls(discovery_srv, discovery_srv_name).await?;
+        let mut member_urls = conclave_net::dns::for_clients(discovery_srv, discovery_srv_name).await?;
         member_urls.retain(|(_, url)| url.tls || *insecure_discovery);
         if member_urls.is_empty() {
             return Err(format!(

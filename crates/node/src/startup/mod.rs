@@ -416,7 +416,7 @@ pub(super) fn open_log<V: Volume>(
 
     // A crash may have come after the log restarted for a snapshot, but before the store was replaced.
     if reconcile::install_due(&recovered, &state_position(state), staging.staged())
-        && !mutants::actual(Mutant::StartSkipsSnapshot)
+        && !mutants::is(Mutant::StartSkipsSnapshot)
     {
         let snapshot = staging.staged().expect("a snapshot that is due for installation is staged").clone();
         tracing::info!(target: "conclave", index = snapshot.index.0, "installing staged snapshot");

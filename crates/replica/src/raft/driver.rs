@@ -528,55 +528,6 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Queues lease queries on this leader. They are answered after the next ReadIndex round.
-    fn queue_lease_queries(&mut self, now_ms: u64, by: MemberId, queries: &[LeaseQuery], effects: &mut Effects) {
-        let mut tokens = Vec::with_capacity(queries.len());
-        for &query in queries {
-            let token = self.next_query_token();
-            tokens.push(token);
-            effects.lease_queries.push((token, ReceivedQuery { by, query }));
-        }
-        self.reads.add(now_ms, tokens);
-    }
-
-    fn next_query_token(&mut self) -> RequestToken {
-        self.last_query_token += 1;
-        RequestToken::for_lease_query(self.last_query_token)
-    }
-
-    /// Sends pending lease queries to the leader.
-    fn send_lease_queries(&mut self, now_ms: u64, effects: &mut Effects) {
-        let status = self.core.raft_status();
-        // Before the term's first commit, rounds are not answered and the lessor tracks no deadlines.
-        let leader = status.leader.filter(|_| status.term_committed).map(|leader| (leader, status.term));
-        while let Some((to, queries)) = self.lease_queries.due(now_ms, leader) {
-            if to == self.member {
-                self.queue_lease_queries(now_ms, to, &queries, effects);
-            } else {
-                let message = Message::new(MessageKind::LeaseQuery, self.member, to, status.term);
-                effects.send.push(message.with(Extension::LeaseQueries(queries)));
-            }
-        }
-    }
-
-    /// Routes lease responses to local handlers or, batched per member, to peers.
-    fn route_lease_responses(&mut self, now_ms: u64, mut responses: Vec<AddressedResponse>, effects: &mut Effects) {
-        responses.sort_by_key(|one| one.to);
-        let term = self.core.raft_status().term;
-        for group in responses.chunk_by(|one, next| one.to == next.to) {
-            for part in group.chunks(super::core::MAX_LEASE_QUERIES) {
-                let replies: Vec<LeaseQueryResponse> = part.iter().map(|one| one.response).collect();
-                let to = part[0].to;
-                if to == self.member {
-                    self.lease_queries.handle_responses(now_ms, &replies, &mut effects.lease_responses);
-                } else {
-                    let message = Message::new(MessageKind::LeaseQueryResponse, self.member, to, term);
-                    effects.send.push(message.with(Extension::LeaseResponses(replies)));
-                }
-            }
-        }
-    }
-
     fn other_voters(&self) -> impl Iterator<Item = MemberId> {
         self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member)
     }

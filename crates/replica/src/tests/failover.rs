@@ -92,7 +92,7 @@ fn a_write_that_a_snapshot_may_hold_fails_and_is_not_resubmitted() {
         let data = put("k", entry::RequestId { member: 1, boot: 1, sequence });
         outstanding.add(0, Term(sequence), Proposal::new(RequestToken(sequence), data));
     }
-    outstanding.snapshot(Term(1), &mut failed);
+    outstanding.fail_covered_by_snapshot(Term(1), &mut failed);
     assert_eq!(failed, [(RequestToken(1), Error::TimeoutDueToConnectionLost)]);
     let later = LogEntry { index: LogIndex(9), term: Term(3), kind: EntryKind::Normal, data: Default::default() };
     let lost: Vec<_> = outstanding.committed(1, &[later]).iter().map(|lost| lost.token).collect();

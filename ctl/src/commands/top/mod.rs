@@ -51,7 +51,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     let mut stop = Stop::new()?;
     let mut config = session.config.clone();
     config.command_timeout = config.command_timeout.min(TIMEOUT);
-    let mut changes = Changes::new(&config, args.keys);
+    let mut changes = ChangeCounter::new(&config, args.keys);
     let mut samples = spawn_poller(
         Sampler {
             poller: ClusterPoller::new(config.clone()),

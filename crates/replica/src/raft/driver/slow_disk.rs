@@ -123,7 +123,7 @@ mod tests {
             };
             offered.extend(disk.should_transfer(now, Some(at)).then_some(now));
             if now >= started_ms + own.max(others) {
-                number = number + 1;
+                number += 1;
                 started_ms = now + 10;
             }
         }
