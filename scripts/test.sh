@@ -5,8 +5,8 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
 scripts/test-tools.sh
-# Tests start the real binary: built first, so that no test's time holds its build.
-cargo build --locked --workspace --bin conclave --bin conclavectl
+# Tests start the real programs and the examples. They are built first, so that no test waits for a build.
+cargo build --locked --workspace --bin conclave --bin conclavectl --examples
 programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
 export CONCLAVE_BIN=${CONCLAVE_BIN:-$programs/conclave} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-$programs/conclavectl}
 # Most tests wait for elections and timeouts rather than for the CPU.
