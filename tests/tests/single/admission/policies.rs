@@ -269,6 +269,6 @@ async fn a_consul_write_waits_until_a_stalled_upload_is_closed() -> Result<()> {
     member.ports.put("kv/healthy", &"x".repeat(100_000))?;
     member.server.wait_for_log("closing a stalled client").await?;
     let culprit = stalled.local_addr()?.to_string();
-    ensure!(json_lines(&member.server.log()).any(|line| line["remote"] == culprit && line["held_bytes"].is_number()));
+    ensure!(json_lines(&member.server.log()).any(|line| line["remote"] == culprit && line["held-bytes"].is_number()));
     Ok(())
 }
