@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         };
         let number: u32 = str::from_utf8(&claim.body)?.parse()?;
         let attempt = claim.attempt();
-        if number % 10 == 0 && attempt == 1 {
+        if number.is_multiple_of(10) && attempt == 1 {
             println!("a worker crashes in job {number}");
             std::process::exit(9);
         }
