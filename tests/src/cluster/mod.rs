@@ -447,7 +447,8 @@ impl Cluster {
         }
         for n in which {
             let member = &self.members[n];
-            wait_serving(&member.url()).await.with_context(|| format!("{} does not serve", member.name))?;
+            let log = || member.server.as_ref().map(Server::log).unwrap_or_default();
+            wait_serving(&member.url()).await.with_context(|| format!("{} does not serve:\n{}", member.name, log()))?;
         }
         Ok(())
     }
