@@ -1,6 +1,8 @@
 //! Model-checks small clusters. The operator must never break quorum, delete needed data, bootstrap a second cluster or
 //! spread a bad change, and it must reach the desired state once faults stop.
 //!
+//! By default, scenarios get one additional fault, and only two of them get several. The long tests add the rest.
+//!
 //! `cargo test -p conclave-operator model_checker -- --nocapture` prints the number of states. A failure prints the
 //! shortest path to it, with the operator's reasons.
 
@@ -16,6 +18,20 @@ use crate::model::{
 
 const NO_FAULTS: Faults =
     Faults { old_views: 0, late_calls: 0, crashes: 0, evictions: 0, lost_statuses: 0, delays: 0, wipes: 0, losses: 0 };
+
+const SHRINK: &str = "three become one";
+const UPGRADE: &str = "three are upgraded";
+const SHRINK_AND_GROW: &str = "three become one, and three again";
+const QUORUM_RECOVERY: &str = "two disks of three are gone, and a survivor is named";
+
+/// These have about as many states as all other scenarios together.
+const WIDEST: [&str; 2] = [SHRINK_AND_GROW, QUORUM_RECOVERY];
+
+const FAULTS_WITH_A_CRASH: [Faults; 3] = [
+    Faults { crashes: 1, late_calls: 1, ..NO_FAULTS },
+    Faults { crashes: 1, old_views: 1, ..NO_FAULTS },
+    Faults { crashes: 1, delays: 1, ..NO_FAULTS },
+];
 
 /// Returns the named scenarios.
 fn scenarios() -> Vec<(&'static str, Scenario)> {
@@ -34,13 +50,13 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
     vec![
         ("a cluster of one begins, is upgraded, and its disk is emptied", new(vec![one_of(1), one_of(2)], wiped)),
         ("one becomes three", settled(vec![desired(1), desired(3)], NO_FAULTS)),
-        ("three become one", settled(vec![desired(3), desired(1)], NO_FAULTS)),
-        ("three become one, and three again", settled(vec![desired(3), desired(1), desired(3)], NO_FAULTS)),
+        (SHRINK, settled(vec![desired(3), desired(1)], NO_FAULTS)),
+        (SHRINK_AND_GROW, settled(vec![desired(3), desired(1), desired(3)], NO_FAULTS)),
         ("three become five", settled(vec![desired(3), desired(5)], NO_FAULTS)),
         ("three become one, and all disks are kept", settled(vec![keeping(3), keeping(1)], NO_FAULTS)),
         ("one disk of three is emptied", settled(vec![desired(3)], wiped)),
         ("one disk of three is gone", settled(vec![desired(3)], lost)),
-        ("three are upgraded", settled(vec![three_of(1), three_of(2)], NO_FAULTS)),
+        (UPGRADE, settled(vec![three_of(1), three_of(2)], NO_FAULTS)),
         ("three get more memory", settled(vec![desired(3), with_resources(2)], NO_FAULTS)),
         ("three cannot be resized in place", settled(vec![desired(3), with_resources(NOT_IN_PLACE)], NO_FAULTS)),
         (
@@ -61,10 +77,7 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
             settled(vec![desired(3), requested(Request::Restart(all)), requested(Request::Lead(Serial(3)))], NO_FAULTS),
         ),
         ("three hibernate and wake up", settled(vec![desired(3), hibernating, desired(3)], NO_FAULTS)),
-        (
-            "two disks of three are gone, and a survivor is named",
-            settled(vec![desired(3), recovering], Faults { losses: 2, ..NO_FAULTS }),
-        ),
+        (QUORUM_RECOVERY, settled(vec![desired(3), recovering], Faults { losses: 2, ..NO_FAULTS })),
     ]
 }
 
@@ -84,7 +97,18 @@ fn read_replica_scenarios() -> Vec<(&'static str, Scenario)> {
 /// Checks each scenario with these additional faults.
 #[track_caller]
 fn all_hold(more: Faults) {
-    for (name, mut scenario) in scenarios().into_iter().chain(read_replica_scenarios()) {
+    selected_hold(more, |_| true);
+}
+
+#[track_caller]
+fn all_but_the_widest_hold(more: Faults) {
+    selected_hold(more, |name| !WIDEST.contains(&name));
+}
+
+#[track_caller]
+fn selected_hold(more: Faults, is_selected: fn(&str) -> bool) {
+    let all = scenarios().into_iter().chain(read_replica_scenarios());
+    for (name, mut scenario) in all.filter(|(name, _)| is_selected(name)) {
         let started = Instant::now();
         let Faults { wipes, losses, .. } = scenario.faults;
         // Scenarios that lose a majority get no extra crashes.
@@ -103,28 +127,52 @@ fn all_hold(more: Faults) {
 }
 
 #[test]
+fn invariants_hold_with_a_crash() {
+    all_hold(Faults { crashes: 1, ..NO_FAULTS });
+}
+
+#[test]
 fn invariants_hold_with_late_calls() {
-    all_hold(Faults { late_calls: 1, crashes: 1, ..NO_FAULTS });
+    all_but_the_widest_hold(Faults { late_calls: 1, ..NO_FAULTS });
 }
 
 #[test]
 fn invariants_hold_with_stale_views() {
-    all_hold(Faults { old_views: 1, crashes: 1, ..NO_FAULTS });
-}
-
-#[test]
-fn invariants_hold_with_long_member_outages() {
-    all_hold(Faults { crashes: 1, delays: 1, ..NO_FAULTS });
+    all_but_the_widest_hold(Faults { old_views: 1, ..NO_FAULTS });
 }
 
 #[test]
 fn invariants_hold_with_evictions() {
-    all_hold(Faults { evictions: 1, ..NO_FAULTS });
+    all_but_the_widest_hold(Faults { evictions: 1, ..NO_FAULTS });
 }
 
 #[test]
 fn invariants_hold_with_a_lost_status() {
-    all_hold(Faults { lost_statuses: 1, ..NO_FAULTS });
+    all_but_the_widest_hold(Faults { lost_statuses: 1, ..NO_FAULTS });
+}
+
+/// A crash endangers the quorum most while the operator stops or removes another member.
+#[test]
+fn restarts_and_removals_are_safe_with_a_crash_and_another_fault() {
+    for faults in FAULTS_WITH_A_CRASH {
+        selected_hold(faults, |name| [UPGRADE, SHRINK].contains(&name));
+    }
+}
+
+#[test]
+#[ignore = "long: over half a million states"]
+fn invariants_hold_with_a_crash_and_another_fault() {
+    for faults in FAULTS_WITH_A_CRASH {
+        all_hold(faults);
+    }
+}
+
+#[test]
+#[ignore = "long: seventy thousand states"]
+fn the_widest_scenarios_survive_an_eviction_or_a_lost_status() {
+    for faults in [Faults { evictions: 1, ..NO_FAULTS }, Faults { lost_statuses: 1, ..NO_FAULTS }] {
+        selected_hold(faults, |name| WIDEST.contains(&name));
+    }
 }
 
 #[test]
@@ -216,9 +264,9 @@ fn known_defects_are_found() {
         (Defect::SizeAsSeen, of("one disk of three is gone", Faults { crashes: 1, ..NO_FAULTS }), "it ends"),
         (Defect::DiskMadeAgain, of("one disk of three is gone", Faults { losses: 1, ..NO_FAULTS }), "a new disk"),
         (Defect::DiskNotKept, of("three become one, and all disks are kept", NO_FAULTS), "the disk of"),
-        (Defect::NoStamps, of("three are upgraded", late), "no quorum"),
+        (Defect::NoStamps, of(UPGRADE, late), "no quorum"),
         (Defect::OldStatus, of("three hibernate and wake up", Faults { old_views: 1, ..NO_FAULTS }), "no quorum"),
-        (Defect::NoQuorumAsked, of("three become one", late), "no quorum"),
+        (Defect::NoQuorumAsked, of(SHRINK, late), "no quorum"),
         (Defect::ReadinessIgnored, of("three get a broken sidecar, and back", NO_FAULTS), "a bad template"),
         (
             Defect::NewestTemplateForAll,
@@ -226,7 +274,7 @@ fn known_defects_are_found() {
             "a bad template",
         ),
         (Defect::NewestTemplateForAll, of("an upgrade is never approved", evicted), "an unapproved template"),
-        (Defect::GivesUpAtOnce, of("three are upgraded", late), "no quorum"),
+        (Defect::GivesUpAtOnce, of(UPGRADE, late), "no quorum"),
     ];
     for (defect, scenario, expected) in cases {
         let started = Instant::now();

@@ -122,8 +122,12 @@ impl World {
     /// Checks that all parties can connect to each other.
     pub(crate) fn check(&self) {
         let host = "orders-0.orders-peers.shop.svc";
-        for (serial, member) in &self.members {
-            for other in self.members.values() {
+        // Members that have loaded the same files would repeat the same handshakes.
+        let mut members: Vec<_> = self.members.iter().collect();
+        members.dedup_by_key(|(_, secret)| secret.data.clone());
+
+        for &(serial, member) in &members {
+            for &(_, other) in &members {
                 self.handshake(other, member, host).unwrap_or_else(|error| panic!("a member to {serial}: {error}"));
             }
             if !self.is_known {
