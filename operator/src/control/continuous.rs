@@ -20,6 +20,8 @@ const STARTING_POLL_S: u64 = 3;
 const RUNNING_POLL_S: u64 = 15;
 /// After this time, a Pod whose status port does not respond is assumed to have an older image or to be firewalled.
 const STATUS_GRACE_S: u64 = 30;
+/// A Pod that stores nothing holds up a release for this long. Helm gives up after five minutes by default.
+const START_GRACE_S: u64 = 120;
 
 /// Returns None if the schedule is suspended or not continuous, and has no Pod left.
 pub(super) async fn reconcile(
@@ -45,9 +47,9 @@ pub(super) async fn reconcile(
             return pending("waiting for the old backup Pod to be deleted");
         };
         if !is_ready(pod) {
-            return pending(
-                termination_messages(&pods).or_else(|| problem(pod)).as_deref().unwrap_or("the backup Pod is starting"),
-            );
+            let cause = termination_messages(&pods).or_else(|| problem(pod));
+            let message = cause.unwrap_or_else(|| "the backup Pod is starting".to_owned());
+            return Ok(Some(report_not_storing(pod, "BackupFailing", message, now_s())));
         }
         return Ok(Some(report_running(pod, intervals).await));
     }
@@ -74,9 +76,19 @@ pub(super) async fn reconcile(
     pending("the backup Pod is starting")
 }
 
+/// Reports a Pod that does not store the newest writes. `reason` applies once it has had time to start.
+fn report_not_storing(pod: &Pod, reason: &'static str, message: String, now_s: u64) -> Report {
+    let created_s = pod.metadata.creation_timestamp.as_ref().map_or(now_s, seconds);
+    if now_s < created_s + START_GRACE_S {
+        Report::new(Readiness::Reconciling, "Pending", message, STARTING_POLL_S)
+    } else {
+        Report::new(Readiness::BackupsFail, reason, message, STARTING_POLL_S)
+    }
+}
+
 /// Reports what a running Pod has stored. It keeps running while its increments fail, so its readiness is not enough.
 async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
-    let pending = |message| Report::new(Readiness::Reconciling, "Pending", message, STARTING_POLL_S);
+    let overdue = |message| report_not_storing(pod, "BackupOverdue", message, now_s());
     let ready = |detail| {
         Report::new(Readiness::Ready, "Continuous", format!("Pod {} {detail}", pod.name_any()), RUNNING_POLL_S)
     };
@@ -90,13 +102,29 @@ async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
         let mut changes = conditions.iter().filter_map(|condition| condition.last_transition_time.as_ref());
         if changes.any(|changed| now_s() < seconds(changed) + STATUS_GRACE_S) {
-            return pending("the backup Pod is starting".to_owned());
+            return overdue("the backup Pod is starting".to_owned());
         }
         return ready("is running, but does not report its progress");
     };
 
-    let mut report = progress.problem(intervals, now_s()).map_or_else(|| ready("is storing increments"), pending);
+    let mut report = progress.problem(intervals, now_s()).map_or_else(|| ready("is storing increments"), overdue);
     report.current_at = progress.current_at;
     report.restorable = progress.restorable;
     report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resource::time;
+
+    #[test]
+    fn a_pod_that_stores_nothing_holds_up_a_release_only_while_it_is_new() {
+        let mut pod = Pod::default();
+        pod.metadata.creation_timestamp = time(1_000);
+        let state_at = |now_s| report_not_storing(&pod, "BackupFailing", "no such claim".to_owned(), now_s).state;
+
+        assert!(matches!(state_at(1_119), Readiness::Reconciling));
+        assert!(matches!(state_at(1_120), Readiness::BackupsFail));
+    }
 }

@@ -33,7 +33,7 @@ const MAX_SLEEP_S: u64 = 600;
 
 /// The state of a schedule.
 pub(super) struct Report {
-    state: Readiness,
+    pub(super) state: Readiness,
     reason: &'static str,
     message: String,
     requeue_s: u64,
