@@ -21,6 +21,10 @@ use crate::{
 
 /// Enough to saturate any cluster, while bounding this program's memory.
 const MAX_CLIENTS: usize = 10_000;
+/// The widest padding that `format!` supports.
+const MAX_KEY_BYTES: usize = 65_535;
+/// Far above any practical request limit, and small enough to allocate.
+const MAX_VALUE_BYTES: usize = 1 << 30;
 
 pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> {
     let kind = check(args)?;
@@ -84,6 +88,8 @@ fn check(args: &Bench) -> Result<Kind, Failure> {
         (args.keys == 0, "--keys must be at least 1".to_owned()),
         (!args.rate.is_finite() || args.rate < 0.0, "--rate must be a number of requests per second".to_owned()),
         (args.key_size < digits, format!("--key-size must be at least {digits} for --keys={}", args.keys)),
+        (args.key_size > MAX_KEY_BYTES, format!("--key-size must be at most {MAX_KEY_BYTES}")),
+        (args.value_size > MAX_VALUE_BYTES, format!("--value-size must be at most {MAX_VALUE_BYTES}")),
     ];
     match wrong.into_iter().find(|(is_wrong, _)| *is_wrong) {
         Some((_, reason)) => Err(Failure::bad_args(reason)),
@@ -195,10 +201,12 @@ mod tests {
     fn invalid_arguments_are_rejected() {
         assert_eq!(check(&args()).unwrap(), Kind::Put);
         type Harm = fn(&mut Bench);
-        let damages: [(Harm, &str); 5] = [
+        let damages: [(Harm, &str); 7] = [
             (|args| args.args.clear(), "needs 1 argument"),
             (|args| args.args[0] = "putt".to_owned(), "unknown request type \"putt\""),
             (|args| args.key_size = 3, "--key-size must be at least 4"),
+            (|args| args.key_size = 65_536, "--key-size must be at most"),
+            (|args| args.value_size = usize::MAX, "--value-size must be at most"),
             (|args| args.clients = 0, "--clients"),
             (|args| args.rate = f64::NAN, "--rate"),
         ];

@@ -25,7 +25,8 @@ impl Pacer {
     /// Returns the next request's due time, possibly in the past, or `None` at the end.
     pub(super) fn next(&mut self, now: Instant) -> Option<Instant> {
         let due = match self.rate {
-            Some(rate) => self.started + Duration::from_secs_f64(self.issued as f64 / rate),
+            // At a tiny rate, the request is due later than the clock can express.
+            Some(rate) => self.started.checked_add(Duration::try_from_secs_f64(self.issued as f64 / rate).ok()?)?,
             None => now,
         };
         let late = self.time.is_some_and(|time| due.max(now) >= self.started + time);
@@ -69,6 +70,16 @@ mod tests {
         let late = started + Duration::from_millis(24);
         let due: Vec<_> = (0..4).map(|_| millis(pacer.next(late))).collect();
         assert_eq!(due, [Some(0), Some(10), Some(20), None]);
+    }
+
+    #[test]
+    fn a_tiny_rate_sends_one_request() {
+        for rate in [1e-3, 1e-19, 1e-30, 5e-324] {
+            let mut pacer = Pacer::new(Some(rate), Some(Duration::from_secs(1)), None);
+            let started = Instant::now();
+            pacer.begin(started);
+            assert_eq!([pacer.next(started), pacer.next(started)], [Some(started), None], "{rate}");
+        }
     }
 
     #[test]
