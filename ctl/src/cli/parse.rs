@@ -138,7 +138,7 @@ fn check_environment(
             return Err(Failure::new(
                 code::ERROR,
                 format!(
-                    "conflicting environment variable is shadowed set_by corresponding command-line flag (either unset \
+                    "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
                      environment variable or disable flag): {variable}"
                 ),
             ));
@@ -181,13 +181,21 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
             let reason = error.source().map(ToString::to_string).unwrap_or_default();
             Failure::new(code::ERROR, format!("invalid argument {value:?} for {flag:?} flag: {reason}"))
         }
+        ErrorKind::InvalidValue if !text(ContextKind::InvalidValue).is_empty() => {
+            let flag = flag_name(&text(ContextKind::InvalidArg));
+            let value = text(ContextKind::InvalidValue);
+            let choices = text(ContextKind::ValidValue);
+            Failure::new(code::ERROR, format!("invalid argument {value:?} for {flag:?}: choose from {choices}"))
+        }
         ErrorKind::InvalidValue | ErrorKind::WrongNumberOfValues | ErrorKind::TooFewValues | ErrorKind::NoEquals => {
             let flag = flag_name(&text(ContextKind::InvalidArg));
             Failure::new(code::ERROR, format!("flag needs an argument: {flag}"))
         }
         _ => {
-            let first = error.render().to_string().lines().next().unwrap_or_default().to_owned();
-            Failure::new(code::ERROR, first.trim_start_matches("error: "))
+            // The first paragraph lists missing or conflicting arguments on lines of their own.
+            let rendered = error.render().to_string();
+            let lines: Vec<_> = rendered.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
+            Failure::new(code::ERROR, lines.join(" ").trim_start_matches("error: "))
         }
     };
 
@@ -283,12 +291,27 @@ mod tests {
     }
 
     #[test]
+    fn errors_name_missing_arguments_and_valid_choices() {
+        for (line, expected) in [
+            ("conversion abandon", "not provided: --data-dir"),
+            ("queue status", "not provided: <"),
+            ("conversion check --data-dir=d --v2-deprecation=yes", "choose from write-only-drop-data"),
+        ] {
+            let (_, text) = rejected(line);
+            assert!(text.contains(expected) && !text.contains("Usage"), "{line}: {text}");
+        }
+    }
+
+    #[test]
     fn environment_variables_set_flags() {
         let set = [("ETCDCTL_ENDPOINTS", "a:1"), ("ETCDCTL_WRITE_OUT", "json"), ("CONCLAVECTL_WRITE_OUT", "table")];
         let cli = cli_in("get a", &set).unwrap();
         assert_eq!((cli.globals.endpoints[0].as_str(), cli.globals.write_out.as_str()), ("a:1", "table"));
         let failure = cli_in("get a --endpoints=b:2", &set).unwrap_err();
-        assert!(failure.text().starts_with("conflicting environment variable is shadowed"), "{failure}");
+        assert!(
+            failure.text().starts_with("conflicting environment variable is shadowed by corresponding"),
+            "{failure}"
+        );
         assert!(cli_in("get a", &[("ETCDCTL_HEX", "perhaps")]).is_err());
         assert!(cli_in("get a", &[("ETCDCTL_HEX", "true")]).unwrap().globals.hex);
     }
