@@ -105,7 +105,8 @@ pub enum ConversionError {
     Undoing { flags: String },
     #[error(
         "the cluster may have served as Conclave, and going back discards {discarded}. Nothing was changed. To go \
-         back anyway, stop all members and run `conclavectl conversion rollback {flags} --discard-writes` on each"
+         back anyway, stop all members and run `conclavectl conversion rollback {flags} --discard-writes` on each. \
+         That loses no acknowledged write if a majority of etcd's voters could abandon without a rollback"
     )]
     WouldDiscard { discarded: Discarded, flags: String },
     #[error(

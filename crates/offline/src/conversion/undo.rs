@@ -98,12 +98,14 @@ impl EtcdPaths {
         // Version 0.1.0 recorded the revision of the conversion only on the elected member.
         let source = Conversion::read(&self.data_dir).ok()?.and_then(|conversion| conversion.source);
         let origin = member.identity().origin.as_ref().filter(|origin| origin.cluster == member.identity().cluster);
+        // The store of a killed follower may predate the converted data, whose entries etcd has too.
+        let applied = point.index.0.max(source.as_ref().map_or(0, |source| source.index));
         let after =
             source.map(|source| source.revision).or(origin.map(|origin| origin.revision.0)).unwrap_or(etcd_revision);
         Some(Discarded::Writes {
             revisions: (point.revision.0 - after).max(0),
             after,
-            unapplied: last_index.0.saturating_sub(point.index.0),
+            unapplied: last_index.0.saturating_sub(applied),
         })
     }
 }
