@@ -53,7 +53,7 @@ impl Client {
     /// Follows the leader of an election, without a session.
     #[must_use]
     pub fn observe(&self, election: &str) -> Observer {
-        Observer { client: self.clone(), name: self.namespace.name(election), responses: None, seen: (0, 0) }
+        Observer { client: self.clone(), name: self.namespace.name(election), responses: None, last: None }
     }
 
     /// Returns the key of an election's current leader, if there is one.
@@ -116,12 +116,13 @@ pub struct Observer {
     client: Client,
     name: String,
     responses: Option<Streaming<LeaderResponse>>,
-    /// Create and mod revision of the last value returned. A successor may have written its key before that value.
-    seen: (i64, i64),
+    /// The leader's key when its value was last returned.
+    last: Option<KeyValue>,
 }
 
 impl Observer {
-    /// Returns the current leader's value, then each change. Never returns an older state after a newer one.
+    /// Returns the current leader's value, then each change. Never returns an older state after a newer one,
+    /// unless the cluster itself was restored to it.
     ///
     /// # Errors
     /// Fails if the request fails. The observer remains usable.
@@ -144,9 +145,10 @@ impl Observer {
             match responses.message().await {
                 Ok(Some(response)) => {
                     let Some(kv) = response.kv else { continue };
-                    // After a reconnect, the new member may lag.
-                    if (kv.create_revision, kv.mod_revision) > self.seen {
-                        self.seen = (kv.create_revision, kv.mod_revision);
+                    // A stream begins with a linearizable read, so it can repeat the last leader but cannot lag.
+                    // Lower revisions come from a restored cluster.
+                    if self.last.as_ref() != Some(&kv) {
+                        self.last = Some(kv.clone());
                         return Ok(kv.value);
                     }
                 }

@@ -35,9 +35,9 @@ const MAX_READ_AGE: Duration = Duration::from_secs(60);
 /// per set bit in the amount.
 ///
 /// *Failures.* A lost response is recovered from the history, with another write, a watch and a read.
-/// [`Error::Unknown`] occurs only if history was compacted within that minute, and [`Error::Deadline`] if no member
-/// responds; the addition may or may not have been applied. Backups preserve counters, but tools that copy keys without
-/// their versions do not.
+/// [`Error::Unknown`] occurs only if history was compacted or restored within that minute, and [`Error::Deadline`] if
+/// no member responds; the addition may or may not have been applied. Backups preserve counters, but tools that copy
+/// keys without their versions do not.
 #[derive(Clone, Debug)]
 pub struct Counter {
     client: Client,
@@ -138,10 +138,8 @@ impl Counter {
     /// Records the observed state and returns its total.
     fn record(&self, listing: Listing) -> i64 {
         let (total, fence) = tally::total(&self.name, &listing.kvs);
-        let mut seen = locked(&self.seen);
-        if seen.is_none_or(|seen| seen.revision <= listing.revision) {
-            *seen = Some(ObservedState { fence, revision: listing.revision, at: Instant::now() });
-        }
+        // A lower revision may come from a restored cluster. If it is only a late response, it costs at most a retry.
+        *locked(&self.seen) = Some(ObservedState { fence, revision: listing.revision, at: Instant::now() });
         total
     }
 
@@ -156,6 +154,10 @@ impl Counter {
         let success = vec![txn::put(tally::fence(&self.name), "")];
         let fenced = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
         let fenced = fenced.header.unwrap_or_default().revision;
+        if fenced <= since {
+            // The cluster was restored, and no longer has the history that began there.
+            return Err(Error::Compacted);
+        }
 
         // The addition can no longer apply, so it is either in the history before the fence or nowhere.
         let mut history = self.client.watch(self.keys(), since + 1);

@@ -1,4 +1,4 @@
-//! Mirrors, watchers and caches whose cluster is replaced by another history with the same cluster ID.
+//! Mirrors, watchers, caches and recipes whose cluster is replaced by another history with the same cluster ID.
 
 use anyhow::{Result, ensure};
 use conclave_client::{Cache, CacheOptions, Error, Keys};
@@ -84,6 +84,9 @@ async fn watchers_and_caches_notice_another_history() -> Result<()> {
         let mut watcher = client.watch(Keys::prefix("k/"), 3);
         ensure!(in_time("watch event", watcher.next()).await??.revision == 3);
         let cache = Cache::fill(&client, Keys::prefix("k/"), CacheOptions::default()).await?;
+        let mut observer = client.observe("k");
+        in_time("the first leader", observer.next()).await??;
+        let counter = client.counter("n");
 
         source.serve("ab")?;
         put(&Client::connect(&source.url()).await?, "k/z", "", 0).await?;
@@ -98,6 +101,12 @@ async fn watchers_and_caches_notice_another_history() -> Result<()> {
             let expected = || history.bytes().chain(*b"z");
             let matches = cache.until(|listing| listing.kvs.iter().map(|kv| kv.key[2]).eq(expected()).then_some(()));
             in_time("the cache", matches).await??;
+
+            // No history's leader has a higher revision than the one before.
+            in_time("this history's leader", observer.next()).await??;
+            // Additions depend on this key's revision, which is lower in the last history.
+            put(&Client::connect(&source.url()).await?, "n/fence", "", 0).await?;
+            ensure!(counter.add(1).await? == 1, "{kind:?}, {history}");
         }
     }
     Ok(())
