@@ -206,6 +206,7 @@ impl World {
         let op = self.number();
         let revision = self.checker.committed().position().revision;
         let command = commands::random(&mut self.rng, &mut self.leases, op, revision);
+        let command = self.mix_in_registry_writes(command);
         let repeats = matches!(command, Kind::Put(_) | Kind::PutNumbered(_)) && self.rng.random_bool(0.5);
         let idempotency = if repeats { Bytes::from(format!("request {op}")) } else { Bytes::new() };
         self.call_write(client, member, Write { op, command, idempotency, caller: None, attempts: 0 });
@@ -508,7 +509,9 @@ fn found(view: &ReadView, range: KeyRange) -> (Revision, Vec<KeyValue>) {
 fn writes_value(command: &Kind) -> bool {
     match command {
         Kind::Put(_) | Kind::PutNumbered(_) => true,
-        Kind::Txn(txn) => txn.success.iter().any(|op| matches!(op.request, Some(Request::RequestPut(_)))),
+        Kind::Txn(txn) | Kind::EssentialTxn(txn) => {
+            txn.success.iter().any(|op| matches!(op.request, Some(Request::RequestPut(_))))
+        }
         _ => false,
     }
 }

@@ -10,6 +10,7 @@ use conclave_state::{
     lease::Grant,
     members::Member,
     mvcc::{Change, KeyRange, Position},
+    state::BootstrapParams,
 };
 use conclave_storage::types::{LeaseId, LogIndex, Revision};
 use conclave_wire::{conclave::raft::v1 as entry, mvccpb::KeyValue};
@@ -72,6 +73,17 @@ impl CommittedHistory {
     pub fn found(&mut self, initial_members: &[Member]) {
         self.model.found(initial_members);
         self.configs = vec![(LogIndex(0), self.model.table().config.clone())];
+    }
+
+    /// Continues the history in a new cluster, whose first state replaces the one after the last entry.
+    pub(super) fn rebootstrap(&mut self, params: &BootstrapParams) {
+        self.model.rebootstrap(params);
+        self.configs = vec![(LogIndex(0), self.model.table().config.clone())];
+
+        let last = self.log.last_mut().expect("the former cluster has committed entries");
+        last.position = self.model.position();
+        last.table = self.model.table();
+        last.alarms = self.model.alarms();
     }
 
     /// # Errors

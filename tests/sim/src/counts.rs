@@ -84,6 +84,7 @@ counts! {
     members_removed: "members removed", rare;
     leaders_removed: "leaders removed", rare;
     members_replaced: "voters replaced through a joint configuration", rare;
+    rebootstraps: "clusters that were restored or recovered by force", rarely;
     founders_replaced: "clusters that lost all of their several initial members", rarely;
     members_moved: "members given other addresses", rare;
     changes_rejected: "membership changes rejected", rare;
@@ -138,6 +139,7 @@ counts! {
     on_disk_checks: "entries checked on all disks", always;
     unwatched: "entries applied without watchers", rare;
     acknowledged: "acknowledged writes", always;
+    essential_writes: "writes that are exempt from NOSPACE", rarely;
     forwarded: "forwarded proposals", many;
     unknown: "requests of unknown outcome", always;
     rejected: "requests refused before they were proposed", rarely;

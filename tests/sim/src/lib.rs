@@ -60,6 +60,7 @@ mod liveness;
 mod nemesis;
 mod new_members;
 mod operator;
+mod origin;
 mod requests;
 mod shrink;
 mod snapshots;

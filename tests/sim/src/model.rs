@@ -12,7 +12,7 @@ use conclave_state::{
     lease::Grant,
     members::Member,
     mvcc::{Change, KeyRange, Kind as ChangeKind, Position},
-    state::Reply,
+    state::{BootstrapParams, Reply},
 };
 use conclave_storage::types::{LeaseId, Revision, Sub};
 use conclave_wire::{
@@ -75,6 +75,19 @@ impl Model {
 
     pub(super) fn found(&mut self, initial_members: &[Member]) {
         self.table = Arc::new(Table::of(initial_members));
+    }
+
+    /// Replaces the members and drops their alarms. The data and the feature level stay.
+    pub(super) fn rebootstrap(&mut self, params: &BootstrapParams) {
+        let mut table = Table::of(&params.members);
+        table.agreed.level = self.table.agreed.level;
+        self.table = Arc::new(table);
+        self.alarms.clear();
+
+        if params.bump > 0 {
+            self.revision += params.bump.cast_signed();
+            self.compacted = self.revision;
+        }
     }
 
     pub(super) fn table(&self) -> Arc<Table> {
@@ -145,7 +158,7 @@ impl Model {
             Kind::Put(_) | Kind::PutNumbered(_) | Kind::LeaseGrant(_) => (true, true),
             Kind::Txn(txn) => (true, may_put(txn)),
             Kind::DeleteRange(_) | Kind::Compact(_) | Kind::LeaseRevoke(_) | Kind::LeaseExpire(_) => (true, false),
-            Kind::Zookeeper(_) => (true, false),
+            Kind::Zookeeper(_) | Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => (true, false),
             _ => (false, false),
         };
         match () {
@@ -183,15 +196,17 @@ impl Model {
                 Ok(Reply::Put(self.put(&put)))
             }
             Kind::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete(delete))),
-            Kind::Txn(txn) => self.txn(txn),
+            Kind::Txn(txn) | Kind::EssentialTxn(txn) => self.txn(txn),
             Kind::Compact(compact) if compact.revision <= self.compacted => Err(Error::Compacted),
             Kind::Compact(compact) if compact.revision > self.revision => Err(Error::FutureRev),
             Kind::Compact(compact) => {
                 self.compacted = compact.revision;
                 Ok(Reply::Compact(pb::CompactionResponse { header: self.header() }))
             }
-            Kind::LeaseGrant(grant) if self.leases.contains_key(&grant.id) => Err(Error::LeaseExist),
-            Kind::LeaseGrant(grant) => {
+            Kind::LeaseGrant(grant) | Kind::EssentialLeaseGrant(grant) if self.leases.contains_key(&grant.id) => {
+                Err(Error::LeaseExist)
+            }
+            Kind::LeaseGrant(grant) | Kind::EssentialLeaseGrant(grant) => {
                 let ttl_ms = grant.ttl_ms.max(MIN_TTL_MS);
                 self.leases.insert(grant.id, Grant { ttl_ms, index: slot.index });
                 let (header, ttl) = (self.header(), ttl_ms / 1_000);
@@ -233,8 +248,6 @@ impl Model {
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
             | Kind::StorageQuotaSet(_)
-            | Kind::EssentialTxn(_)
-            | Kind::EssentialLeaseGrant(_)
             | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
     }

@@ -10,7 +10,7 @@ use conclave_state::{
     lease::Grant,
     members::Member,
     mvcc::{Change, KeyRange, Kind as ChangeKind, Position},
-    state::Reply,
+    state::{BootstrapParams, Reply},
     version::AgreedVersions,
 };
 use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision, Term};
@@ -35,6 +35,8 @@ pub struct Outcome {
 pub enum Observation {
     /// A cluster was bootstrapped with these members.
     Bootstrapped(Vec<Member>),
+    /// A restore or a forced recovery made the state after the last entry into a new cluster.
+    Rebootstrapped(BootstrapParams),
     /// A process started with this state on disk.
     Started(Started),
     /// A store's contents at start-up, unless an entry is partly applied.

@@ -33,7 +33,11 @@ pub struct Oracle {
 
 impl Oracle {
     pub fn new(members: &[Member], conf_state: Vec<u8>) -> Self {
-        let mut state = State::open(Engine::memory());
+        Self::with_engine(Engine::memory(), members, conf_state)
+    }
+
+    pub(super) fn with_engine(engine: Engine, members: &[Member], conf_state: Vec<u8>) -> Self {
+        let mut state = State::open(engine);
         state.bootstrap(members, conf_state);
         Self { state }
     }

@@ -1,6 +1,6 @@
 //! Steers a run towards the [`Situation`] that its seed draws.
 //!
-//! The simulator has no offline tools, TLS, proxies or service registry, so it draws only values that need none of them.
+//! The simulator has no etcd files, TLS or proxies, so it draws only values that need none of them.
 
 use conclave_state::members::{Member, READ_REPLICA_LEVEL};
 use conclave_storage::types::MemberId;
@@ -26,7 +26,8 @@ impl Options {
         self.situation = Some(situation);
 
         self.levels |= situation.origin == Origin::Upgraded;
-        self.changes |= situation.origin == Origin::Replaced || situation.role == Role::Replica;
+        self.changes |=
+            matches!(situation.origin, Origin::Replaced | Origin::Recovered) || situation.role == Role::Replica;
         self.zookeeper |= situation.data == Data::All;
         match situation.condition {
             Condition::Healthy => {}
@@ -43,8 +44,9 @@ impl Options {
         let needs_peers = situation.origin == Origin::Replaced
             || situation.role == Role::Follower
             || situation.condition == Condition::NoQuorum;
-        matches!(situation.origin, Origin::Fresh | Origin::Upgraded | Origin::Replaced)
-            && matches!(situation.data, Data::Keys | Data::All)
+        situation.origin != Origin::Converted
+            && (situation.origin != Origin::Recovered || self.members == 1)
+            && matches!(situation.data, Data::Keys | Data::Services | Data::All)
             && situation.route == Route::Direct
             && situation.store == if self.log_cuts && self.snapshots { Store::Snapshot } else { Store::First }
             && situation.access == if self.users { Access::Revoked } else { Access::Open }
@@ -67,6 +69,17 @@ impl World {
             Role::Replica => member.read_replica,
         };
         self.checker.committed().table().members.values().find(has_role).map(|member| member.id).or(self.leader)
+    }
+
+    /// With service data, sends half of the transactions and grants as the registry does in a full store. The registry
+    /// itself needs real time and tasks, so only its commands are simulated.
+    pub(super) fn mix_in_registry_writes(&mut self, command: Kind) -> Kind {
+        let has_services = matches!(self.options.situation.unwrap_or_default().data, Data::Services | Data::All);
+        match command {
+            Kind::Txn(txn) if has_services && self.rng.random() => Kind::EssentialTxn(txn),
+            Kind::LeaseGrant(grant) if has_services && self.rng.random() => Kind::EssentialLeaseGrant(grant),
+            other => other,
+        }
     }
 
     /// Often returns the next membership change that the situation needs.

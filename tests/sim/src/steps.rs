@@ -278,6 +278,7 @@ impl World {
             | Kind::RoleRevokePermission(_) => counts.permissions_changed += 1,
             Kind::ClusterVersion(_) => counts.versions_agreed += 1,
             Kind::Downgrade(r) => counts.downgrades += u64::from(r.enabled),
+            Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => counts.essential_writes += 1,
             Kind::Txn(r) => counts.past_txns += u64::from(is_historical_read(&r)),
             Kind::LeaseCheckpoint(_) if applied.effects.leases.is_empty() => counts.checkpoints_late += 1,
             Kind::LeaseCheckpoint(_) => counts.leases_checkpointed += 1,

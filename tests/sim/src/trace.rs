@@ -108,7 +108,7 @@ pub(super) fn kind(kind: &Kind) -> String {
         Kind::Put(put) => format!("put {}", key(&put.key)),
         Kind::DeleteRange(delete) if delete.range_end.is_empty() => format!("delete {}", key(&delete.key)),
         Kind::DeleteRange(delete) => format!("delete {} to {}", key(&delete.key), key(&delete.range_end)),
-        Kind::Txn(txn) => {
+        Kind::Txn(txn) | Kind::EssentialTxn(txn) => {
             let puts = txn.success.iter().filter_map(|op| match &op.request {
                 Some(Request::RequestPut(put)) => Some(key(&put.key)),
                 _ => None,
@@ -116,7 +116,7 @@ pub(super) fn kind(kind: &Kind) -> String {
             format!("txn that puts {}", puts.collect::<Vec<_>>().join(" and "))
         }
         Kind::Compact(compact) => format!("compact at {}", compact.revision),
-        Kind::LeaseGrant(grant) => format!("grant lease {:x}", grant.id),
+        Kind::LeaseGrant(grant) | Kind::EssentialLeaseGrant(grant) => format!("grant lease {:x}", grant.id),
         Kind::LeaseRevoke(revoke) => format!("revoke lease {:x}", revoke.id),
         Kind::LeaseExpire(expire) => {
             let ids = expire.leases.iter().map(|end| format!(" {:x}", end.id));

@@ -185,8 +185,7 @@ impl World {
     }
 
     fn begin(&mut self) {
-        let first = self.first.clone();
-        self.observe(&Observation::Bootstrapped(first));
+        self.create_cluster();
         for member in 0..self.machines.len() {
             let delay = self.rng.random_range(0..200_000);
             self.schedule.after(delay, Task::Start(member));

@@ -1,6 +1,9 @@
 //! Runs a few fixed simulator seeds. `make sim` runs others.
 
-use conclave_sim::{Counts, FIRST_SEED_WITH_SITUATION, Options, World};
+use conclave_sim::{
+    Counts, FIRST_SEED_WITH_SITUATION, Options, World,
+    situation::{Data, Origin},
+};
 
 /// Simulated time per seed before faults stop.
 const RUN_MS: u64 = 60_000;
@@ -179,9 +182,9 @@ fn recipes_hold_in_many_seeds() {
     with_recipes(9..109);
 }
 
-fn in_situations(seeds: u64) -> Counts {
+fn in_situations(seeds: impl IntoIterator<Item = u64>) -> Counts {
     let mut all = Counts::default();
-    for seed in FIRST_SEED_WITH_SITUATION..FIRST_SEED_WITH_SITUATION + seeds {
+    for seed in seeds {
         let world = World::new(seed, None, false);
         println!("seed {seed}: {}", world.options().situation.expect("the seed draws a situation"));
         all.add(&world.run(RUN_MS).0);
@@ -190,14 +193,30 @@ fn in_situations(seeds: u64) -> Counts {
 }
 
 #[test]
-fn only_unsaved_seeds_draw_a_situation() {
+fn saved_seeds_draw_no_situation() {
     assert_eq!(World::new(FIRST_SEED_WITH_SITUATION - 1, None, false).options().situation, None);
-    assert!(in_situations(4).acknowledged > 0);
+}
+
+#[test]
+fn clusters_with_a_past_keep_the_invariants() {
+    let first_seed_with = |origin| {
+        let fits = |seed: &u64| {
+            let situation = World::new(*seed, None, false).options().situation;
+            situation.is_some_and(|situation| situation.origin == origin && situation.data != Data::Keys)
+        };
+        (FIRST_SEED_WITH_SITUATION..).take(1_000).find(fits).expect("a seed draws this origin")
+    };
+
+    let origins = [Origin::Restored, Origin::Recovered, Origin::Upgraded, Origin::Replaced];
+    let all = in_situations(origins.map(first_seed_with));
+    assert_eq!(all.rebootstraps, 2);
+    assert!(all.acknowledged > 0 && all.essential_writes > 0);
 }
 
 #[test]
 #[ignore = "long: 100 seeds"]
 fn seeds_reach_their_situations() {
-    let Counts { founders_replaced, read_replicas_added, upgrades, rejected_by_alarms, .. } = in_situations(100);
+    let Counts { founders_replaced, read_replicas_added, upgrades, rejected_by_alarms, .. } =
+        in_situations((FIRST_SEED_WITH_SITUATION..).take(100));
     assert!(![founders_replaced, read_replicas_added, upgrades, rejected_by_alarms].contains(&0));
 }

@@ -9,7 +9,7 @@ use conclave_node::{
     datadir::{DataDirError, Identity, Origin, OriginKind, RestoreDir},
     startup::{InitialMember, error::StartError, initial_members::InitialMembers},
 };
-use conclave_replica::log::{self, HardState, LogBatch, LogFailed, LogOptions, LogStore};
+use conclave_replica::log::{self, LogFailed, LogOptions, LogStore};
 use conclave_state::{
     members::Member,
     mvcc::Position,
@@ -205,9 +205,5 @@ pub(super) fn now() -> u64 {
 pub(super) fn make_log(dir: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
     let options = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id, must_exist: false };
     let (mut log, _) = LogStore::open(RealIo::new(dir), options)?;
-    let hard_state = HardState { term: term.max(base.1), vote: None, commit: base.0 };
-    let batch = LogBatch { ready: 1, reset: Some(base), hard_state: Some(hard_state), ..LogBatch::default() };
-    let _ = log.persist(&batch)?;
-    log.write_watermark()?;
-    Ok(())
+    Ok(log.start_after(base, term)?)
 }

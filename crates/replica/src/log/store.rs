@@ -247,6 +247,18 @@ impl<I: LogIo> LogStore<I> {
         })
     }
 
+    /// Makes a new log start after the entry `base`, which counts as committed. It has no vote, and at least `term`.
+    ///
+    /// # Errors
+    /// Any error is fatal to the process.
+    pub fn start_after(&mut self, base: (LogIndex, Term), term: Term) -> Result<(), LogFailed> {
+        let (base_index, base_term) = base;
+        let hard_state = HardState { term: term.max(base_term), vote: None, commit: base_index };
+        let batch = LogBatch { ready: 1, reset: Some(base), hard_state: Some(hard_state), ..LogBatch::default() };
+        let _ = self.persist(&batch)?;
+        self.write_watermark()
+    }
+
     /// Writes the sync watermark, so that a loss up to here is detected. Each batch does this for the previous one, so
     /// call this only when idle or at a clean stop.
     ///

@@ -1,4 +1,4 @@
-//! K3: each request that changes keys increments the revision, and nothing else changes it.
+//! K3: each request that changes keys increments the revision, and nothing else changes it within a cluster.
 
 use conclave_storage::types::Revision;
 
@@ -9,6 +9,9 @@ pub(super) struct Revisions(Option<Revision>);
 
 impl Invariant for Revisions {
     fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        if let Observation::Rebootstrapped(_) = observation {
+            self.0 = Some(committed.position().revision);
+        }
         let Observation::Decided(decided) = observation else { return Ok(()) };
         let before = self.0.unwrap_or(Revision::FIRST);
         let index = decided.slot.index;

@@ -20,7 +20,7 @@ impl Invariant for Atomic {
         })?;
         let known = committed.at(index).expect("it was just decided");
         let command = known.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
-        if !matches!(command, Some(Kind::Txn(_))) {
+        if !matches!(command, Some(Kind::Txn(_) | Kind::EssentialTxn(_))) {
             return Ok(());
         }
         must(decided.reply == known.expected.reply, || {

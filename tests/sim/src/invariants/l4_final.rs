@@ -19,7 +19,7 @@ impl Invariant for Final {
             Observation::Decided(decided) => {
                 let entry = committed.at(decided.slot.index).and_then(|known| known.entry.as_ref());
                 let kind = entry.and_then(|entry| entry.command.as_ref()?.kind.as_ref());
-                if let (Some(Kind::LeaseGrant(r)), Ok(_)) = (kind, &decided.reply) {
+                if let (Some(Kind::LeaseGrant(r) | Kind::EssentialLeaseGrant(r)), Ok(_)) = (kind, &decided.reply) {
                     self.ended.remove(&LeaseId(r.id));
                 }
                 self.ended.extend(decided.ended().into_iter().map(|id| (id, decided.clocks.clone())));

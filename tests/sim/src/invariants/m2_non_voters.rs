@@ -55,7 +55,9 @@ impl NonVoters {
 impl Invariant for NonVoters {
     fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
         match observation {
-            Observation::Bootstrapped(_) => self.configs.push(committed.table().config.clone()),
+            Observation::Bootstrapped(_) | Observation::Rebootstrapped(_) => {
+                self.configs = vec![committed.table().config.clone()];
+            }
             Observation::Decided(decided) => {
                 if decided.slot.change {
                     self.configs.push(committed.table().config.clone());

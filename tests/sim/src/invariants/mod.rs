@@ -138,6 +138,9 @@ impl Checker {
         if let Observation::Bootstrapped(initial_members) = observation {
             self.committed.found(initial_members);
         }
+        if let Observation::Rebootstrapped(params) = observation {
+            self.committed.rebootstrap(params);
+        }
         if let Observation::Decided(decided) = observation {
             self.committed
                 .decide(decided)
