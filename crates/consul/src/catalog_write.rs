@@ -15,9 +15,6 @@ use crate::{
     write::{Writer, register},
 };
 
-/// Consul requires a UUID as the ID of a node. Other IDs are stored, but need not be unique.
-const UUID_BYTES: usize = 36;
-
 type Step = (Arc<Instance>, Change);
 
 impl Writer<'_> {
@@ -140,15 +137,10 @@ fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
     }
 }
 
-fn node_id(node: &Instance) -> &str {
-    node.consul.as_ref().map_or("", |fields| &*fields.node_id)
-}
-
 /// As in Consul, a known ID with a new name replaces the former node and its instances.
 fn under_former_name(catalog: &Catalog, node: &Instance) -> Vec<Arc<Instance>> {
-    let Some(records) = catalog.node_records().filter(|_| node_id(node).len() == UUID_BYTES) else { return Vec::new() };
-    let former =
-        records.instances().iter().filter(|other| node_id(other) == node_id(node) && other.suffix != node.suffix);
+    let same_id = node.node_uuid().map(|id| catalog.nodes_with_id(id)).unwrap_or_default();
+    let former = same_id.iter().filter(|other| other.suffix != node.suffix);
     former.flat_map(|other| in_removal_order(catalog, &other.node)).collect()
 }
 

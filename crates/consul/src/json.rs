@@ -97,6 +97,10 @@ pub(crate) struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
+    pub(crate) fn has_id(&self, id: &str) -> bool {
+        self.location.id.eq_ignore_ascii_case(id)
+    }
+
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
         let record = instance.described_node();
         let described = record.unwrap_or(instance);

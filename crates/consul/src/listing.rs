@@ -6,7 +6,7 @@ use std::{
 };
 
 use conclave_api::JsonReply;
-use conclave_registry::{Health, Instance, Service};
+use conclave_registry::{Health, Instance, Service, UUID_BYTES};
 
 use crate::{
     json::{self, Array, CatalogEntry, Check, HealthEntry, Node, NodeServices, Object},
@@ -86,11 +86,27 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    fn instances(&self) -> impl Iterator<Item = &Instance> + Clone {
+        self.services.iter().flat_map(|service| service.instances()).map(Arc::as_ref)
+    }
+
+    /// The name of the node whose ID is the argument. Only the catalog's routes accept an ID, and a name comes first.
+    fn node_named_by_id(&self, list: List) -> Option<String> {
+        let id = &self.argument;
+        let may_be_id = matches!(list, List::NodeServiceMap | List::NodeServiceArray) && id.len() == UUID_BYTES;
+        if !may_be_id || self.instances().any(|instance| instance.node_name().eq_ignore_ascii_case(id)) {
+            return None;
+        }
+
+        let found = nodes(self.instances()).into_iter().find(|one| Node::of(one, &self.datacenter).has_id(id))?;
+        Some(found.node_name().into_owned())
+    }
+
     pub(crate) fn write(&self, list: List, out: &mut JsonReply, sieve: &Sieve) {
         let Self { services, argument, filter, datacenter } = self;
-        let all = services.iter().flat_map(|service| service.instances()).map(Arc::as_ref);
-        let selected = all.clone().filter(|instance| filter.selects_node(instance));
-        let on_node = all.filter(|instance| instance.node_name().eq_ignore_ascii_case(argument));
+        let node_name = self.node_named_by_id(list).unwrap_or_else(|| argument.clone());
+        let selected = self.instances().filter(|instance| filter.selects_node(instance));
+        let on_node = self.instances().filter(|instance| instance.node_name().eq_ignore_ascii_case(&node_name));
         let node = || nodes(on_node.clone()).first().map(|instance| Node::of(instance, datacenter));
         let node_services = on_node
             .clone()

@@ -22,6 +22,12 @@ pub(crate) fn absolute(text: &str) -> Option<Name> {
     labels.clone().all(is_label).then(|| Name::from_labels(labels.map(str::as_bytes)).ok()).flatten()
 }
 
+/// The address that a name below `in-addr.arpa` or `ip6.arpa` stands for.
+pub(crate) fn reversed_address(name: &Name) -> Option<IpAddr> {
+    let network = name.parse_arpa_name().ok()?;
+    (network.prefix_len() == network.max_prefix_len()).then(|| network.addr().to_canonical())
+}
+
 /// The name of the zone.
 #[derive(Clone, Debug)]
 pub struct Domain(Name);
@@ -71,6 +77,12 @@ impl Domain {
             IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
         };
         self.child(&[&hex, "addr"])
+    }
+
+    /// Returns `NAME.KIND.DATACENTER` in the zone, or `None` if that is not a valid host name.
+    pub(crate) fn host_name(&self, name: &str, kind: &str, datacenter: &str) -> Option<Name> {
+        let relative = absolute(&format!("{name}.{kind}.{datacenter}"))?;
+        Name::from_labels(relative.iter().chain(self.0.iter())).ok()
     }
 
     /// Interprets a name. Returns `None` if it is outside the zone.

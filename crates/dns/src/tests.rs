@@ -2,7 +2,7 @@ use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
     rr::{
         DNSClass, Name, Record,
-        RecordType::{self, A, AAAA, ANY, AXFR, NS, SOA, SRV, TXT},
+        RecordType::{self, A, AAAA, ANY, AXFR, NS, PTR, SOA, SRV, TXT},
     },
 };
 use rand::{SeedableRng, rngs::StdRng};
@@ -191,4 +191,21 @@ fn aliases_are_followed_within_the_zone() {
 #[test]
 fn an_srv_answer_has_the_addresses_of_named_targets() {
     assert_eq!(data(&resolve("proxied.service.", SRV).additionals), ["192.0.2.5"]);
+}
+
+#[test]
+fn a_reverse_lookup_names_a_readable_node_or_service() {
+    let ipv6 = format!("1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(23));
+    for (name, expected) in [
+        ("1.2.0.192.IN-ADDR.arpa.", Some("web.service.dc1.conclave.")),
+        (ipv6.as_str(), Some("web.service.dc1.conclave.")),
+        ("2.2.0.192.in-addr.arpa.", Some("gate.node.dc1.conclave.")),
+        ("6.2.0.192.in-addr.arpa.", None),
+        ("99.2.0.192.in-addr.arpa.", None),
+        ("1.0.10.in-addr.arpa.", None),
+    ] {
+        let response = exchange(&request(name, PTR), Udp).0;
+        assert_eq!(data(&response.answers), expected.as_slice(), "{name}");
+        assert_eq!(response.metadata.response_code == ResponseCode::Refused, expected.is_none());
+    }
 }

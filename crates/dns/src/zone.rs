@@ -12,14 +12,14 @@ use hickory_proto::{
     op::{Query, ResponseCode},
     rr::{
         DNSClass, Name, RData, Record, RecordType,
-        rdata::{CNAME, HINFO, NS, SOA, SRV, TXT},
+        rdata::{CNAME, HINFO, NS, PTR, SOA, SRV, TXT},
     },
 };
 
 use crate::{
     Options,
     message::Answer,
-    name::{Subject, absolute},
+    name::{Subject, absolute, reversed_address},
     targets::{Selection, Target},
 };
 
@@ -55,12 +55,35 @@ impl View<'_> {
         record
             .or_else(|| self.catalog.on_node(name).into_iter().find(|instance| (self.may_read)(&instance.service)))
             .or_else(|| self.members()?.instances().iter().find(is_named).cloned())
+            .or_else(|| self.node_by_id(name))
+    }
+
+    fn node_by_id(&self, id: &str) -> Option<Arc<Instance>> {
+        let record = self.catalog.nodes_with_id(id).pop()?;
+        self.catalog.on_node(&record.node).into_iter().find(|instance| (self.may_read)(&instance.service))
+    }
+
+    /// The readable nodes and instances at an address. Those whose node has the address come first.
+    fn at_address(&self, address: &Host) -> Vec<Arc<Instance>> {
+        let mut found = self.catalog.nodes_at(address);
+        found.extend(self.catalog.instances_at(address));
+        if let Some(members) = self.catalog.members() {
+            found.extend_from_slice(members.instances());
+        }
+
+        found.retain(|one| one.host == *address && (self.may_read)(&one.service));
+        found.sort_by_key(|one| !has_address_of_node(one));
+        found
     }
 
     /// Splits `[TAG.]NAME` so that the service name is as long as possible.
     fn select_dotted<'t>(&self, name: &'t str) -> Option<Selection<'t>> {
         self.select(name, None).or_else(|| splits(name).find_map(|(tag, service)| self.select(service, Some(tag))))
     }
+}
+
+fn has_address_of_node(instance: &Instance) -> bool {
+    (!instance.node.is_empty() || instance.node_record.is_some()) && instance.node_host() == instance.host
 }
 
 /// Returns the text before and after each dot.
@@ -130,8 +153,13 @@ impl Zone {
     pub(crate) fn answer(&self, view: &View<'_>, query: &Query, capacity: usize) -> Answer {
         let supported = matches!(query.query_class, DNSClass::IN | DNSClass::ANY)
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
-        let subject = self.options.domain.subject(&query.name, &self.options.datacenter);
-        let Some(subject) = subject.filter(|_| supported) else { return Answer::error(ResponseCode::Refused) };
+        if !supported {
+            return Answer::error(ResponseCode::Refused);
+        }
+        let Some(subject) = self.options.domain.subject(&query.name, &self.options.datacenter) else {
+            return self.reverse(view, query).unwrap_or_else(|| Answer::error(ResponseCode::Refused));
+        };
+
         let mut answer =
             self.find(view, &subject, query, capacity).unwrap_or_else(|| Answer::error(ResponseCode::NXDomain));
         if matches!(query.query_type, RecordType::A | RecordType::AAAA) {
@@ -142,6 +170,17 @@ impl Zone {
             answer.authority = Some(self.record(self.options.domain.child(&[]), self.soa(view)));
         }
         answer
+    }
+
+    /// Names the node, or else a service, at an address. The reverse zones are not ours, so there is no negative answer.
+    fn reverse(&self, view: &View<'_>, query: &Query) -> Option<Answer> {
+        let Options { domain, datacenter, .. } = &self.options;
+        let address = reversed_address(&query.name).filter(|_| query.query_type == RecordType::PTR)?;
+        let name = view.at_address(&Host::Ip(address)).iter().find_map(|one| {
+            let node = domain.host_name(&one.node_name(), "node", datacenter).filter(|_| has_address_of_node(one));
+            node.or_else(|| domain.host_name(&one.service, "service", datacenter).filter(|_| !one.is_node()))
+        })?;
+        Some(self.records(query, [RData::PTR(PTR(name))]))
     }
 
     /// Adds what a final CNAME record leads to, because stub resolvers do not look it up (RFC 1034, section 4.3.2).

@@ -62,7 +62,7 @@ pub use heartbeat::HEARTBEAT_VIEW_TIMEOUT;
 pub use host::Host;
 pub use keys::{CHECKS_PREFIX, InstanceKey, NODES, is_reserved, service_of, service_prefix};
 pub use members::{MEMBERS_INTERVAL, MEMBERS_SERVICE, Voter};
-pub use model::{Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, TaggedAddress};
+pub use model::{Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, TaggedAddress, UUID_BYTES};
 pub use record::checked_record;
 pub use second_opinion::{Opinion, PeerClient, Question};
 pub use wire::{PROBE_TIMES_MS, TTL_MS, Write, check_service_name, truncated};

@@ -9,6 +9,9 @@ use crate::{
     probe::{Probe, ProbeOptions},
 };
 
+/// The length of a node's ID.
+pub const UUID_BYTES: usize = 36;
+
 /// Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -151,6 +154,12 @@ impl Instance {
     #[must_use]
     pub fn node_name(&self) -> Cow<'_, str> {
         if self.node.is_empty() { self.host.to_string().into() } else { Cow::Borrowed(&self.node) }
+    }
+
+    /// The ID in the record of a node. Consul requires a UUID. Other IDs are stored, but identify nothing.
+    #[must_use]
+    pub fn node_uuid(&self) -> Option<&str> {
+        Some(&*self.consul.as_ref()?.node_id).filter(|id| id.len() == UUID_BYTES)
     }
 
     /// The record of the node that this is, or is on.

@@ -11,11 +11,17 @@ use crate::{Host, Instance};
 #[derive(Hash)]
 pub(super) enum Term<'a> {
     /// The ID of a managed instance, or of one of its checks.
-    Id { node: &'a str, id: &'a str },
+    Id {
+        node: &'a str,
+        id: &'a str,
+    },
     /// The name of a node, in lower case.
     Node(String),
     /// The address in the record of a node.
     NodeAddress(&'a Host),
+    /// The ID in the record of a node, in lower case.
+    NodeId(String),
+    InstanceAddress(&'a Host),
 }
 
 #[derive(Default)]
@@ -28,10 +34,12 @@ pub(super) struct NodeIndex {
 impl NodeIndex {
     fn keys(&self, instance: &Arc<Instance>) -> Vec<(u64, usize)> {
         let ids = instance.checks.iter().map(|check| &check.id).chain([&instance.id]).filter(|_| instance.managed);
+        let address =
+            if instance.is_node() { Term::NodeAddress(&instance.host) } else { Term::InstanceAddress(&instance.host) };
         let terms = ids
             .map(|id| Term::Id { node: &instance.node, id })
-            .chain([Term::Node(instance.node_name().to_ascii_lowercase())])
-            .chain(instance.is_node().then_some(Term::NodeAddress(&instance.host)));
+            .chain([Term::Node(instance.node_name().to_ascii_lowercase()), address])
+            .chain(instance.node_uuid().map(|id| Term::NodeId(id.to_ascii_lowercase())));
         terms.map(|term| (self.hasher.hash_one(term), Arc::as_ptr(instance).addr())).collect()
     }
 

@@ -35,6 +35,19 @@ impl Catalog {
         self.read().by_node.find(&Term::NodeAddress(address), |one| one.is_node() && one.host == *address)
     }
 
+    /// The records of the nodes that were registered with this UUID.
+    #[must_use]
+    pub fn nodes_with_id(&self, id: &str) -> Vec<Arc<Instance>> {
+        let has_id = |one: &Instance| one.node_uuid().is_some_and(|own| own.eq_ignore_ascii_case(id));
+        self.read().by_node.find(&Term::NodeId(id.to_ascii_lowercase()), has_id)
+    }
+
+    /// The instances that have this address, in any service.
+    #[must_use]
+    pub fn instances_at(&self, address: &Host) -> Vec<Arc<Instance>> {
+        self.read().by_node.find(&Term::InstanceAddress(address), |one| !one.is_node() && one.host == *address)
+    }
+
     /// A node's instances and its record.
     #[must_use]
     pub fn on_node(&self, name: &str) -> Vec<Arc<Instance>> {

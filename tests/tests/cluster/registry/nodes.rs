@@ -84,6 +84,12 @@ async fn an_external_node_reads_back_as_it_was_registered() -> Result<()> {
         assert!(found[0]["ServicePort"] == port && found[1].is_null(), "{found}");
     }
 
+    for node in ["new", "db-1"] {
+        let by_name = consul.get(&format!("catalog/node/{node}"))?;
+        let id = by_name["Node"]["ID"].as_str().unwrap_or_default().to_uppercase();
+        assert_eq!(consul.get(&format!("catalog/node/{id}"))?, by_name);
+    }
+
     consul.put("catalog/deregister", r#"{"Node":"DB-1"}"#)?;
     assert!(consul.get("catalog/node/db-1")?.is_null());
 
