@@ -105,8 +105,14 @@ fn too_many_checks_are_rejected_before_they_are_built() {
         let checks = vec![r#"{"TTL":"1s"}"#; count].join(",");
         agent_service(format!(r#"{{"Name":"a","Checks":[{checks}]}}"#).as_bytes(), &remote())
     };
-    assert_eq!(parse(16).unwrap().checks.len(), 16);
-    assert!(parse(17).unwrap_err().text.contains("at most 16 checks"));
+    assert_eq!(parse(64).unwrap().checks.len(), 64);
+    assert!(parse(65).unwrap_err().text.contains("at most 64 checks"));
+}
+
+#[test]
+fn a_service_cannot_take_the_name_of_the_nodes() {
+    assert!(agent_service(br#"{"Name":"_x"}"#, &remote()).is_ok());
+    assert!(agent_service(br#"{"Name":"_nodes"}"#, &remote()).unwrap_err().text.contains("reserved"));
 }
 
 #[test]

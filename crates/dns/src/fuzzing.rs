@@ -35,6 +35,7 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         pb::ServiceInstance { checks: critical, ..at("down", "192.0.2.4") },
         at("Api.v1", "192.0.2.5"),
         pb::ServiceInstance { id: "gate".into(), node: "gate".into(), ..at(NODES, "192.0.2.2") },
+        at("_jobs", "192.0.2.8"),
         at("named", "db.example"),
         at("alias", "db.rack.node.conclave"),
         at("proxied", "api.v1.service.conclave"),

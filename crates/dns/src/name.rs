@@ -114,7 +114,9 @@ fn in_datacenter(labels: &[&str]) -> Subject {
                     service: service.to_owned(),
                     tag: (*tag != "_tcp").then(|| tag[1..].to_owned()),
                 },
-                None => Subject::Intermediate,
+                None => labels
+                    .strip_suffix(&["service"])
+                    .map_or(Subject::Intermediate, |name| Subject::Service(name.join("."))),
             }
         }
         [name @ .., "service"] => Subject::Service(name.join(".")),

@@ -220,6 +220,8 @@ impl Zone {
             }
             Subject::Service(name) => match view.select_dotted(name) {
                 Some(selection) => self.service(view, &selection, query, capacity),
+                // `_TAG.service` may have names of the form `_NAME._TAG.service` below it.
+                None if name.rsplit('.').next().is_some_and(|last| last.starts_with('_')) => Answer::default(),
                 None => self.suffixes.borrow_mut().contains(view, Parent::Service, name).then(Answer::default)?,
             },
             Subject::Node(name) => match view.node(name) {

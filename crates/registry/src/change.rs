@@ -2,9 +2,8 @@
 
 use crate::{Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
 
-/// The most checks that one instance may have.
-pub const MAX_CHECKS: usize = 16;
-const MAX_NODE_CHECKS: usize = 64;
+/// The most checks that one instance or node may have.
+pub const MAX_CHECKS: usize = 64;
 /// Keeps the endpoint record, in which JSON escapes may double the text, within the 64 KiB that clients read.
 pub(crate) const MAX_TEXT_BYTES: usize = 30 << 10;
 
@@ -96,10 +95,9 @@ impl Change {
             }
         }
 
-        let (subject, max_checks) =
-            if next.is_node() { ("a node", MAX_NODE_CHECKS) } else { ("an instance", MAX_CHECKS) };
-        if next.checks.len() > max_checks {
-            return Err(invalid(format!("{subject} may have at most {max_checks} checks")));
+        if next.checks.len() > MAX_CHECKS {
+            let subject = if next.is_node() { "a node" } else { "an instance" };
+            return Err(invalid(format!("{subject} may have at most {MAX_CHECKS} checks")));
         }
         if next.text_bytes() > MAX_TEXT_BYTES {
             return Err(invalid(format!("the tags, metadata and checks of an instance exceed {MAX_TEXT_BYTES} bytes")));

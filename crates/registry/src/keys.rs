@@ -51,8 +51,8 @@ pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
 
 /// Whether a managed instance can have this service name. Consul allows more than [`is_service_name`].
 pub(crate) fn is_managed_name(name: &str) -> bool {
-    let is_initial = |first: char| first.is_alphanumeric() || matches!(first, '@' | '/');
-    name.len() <= MAX_SERVICE_BYTES && name.starts_with(is_initial) && !name.contains(char::is_control)
+    let is_initial = |first: char| first.is_alphanumeric() || matches!(first, '_' | '@' | '/');
+    name.len() <= MAX_SERVICE_BYTES && name.starts_with(is_initial) && !name.contains(char::is_control) && name != NODES
 }
 
 /// Whether plain records can have this service name. Such a name needs no escaping.

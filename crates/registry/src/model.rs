@@ -9,6 +9,8 @@ use crate::{
     probe::{Probe, ProbeOptions},
 };
 
+/// A member at feature level 3 rejects every change to an instance that has more checks.
+const MAX_CHECKS_AT_LEVEL_3: usize = 16;
 /// The length of a node's ID.
 pub const UUID_BYTES: usize = 36;
 
@@ -186,6 +188,7 @@ impl Instance {
     /// Whether a member at feature level 3 would skip or misread the registration.
     pub(crate) fn needs_level_4(&self) -> bool {
         !keys::is_service_name(&self.service)
+            || self.checks.len() > MAX_CHECKS_AT_LEVEL_3
             || self.checks.iter().any(|check| match &check.kind {
                 CheckKind::Reported { .. } => true,
                 CheckKind::Probe(spec) => spec.options.need_level_4(),

@@ -138,9 +138,12 @@ impl TryFrom<pb::ServiceInstance> for Instance {
 /// # Errors
 /// Fails if no service can have this name.
 pub fn check_service_name(service: &str) -> Result<()> {
+    if service == NODES {
+        return Err(invalid(format!("the service name {NODES} is reserved")));
+    }
     if !keys::is_managed_name(service) {
         return Err(invalid(format!(
-            "a service name must start with a letter, a digit, '@' or '/', and have at most {MAX_SERVICE_BYTES} bytes and no control character"
+            "a service name must start with a letter, a digit, '_', '@' or '/', and have at most {MAX_SERVICE_BYTES} bytes and no control character"
         )));
     }
     Ok(())
