@@ -175,6 +175,16 @@ fn reject_script(check: &mut Fields) -> Result<(), Error> {
     ))
 }
 
+/// Silence passes a UDP check, so from any other machine a dead one would look healthy.
+fn reject_udp(check: &mut Fields) -> Result<(), Error> {
+    if is_blank(&check.take::<Value>("UDP")?) {
+        return Ok(());
+    }
+    Err(Error::invalid(
+        "Invalid check: a UDP check must run on the instance's machine; define it in a service file, or report to a TTL check",
+    ))
+}
+
 /// Corrects what Consul accepts but the registry would reject.
 fn normalize(check: &mut InstanceCheck) {
     let clamped =
@@ -207,11 +217,16 @@ pub(crate) struct AgentCheck {
     server_name: Box<str>,
     disable_redirects: bool,
     tcp_tls: bool,
+    h2ping: String,
+    h2ping_tls: bool,
+    alias_node: String,
+    alias_service: String,
 }
 
 impl AgentCheck {
     fn parse(mut fields: Fields, id: String, name: String, bad_status: &str) -> Result<Self, Error> {
         reject_script(&mut fields)?;
+        reject_udp(&mut fields)?;
 
         let mut headers = fields.take_map::<Vec<String>>("Header")?;
         headers.retain(|_, values| !values.is_empty());
@@ -244,38 +259,69 @@ impl AgentCheck {
             requested => requested.max(CONSUL_MIN_DEREGISTER_MS),
         });
 
-        let has_target = [&check.http, &check.tcp, &check.grpc].iter().any(|target| !target.is_empty());
         let parsed = Self {
             common: check,
             body: fields.take("Body")?,
             server_name: fields.take("TLSServerName")?,
             disable_redirects: fields.take("DisableRedirects")?,
             tcp_tls: fields.take("TCPUseTLS")?,
+            h2ping: fields.take("H2PING")?,
+            h2ping_tls: fields.take::<Option<bool>>("H2PingUseTLS")?.unwrap_or(true),
+            alias_node: fields.take("AliasNode")?,
+            alias_service: fields.take("AliasService")?,
         };
         fields.ignore(&["Token", "OutputMaxSize", "Shell"]);
         fields.finish("a check")?;
-        match (has_target, parsed.common.ttl_ms) {
-            (false, 0) => Err(Error::invalid("Invalid check: TTL must be > 0 for TTL checks")),
-            (true, 1..) => Err(Error::invalid("Invalid check: Interval and TTL cannot both be specified")),
-            _ => Ok(parsed),
+        parsed.validate_kind().map_err(|reason| Error::invalid(format!("Invalid check: {reason}")))?;
+        Ok(parsed)
+    }
+
+    /// Whether the check has a target that the Registry API knows too.
+    fn has_common_target(&self) -> bool {
+        [&self.common.http, &self.common.tcp, &self.common.grpc].iter().any(|target| !target.is_empty())
+    }
+
+    fn is_alias(&self) -> bool {
+        !self.alias_node.is_empty() || !self.alias_service.is_empty()
+    }
+
+    fn validate_kind(&self) -> Result<(), &'static str> {
+        let has_target = self.has_common_target() || !self.h2ping.is_empty();
+        match (has_target, self.is_alias(), self.common.ttl_ms) {
+            (false, false, 0) => Err("TTL must be > 0 for TTL checks"),
+            (true, _, 1..) => Err("Interval and TTL cannot both be specified"),
+            (true, true, 0) => Err("Interval cannot be set for Alias checks"),
+            (false, true, 1..) => Err("TTL must be not be set for Alias checks"),
+            _ => Ok(()),
         }
     }
 
     /// Points a check of `localhost` at the caller's machine, and validates it.
     pub(crate) fn build(&self, caller: &Caller, instance_host: &Host) -> Result<Check, Error> {
         let mut given = self.common.clone();
-        let targets = [&mut given.http, &mut given.tcp, &mut given.grpc];
+        let mut h2ping = if self.has_common_target() { String::new() } else { self.h2ping.clone() };
+        let targets = [&mut given.http, &mut given.tcp, &mut given.grpc, &mut h2ping];
         let local_name =
             targets.into_iter().find_map(|target| caller.resolve_localhost(target, &instance_host.to_string()));
 
-        let mut check = Check::try_from(&given).map_err(|error| Error::invalid(format!("Invalid check: {error}")))?;
+        let tls = if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify };
+        let built = if self.is_alias() {
+            let node = if self.alias_node.is_empty() { caller.node() } else { self.alias_node.as_str() };
+            Check::alias(&given, node, &self.alias_service)
+        } else if h2ping.is_empty() {
+            Check::try_from(&given)
+        } else {
+            Check::h2ping(&given, &h2ping, self.h2ping_tls.then_some(tls))
+        };
+
+        let mut check = built.map_err(|error| Error::invalid(format!("Invalid check: {error}")))?;
         if let CheckKind::Probe(spec) = &mut check.kind {
             let options = &mut spec.options;
             options.local_name = local_name.unwrap_or_default().into();
             options.body.clone_from(&self.body);
             options.server_name.clone_from(&self.server_name);
             options.disable_redirects = self.disable_redirects;
-            options.tcp_tls = self.tcp_tls.then_some(if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify });
+            options.tcp_tls = self.tcp_tls.then_some(tls);
         }
         Ok(check)
     }

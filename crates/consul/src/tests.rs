@@ -92,6 +92,9 @@ fn an_invalid_registration_names_the_field() {
         (r#""Check":{"TTL":"-1s"}"#, "TTL"),
         (r#""Check":{"TTL":"1s","Status":"ok"}"#, "Status"),
         (r#""Check":{"UDP":"a:1","Interval":"1s"}"#, "UDP"),
+        (r#""Check":{"AliasService":"b","TTL":"1s"}"#, "Alias"),
+        (r#""Check":{"AliasNode":"b","TCP":"a:1"}"#, "Alias"),
+        (r#""Check":{"H2PING":"a"}"#, "HOST:PORT"),
         ("", "not a JSON object"),
     ] {
         let error = agent_service(format!(r#"{{"Name":"a",{fields}}}"#).as_bytes(), &remote()).unwrap_err();

@@ -3,12 +3,15 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::{Principal, Status};
-use conclave_registry::{Catalog, Change, HEARTBEAT_VIEW_TIMEOUT, Health, Instance, truncated};
+use conclave_registry::{
+    Catalog, Change, Check, CheckKind, HEARTBEAT_VIEW_TIMEOUT, Health, Instance, NODES, truncated,
+};
 use http::{Response, StatusCode};
 
 use crate::{
     Consul,
     caller::Caller,
+    catalog::denied,
     catalog_entry::{Deregistration, Registration},
     json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
     params::Params,
@@ -46,7 +49,8 @@ impl<'a> Writer<'a> {
             |status, output: &str| Change::Heartbeat { check: id.into(), status, output: truncated(output) };
         match route {
             WriteRoute::Register => {
-                let instance = registration::agent_service(body, &self.caller)?;
+                let mut instance = registration::agent_service(body, &self.caller)?;
+                instance.checks.iter_mut().try_for_each(|check| self.authorize_alias(catalog, check))?;
                 self.send(&instance, register(instance.clone(), !params.replace_checks)).await?;
                 self.remove_replaced(catalog, &instance).await?;
             }
@@ -124,16 +128,37 @@ impl<'a> Writer<'a> {
 
     async fn add_check(&self, catalog: &Catalog, body: &[u8]) -> Result<(), Error> {
         let (service_id, check) = registration::agent_check(body)?;
+        let addition = |owner: &Instance| -> Result<Change, Error> {
+            let mut check = check.build(&self.caller, &owner.host)?;
+            self.authorize_alias(catalog, &mut check)?;
+            Ok(Change::AddCheck(check))
+        };
         if service_id.is_empty() {
-            return self
-                .change_node(catalog, Change::AddCheck(check.build(&self.caller, &self.own_node()?.host)?))
-                .await;
+            return self.change_node(catalog, addition(&self.own_node()?)?).await;
         }
 
         let found = self.permitted(catalog.find_instances(self.caller.node(), &service_id));
         for instance in found.ok_or_else(|| self.caller.unknown("service", &service_id))? {
-            self.send(&instance, Change::AddCheck(check.build(&self.caller, &instance.host)?)).await?;
+            self.send(&instance, addition(&instance)?).await?;
         }
+        Ok(())
+    }
+
+    /// An alias check reveals the health of its target, so it is bound to a service that the caller may read.
+    fn authorize_alias(&self, catalog: &Catalog, check: &mut Check) -> Result<(), Error> {
+        let (CheckKind::Alias(alias), Some(_)) = (&mut check.kind, self.principal.caller()) else { return Ok(()) };
+        if alias.instance_id.is_empty() {
+            return if self.principal.may_read(NODES) { Ok(()) } else { Err(denied("read", NODES)) };
+        }
+
+        let Some(target) = alias.find(catalog).into_iter().find(|one| self.principal.may_read(&one.service)) else {
+            let id = &alias.instance_id;
+            let text = format!(
+                "Permission denied: AliasService {id:?} must be registered first, and be readable by the caller"
+            );
+            return Err(Error::new(StatusCode::FORBIDDEN, text));
+        };
+        alias.service = Some(target.service.clone());
         Ok(())
     }
 

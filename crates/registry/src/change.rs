@@ -1,6 +1,6 @@
 //! The state transitions of a managed instance, without I/O.
 
-use crate::{Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
+use crate::{Alias, Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
 
 /// The most checks that one instance or node may have.
 pub const MAX_CHECKS: usize = 64;
@@ -29,6 +29,13 @@ pub enum Change {
     Probed {
         check: Box<str>,
         probe: Probe,
+        status: Health,
+        output: Box<str>,
+    },
+    /// The leader's result for an alias check. Ignored if the check has another target by now.
+    Aliased {
+        check: Box<str>,
+        alias: Box<Alias>,
         status: Health,
         output: Box<str>,
     },
@@ -81,6 +88,12 @@ impl Change {
                     check.set_status(*status, output);
                 }
             }
+            Self::Aliased { check, alias, status, output } => {
+                let check = find(&mut next, check)?;
+                if matches!(&check.kind, CheckKind::Alias(current) if current == alias) {
+                    check.set_status(*status, output);
+                }
+            }
             Self::Expire { check } => {
                 let check = find(&mut next, check)?;
                 if check.overdue {
@@ -108,7 +121,9 @@ impl Change {
     /// Whether the change is the failure of a check.
     pub(crate) fn is_failure(&self) -> bool {
         match self {
-            Self::Heartbeat { status, .. } | Self::Probed { status, .. } => *status == Health::Critical,
+            Self::Heartbeat { status, .. } | Self::Probed { status, .. } | Self::Aliased { status, .. } => {
+                *status == Health::Critical
+            }
             other => matches!(other, Self::Expire { .. }),
         }
     }

@@ -13,6 +13,7 @@
 //! - Time without a leader never counts against an instance.
 //! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.
 
+mod alias;
 mod catalog;
 mod change;
 pub mod consul_records;
@@ -53,6 +54,7 @@ use conclave_node::{handle::Handle, metrics::CheckCounters};
 use conclave_storage::types::Revision;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+pub use alias::Alias;
 pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;

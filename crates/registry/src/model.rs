@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Host, InstanceKey, NODES, keys,
+    Alias, Host, InstanceKey, NODES, keys,
     probe::{Probe, ProbeOptions},
 };
 
@@ -190,8 +190,8 @@ impl Instance {
         !keys::is_service_name(&self.service)
             || self.checks.len() > MAX_CHECKS_AT_LEVEL_3
             || self.checks.iter().any(|check| match &check.kind {
-                CheckKind::Reported { .. } => true,
-                CheckKind::Probe(spec) => spec.options.need_level_4(),
+                CheckKind::Reported { .. } | CheckKind::Alias(_) => true,
+                CheckKind::Probe(spec) => spec.options.need_level_4() || matches!(spec.probe, Probe::H2Ping { .. }),
                 CheckKind::Ttl { .. } | CheckKind::Record => false,
             })
     }
@@ -227,8 +227,9 @@ impl Instance {
         self.checks.iter().find(|check| *check.id == *id)
     }
 
+    /// The number of checks that the leader runs periodically.
     pub(crate) fn probe_count(&self) -> usize {
-        self.checks.iter().filter_map(Check::probe).count()
+        self.checks.iter().filter(|check| matches!(check.kind, CheckKind::Probe(_) | CheckKind::Alias(_))).count()
     }
 
     /// Estimates the memory of the parts whose size the client chooses. Check output has its own limit.
@@ -276,7 +277,7 @@ impl Check {
     pub(crate) fn probe(&self) -> Option<&ProbeSpec> {
         match &self.kind {
             CheckKind::Probe(spec) => Some(spec),
-            CheckKind::Ttl { .. } | CheckKind::Record | CheckKind::Reported { .. } => None,
+            CheckKind::Ttl { .. } | CheckKind::Record | CheckKind::Reported { .. } | CheckKind::Alias(_) => None,
         }
     }
 
@@ -305,6 +306,8 @@ pub enum CheckKind {
     Ttl { ms: u64 },
     /// The leader probes the instance.
     Probe(Box<ProbeSpec>),
+    /// The leader copies the status of another instance or of a node.
+    Alias(Box<Alias>),
     /// Explains why a plain endpoint record is unhealthy.
     Record,
     /// Another program sets the status, which does not expire. `definition` is JSON for that program, or empty.
@@ -317,6 +320,7 @@ impl CheckKind {
         match self {
             Self::Ttl { .. } => "ttl",
             Self::Probe(spec) => spec.probe.protocol(),
+            Self::Alias(_) => "alias",
             Self::Record => "record",
             Self::Reported { .. } => "",
         }
@@ -325,6 +329,7 @@ impl CheckKind {
     fn text_bytes(&self) -> usize {
         match self {
             Self::Probe(spec) => spec.probe.text_bytes() + spec.options.text_bytes(),
+            Self::Alias(alias) => alias.node.len() + alias.instance_id.len(),
             Self::Reported { definition } => definition.len(),
             Self::Ttl { .. } | Self::Record => 0,
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 use conclave_wire::conclave::v1 as pb;
 
 use crate::{
-    Change, Check, CheckKind, Health, Host, Instance, InstanceKey, NODES, ProbeSpec, RegistryError,
+    Alias, Change, Check, CheckKind, Health, Host, Instance, InstanceKey, NODES, ProbeSpec, RegistryError,
     change::{MAX_CHECKS, MAX_TEXT_BYTES},
     error::invalid,
     keys::{self, MAX_SERVICE_BYTES},
@@ -231,6 +231,24 @@ impl TryFrom<&pb::InstanceCheck> for Check {
 }
 
 impl Check {
+    /// # Errors
+    /// Fails if a field is invalid.
+    pub fn alias(given: &pb::InstanceCheck, node: &str, instance_id: &str) -> Result<Self> {
+        let alias = Alias {
+            node: text("the aliased node", node, MAX_NAME_BYTES)?,
+            instance_id: text("the aliased instance's ID", instance_id, MAX_NAME_BYTES)?,
+            service: None,
+        };
+        check(given, CheckKind::Alias(Box::new(alias)))
+    }
+
+    /// # Errors
+    /// Fails if a field is invalid.
+    pub fn h2ping(given: &pb::InstanceCheck, address: &str, tls: Option<Tls>) -> Result<Self> {
+        let address = text("the check's target", address, MAX_VALUE_BYTES)?;
+        check(given, probed(given, Probe::H2Ping { address, tls })?)
+    }
+
     /// Builds a check whose status another program sets.
     ///
     /// # Errors
@@ -350,7 +368,7 @@ impl From<&Check> for pb::InstanceCheck {
             ..Self::default()
         };
         let spec = match &check.kind {
-            CheckKind::Record | CheckKind::Reported { .. } => return common,
+            CheckKind::Record | CheckKind::Reported { .. } | CheckKind::Alias(_) => return common,
             CheckKind::Ttl { ms } => return Self { ttl_ms: *ms, ..common },
             CheckKind::Probe(spec) => spec,
         };
@@ -363,7 +381,7 @@ impl From<&Check> for pb::InstanceCheck {
             ..common
         };
         match &spec.probe {
-            Probe::Tcp { address } => Self { tcp: address.to_string(), ..scheduled },
+            Probe::Tcp { address } | Probe::H2Ping { address, .. } => Self { tcp: address.to_string(), ..scheduled },
             Probe::Http { url, head, tls, .. } => {
                 let method = spec.options.method(*head).to_owned();
                 Self { http: url.to_string(), method, tls_skip_verify: *tls == Tls::SkipVerify, ..scheduled }

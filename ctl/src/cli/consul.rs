@@ -25,7 +25,7 @@ Examples:
   conclavectl consul register /etc/consul.d --to=m1:8500,m2:8500,m3:8500
   conclavectl consul register web.hcl --dry-run
 
-Run it on the services' machine. It runs their HTTP, TCP and script checks. SIGHUP reloads the files.")]
+Run it on the services' machine. It runs their HTTP, TCP, UDP and script checks. SIGHUP reloads the files.")]
     Register(ConsulRegister),
     /// Manage the tokens with which Consul's clients authenticate
     #[command(subcommand)]

@@ -1,8 +1,8 @@
-//! Runs an HTTP, TCP or script check on this machine, as Consul's agent does.
+//! Runs an HTTP, TCP, UDP or script check on this machine, as Consul's agent does.
 //!
 //! The cluster knows it as a TTL check, so it also fails if this process or its machine does.
 
-use std::{cell::Cell, collections::BTreeMap, ffi::OsString, io, process::Stdio, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, ffi::OsString, io, net::SocketAddr, process::Stdio, time::Duration};
 
 use conclave_net::value;
 use reqwest::{Method, RequestBuilder, redirect::Policy};
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
     io::AsyncReadExt,
-    net::{TcpStream, unix::pipe},
+    net::{TcpStream, UdpSocket, lookup_host, unix::pipe},
     time::timeout,
 };
 
@@ -36,6 +36,7 @@ const REPORT_ALLOWANCE: Duration = Duration::from_secs(15);
 enum Probe {
     Http(Box<RequestBuilder>),
     Tcp(String),
+    Udp(String),
     Script(Vec<OsString>),
 }
 
@@ -63,11 +64,9 @@ impl LocalCheck {
         } else if !text(check, "http").is_empty() {
             (Probe::Http(Box::new(http_request(check)?)), NETWORK_TIMEOUT)
         } else if !text(check, "tcp").is_empty() {
-            let address: String = take(check, "tcp")?;
-            (
-                Probe::Tcp(if address.starts_with(':') { format!("localhost{address}") } else { address }),
-                NETWORK_TIMEOUT,
-            )
+            (Probe::Tcp(take_address(check, "tcp")?), NETWORK_TIMEOUT)
+        } else if !text(check, "udp").is_empty() {
+            (Probe::Udp(take_address(check, "udp")?), NETWORK_TIMEOUT)
         } else {
             return Ok(None);
         };
@@ -92,6 +91,7 @@ impl LocalCheck {
         let outcome = match &self.probe {
             Probe::Http(request) => self.request(request).await,
             Probe::Tcp(address) => self.connect(address).await,
+            Probe::Udp(address) => self.send_datagram(address).await,
             Probe::Script(words) => self.execute(words).await,
         };
         let (status, output) = outcome.unwrap_or_else(|error| (CRITICAL, innermost(&error)));
@@ -114,6 +114,18 @@ impl LocalCheck {
     async fn connect(&self, address: &str) -> io::Result<(&'static str, String)> {
         timeout(self.timeout, TcpStream::connect(address)).await??;
         Ok((PASSING, format!("connected to {address}")))
+    }
+
+    /// As in Consul, silence passes. A closed port makes the receive fail.
+    async fn send_datagram(&self, address: &str) -> io::Result<(&'static str, String)> {
+        let found = timeout(self.timeout, lookup_host(address)).await??;
+        let target = found.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let socket = UdpSocket::bind(if target.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }).await?;
+        socket.connect(target).await?;
+
+        socket.send(&[]).await?;
+        timeout(self.timeout, socket.recv(&mut [0])).await.unwrap_or(Ok(0))?;
+        Ok((PASSING, format!("{address} did not refuse a datagram")))
     }
 
     async fn execute(&self, words: &[OsString]) -> io::Result<(&'static str, String)> {
@@ -195,6 +207,11 @@ fn take<T: DeserializeOwned + Default>(check: &mut Value, field: &str) -> Result
     given.map(Option::unwrap_or_default).map_err(|error| format!("invalid {field}: {error}"))
 }
 
+fn take_address(check: &mut Value, field: &str) -> Result<String, String> {
+    let address: String = take(check, field)?;
+    Ok(if address.starts_with(':') { format!("localhost{address}") } else { address })
+}
+
 /// Returns `None` if the field is absent or zero.
 fn duration(check: &mut Value, field: &str) -> Result<Option<Duration>, String> {
     let given: String = take(check, field)?;
@@ -207,6 +224,23 @@ fn duration(check: &mut Value, field: &str) -> Result<Option<Duration>, String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_udp_check_fails_only_if_the_port_refuses() -> io::Result<()> {
+        let socket = UdpSocket::bind("127.0.0.1:0").await?;
+        let address = socket.local_addr()?;
+        let status = async |timeout: &str| {
+            let mut check = serde_json::json!({ "udp": address.to_string(), "interval": "1s", "timeout": timeout });
+            let check = LocalCheck::extract(&mut check, false).ok()??;
+            check.run().await.map(|(status, _)| status)
+        };
+        assert_eq!(status("10ms").await, Some(PASSING));
+
+        // A connected socket refuses other senders, and keeps its port from other tests.
+        socket.connect(address).await?;
+        assert_eq!(status("60s").await, Some(CRITICAL));
+        Ok(())
+    }
 
     #[test]
     fn the_status_changes_after_enough_results_in_a_row() {

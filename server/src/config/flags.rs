@@ -438,7 +438,7 @@ flags! {
              enabled. By default they are rejected.";
         "registry-max-instances" Number, "200000", Works,
             "Maximum number of service instances. Their tags, metadata and checks may average 2 KiB.";
-        "registry-max-probes" Number, "10000", Works, "Maximum number of HTTP, TCP and gRPC checks of registered instances.";
+        "registry-max-probes" Number, "10000", Works, "Maximum number of probing and alias checks of registered instances.";
         "registry-max-watchers" Number, "10000", Works, "Maximum number of blocking queries and xDS streams on this member.";
     }
 }

@@ -9,13 +9,14 @@ use tokio::time::sleep;
 
 use super::{Leadership, prober::Prober, slots::Slots, thresholds::Streak};
 use crate::{
-    Change, Check, CheckKind, Health, Instance, InstanceKey, Opinion, ProbeSpec, Question, Write,
+    Alias, Catalog, Change, Check, CheckKind, Health, Instance, InstanceKey, Opinion, ProbeSpec, Question, Write,
     probe::{Guard, Outcome},
 };
 
 /// The time that instances get to find a new leader, in addition to their TTL.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const ALIAS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A job runs for as long as the catalog yields an equal one.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -29,6 +30,7 @@ pub(super) struct Job {
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Work {
     Probe(Box<ProbeSpec>),
+    Alias(Box<Alias>),
     Expire { ttl_ms: u64 },
     Reap { after_ms: u64, transitions: u32 },
     FollowNode(Option<Health>),
@@ -39,6 +41,7 @@ impl Job {
     pub(super) fn of(instance: &Instance, check: &Check) -> impl Iterator<Item = Self> {
         let watch = match &check.kind {
             CheckKind::Probe(spec) => Some(Work::Probe(spec.clone())),
+            CheckKind::Alias(alias) => Some(Work::Alias(alias.clone())),
             CheckKind::Ttl { ms } => check.overdue.then_some(Work::Expire { ttl_ms: *ms }),
             CheckKind::Record | CheckKind::Reported { .. } => None,
         };
@@ -66,6 +69,7 @@ impl Job {
         let (delay, change) = match self.work {
             // Boxed, because most jobs only sleep.
             Work::Probe(ref spec) => return Box::pin(self.probe(&leader, &slots, spec, inherited)).await,
+            Work::Alias(ref alias) => return Box::pin(self.follow_alias(&leader, alias)).await,
             Work::FollowNode(_) => (Duration::ZERO, Change::FollowNode),
             Work::Expire { ttl_ms } => {
                 let protected = Duration::from_millis(ttl_ms) + grace;
@@ -110,6 +114,29 @@ impl Job {
     fn is_healthy(&self, leader: &Leadership) -> bool {
         let instance = leader.registry.catalog.instance(&self.key);
         instance.is_some_and(|instance| instance.check(&self.check).is_some_and(|check| check.status.is_healthy()))
+    }
+
+    async fn follow_alias(&self, leader: &Rc<Leadership>, alias: &Alias) {
+        let catalog = &leader.registry.catalog;
+        loop {
+            let index = catalog.index();
+            let (status, output) = alias.evaluate(catalog, &self.key, &self.check);
+            let is_current = |check: &Check| check.status == status && *check.output == *output;
+            if catalog.instance(&self.key).is_none_or(|instance| instance.check(&self.check).is_none_or(is_current)) {
+                catalog.changed(Catalog::index, index).await;
+            } else {
+                let change = Change::Aliased {
+                    check: self.check.clone(),
+                    alias: Box::new(alias.clone()),
+                    status,
+                    output: output.into(),
+                };
+                leader.write(Write { key: self.key.clone(), change }).await;
+            }
+
+            // In step with each other, two checks that alias each other would swap their statuses forever.
+            sleep(ALIAS_INTERVAL.mul_f64(rand::random_range(0.5..1.0))).await;
+        }
     }
 
     async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {

@@ -84,7 +84,7 @@ impl Leadership {
         let still_leads = |_: &_| if self.is_current() { Ok(()) } else { Err(Error::NotLeader) };
         let key = &write.key;
         match (self.registry.write(&self.handle, write, &still_leads).await, &write.change) {
-            (Ok(_), Change::Probed { check, status, output, .. }) => {
+            (Ok(_), Change::Probed { check, status, output, .. } | Change::Aliased { check, status, output, .. }) => {
                 tracing::info!(%key, check, status = status.as_str(), reason = output, "health check changed status");
             }
             (Ok(_), Change::Expire { check }) => tracing::info!(%key, check, "TTL check missed its heartbeat"),

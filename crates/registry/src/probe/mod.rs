@@ -1,4 +1,4 @@
-//! A single HTTP, TCP or gRPC probe of an instance.
+//! A single HTTP, TCP, gRPC or HTTP/2 ping probe of an instance.
 //!
 //! # Invariants
 //!
@@ -22,7 +22,11 @@ use conclave_net::{
     unary,
 };
 use conclave_wire::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::{
+    AlertDescription::{HandshakeFailure, ProtocolVersion},
+    ClientConfig,
+    pki_types::ServerName,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -48,6 +52,8 @@ pub enum Probe {
     Tcp { address: Box<str> },
     /// `HOST:PORT` or `HOST:PORT/SERVICE`, whose `grpc.health.v1.Health` must report `SERVING`.
     Grpc { target: Box<str>, tls: Option<Tls> },
+    /// `HOST:PORT`, which must acknowledge an HTTP/2 ping.
+    H2Ping { address: Box<str>, tls: Option<Tls> },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -141,6 +147,7 @@ impl Probe {
             Self::Http { .. } => "http",
             Self::Tcp { .. } => "tcp",
             Self::Grpc { .. } => "grpc",
+            Self::H2Ping { .. } => "h2ping",
         }
     }
 
@@ -151,7 +158,9 @@ impl Probe {
                     + size_of_val(&**headers)
                     + headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
             }
-            Self::Tcp { address: target } | Self::Grpc { target, .. } => target.len(),
+            Self::Tcp { address: target } | Self::H2Ping { address: target, .. } | Self::Grpc { target, .. } => {
+                target.len()
+            }
         }
     }
 
@@ -162,7 +171,7 @@ impl Probe {
     pub fn address(&self) -> Result<String, String> {
         match self {
             Self::Http { url, .. } => Ok(http::address(&http::parse_url(url)?)),
-            Self::Tcp { address } => Ok(address.to_string()),
+            Self::Tcp { address } | Self::H2Ping { address, .. } => Ok(address.to_string()),
             Self::Grpc { target, .. } => Ok(split_grpc_target(target).0.to_owned()),
         }
     }
@@ -188,6 +197,10 @@ impl Probe {
         match self {
             Self::Tcp { address } => attempt.open(address, local_name, attempt.options.tcp_tls, None).await.map(drop),
             Self::Http { url, head, headers, tls } => http::probe(attempt, url, *head, headers, *tls).await,
+            Self::H2Ping { address, tls } => {
+                let stream = attempt.open(address, local_name, *tls, Some("h2")).await?;
+                attempt.in_time(async { ping(stream).await.ok_or_else(|| "HTTP/2 ping failed".to_owned()) }).await
+            }
             Self::Grpc { target, tls } => {
                 let (address, service) = split_grpc_target(target);
                 let server = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
@@ -263,8 +276,23 @@ async fn secure(stream: TcpStream, name: &str, config: ClientConfig) -> Result<B
             Some(rustls::Error::InvalidCertificate(_)) => {
                 "TLS certificate is untrusted, expired or for another host".to_owned()
             }
+            Some(rustls::Error::PeerIncompatible(_) | rustls::Error::AlertReceived(HandshakeFailure | ProtocolVersion)) => {
+                "TLS handshake failed; the target must offer TLS 1.3, or ECDHE with AES-GCM or ChaCha20, and need no client certificate".to_owned()
+            }
             _ => "TLS handshake failed".to_owned(),
         }),
+    }
+}
+
+/// Returns `None` on any failure, because the error could quote the target.
+async fn ping(stream: Box<dyn Connection>) -> Option<()> {
+    // The connection closes when its sender is dropped.
+    let (_sender, mut connection) = h2::client::handshake(stream).await.ok()?;
+    let mut pings = connection.ping_pong()?;
+    tokio::select! {
+        biased;
+        pong = pings.ping(h2::Ping::opaque()) => pong.ok().map(drop),
+        _ = connection => None,
     }
 }
 
@@ -275,4 +303,19 @@ async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Resul
     let response: HealthCheckResponse = response
         .map_err(|error| format!("gRPC call failed: {}", error.to_string().split(':').next().unwrap_or_default()))?;
     Ok(response.status())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_http2_server_answers_a_ping() {
+        let (near, far) = tokio::io::duplex(1_024);
+        tokio::spawn(async { h2::server::handshake(far).await.ok()?.accept().await.map(drop) });
+        assert_eq!(ping(Box::new(near)).await, Some(()));
+
+        let http1 = tokio::io::join("HTTP/1.1 400 Bad Request\r\n\r\n".as_bytes(), tokio::io::sink());
+        assert_eq!(ping(Box::new(http1)).await, None);
+    }
 }

@@ -1,7 +1,7 @@
 //! Requests, keys and stored values.
 
 use super::{instance, pb, request, tcp, ttl};
-use crate::{Instance, InstanceKey, fuzzing::check_stored_forms, record, store};
+use crate::{Check, Instance, InstanceKey, fuzzing::check_stored_forms, record, store};
 
 #[test]
 fn the_stored_registration_is_stable() {
@@ -13,6 +13,20 @@ fn the_stored_registration_is_stable() {
         r#""deregister_after_ms":259200000,"status":"critical"}]}}"#
     );
     assert_eq!(store::encode(&instance([ttl(), tcp("a:1")])), json);
+}
+
+#[test]
+fn checks_that_older_members_cannot_run_need_level_4() {
+    let numbered =
+        |count: usize| instance(Vec::from_iter((0..count).map(|n| pb::InstanceCheck { id: n.to_string(), ..ttl() })));
+    assert_eq!([16, 17].map(|count| numbered(count).needs_level_4()), [false, true]);
+
+    let given = pb::InstanceCheck::default();
+    for check in [Check::alias(&given, "node", "db"), Check::h2ping(&given, "a:1", None)] {
+        let checked = Instance { checks: [check.unwrap()].into(), ..instance([]) };
+        check_stored_forms(&checked.key(), &checked);
+        assert!(checked.needs_level_4());
+    }
 }
 
 #[test]

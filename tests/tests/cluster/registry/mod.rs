@@ -1,6 +1,7 @@
 //! Tests the service registry and xDS on running members.
 
 mod access;
+mod aliases;
 mod checks;
 mod nodes;
 mod outages;

@@ -1,0 +1,54 @@
+//! Alias checks, which take the status of another instance or of a node.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Catalog, Health, Instance, InstanceKey, model::is_default};
+
+/// The target of an alias check.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Alias {
+    /// Empty for an instance that was registered without a node.
+    pub node: Box<str>,
+    /// Empty if the check follows the node itself.
+    pub instance_id: Box<str>,
+    /// The only service that counts, if set. The ID may later pass to one that the check's author may not read.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub service: Option<Box<str>>,
+}
+
+impl Alias {
+    /// The instances with the target's ID, or everything on the target node.
+    #[must_use]
+    pub fn find(&self, catalog: &Catalog) -> Vec<Arc<Instance>> {
+        let mut found = catalog.find_instances(&self.node, &self.instance_id);
+        if found.is_empty() {
+            found = catalog.on_node(&self.node);
+        }
+        found.retain(|one| self.instance_id.is_empty() || (!one.is_node() && one.id == self.instance_id));
+        found.retain(|one| self.service.as_ref().is_none_or(|service| *service == one.service));
+        found
+    }
+
+    /// Returns the status and output for the check `own_id` of `owner`.
+    pub(crate) fn evaluate(&self, catalog: &Catalog, owner: &InstanceKey, own_id: &str) -> (Health, &'static str) {
+        let status_of = |target: &Instance| {
+            // A check that counted itself could never recover.
+            let others = target.checks.iter().filter(|check| *check.id != *own_id || target.key() != *owner);
+            others.map(|check| check.status).chain(target.maintenance.is_some().then_some(Health::Critical)).max()
+        };
+
+        let found = self.find(catalog);
+        let instances = found.iter().map(Arc::as_ref).filter(|_| !self.instance_id.is_empty());
+        let Some(first) = found.first() else {
+            return (Health::Critical, "the aliased instance or node is not registered");
+        };
+        let node = catalog.node_record(&first.node_name());
+        match instances.chain(node.as_deref()).filter_map(status_of).max() {
+            None => (Health::Passing, "No checks found."),
+            Some(Health::Passing) => (Health::Passing, "All checks passing."),
+            Some(status) => (status, "an aliased check is not passing"),
+        }
+    }
+}
