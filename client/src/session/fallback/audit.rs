@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use conclave_proto::{
     conclave::v1::{LockEvent, lock_event::State},
     etcdserverpb::TxnRequest,
@@ -70,16 +71,22 @@ async fn sweep(context: &Context) -> Result<(), Error> {
     if Instant::now() >= *locked(&context.sweep_until) {
         return Ok(());
     }
-    let mut unwanted = context.client.lease_keys(context.session).await?;
-    unwanted.retain(|key| {
+    delete_unwanted(context, context.client.lease_keys(context.session).await?).await.map(drop)
+}
+
+/// Deletes those of `keys` that this stream or an earlier one left behind, and returns how many there were.
+///
+/// The stream must already know all acquisitions that it resumes.
+pub(super) async fn delete_unwanted(context: &Context, mut keys: Vec<Bytes>) -> Result<usize, Error> {
+    keys.retain(|key| {
         creating_stream(key, context.session).is_some_and(|number| (1..=context.stream).contains(&number))
             && !locked(&context.keys).contains_key(key)
     });
-    for batch in unwanted.chunks(MAX_BATCH) {
+    for batch in keys.chunks(MAX_BATCH) {
         let success = batch.iter().map(|key| txn::delete(Keys::one(key.clone()))).collect();
         context.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
     }
-    Ok(())
+    Ok(keys.len())
 }
 
 /// Returns the stream number in a key of the form `NAME/SESSION/PLACE[/shared]`.

@@ -82,6 +82,10 @@ async fn wait_and_hold(context: &Context, request: &AcquireLock, key: &Bytes, to
         let Some((older, revision)) = older_keys(context, request, token).await? else { return Ok(State::Lost) };
         let blockers = blockers(&older, request);
         if blockers.is_some() && request.no_wait {
+            // A delayed write of this session may have arrived since the last sweep. Its key holds nothing.
+            if audit::delete_unwanted(context, older).await? > 0 {
+                continue;
+            }
             return Ok(State::Busy);
         }
 

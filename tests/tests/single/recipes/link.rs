@@ -130,7 +130,10 @@ impl Wires {
                 let mut flags = request[4];
                 while flags & END_STREAM == 0 {
                     let rest = frame(from).await?;
-                    flags = rest[4];
+                    // Other frames use the same bit for an acknowledgment.
+                    if rest[3] == DATA {
+                        flags = rest[4];
+                    }
                     request.extend(rest);
                 }
                 return Some(request);

@@ -38,6 +38,18 @@ pub(crate) async fn a_late_acquire_neither_removes_nor_leaks_a_key(store: Store)
     }
 }
 
+#[tokio::test]
+async fn the_key_of_a_late_acquire_does_not_fail_try_lock_on_etcd() {
+    let store = Store::begin(super::Kind::Etcd).await;
+    let session = store.long_session().await;
+    let key_of_first_stream = format!("l/{:x}/1000000ff", session.id());
+    store.client.transaction().then(Put::new(key_of_first_stream, "").lease(session.id())).commit().await.unwrap();
+
+    let guard = session.mutex("l").try_lock().await.unwrap();
+    assert!(matches!(session.mutex("l").try_lock().await, Err(Error::Held)));
+    guard.release().await.unwrap();
+}
+
 pub(crate) async fn guards_notice_a_forced_release(store: Store) {
     let session = store.long_session().await;
     let (awaited, polled) = (session.mutex("a").lock().await.unwrap(), session.mutex("b").lock().await.unwrap());
