@@ -13,13 +13,14 @@ use conclave_state::watch::HubStats;
 use conclave_storage::{sync::lock, types::MemberId};
 
 /// Upper bounds of the buckets, in microseconds: etcd's for its sync and commit histograms, 1 ms doubled 13 times.
-pub const BUCKETS_US: [u64; 14] = doubling_from(1_000);
+pub const BUCKETS_US: [u64; BOUNDS] = doubling_from(1_000);
+const BOUNDS: usize = 14;
 
 /// A histogram of durations, with etcd's buckets.
 #[derive(Debug, Default)]
 pub struct Histogram {
     /// Not cumulative; the last one has no upper bound.
-    counts: [AtomicU64; BUCKETS_US.len() + 1],
+    counts: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
 }
 
@@ -36,7 +37,7 @@ impl Histogram {
 
     /// Counts by bucket (the last above all bounds), not cumulative, and the sum in microseconds.
     #[must_use]
-    pub fn read(&self) -> ([u64; BUCKETS_US.len() + 1], u64) {
+    pub fn read(&self) -> ([u64; BOUNDS + 1], u64) {
         (std::array::from_fn(|index| self.counts[index].load(Relaxed)), self.sum_us.load(Relaxed))
     }
 }
@@ -84,7 +85,8 @@ pub struct Stats {
 }
 
 /// Upper bounds of the buckets of round trips, in microseconds: etcd's, 0.1 ms doubled 15 times.
-pub const ROUND_TRIPS_US: [u64; 16] = doubling_from(100);
+pub const ROUND_TRIPS_US: [u64; ROUND_TRIP_BOUNDS] = doubling_from(100);
+const ROUND_TRIP_BOUNDS: usize = 16;
 
 const fn doubling_from<const N: usize>(first: u64) -> [u64; N] {
     let mut bounds = [first; N];
@@ -111,7 +113,7 @@ pub struct Traffic {
     pub disconnects: AtomicU64,
     /// Since when the control lane has been connected without a break.
     connected_since: Mutex<Option<Instant>>,
-    round_trips: [AtomicU64; ROUND_TRIPS_US.len() + 1],
+    round_trips: [AtomicU64; ROUND_TRIP_BOUNDS + 1],
     round_trips_us: AtomicU64,
 }
 
@@ -135,7 +137,7 @@ impl Traffic {
 
     /// As [`Histogram::read`].
     #[must_use]
-    pub fn round_trips(&self) -> ([u64; ROUND_TRIPS_US.len() + 1], u64) {
+    pub fn round_trips(&self) -> ([u64; ROUND_TRIP_BOUNDS + 1], u64) {
         (std::array::from_fn(|index| self.round_trips[index].load(Relaxed)), self.round_trips_us.load(Relaxed))
     }
 }
