@@ -5,6 +5,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
 scripts/test-tools.sh
+export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}
 # Tests start the real programs and the examples. They are built first, so that no test waits for a build.
 cargo build --locked --workspace --bin conclave --bin conclavectl --examples
 programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
