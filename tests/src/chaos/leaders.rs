@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The leaders observed so far.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct LeaderHistory {
     /// Index of the leader of the highest observed term.
     pub current: Option<usize>,
     /// Leader ID and index by term.
@@ -28,7 +28,7 @@ pub struct Found {
 /// Polls the members until dropped.
 #[derive(Debug)]
 pub struct Leaders {
-    found: Arc<Mutex<Found>>,
+    history: Arc<Mutex<LeaderHistory>>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
@@ -36,16 +36,16 @@ impl Leaders {
     /// Starts polling. Must be called within a runtime.
     #[must_use]
     pub fn start(urls: Vec<String>) -> Self {
-        let found = Arc::<Mutex<Found>>::default();
+        let history = Arc::<Mutex<LeaderHistory>>::default();
         let tasks = urls.into_iter().enumerate();
-        let tasks = tasks.map(|(n, url)| tokio::spawn(poll(n, url, Arc::clone(&found)))).collect();
-        Self { found, tasks }
+        let tasks = tasks.map(|(n, url)| tokio::spawn(poll(n, url, Arc::clone(&history)))).collect();
+        Self { history, tasks }
     }
 
     /// The member that led last.
     #[must_use]
     pub fn current(&self) -> Option<usize> {
-        self.found.lock().expect("the lock is not poisoned").current
+        self.history.lock().expect("the lock is not poisoned").current
     }
 
     /// Returns the number of terms with a leader.
@@ -53,8 +53,8 @@ impl Leaders {
     /// # Errors
     /// Fails if a term had two leaders.
     pub fn terms(&self) -> Result<usize, String> {
-        let found = self.found.lock().expect("the lock is not poisoned");
-        found.violation.clone().map_or(Ok(found.terms.len()), Err)
+        let history = self.history.lock().expect("the lock is not poisoned");
+        history.violation.clone().map_or(Ok(history.terms.len()), Err)
     }
 }
 
@@ -64,8 +64,10 @@ impl Drop for Leaders {
     }
 }
 
-async fn poll(n: usize, url: String, found: Arc<Mutex<Found>>) {
-    let (mut ticker, mut client, mut before) = (tokio::time::interval(POLL_INTERVAL), None, None);
+async fn poll(n: usize, url: String, history: Arc<Mutex<LeaderHistory>>) {
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    let mut client = None;
+    let mut previous_led_term = None;
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
@@ -76,25 +78,25 @@ async fn poll(n: usize, url: String, found: Arc<Mutex<Found>>) {
             Some(client.as_mut()?.maintenance.status(pb::StatusRequest {}).await.ok()?.into_inner())
         };
         let Ok(Some(status)) = tokio::time::timeout(TIMEOUT, status).await else {
-            (client, before) = (None, None);
+            (client, previous_led_term) = (None, None);
             continue;
         };
-        let own = status.header.map_or(0, |header| header.member_id);
-        let is_leader = (status.leader == own).then_some(status.raft_term);
+        let own_id = status.header.map_or(0, |header| header.member_id);
+        let led_term = (status.leader == own_id).then_some(status.raft_term);
         // Term and leader are not read atomically, so require two equal responses.
-        if let Some(term) = is_leader
-            && before == is_leader
+        if let Some(term) = led_term
+            && previous_led_term == led_term
         {
-            record(&mut found.lock().expect("the lock is not poisoned"), term, own, n);
+            record(&mut history.lock().expect("the lock is not poisoned"), term, own_id, n);
         }
-        before = is_leader;
+        previous_led_term = led_term;
     }
 }
 
-fn record(found: &mut Found, term: u64, id: u64, n: usize) {
-    let (first, _) = *found.terms.entry(term).or_insert((id, n));
+fn record(history: &mut LeaderHistory, term: u64, id: u64, n: usize) {
+    let (first, _) = *history.terms.entry(term).or_insert((id, n));
     if first != id {
-        found.violation = Some(format!("members {first:x} and {id:x} both led term {term}"));
+        history.violation = Some(format!("members {first:x} and {id:x} both led term {term}"));
     }
-    found.current = found.terms.last_key_value().map(|(_, (_, n))| *n);
+    history.current = history.terms.last_key_value().map(|(_, (_, n))| *n);
 }

@@ -23,6 +23,7 @@ use kube::{
 use serde_json::json;
 
 use super::{operator::Writes, process, test_cluster::is_settled};
+use crate::delay::delay;
 use crate::process::peak_memory_mb;
 
 const NAMESPACE: &str = "many";
@@ -72,7 +73,7 @@ pub async fn manage_clusters(client: &Client, state: &Path, count: usize) -> Res
     println!("{:>6.1} s  {count} clusters, whose Pods are played by stand-ins", started.elapsed().as_secs_f32());
 
     let mut writes = Writes::from_now(state)?;
-    tokio::time::sleep_until((Instant::now() + IDLE_PERIOD).into()).await;
+    delay(IDLE_PERIOD, "an idle operator must write nothing").await;
     let written = writes.new_ones()?;
     let operator = process(|arguments| arguments.starts_with(&[b"conclave-operator", b"run"]))?;
     let memory = peak_memory_mb(operator)?;

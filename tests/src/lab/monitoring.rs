@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -25,6 +25,7 @@ use super::{
     charts::{helm, restricted},
     test_cluster::BOUND,
 };
+use crate::delay::delay;
 use crate::{
     cluster::eventually,
     drop_in::{Started, send_request},
@@ -62,10 +63,10 @@ pub async fn watch(client: &Client, state: &Path, charts: &Path) -> Result<()> {
     let mut load = Command::new("kubectl-conclave");
     load.args(["connect", CLUSTER, "--namespace", NAMESPACE, "--", "etcdctl", "check", "perf", "--load=s"]);
     let load = Started::new(load)?;
-    tokio::time::sleep_until((Instant::now() + QUIET).into()).await;
+    delay(QUIET, "the graphs need samples from before the leader fails").await;
     subject.kill_pod(&subject.leader().await?).await?;
     subject.settled(BOUND).await?;
-    tokio::time::sleep_until((Instant::now() + QUIET).into()).await;
+    delay(QUIET, "the graphs need samples from after the recovery").await;
     drop(load);
 
     let alerts = check_alert_rules()?;

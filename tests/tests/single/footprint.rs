@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
+    delay::delay,
     process::{Kind, Options, Server, metric},
     zookeeper::{self, Session, request},
 };
 use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::time::Instant;
 
 /// Reads a number from a file in `/proc`.
 fn field(path: impl AsRef<Path>, name: &str) -> Result<u64> {
@@ -107,7 +107,7 @@ async fn idle_members_sleep_through_most_ticks() -> Result<()> {
     // Each member has 100 ticks a second, so one that wakes for all of them exceeds the limit alone.
     eventually("a quiet second", async || {
         let before = sleeps()?;
-        tokio::time::sleep_until(Instant::now() + Duration::from_secs(1)).await;
+        delay(Duration::from_secs(1), "wake-ups are counted over a period").await;
         let wake_ups = sleeps()? - before;
         ensure!(wake_ups <= 50, "{wake_ups} wake-ups");
         Ok(())
