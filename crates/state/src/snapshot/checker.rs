@@ -20,9 +20,9 @@ pub struct Records {
 /// Validates every byte of a snapshot.
 pub struct Checker {
     waits_for: Next,
-    /// The bytes of an incomplete block, starting at offset `at`.
+    /// The bytes of an incomplete block, starting at offset `offset`.
     pending: BytesMut,
-    at: u64,
+    offset: u64,
     version: u32,
     digest: Digest,
     counts: [u64; Family::ALL.len()],
@@ -50,7 +50,7 @@ impl Checker {
         Self {
             waits_for: Next::Head,
             pending: BytesMut::new(),
-            at: 0,
+            offset: 0,
             version: format::VERSION,
             digest: Digest::new(),
             counts: [0; Family::ALL.len()],
@@ -80,11 +80,11 @@ impl Checker {
         self.applied.as_ref()
     }
 
-    /// Consumes more bytes and passes each completed block to `each`.
+    /// Consumes more bytes and passes each completed block to `on_block`.
     ///
     /// # Errors
     /// Fails if the snapshot is invalid. Earlier blocks must then be discarded too.
-    pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+    pub fn push(&mut self, bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         self.pending.extend_from_slice(bytes);
         // Each iteration consumes bytes or returns.
         loop {
@@ -97,13 +97,13 @@ impl Checker {
                     self.waits_for = Next::Blocks(meta);
                 }
                 Next::Blocks(_) => {
-                    let Some(length) = format::block_length(self.version, &self.pending, self.at)? else {
+                    let Some(length) = format::block_length(self.version, &self.pending, self.offset)? else {
                         return Ok(());
                     };
                     if self.pending.len() < length {
                         return Ok(());
                     }
-                    self.block(length, each)?;
+                    self.block(length, on_block)?;
                 }
                 Next::Nothing(_) if self.pending.is_empty() => return Ok(()),
                 Next::Nothing(_) => return Err(InvalidSnapshot::End),
@@ -113,18 +113,20 @@ impl Checker {
 
     fn take(&mut self, length: usize) -> Bytes {
         let taken = self.pending.split_to(length).freeze();
-        self.at += length as u64;
+        self.offset += length as u64;
         self.digest.update(&taken);
         taken
     }
 
-    fn block(&mut self, length: usize, each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
-        let (at, before) = (self.at, self.digest.clone());
+    fn block(&mut self, length: usize, on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+        // The footer's digest covers everything before the footer itself.
+        let offset = self.offset;
+        let digest_before = self.digest.clone();
         let block = self.take(length);
-        match format::read_block(&block, at)? {
-            Block::Records { family, count, body } => each(self.records(family, count, body, at)?),
+        match format::read_block(&block, offset)? {
+            Block::Records { family, count, body } => on_block(self.records(family, count, body, offset)?),
             Block::End { counts, digest } => {
-                if counts != self.counts || digest != before.finish() || self.applied.is_none() {
+                if counts != self.counts || digest != digest_before.finish() || self.applied.is_none() {
                     return Err(InvalidSnapshot::End);
                 }
                 let Next::Blocks(meta) = std::mem::replace(&mut self.waits_for, Next::Head) else {
@@ -136,24 +138,31 @@ impl Checker {
         Ok(())
     }
 
-    fn records(&mut self, family: Family, count: u32, mut body: Bytes, at: u64) -> Result<Records, InvalidSnapshot> {
+    fn records(
+        &mut self,
+        family: Family,
+        count: u32,
+        mut body: Bytes,
+        offset: u64,
+    ) -> Result<Records, InvalidSnapshot> {
         let mut records = Vec::new();
         for _ in 0..count {
-            let (key, value) = format::take_record(&mut body).ok_or(InvalidSnapshot::Block(at))?;
-            let decoded = Key::decode(family, &key).map_err(|_| InvalidSnapshot::Block(at))?;
+            let (key, value) = format::take_record(&mut body).ok_or(InvalidSnapshot::Block(offset))?;
+            let decoded = Key::decode(family, &key).map_err(|_| InvalidSnapshot::Block(offset))?;
             match decoded {
                 Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
-                Key::Meta(MetaKey::Resume) => return Err(InvalidSnapshot::Block(at)),
+                Key::Meta(MetaKey::Resume) => return Err(InvalidSnapshot::Block(offset)),
                 _ => {}
             }
-            let rises = self.last.as_ref().is_none_or(|(before, last)| (*before, last) < (family, &key));
-            if !rises {
-                return Err(InvalidSnapshot::Order(at));
+
+            let is_in_order = self.last.as_ref().is_none_or(|(before, last)| (*before, last) < (family, &key));
+            if !is_in_order {
+                return Err(InvalidSnapshot::Order(offset));
             }
             self.last = Some((family, key.clone()));
             self.counts[family as usize] += 1;
             records.push((key, value));
         }
-        if body.is_empty() { Ok(Records { family, records }) } else { Err(InvalidSnapshot::Block(at)) }
+        if body.is_empty() { Ok(Records { family, records }) } else { Err(InvalidSnapshot::Block(offset)) }
     }
 }

@@ -44,8 +44,8 @@ pub(super) const MAX_BLOCK: usize = 2 * conclave_storage::types::MAX_ENTRY_BYTES
 pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 
 /// The family code of the footer.
-const END: u32 = u32::MAX;
-const DIGEST: usize = 20;
+const FOOTER_CODE: u32 = u32::MAX;
+const DIGEST_BYTES: usize = 20;
 
 /// Returns the number of families that the footer of this version counts.
 pub(super) fn counted_families(version: u32) -> usize {
@@ -103,11 +103,11 @@ impl Digest {
         }
     }
 
-    pub(super) fn finish(self) -> [u8; DIGEST] {
+    pub(super) fn finish(self) -> [u8; DIGEST_BYTES] {
         match self {
             Self::Sha1(digest) => digest.finalize().into(),
             Self::Xxh3(digest) => {
-                let mut bytes = [0; DIGEST];
+                let mut bytes = [0; DIGEST_BYTES];
                 bytes[..16].copy_from_slice(&digest.finish_128().to_be_bytes());
                 bytes
             }
@@ -167,17 +167,19 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
     if !(1..=VERSION).contains(&version) {
         return Err(InvalidSnapshot::Version(version));
     }
-    let conf_state = u32_at(bytes, 12) as usize;
-    if conf_state > MAX_CONF_STATE_BYTES {
+
+    let conf_state_bytes = u32_at(bytes, 12) as usize;
+    if conf_state_bytes > MAX_CONF_STATE_BYTES {
         return Err(InvalidSnapshot::NotOne);
     }
-    let length = HEAD_FIXED + conf_state + 4;
+    let length = HEAD_FIXED + conf_state_bytes + 4;
     if bytes.len() < length {
         return Ok(None);
     }
     if crc32c::crc32c(&bytes[..length - 4]) != u32_at(bytes, length - 4) {
         return Err(InvalidSnapshot::Checksum(0));
     }
+
     let meta = SnapshotMeta {
         cluster: ClusterId(u64_at(bytes, 16)),
         index: LogIndex(u64_at(bytes, 24)),
@@ -231,9 +233,10 @@ pub(super) fn write_end(counts: &[u64], digest: Digest) -> Vec<u8> {
     let mut bytes = vec![0; BLOCK_HEAD];
     counts.iter().for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
     bytes.extend_from_slice(&digest.finish());
-    seal(END, 0, bytes)
+    seal(FOOTER_CODE, 0, bytes)
 }
 
+/// Fills in the block header, for which `bytes` starts with space.
 fn seal(code: u32, count: u32, mut bytes: Vec<u8>) -> Vec<u8> {
     let length = bytes.len() - BLOCK_HEAD;
     assert!(length <= MAX_BLOCK, "a record of {length} bytes is larger than any request may be");
@@ -252,7 +255,7 @@ fn checksum(block: &[u8]) -> u32 {
 /// A valid block.
 pub(super) enum Block {
     Records { family: Family, count: u32, body: Bytes },
-    End { counts: [u64; Family::ALL.len()], digest: [u8; DIGEST] },
+    End { counts: [u64; Family::ALL.len()], digest: [u8; DIGEST_BYTES] },
 }
 
 /// Returns the next block's length including its header, or `None` if more bytes are needed. `at` is the offset for
@@ -261,9 +264,10 @@ pub(super) fn block_length(version: u32, bytes: &[u8], at: u64) -> Result<Option
     if bytes.len() < BLOCK_HEAD {
         return Ok(None);
     }
-    let (length, code) = (u32_at(bytes, 0) as usize, u32_at(bytes, 4));
-    let fits = if code == END {
-        length == 8 * counted_families(version) + DIGEST
+    let length = u32_at(bytes, 0) as usize;
+    let code = u32_at(bytes, 4);
+    let fits = if code == FOOTER_CODE {
+        length == 8 * counted_families(version) + DIGEST_BYTES
     } else {
         length <= MAX_BLOCK && family_of(code).is_some()
     };
@@ -275,12 +279,14 @@ pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapsho
     if checksum(bytes) != u32_at(bytes, 12) {
         return Err(InvalidSnapshot::Checksum(at));
     }
-    let (code, count) = (u32_at(bytes, 4), u32_at(bytes, 8));
+    let code = u32_at(bytes, 4);
+    let count = u32_at(bytes, 8);
     let body = bytes.slice(BLOCK_HEAD..);
-    if code != END {
+    if code != FOOTER_CODE {
         let family = family_of(code).ok_or(InvalidSnapshot::Block(at))?;
         return if count > 0 { Ok(Block::Records { family, count, body }) } else { Err(InvalidSnapshot::Block(at)) };
     }
+
     if count != 0 {
         return Err(InvalidSnapshot::Block(at));
     }

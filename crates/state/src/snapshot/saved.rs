@@ -15,12 +15,13 @@ use super::{
 
 const MAGIC: &[u8; 8] = b"CNCLVEND";
 const ALIGNMENT: u64 = 512;
-const DIGEST: usize = 32;
+const DIGEST_BYTES: usize = 32;
+const MAGIC_AND_LENGTH_BYTES: usize = 16;
 /// Size of the trailer: magic, length and digest.
-pub const SAVED_TAIL_BYTES: usize = 16 + DIGEST;
+pub const SAVED_TAIL_BYTES: usize = MAGIC_AND_LENGTH_BYTES + DIGEST_BYTES;
 
 /// Maximum size of padding and trailer.
-const END_BYTES: usize = ALIGNMENT as usize - 1 + SAVED_TAIL_BYTES;
+const MAX_PADDED_TRAILER_BYTES: usize = ALIGNMENT as usize - 1 + SAVED_TAIL_BYTES;
 
 /// Computes a file's trailer from the streamed snapshot.
 pub struct TrailerBuilder {
@@ -49,7 +50,7 @@ impl TrailerBuilder {
     /// Returns the padding and trailer.
     #[must_use]
     pub fn end(mut self) -> Vec<u8> {
-        let unpadded = self.bytes + 16;
+        let unpadded = self.bytes + MAGIC_AND_LENGTH_BYTES as u64;
         let zeros = unpadded.next_multiple_of(ALIGNMENT) - unpadded;
         let mut end = vec![0; usize::try_from(zeros).expect("less than the alignment")];
         end.extend_from_slice(MAGIC);
@@ -65,9 +66,9 @@ pub struct SavedValidator {
     checker: Checker,
     digest: Context,
     /// Bytes of the snapshot that have not arrived yet.
-    snapshot: u64,
-    padding: u64,
-    tail: Vec<u8>,
+    snapshot_remaining: u64,
+    padding_remaining: u64,
+    trailer: Vec<u8>,
 }
 
 impl SavedValidator {
@@ -75,29 +76,39 @@ impl SavedValidator {
     ///
     /// # Errors
     /// Fails if the trailer is invalid.
-    pub fn new(length: u64, tail: &[u8; SAVED_TAIL_BYTES]) -> Result<Self, InvalidSnapshot> {
-        if !tail.starts_with(MAGIC) {
+    pub fn new(length: u64, trailer: &[u8; SAVED_TAIL_BYTES]) -> Result<Self, InvalidSnapshot> {
+        if !trailer.starts_with(MAGIC) {
             return Err(InvalidSnapshot::NotOne);
         }
-        let snapshot = u64_at(tail, 8);
-        let end = SAVED_TAIL_BYTES as u64;
-        let padding =
-            length.checked_sub(end).and_then(|rest| rest.checked_sub(snapshot)).ok_or(InvalidSnapshot::End)?;
-        if padding >= ALIGNMENT || !(length - DIGEST as u64).is_multiple_of(ALIGNMENT) {
+
+        let snapshot_remaining = u64_at(trailer, MAGIC.len());
+        let trailer_bytes = SAVED_TAIL_BYTES as u64;
+        let padding_remaining = length
+            .checked_sub(trailer_bytes)
+            .and_then(|rest| rest.checked_sub(snapshot_remaining))
+            .ok_or(InvalidSnapshot::End)?;
+        if padding_remaining >= ALIGNMENT || !(length - DIGEST_BYTES as u64).is_multiple_of(ALIGNMENT) {
             return Err(InvalidSnapshot::End);
         }
-        Ok(Self { checker: Checker::new(), digest: Context::new(&SHA256), snapshot, padding, tail: Vec::new() })
+        Ok(Self {
+            checker: Checker::new(),
+            digest: Context::new(&SHA256),
+            snapshot_remaining,
+            padding_remaining,
+            trailer: Vec::new(),
+        })
     }
 
     /// Returns the snapshot's length according to the trailer.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
-        self.snapshot
+        self.snapshot_remaining
     }
 
     /// # Errors
     /// Fails permanently if the data is invalid.
-    pub fn push(&mut self, mut bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+    pub fn push(&mut self, mut bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+        // Split the input into snapshot and padding. What remains in `bytes` belongs to the trailer.
         let mut take = |remaining: &mut u64| {
             let count = usize::try_from(*remaining).unwrap_or(usize::MAX).min(bytes.len());
             *remaining -= count as u64;
@@ -105,15 +116,16 @@ impl SavedValidator {
             bytes = rest;
             taken
         };
-        let snapshot = take(&mut self.snapshot);
-        let padding = take(&mut self.padding);
-        self.checker.push(snapshot, each)?;
+        let snapshot = take(&mut self.snapshot_remaining);
+        let padding = take(&mut self.padding_remaining);
+
+        self.checker.push(snapshot, on_block)?;
         self.digest.update(snapshot);
         self.digest.update(padding);
-        if padding.iter().any(|byte| *byte != 0) || self.tail.len() + bytes.len() > SAVED_TAIL_BYTES {
+        if padding.iter().any(|byte| *byte != 0) || self.trailer.len() + bytes.len() > SAVED_TAIL_BYTES {
             return Err(InvalidSnapshot::End);
         }
-        self.tail.extend_from_slice(bytes);
+        self.trailer.extend_from_slice(bytes);
         Ok(())
     }
 
@@ -122,11 +134,13 @@ impl SavedValidator {
     /// # Errors
     /// Fails if the file is incomplete or corrupt.
     pub fn finish(mut self) -> Result<SnapshotMeta, InvalidSnapshot> {
-        if self.tail.len() < SAVED_TAIL_BYTES || !self.checker.is_complete() {
+        if self.trailer.len() < SAVED_TAIL_BYTES || !self.checker.is_complete() {
             return Err(InvalidSnapshot::Short);
         }
-        self.digest.update(&self.tail[..16]);
-        if self.digest.finish().as_ref() != &self.tail[16..] {
+
+        let (magic_and_length, stored_digest) = self.trailer.split_at(MAGIC_AND_LENGTH_BYTES);
+        self.digest.update(magic_and_length);
+        if self.digest.finish().as_ref() != stored_digest {
             return Err(InvalidSnapshot::End);
         }
         self.checker.meta().cloned().ok_or(InvalidSnapshot::Short)
@@ -137,7 +151,7 @@ impl SavedValidator {
 /// may be padding or trailer are held back.
 pub struct StreamValidator {
     saved: SavedValidator,
-    held: Vec<u8>,
+    held_back: Vec<u8>,
     bytes: u64,
 }
 
@@ -154,21 +168,21 @@ impl StreamValidator {
         let saved = SavedValidator {
             checker: Checker::new(),
             digest: Context::new(&SHA256),
-            snapshot: u64::MAX,
-            padding: 0,
-            tail: Vec::new(),
+            snapshot_remaining: u64::MAX,
+            padding_remaining: 0,
+            trailer: Vec::new(),
         };
-        Self { saved, held: Vec::new(), bytes: 0 }
+        Self { saved, held_back: Vec::new(), bytes: 0 }
     }
 
     /// # Errors
     /// Fails permanently if the data is invalid.
-    pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+    pub fn push(&mut self, bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         self.bytes += bytes.len() as u64;
-        self.held.extend_from_slice(bytes);
-        let ready = self.held.len().saturating_sub(END_BYTES);
-        self.saved.push(&self.held[..ready], each)?;
-        self.held.drain(..ready);
+        self.held_back.extend_from_slice(bytes);
+        let ready = self.held_back.len().saturating_sub(MAX_PADDED_TRAILER_BYTES);
+        self.saved.push(&self.held_back[..ready], on_block)?;
+        self.held_back.drain(..ready);
         Ok(())
     }
 
@@ -176,17 +190,20 @@ impl StreamValidator {
     ///
     /// # Errors
     /// Fails if the stream was incomplete or corrupt.
-    pub fn finish(mut self, each: &mut dyn FnMut(Records)) -> Result<SnapshotMeta, InvalidSnapshot> {
-        let tail = self.held.last_chunk().ok_or(InvalidSnapshot::Short)?;
-        let end = SavedValidator::new(self.bytes, tail).map_err(|reason| match reason {
+    pub fn finish(mut self, on_block: &mut dyn FnMut(Records)) -> Result<SnapshotMeta, InvalidSnapshot> {
+        let trailer = self.held_back.last_chunk().ok_or(InvalidSnapshot::Short)?;
+        let whole_file = SavedValidator::new(self.bytes, trailer).map_err(|reason| match reason {
             // The header was valid, so the file is truncated.
             InvalidSnapshot::NotOne if self.saved.checker.meta().is_some() => InvalidSnapshot::Short,
             reason => reason,
         })?;
-        let passed = self.bytes - self.held.len() as u64;
-        self.saved.snapshot = end.snapshot.checked_sub(passed).ok_or(InvalidSnapshot::End)?;
-        self.saved.padding = end.padding;
-        self.saved.push(&self.held, each)?;
+
+        // The lengths are known now, so the held-back bytes can be validated too.
+        let validated_bytes = self.bytes - self.held_back.len() as u64;
+        self.saved.snapshot_remaining =
+            whole_file.snapshot_remaining.checked_sub(validated_bytes).ok_or(InvalidSnapshot::End)?;
+        self.saved.padding_remaining = whole_file.padding_remaining;
+        self.saved.push(&self.held_back, on_block)?;
         self.saved.finish()
     }
 }

@@ -40,9 +40,9 @@ pub struct SnapshotWriter {
     sweep: Option<Sweep>,
     digest: Digest,
     counts: [u64; Family::ALL.len()],
-    /// Buffered output, starting at offset `ready_from`.
-    ready: Vec<u8>,
-    ready_from: u64,
+    /// Buffered output, starting at offset `buffer_offset`.
+    buffer: Vec<u8>,
+    buffer_offset: u64,
     chunk_bytes: usize,
     checkpoints: Vec<Checkpoint>,
     checkpoint_bytes: usize,
@@ -84,8 +84,8 @@ impl SnapshotWriter {
             sweep: None,
             digest: Digest::new(),
             counts,
-            ready: Vec::new(),
-            ready_from: 0,
+            buffer: Vec::new(),
+            buffer_offset: 0,
             chunk_bytes: CHUNK_BYTES,
             checkpoints: vec![start],
             checkpoint_bytes: 0,
@@ -109,25 +109,27 @@ impl SnapshotWriter {
     /// Returns a chunk, or `None` past the end. Cheap for the current or next chunk.
     #[must_use]
     pub fn chunk(&mut self, number: u64) -> Option<Chunk> {
-        let from = number.checked_mul(self.chunk_bytes as u64)?;
-        if from < self.ready_from {
-            self.rewind(from);
+        let chunk_offset = number.checked_mul(self.chunk_bytes as u64)?;
+        if chunk_offset < self.buffer_offset {
+            self.rewind(chunk_offset);
         }
+
         // Generate at least one extra byte to detect the last chunk.
-        while self.ready_from + self.ready.len() as u64 <= from + self.chunk_bytes as u64 {
-            if !self.make_more(from) {
+        while self.buffer_offset + self.buffer.len() as u64 <= chunk_offset + self.chunk_bytes as u64 {
+            if !self.generate_part(chunk_offset) {
                 break;
             }
         }
-        let start = usize::try_from(from.checked_sub(self.ready_from)?).ok()?;
-        if start >= self.ready.len() {
+
+        let start = usize::try_from(chunk_offset.checked_sub(self.buffer_offset)?).ok()?;
+        if start >= self.buffer.len() {
             return None;
         }
-        self.ready.drain(..start);
-        self.ready_from = from;
-        let length = self.ready.len().min(self.chunk_bytes);
-        let last = matches!(self.next, NextPart::Nothing) && length == self.ready.len();
-        Some(Chunk { number, bytes: Bytes::copy_from_slice(&self.ready[..length]), last })
+        self.buffer.drain(..start);
+        self.buffer_offset = chunk_offset;
+        let length = self.buffer.len().min(self.chunk_bytes);
+        let last = matches!(self.next, NextPart::Nothing) && length == self.buffer.len();
+        Some(Chunk { number, bytes: Bytes::copy_from_slice(&self.buffer[..length]), last })
     }
 
     /// Returns the oldest format version that can hold the view.
@@ -143,14 +145,14 @@ impl SnapshotWriter {
         self.sweep = None;
         self.digest = checkpoint.digest.clone();
         self.counts = checkpoint.counts;
-        self.ready_from = checkpoint.offset;
-        self.ready.clear();
+        self.buffer_offset = checkpoint.offset;
+        self.buffer.clear();
     }
 
-    /// Generates the header, a block or the footer, and drops data before `wanted`. Returns false at the end.
-    fn make_more(&mut self, wanted: u64) -> bool {
-        let made_to = self.ready_from + self.ready.len() as u64;
-        self.checkpoint(made_to);
+    /// Generates the header, a block or the footer, and drops data before `keep_from`. Returns false at the end.
+    fn generate_part(&mut self, keep_from: u64) -> bool {
+        let buffer_end = self.buffer_offset + self.buffer.len() as u64;
+        self.checkpoint(buffer_end);
         let bytes = match std::mem::replace(&mut self.next, NextPart::Nothing) {
             NextPart::Head => {
                 let mut head = Vec::new();
@@ -167,54 +169,62 @@ impl SnapshotWriter {
             }
             NextPart::Nothing => return false,
         };
+
         self.digest.update(&bytes);
-        if made_to <= wanted {
-            self.ready.clear();
-            self.ready_from = made_to;
+        if buffer_end <= keep_from {
+            self.buffer.clear();
+            self.buffer_offset = buffer_end;
         }
-        self.ready.extend_from_slice(&bytes);
+        self.buffer.extend_from_slice(&bytes);
         true
     }
 
     /// Returns a family's next block, or `None` if it has no more records.
-    fn block(&mut self, position: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let family = Family::ALL[position];
+    fn block(&mut self, family_index: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
+        let family = Family::ALL[family_index];
         // Resume after `after`, or at the start of the family. Skip the compacted part of the change log.
-        let begin = || match family {
+        let first_key = || match family {
             Family::Log if self.compacted.0 > 0 => Key::Log { revision: self.compacted, sub: Sub(0) }.encode(),
             _ => Vec::new(),
         };
-        let from = after.map_or_else(begin, |mut after| {
+        let from = after.map_or_else(first_key, |mut after| {
+            // Appending a zero gives the next possible key.
             after.push(0);
             after
         });
+
         let mut block = BlockWriter::new(family);
-        let mut last = None;
+        let mut last_key = None;
         let mut sweep = self.sweep.take().unwrap_or_else(|| Sweep::new(self.view.clone(), family, &from));
-        while let Some((key, value)) = sweep.entry().filter(|_| !block.is_full()) {
-            if belongs(family, key, value, self.compacted) {
+        while !block.is_full()
+            && let Some((key, value)) = sweep.entry()
+        {
+            if is_included(family, key, value, self.compacted) {
                 block.add(key, value);
-                last = block.is_full().then(|| key.to_vec());
+                last_key = block.is_full().then(|| key.to_vec());
             }
             sweep.advance();
         }
-        self.counts[position] += u64::from(block.count());
+        self.counts[family_index] += u64::from(block.count());
+
         self.next = if sweep.entry().is_some() {
             self.sweep = Some(sweep);
-            NextPart::Records { family: position, after: last }
-        } else if position + 1 < Family::ALL.len() {
-            NextPart::Records { family: position + 1, after: None }
+            NextPart::Records { family: family_index, after: last_key }
+        } else if family_index + 1 < Family::ALL.len() {
+            NextPart::Records { family: family_index + 1, after: None }
         } else {
             NextPart::End
         };
         (block.count() > 0).then(|| block.finish())
     }
 
+    /// Records a checkpoint if one is due, and thins out the checkpoints if they exceed their limits.
     fn checkpoint(&mut self, offset: u64) {
         let due = self.checkpoints.last().is_none_or(|last| offset >= last.offset + self.checkpoint_interval);
         if !due || matches!(self.next, NextPart::Nothing) {
             return;
         }
+
         self.checkpoints.push(Checkpoint {
             offset,
             next: self.next.clone(),
@@ -222,10 +232,11 @@ impl SnapshotWriter {
             counts: self.counts,
         });
         self.checkpoint_bytes += self.checkpoints.last().map_or(0, Checkpoint::bytes);
+
         while self.checkpoints.len() > 2
             && (self.checkpoints.len() > MAX_CHECKPOINTS || self.checkpoint_bytes > MAX_CHECKPOINT_BYTES)
         {
-            // Always keep the first checkpoint, at offset 0.
+            // Drop every second checkpoint, but never the first, at offset 0.
             let mut keep = false;
             self.checkpoints.retain(|_| {
                 keep = !keep;
@@ -247,7 +258,7 @@ impl Checkpoint {
 }
 
 /// Returns whether to include a record. Resume points are local, and members drop compacted history at different times.
-fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
+fn is_included(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
     match family {
         // Include all other keys, even future ones: a member that missed one would diverge permanently.
         Family::Meta => !matches!(Key::decode(family, key), Ok(Key::Meta(MetaKey::Resume))),
