@@ -125,7 +125,8 @@ pub(super) fn encode_status(status: Status) -> Bytes {
 pub(super) fn decode_status(value: &[u8]) -> Option<Status> {
     let mut rest = after_version(value)?;
     let enabled = flag(&mut rest)?;
-    let (revision, tokens_since) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
+    let revision = decode_varint(&mut rest).ok()?;
+    let tokens_since = decode_varint(&mut rest).ok()?;
     rest.is_empty().then_some(Status { enabled, revision, tokens_since })
 }
 

@@ -64,7 +64,9 @@ impl Tokens {
         {
             self.known.remove(&oldest);
         }
-        let (hash, end) = (issued.hash, self.next_end(now_ms));
+
+        let hash = issued.hash;
+        let end = self.next_end(now_ms);
         if let Some(before) = self.known.insert(hash, Entry { issued, end }) {
             self.ends.remove(&before.end);
         }

@@ -111,14 +111,14 @@ impl Expiry {
         extend_ms: u64,
         grace_ms: u64,
     ) {
-        let latest = now_ms.saturating_add(extend_ms);
+        let start_ms = now_ms.saturating_add(extend_ms);
         let mut deadlines = Deadlines { grace_ms, ..Deadlines::default() };
         for (id, StoredLease { grant, remaining_ms }) in leases {
             let ttl_ms = millis(grant.ttl_ms);
-            let whole = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
-            let remaining = remaining_ms.map_or(whole, millis).min(ttl_ms);
+            let full_ttl_ms = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
+            let remaining = remaining_ms.map_or(full_ttl_ms, millis).min(ttl_ms);
             // The elapsed time was measured on another member's clock.
-            let deadline = latest.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT);
+            let deadline = start_ms.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT);
             let checkpointed = if remaining_ms.is_some() { CheckpointState::Yes } else { CheckpointState::No };
             deadlines.begin(id, grant, deadline, now_ms, checkpointed);
             deadlines.inherited(id, now_ms);
@@ -173,6 +173,7 @@ impl Expiry {
             let deadline = lease.deadline.max(renewed);
             deadlines.set(id, Lease { deadline, due: deadline, expiring: false, ..lease });
         }
+
         let Some(lease) = deadlines.leases.get_mut(&id) else { return };
         match lease.checkpoint {
             CheckpointState::No if checkpointed => lease.checkpoint = CheckpointState::Yes,
@@ -199,15 +200,17 @@ impl Expiry {
             // Its revocation may already be in the log, so an expired lease stays expired.
             return None;
         }
-        let take_back = match lease.checkpoint {
+
+        let needs_clearing = match lease.checkpoint {
             CheckpointState::Yes if mutants::is(Mutant::NoteStays) => false,
             CheckpointState::No => false,
             CheckpointState::Yes => true,
             CheckpointState::Clearing { at, .. } => at.saturating_add(RETRY_MS) <= now_ms,
         };
-        if take_back {
+        if needs_clearing {
             deadlines.clears.insert(id);
         }
+
         // A new leader may have extended it beyond its TTL. A renewal never shortens it.
         let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
         let deadline = lease.deadline.max(renewed);
@@ -255,9 +258,10 @@ impl Expiry {
     /// the other is applied.
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
-        let (mut taken, is_free) = (Vec::new(), deadlines.retries.len() <= EXPIRY_BATCH);
+        let mut taken = Vec::new();
+        let may_take_new = deadlines.retries.len() <= EXPIRY_BATCH;
         while taken.len() < max
-            && let Some((due, id)) = deadlines.next(is_free)
+            && let Some((due, id)) = deadlines.next(may_take_new)
             && due <= now_ms
         {
             let lease = deadlines.leases[&id];
@@ -291,8 +295,9 @@ impl Expiry {
         while checkpoints.len() < awaited
             && let Some(id) = deadlines.clears.pop_first()
         {
-            checkpoints.extend(deadlines.take_back(id, now_ms));
+            checkpoints.extend(deadlines.clear_checkpoint(id, now_ms));
         }
+
         // Each iteration examines one lease and reschedules it, so `others` also bounds the work.
         for _ in 0..others {
             let Some(&(_, id)) = deadlines.checkpoints.first().filter(|(at, _)| *at <= now_ms) else { break };
@@ -322,25 +327,20 @@ impl Deadlines {
     fn begin(&mut self, id: LeaseId, grant: Grant, deadline: u64, now_ms: u64, checkpoint: CheckpointState) {
         let ttl_ms = millis(grant.ttl_ms);
         let checkpoint_at = now_ms.saturating_add(checkpoint_interval_ms(ttl_ms));
-        let expiring = false;
+        let lease = Lease {
+            granted: grant.index,
+            ttl_ms,
+            deadline,
+            due: deadline,
+            checkpoint_at,
+            since: now_ms,
+            checkpoint,
+            expiring: false,
+            stream: 0,
+            promised_until: 0,
+        };
         self.remove(id);
-        let granted = grant.index;
-        let (due, since, stream, promised_until) = (deadline, now_ms, 0, 0);
-        self.set(
-            id,
-            Lease {
-                granted,
-                ttl_ms,
-                deadline,
-                due,
-                checkpoint_at,
-                since,
-                checkpoint,
-                expiring,
-                stream,
-                promised_until,
-            },
-        );
+        self.set(id, lease);
     }
 
     fn inherited(&mut self, id: LeaseId, now_ms: u64) {
@@ -350,9 +350,9 @@ impl Deadlines {
     }
 
     /// Returns the next lease to take. A retry already counts as in flight, so it is exempt from the in-flight limit.
-    fn next(&self, is_free: bool) -> Option<(u64, LeaseId)> {
-        let waits = self.due.first().filter(|_| is_free);
-        [waits, self.retries.first()].into_iter().flatten().min().copied()
+    fn next(&self, may_take_new: bool) -> Option<(u64, LeaseId)> {
+        let new = if may_take_new { self.due.first() } else { None };
+        [new, self.retries.first()].into_iter().flatten().min().copied()
     }
 
     fn set(&mut self, id: LeaseId, lease: Lease) {
@@ -366,6 +366,7 @@ impl Deadlines {
             }
             self.checkpoints.insert((lease.checkpoint_at, id));
         }
+
         let due = if lease.expiring { &mut self.retries } else { &mut self.due };
         due.insert((lease.due, id));
     }
@@ -388,8 +389,8 @@ impl Deadlines {
         self.number
     }
 
-    /// Creates the note that clears a renewed lease's checkpoint.
-    fn take_back(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
+    /// Returns the proposal that clears a renewed lease's checkpoint.
+    fn clear_checkpoint(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = *self.leases.get(&id)?;
         let number = self.next_number();
         self.set(id, Lease { checkpoint: CheckpointState::Clearing { number, at: now_ms }, ..lease });
@@ -399,17 +400,18 @@ impl Deadlines {
     /// Creates a checkpoint, unless the lease was renewed, has expired, or its checkpoint is being cleared.
     fn checkpoint(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = self.leases[&id];
-        let after = checkpoint_interval_ms(lease.ttl_ms);
-        let due = lease.since.saturating_add(after);
+        let interval_ms = checkpoint_interval_ms(lease.ttl_ms);
+        let due = lease.since.saturating_add(interval_ms);
         let remaining = lease.deadline.saturating_sub(now_ms);
-        let waits = self.clears.contains(&id) || matches!(lease.checkpoint, CheckpointState::Clearing { .. });
-        if due > now_ms || remaining == 0 || remaining >= lease.ttl_ms || waits {
-            let checkpoint_at = if due > now_ms { due } else { now_ms.saturating_add(after) };
+        let is_clearing = self.clears.contains(&id) || matches!(lease.checkpoint, CheckpointState::Clearing { .. });
+        if due > now_ms || remaining == 0 || remaining >= lease.ttl_ms || is_clearing {
+            let checkpoint_at = if due > now_ms { due } else { now_ms.saturating_add(interval_ms) };
             self.set(id, Lease { checkpoint_at, ..lease });
             return None;
         }
+
         let number = self.next_number();
-        let checkpoint_at = now_ms.saturating_add(after);
+        let checkpoint_at = now_ms.saturating_add(interval_ms);
         self.set(id, Lease { checkpoint_at, since: now_ms, checkpoint: CheckpointState::Yes, ..lease });
         Some(TtlCheckpoint { id, granted: lease.granted, remaining_ms: Some(signed(remaining)), number })
     }

@@ -34,7 +34,7 @@ pub struct StoredLease {
     pub remaining_ms: Option<i64>,
 }
 
-/// Returns the lease's grant and checkpoint, if the lease exists.
+/// Returns the lease's grant, if the lease exists.
 #[must_use]
 pub fn get(read: &impl Read, id: LeaseId) -> Option<Grant> {
     get_stored(read, id).map(|stored| stored.grant)
@@ -88,13 +88,15 @@ pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
 /// Uses a single cursor, because creating one costs more than reading a lease's keys.
 #[must_use]
 pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
-    let (Some(first), Some(end)) = (leases.first(), leases.last()) else { return Vec::new() };
+    let (Some(first), Some(last)) = (leases.first(), leases.last()) else { return Vec::new() };
     let from = Key::LeaseKey { lease: *first, key: from }.encode();
-    let next = end.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());
+    let next = last.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());
     let mut cursor = read.scan(Family::LeaseKeys, &from, next.as_deref());
+
+    // The range may include other leases. Seek past their keys.
     let mut wanted = leases.iter().copied().peekable();
-    let mut found = Vec::new();
-    while found.len() < max && cursor.valid() {
+    let mut attached = Vec::new();
+    while attached.len() < max && cursor.valid() {
         let Ok(Key::LeaseKey { lease, key }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
             engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", first.0))
         };
@@ -103,12 +105,12 @@ pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Ve
             None => break,
             Some(&id) if id > lease => cursor.seek(&Key::LeaseKey { lease: id, key: &[] }.encode()),
             Some(_) => {
-                found.push((lease, Bytes::copy_from_slice(key)));
+                attached.push((lease, Bytes::copy_from_slice(key)));
                 cursor.next();
             }
         }
     }
-    found
+    attached
 }
 
 /// Counts the leases with a full scan.
@@ -149,7 +151,8 @@ pub fn starting_at(read: &impl Read, first: LeaseId) -> impl Iterator<Item = (Le
 /// Visits the keys attached to the lease in order, without copying them.
 pub fn visit_keys(read: &impl Read, id: LeaseId, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> ControlFlow<()> {
     let start = |id| Key::LeaseKey { lease: LeaseId(id), key: &[] }.encode();
-    let (from, to) = (start(id.0), id.0.checked_add(1).map(start));
+    let from = start(id.0);
+    let to = id.0.checked_add(1).map(start);
     let mut cursor = read.scan(Family::LeaseKeys, &from, to.as_deref());
     while cursor.valid() {
         let Ok(Key::LeaseKey { key, .. }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
@@ -180,10 +183,11 @@ pub(super) fn encode(stored: StoredLease) -> Bytes {
 }
 
 pub(super) fn decode(value: &[u8]) -> Option<StoredLease> {
-    let (version @ (VERSION | CHECKPOINTED), mut rest) = value.split_first().map(|(version, rest)| (*version, rest))?
-    else {
+    let (&version, mut rest) = value.split_first()?;
+    if !matches!(version, VERSION | CHECKPOINTED) {
         return None;
-    };
+    }
+
     let mut number = || decode_varint(&mut rest).ok();
     let ttl_ms = i64::try_from(number()?).ok()?;
     let index = LogIndex(number()?);

@@ -67,8 +67,15 @@ impl Member {
     /// Creates an initial member that has not started.
     #[must_use]
     pub fn initial(id: MemberId, peer_urls: Vec<String>) -> Self {
-        let (name, client_urls) = (String::new(), Vec::new());
-        Self { id, name, peer_urls, client_urls, learner: false, read_replica: false, joined: Joined::Initial }
+        Self {
+            id,
+            name: String::new(),
+            peer_urls,
+            client_urls: Vec::new(),
+            learner: false,
+            read_replica: false,
+            joined: Joined::Initial,
+        }
     }
 
     /// Returns the member's ID and peer URLs.

@@ -83,13 +83,13 @@ pub fn removed(read: &impl Read) -> BTreeSet<MemberId> {
     found
 }
 
-fn walk(read: &impl Read, mut each: impl FnMut(MemberId, Stored)) {
+fn walk(read: &impl Read, mut visit: impl FnMut(MemberId, Stored)) {
     let mut cursor = read.scan(Family::Members, &[], None);
     while cursor.valid() {
         let Ok(Key::Member(id)) = Key::decode(Family::Members, cursor.key()) else {
             engine::fatal("reading the member table", "invalid member ID key")
         };
-        each(id, read_value(id, cursor.value()));
+        visit(id, read_value(id, cursor.value()));
         cursor.next();
     }
 }
@@ -139,7 +139,10 @@ pub(super) fn encode(member: &Member) -> Bytes {
         Joined::Unclaimed => UNCLAIMED,
         Joined::As(_) => JOINED,
     };
-    out.put_u8(joined | if member.learner { LEARNER } else { 0 } | if member.read_replica { READ_REPLICA } else { 0 });
+    let learner = if member.learner { LEARNER } else { 0 };
+    let read_replica = if member.read_replica { READ_REPLICA } else { 0 };
+    out.put_u8(joined | learner | read_replica);
+
     put_string(&mut out, &member.name);
     put_list(&mut out, &member.peer_urls);
     put_list(&mut out, &member.client_urls);
@@ -157,6 +160,7 @@ pub(super) fn decode(id: MemberId, mut value: &[u8]) -> Option<Stored> {
     if flags == REMOVED {
         return value.is_empty().then_some(Stored::Removed);
     }
+
     let name = take_string(&mut value)?;
     let peer_urls = take_list(&mut value)?;
     let client_urls = take_list(&mut value)?;
@@ -166,7 +170,9 @@ pub(super) fn decode(id: MemberId, mut value: &[u8]) -> Option<Stored> {
         JOINED => Joined::As(value.try_get_u64().ok()?),
         _ => return None,
     };
-    let (learner, read_replica) = (flags & LEARNER != 0, flags & READ_REPLICA != 0);
+
+    let learner = flags & LEARNER != 0;
+    let read_replica = flags & READ_REPLICA != 0;
     let is_valid = value.is_empty() && (learner || !read_replica);
     is_valid.then_some(Stored::Member(Member { id, name, peer_urls, client_urls, learner, read_replica, joined }))
 }

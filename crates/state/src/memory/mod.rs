@@ -148,7 +148,8 @@ impl Budget {
         requested: usize,
         small: bool,
     ) -> Result<(), Exhausted> {
-        let (limit, used) = (self.0.pools[pool as usize], usage.pools[pool as usize]);
+        let limit = self.0.pools[pool as usize];
+        let used = usage.pools[pool as usize];
         let fits = |used: usize, limit| {
             (used - held).saturating_add(requested) <= if small { limit } else { without_reserve(limit) }
         };

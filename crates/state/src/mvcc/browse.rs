@@ -45,6 +45,7 @@ pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyIn
         if is_past_end(&from) {
             continue;
         }
+
         let mut cursor = read.scan(Family::Cur, &from, to.as_deref());
         while cursor.valid() {
             let key = cursor.key();
@@ -53,6 +54,7 @@ pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyIn
                 Browse::Next => cursor.next(),
                 Browse::Stop => return,
                 Browse::SkipPrefix(length) => {
+                    // The first key after a prefix: drop its trailing 0xff bytes, and increment the last byte.
                     let Some(last) = key[..length].iter().rposition(|byte| *byte < 0xff) else { return };
                     resume = [&key[..last], &[key[last] + 1]].concat();
                     if is_past_end(&resume) {

@@ -172,7 +172,7 @@ fn fill_prev_values(changes: &mut [Change]) {
     for change in changes {
         let first = before.entry(change.kv.key.clone()).or_insert_with(|| change.prev.clone());
         let creates = change.kv.create_revision == change.kv.mod_revision;
-        change.prev = first.clone().filter(|_| !creates);
+        change.prev = if creates { None } else { first.clone() };
     }
 }
 

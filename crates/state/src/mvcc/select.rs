@@ -74,7 +74,9 @@ impl TopN {
 
     /// Keeps `version` if it is among the first `limit` so far. A limit of 0 means none.
     pub(super) fn offer(&mut self, version: VersionRef<'_>, is_complete: bool, sort: Sort, limit: usize) {
-        if let Some(last) = self.rows.last().filter(|_| self.rows.len() == limit) {
+        if self.rows.len() == limit
+            && let Some(last) = self.rows.last()
+        {
             if compare(sort, version, last.version()).is_gt() {
                 return;
             }

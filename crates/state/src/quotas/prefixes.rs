@@ -33,18 +33,21 @@ impl Prefixes {
         heads.filter(|head| self.all.contains(*head))
     }
 
-    /// Updates usage after a key is created, changed or deleted. `before` and `now` are the size of key and value, or
-    /// `None` if absent.
-    pub fn changed(&self, batch: &mut Batch, key: &[u8], before: Option<usize>, now: Option<usize>) {
+    /// Updates usage after a key is created, changed or deleted. `old_size` and `new_size` are the size of key and
+    /// value, or `None` if absent.
+    pub fn changed(&self, batch: &mut Batch, key: &[u8], old_size: Option<usize>, new_size: Option<usize>) {
         for prefix in self.of(key) {
             let mut quota = table::get(batch, prefix).expect("a prefix is listed with its quota");
+            // A new quota is still counting existing keys, and will see this one when it gets there.
             if quota.counted_to.as_ref().is_some_and(|to| key >= &to[..]) {
                 continue;
             }
+
             let Used { keys, bytes } = quota.used;
-            let (previous, is) = (before.unwrap_or(0) as u64, now.unwrap_or(0) as u64);
-            let keys = keys + u64::from(now.is_some()) - u64::from(before.is_some());
-            quota.used = Used { keys, bytes: bytes + is - previous };
+            quota.used = Used {
+                keys: keys + u64::from(new_size.is_some()) - u64::from(old_size.is_some()),
+                bytes: bytes + new_size.unwrap_or(0) as u64 - old_size.unwrap_or(0) as u64,
+            };
             table::put(batch, prefix, &quota);
         }
     }

@@ -85,8 +85,13 @@ pub fn created_at(key: &Bytes, revision: Revision) -> Compare {
 
 #[must_use]
 pub fn is(key: &Bytes, target: CompareTarget, value: TargetUnion) -> Compare {
-    let (result, target) = (CompareResult::Equal.into(), target.into());
-    Compare { result, target, key: key.clone(), range_end: Bytes::new(), target_union: Some(value) }
+    Compare {
+        result: CompareResult::Equal.into(),
+        target: target.into(),
+        key: key.clone(),
+        range_end: Bytes::new(),
+        target_union: Some(value),
+    }
 }
 
 pub fn ops(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {

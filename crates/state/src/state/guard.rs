@@ -24,44 +24,46 @@ pub fn check_idempotency_key(key: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-pub fn check_range(r: &pb::RangeRequest) -> Result<(), Error> {
-    if r.key.is_empty() {
+pub fn check_range(request: &pb::RangeRequest) -> Result<(), Error> {
+    if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    if SortOrder::try_from(r.sort_order).is_err() || SortTarget::try_from(r.sort_target).is_err() {
+    if SortOrder::try_from(request.sort_order).is_err() || SortTarget::try_from(request.sort_target).is_err() {
         return Err(Error::InvalidSortOption);
     }
     Ok(())
 }
 
 /// A RangeStream sends keys as it finds them, so options that need all keys first are rejected.
-pub fn check_range_stream(r: &pb::RangeRequest) -> Result<(), Error> {
-    check_range(r)?;
-    let by_key = r.sort_target == SortTarget::Key as i32 && r.sort_order == SortOrder::Ascend as i32;
-    if r.sort_order != SortOrder::None as i32 && !by_key {
+pub fn check_range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
+    check_range(request)?;
+    let by_key = request.sort_target == SortTarget::Key as i32 && request.sort_order == SortOrder::Ascend as i32;
+    if request.sort_order != SortOrder::None as i32 && !by_key {
         return Err(Error::StreamCustomSort);
     }
-    if [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] != [0; 4] {
+    if [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision]
+        != [0; 4]
+    {
         return Err(Error::StreamRevisionFilter);
     }
     Ok(())
 }
 
-pub fn check_put(r: &pb::PutRequest) -> Result<(), Error> {
-    if r.key.is_empty() {
+pub fn check_put(request: &pb::PutRequest) -> Result<(), Error> {
+    if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    if r.ignore_value && !r.value.is_empty() {
+    if request.ignore_value && !request.value.is_empty() {
         return Err(Error::ValueProvided);
     }
-    if r.ignore_lease && r.lease != 0 {
+    if request.ignore_lease && request.lease != 0 {
         return Err(Error::LeaseProvided);
     }
     Ok(())
 }
 
-pub fn check_delete_range(r: &pb::DeleteRangeRequest) -> Result<(), Error> {
-    if r.key.is_empty() {
+pub fn check_delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
+    if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
     Ok(())
@@ -71,22 +73,22 @@ pub fn check_delete_range(r: &pb::DeleteRangeRequest) -> Result<(), Error> {
 ///
 /// `max_ops` bounds the longest list at each level. A nested transaction gets its parent's remainder, which also bounds
 /// the recursion.
-pub fn check_txn(r: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
-    check_shape(r, max_ops)?;
-    written(&r.success)?;
-    written(&r.failure)?;
+pub fn check_txn(request: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
+    check_shape(request, max_ops)?;
+    check_duplicate_writes(&request.success)?;
+    check_duplicate_writes(&request.failure)?;
     Ok(())
 }
 
-fn check_shape(r: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
-    let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
+fn check_shape(request: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
+    let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     if ops > max_ops {
         return Err(Error::TooManyOps);
     }
-    if r.compare.iter().any(|compare| compare.key.is_empty()) {
+    if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
-    for op in r.success.iter().chain(&r.failure) {
+    for op in request.success.iter().chain(&request.failure) {
         match &op.request {
             Some(Request::RequestRange(range)) => check_range(range)?,
             Some(Request::RequestPut(put)) => check_put(put)?,
@@ -102,11 +104,11 @@ fn check_shape(r: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns `TooManyOps` if either limit is exceeded.
-pub fn check_nesting(r: &pb::TxnRequest, max_ops: usize, max_depth: usize) -> Result<(), Error> {
-    fn count(r: &pb::TxnRequest, remaining: &mut usize, depth: usize) -> Result<(), Error> {
-        let here = r.compare.len() + r.success.len() + r.failure.len();
+pub fn check_nesting(request: &pb::TxnRequest, max_ops: usize, max_depth: usize) -> Result<(), Error> {
+    fn count(request: &pb::TxnRequest, remaining: &mut usize, depth: usize) -> Result<(), Error> {
+        let here = request.compare.len() + request.success.len() + request.failure.len();
         *remaining = remaining.checked_sub(here).ok_or(Error::TooManyOps)?;
-        for op in r.success.iter().chain(&r.failure) {
+        for op in request.success.iter().chain(&request.failure) {
             if let Some(Request::RequestTxn(txn)) = &op.request {
                 count(txn, remaining, depth.checked_sub(1).ok_or(Error::TooManyOps)?)?;
             }
@@ -114,7 +116,7 @@ pub fn check_nesting(r: &pb::TxnRequest, max_ops: usize, max_depth: usize) -> Re
         Ok(())
     }
     let mut remaining = max_ops;
-    count(r, &mut remaining, max_depth)
+    count(request, &mut remaining, max_depth)
 }
 
 /// The keys that a list of operations may write.
@@ -128,17 +130,18 @@ struct Written<'a> {
 ///
 /// For compatibility, two cases that etcd misses also pass: a put in a nested transaction with a delete of that key in
 /// a *later* sibling, and any delete with `range_end` `"\0"`. Such a request changes one key twice in one revision.
-fn written(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
+fn check_duplicate_writes(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
     let mut all = Written::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
             all.deletes.insert_range(&delete.key, &delete.range_end);
         }
     }
+
     for op in ops {
         if let Some(Request::RequestTxn(txn)) = &op.request {
-            let then = written(&txn.success)?;
-            let otherwise = written(&txn.failure)?;
+            let then = check_duplicate_writes(&txn.success)?;
+            let otherwise = check_duplicate_writes(&txn.failure)?;
             if then.puts.iter().any(|key| all.puts.contains(key) || all.deletes.contains(key)) {
                 return Err(Error::DuplicateKey);
             }
@@ -151,6 +154,7 @@ fn written(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
             all.deletes.merge(otherwise.deletes);
         }
     }
+
     for op in ops {
         if let Some(Request::RequestPut(put)) = &op.request
             && (all.deletes.contains(&put.key) || !all.puts.insert(&put.key))

@@ -167,8 +167,9 @@ pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
     if let Some(caller) = &header.caller {
         let scoped = scoped_key(&caller.user, key);
         // At level 1 a record under these bytes is a client's own key, which older members would not find here.
-        let own = lookup(read, &scoped).filter(|_| crate::version::cluster(read).level >= SHA256_LEVEL);
-        if let Some(remembered) = own {
+        if let Some(remembered) = lookup(read, &scoped)
+            && crate::version::cluster(read).level >= SHA256_LEVEL
+        {
             return Slot::Used(remembered);
         }
         if shared.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {

@@ -58,8 +58,11 @@ impl Point {
     /// Returns a view's position, or `None` unless it shows the state after a complete entry.
     #[must_use]
     pub fn of_view(view: &View) -> Option<Self> {
-        let in_chunks = view.get(&Key::Meta(MetaKey::Resume)).is_some();
-        let value = view.get(&Key::Meta(MetaKey::Applied)).filter(|_| !in_chunks)?;
+        let is_partly_applied = view.get(&Key::Meta(MetaKey::Resume)).is_some();
+        if is_partly_applied {
+            return None;
+        }
+        let value = view.get(&Key::Meta(MetaKey::Applied))?;
         Self::of_value(&value)
     }
 }

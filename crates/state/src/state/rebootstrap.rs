@@ -98,8 +98,10 @@ impl State {
     /// # Panics
     /// Panics if the state is incomplete or the revision is too large ([`BootstrapParams::position`]).
     pub fn rebootstrap(&mut self, params: &BootstrapParams) {
-        let whole = self.resume_point.is_none() && self.last_applied.index.0 > 0;
-        assert!(whole, "a new cluster starts from a fully applied state");
+        let is_fully_applied = self.resume_point.is_none() && self.last_applied.index.0 > 0;
+        assert!(is_fully_applied, "a new cluster starts from a fully applied state");
+
+        // If the store already has the new members, an earlier attempt has completed.
         let mut initial_members: Vec<_> = params.members.iter().map(Member::address).collect();
         initial_members.sort_unstable();
         // Compare only IDs, because a retry may have found different addresses.
@@ -110,6 +112,7 @@ impl State {
         if ids(&members::initial_members(&self.engine.view())) == voters {
             return;
         }
+
         self.renew_leases();
         self.end_zookeeper_sessions();
         let position = params.position(self.last_applied.position).expect("checked by the caller");
@@ -120,7 +123,7 @@ impl State {
         let agreed = AgreedVersions { level: version::cluster(&view).level, ..AgreedVersions::FIRST };
         let mut batch = Batch::new(view.clone());
         for family in REWRITTEN {
-            forget(&view, family, &mut batch);
+            delete_old_records(&view, family, &mut batch);
         }
         params.members.iter().for_each(|member| members::put(&mut batch, member));
         members::put_initial_members(&mut batch, &initial_members);
@@ -130,6 +133,7 @@ impl State {
         batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         self.engine.write(batch);
         self.engine.flush();
+
         self.last_applied = last_applied;
         let view = self.engine.view();
         self.alarms = ActiveAlarms::read(&view);
@@ -166,6 +170,7 @@ impl State {
                 from = [cursor.key(), &[0]].concat();
                 cursor.next();
             }
+
             let done = !cursor.valid();
             drop(cursor);
             if !batch.is_empty() {
@@ -192,6 +197,7 @@ impl znode::ChunkedWriter for DirectWriter<'_> {
     fn write_if_full(&mut self) {
         if self.batch.bytes() >= BATCH_BYTES {
             self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.engine.view())));
+            // The placeholder above has a view from before the write.
             self.batch = Batch::new(self.engine.view());
         }
     }
@@ -204,7 +210,7 @@ fn renew(view: &View, batch: &mut Batch, id: LeaseId) {
 }
 
 /// Deletes a family's dropped and replaced records. These families hold a few hundred records.
-fn forget(view: &View, family: Family, batch: &mut Batch) {
+fn delete_old_records(view: &View, family: Family, batch: &mut Batch) {
     let mut cursor: Cursor<'_> = view.scan(family, &[], None);
     while cursor.valid() {
         let key = Key::decode(family, cursor.key()).expect("a state that was opened has no other keys");

@@ -14,34 +14,39 @@ pub enum Decision {
     EndDowngrade,
 }
 
-/// Returns the next proposal, if any. `parties` holds, for each member, [`crate::members::Member::limits_level`] and
+/// Returns the next proposal, if any. `members` holds, for each member, [`crate::members::Member::limits_level`] and
 /// its published capabilities.
 #[must_use]
-pub fn decide(agreed: &AgreedVersions, parties: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
-    let lowest =
-        parties.iter().map(|(_, capabilities)| capabilities.map(|capabilities| capabilities.serves)).min().flatten();
-    // A learner that runs an older version would stop at the first entry of a higher level. One that never joined is ignored.
-    let levels = parties
+pub fn decide(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
+    next_level(agreed, members).or_else(|| next_cluster_version(agreed, members))
+}
+
+/// Raises Conclave's feature level once all members support a higher one.
+fn next_level(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
+    // A learner that runs an older version would stop at the first entry of a higher level. One that never joined is
+    // ignored.
+    let levels = members
         .iter()
         .filter(|(limits_level, capabilities)| *limits_level || capabilities.is_some())
         .map(|(_, capabilities)| capabilities.map_or(1, |capabilities| capabilities.level));
     let supported = levels.min().unwrap_or(1);
     let level = if is_new(agreed) { supported } else { supported.min(LAST_AUTOMATIC_LEVEL) };
-    if level > agreed.level {
-        return Some(Decision::Level(level));
-    }
+    (level > agreed.level).then_some(Decision::Level(level))
+}
+
+/// Moves etcd's cluster version to the lowest that a member serves, or to the target of a downgrade.
+fn next_cluster_version(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
+    let served_versions = || members.iter().map(|(_, published)| published.map(|capabilities| capabilities.serves));
+    // `None` sorts first, so there is no lowest version until every member has published one.
+    let lowest = served_versions().min().flatten();
     let Some(cluster) = agreed.cluster else {
         return Some(Decision::Cluster(lowest.map_or(LOWEST, Version::minor)));
     };
     let lowest = lowest?;
+
+    let all_serve = |target: Version| served_versions().all(|version| version.map(Version::minor) == Some(target));
     match agreed.downgrade {
-        Some(target)
-            if parties.iter().all(|(_, capabilities)| {
-                capabilities.is_some_and(|capabilities| capabilities.serves.minor() == target)
-            }) =>
-        {
-            Some(Decision::EndDowngrade)
-        }
+        Some(target) if all_serve(target) => Some(Decision::EndDowngrade),
         Some(target) if target == cluster || !may_downgrade(cluster, target) || !may_downgrade(lowest, target) => None,
         Some(target) => Some(Decision::Cluster(target)),
         None if cluster < lowest.minor() && cluster.major == lowest.major => Some(Decision::Cluster(lowest.minor())),

@@ -68,8 +68,11 @@ impl Version {
         if !pre.is_none_or(fits) || !metadata.is_none_or(fits) {
             return None;
         }
+
         let mut parts = numbers.split('.').map(number);
-        let (major, minor, patch) = (parts.next()??, parts.next()??, parts.next().unwrap_or(Some(0))?);
+        let major = parts.next()??;
+        let minor = parts.next()??;
+        let patch = parts.next().unwrap_or(Some(0))?;
         // Two numbers with a suffix are invalid, even with ".0" appended.
         let short = numbers.split('.').count() == 2;
         (parts.next().is_none() && !(short && (pre.is_some() || metadata.is_some()))).then_some(Self {

@@ -104,7 +104,8 @@ pub(super) fn encode_agreed(agreed: &AgreedVersions) -> Bytes {
 pub(super) fn decode_agreed(value: &[u8]) -> Option<AgreedVersions> {
     let (&VERSION, mut rest) = value.split_first()? else { return None };
     let level = take(&mut rest)?;
-    let (cluster, downgrade) = (take_version(&mut rest)?, take_version(&mut rest)?);
+    let cluster = take_version(&mut rest)?;
+    let downgrade = take_version(&mut rest)?;
     rest.is_empty().then_some(AgreedVersions { level, cluster, downgrade })
 }
 

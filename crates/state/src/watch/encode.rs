@@ -108,11 +108,12 @@ impl Encoder {
     pub(super) fn events(&self, revision: Revision, events: &[&Change], shape: Shape) -> Vec<Bytes> {
         let header = self.header(revision);
         let header_len = 1 + delimited_len(header.encoded_len());
-        let total: usize = events.iter().map(|change| field_len(change, shape)).sum();
-        let whole = header_len + total + MAX_WATCH_ID;
-        if !shape.fragment || whole < self.max_fragment_bytes || events.len() < 2 {
-            return vec![body(&header, header_len + total, events, shape, false)];
+        let events_len: usize = events.iter().map(|change| field_len(change, shape)).sum();
+        let unsplit_len = header_len + events_len + MAX_WATCH_ID;
+        if !shape.fragment || unsplit_len < self.max_fragment_bytes || events.len() < 2 {
+            return vec![body(&header, header_len + events_len, events, shape, false)];
         }
+
         let mut bodies = Vec::new();
         let mut rest = events;
         while !rest.is_empty() {
@@ -120,15 +121,16 @@ impl Encoder {
             let mut len = header_len + MAX_WATCH_ID + 2;
             let mut count = 0;
             for change in rest {
-                let event = field_len(change, shape);
-                if count > 0 && len + event >= self.max_fragment_bytes {
+                let change_len = field_len(change, shape);
+                if count > 0 && len + change_len >= self.max_fragment_bytes {
                     break;
                 }
-                len += event;
+                len += change_len;
                 count += 1;
             }
-            let (now, later) = rest.split_at(count);
-            bodies.push(body(&header, len, now, shape, !later.is_empty()));
+
+            let (fragment, later) = rest.split_at(count);
+            bodies.push(body(&header, len, fragment, shape, !later.is_empty()));
             rest = later;
         }
         bodies
@@ -194,7 +196,9 @@ pub(super) fn write_field(change: &Change, shape: Shape, out: &mut BytesMut) {
     let kv = shape.of(&change.kv);
     encode_varint(kv.encoded_len() as u64, out);
     kv.encode_raw(out);
-    if let (Some(prev), true) = (&change.prev, shape.prev_kv) {
+    if shape.prev_kv
+        && let Some(prev) = &change.prev
+    {
         let prev = shape.of(prev);
         out.put_u8(EVENT_PREV_KV);
         encode_varint(prev.encoded_len() as u64, out);

@@ -56,7 +56,7 @@ pub fn digest_identity(credentials: &[u8]) -> Identity {
 /// Returns whether the ACL grants any of `perms` to any of the identities.
 #[must_use]
 pub fn permits(acl: &[Acl], perms: i32, identities: &[Identity]) -> bool {
-    let applies = |entry: &Acl| is_anyone(entry) || identities.iter().any(|identity| names(entry, identity));
+    let applies = |entry: &Acl| is_anyone(entry) || identities.iter().any(|identity| matches_identity(entry, identity));
     acl.iter().any(|entry| entry.perms & perms != 0 && applies(entry))
         || identities.iter().any(|identity| identity.scheme == "super")
 }
@@ -65,7 +65,7 @@ fn is_anyone(entry: &Acl) -> bool {
     entry.scheme == "world" && entry.id == "anyone"
 }
 
-fn names(entry: &Acl, identity: &Identity) -> bool {
+fn matches_identity(entry: &Acl, identity: &Identity) -> bool {
     entry.scheme == identity.scheme
         && match entry.scheme.as_str() {
             "ip" => is_in_network(&identity.id, &entry.id),
@@ -79,17 +79,23 @@ pub(super) fn resolve(requested: &[Acl], identities: &[Identity]) -> Result<Arc<
     if *requested == **OPEN {
         return Ok(Arc::clone(&OPEN));
     }
-    let (mut seen, mut acl, mut bytes) = (BTreeSet::new(), Vec::new(), 0);
+
+    let mut seen = BTreeSet::new();
+    let mut acl = Vec::new();
+    let mut bytes = 0;
     for entry in requested.iter().filter(|entry| seen.insert((entry.perms, &entry.scheme, &entry.id))) {
-        let first = acl.len();
+        let len_before = acl.len();
         if entry.scheme == "auth" {
-            let proven = identities.iter().filter(|one| matches!(one.scheme.as_str(), "digest" | "sasl" | "x509"));
+            let proven =
+                identities.iter().filter(|identity| matches!(identity.scheme.as_str(), "digest" | "sasl" | "x509"));
             acl.extend(proven.cloned().map(|Identity { scheme, id }| Acl { perms: entry.perms, scheme, id }));
         } else if is_valid(entry) {
             acl.push(entry.clone());
         }
-        bytes += size(&acl[first..]);
-        if acl.len() == first || bytes > MAX_ACL_BYTES {
+
+        // An entry that added nothing is invalid, or is `auth` from a caller that has not authenticated.
+        bytes += size(&acl[len_before..]);
+        if acl.len() == len_before || bytes > MAX_ACL_BYTES {
             return Err(Code::InvalidAcl);
         }
     }

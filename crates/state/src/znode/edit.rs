@@ -84,6 +84,7 @@ impl<'b> Edit<'b> {
     /// Adds a znode without events, quota accounting or a change to its parent's Stat, apart from the child count.
     pub(super) fn insert(&mut self, path: &str, node: Node) {
         self.slot(path).after = Some(node);
+        // The root has no parent.
         let Some((parent, name)) = split_path(path).filter(|(_, name)| !name.is_empty()) else { return };
         let fields = &mut self.existing(parent).fields;
         fields.children += 1;
@@ -95,12 +96,15 @@ impl<'b> Edit<'b> {
     }
 
     pub(super) fn create(&mut self, path: &str, node: Node) {
-        let (usage, zxid) = (Usage::of(&node), self.zxid);
+        let usage = Usage::of(&node);
+        let zxid = self.zxid;
         self.insert(path, node);
+
         let (parent, _) = split_path(path).expect("the path is valid");
         let fields = &mut self.existing(parent).fields;
         fields.children_created = fields.children_created.wrapping_add(1);
         fields.pzxid = zxid;
+
         quota::account(self, path, usage);
         self.notify(EventKind::Created, path);
         self.notify(EventKind::ChildrenChanged, parent);
@@ -111,9 +115,13 @@ impl<'b> Edit<'b> {
         let (parent, name) = split_path(path).expect("the path is valid");
         self.notify(EventKind::Deleted, path);
         self.notify(EventKind::ChildrenChanged, parent);
-        let (Usage { count, bytes }, zxid) = (Usage::of(self.existing(path)), self.zxid);
+
+        let Usage { count, bytes } = Usage::of(self.existing(path));
+        let zxid = self.zxid;
         let slot = self.slot(path);
-        (slot.after, slot.list) = (None, Some(Vec::new()));
+        slot.after = None;
+        slot.list = Some(Vec::new());
+
         let fields = &mut self.existing(parent).fields;
         fields.children -= 1;
         fields.list_bytes -= child_list::entry_bytes(name.as_bytes()) as u64;
@@ -169,7 +177,8 @@ impl Slot {
             NodeKind::Ephemeral(session) => Some(table::numbered_key(table::EPHEMERALS, session, path)),
             _ => Some(table::numbered_key(table::REAPABLE, node.reap_after_ms()?, path)),
         };
-        let (old, new) = (self.before.as_ref().and_then(key), self.after.as_ref().and_then(key));
+        let old = self.before.as_ref().and_then(key);
+        let new = self.after.as_ref().and_then(key);
         if old != new {
             old.iter().for_each(|key| table::delete(batch, key));
             new.iter().for_each(|key| table::put(batch, key, &()));
@@ -186,10 +195,14 @@ impl Slot {
                 node.fields.unlisted = false;
                 self.list = Some(child_list::build(batch, path, node));
             }
-            if let Some(list) = self.list.as_ref().filter(|_| child_list::is_stored(node)) {
+            if let Some(list) = &self.list
+                && child_list::is_stored(node)
+            {
                 table::put(batch, &table::path_key(table::CHILD_LISTS, path), list);
             }
         }
+
+        // Delete the separate records that the znode no longer has.
         let lost =
             |has: fn(&Node) -> bool| self.before.as_ref().is_some_and(has) && !self.after.as_ref().is_some_and(has);
         if lost(|node| node.fields.external_bytes > 0) {
@@ -198,6 +211,7 @@ impl Slot {
         if lost(child_list::is_stored) {
             table::delete(batch, &table::path_key(table::CHILD_LISTS, path));
         }
+
         match self.after {
             Some(node) => table::put(batch, &table::node_key(path), &StoredNode::from(node)),
             None => table::delete(batch, &table::node_key(path)),

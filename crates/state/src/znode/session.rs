@@ -127,7 +127,8 @@ pub(crate) fn end_all_sessions(writer: &mut impl ChunkedWriter, changes: &mut Ch
 /// Deletes a session and its ephemeral znodes at one zxid, which it returns. The session's record and the tree's zxid
 /// change last, so a repetition after a crash has the same result.
 fn end(writer: &mut impl ChunkedWriter, session: SessionId, changes: &mut Changes) -> Zxid {
-    let (mut from, mut more) = (String::new(), !mutants::is(Mutant::ZkEphemeralsOutliveSession));
+    let mut from = String::new();
+    let mut more = !mutants::is(Mutant::ZkEphemeralsOutliveSession);
     while more {
         writer.write_if_full();
         let mut paths: Vec<_> = table::ephemerals(writer.batch(), session, &from).take(table::STEP_RECORDS).collect();

@@ -9,6 +9,7 @@ use super::{Node, SessionId, Zxid, node::StoredNode, path};
 /// The first byte of every value.
 const VERSION: u8 = 1;
 
+// The first byte of a key selects its table.
 pub(super) const CHILD_LISTS: u8 = b'c';
 pub(super) const DATA: u8 = b'd';
 pub(super) const EPHEMERALS: u8 = b'e';
@@ -71,7 +72,10 @@ impl Summary {
     /// Decodes a record of the column family, if it is a valid summary.
     #[must_use]
     pub fn of_record(key: &[u8], value: &[u8]) -> Option<Self> {
-        Self::decode(value.strip_prefix(&[VERSION]).filter(|_| key == SUMMARY)?).ok()
+        if key != SUMMARY {
+            return None;
+        }
+        Self::decode(value.strip_prefix(&[VERSION])?).ok()
     }
 
     /// Whether the tree has more than the built-in znodes.
@@ -160,7 +164,8 @@ pub(super) fn scan<'r, R: Read, T, F: FnMut(&[u8], &[u8]) -> T>(
     to: &[u8],
     mut map: F,
 ) -> impl Iterator<Item = T> + use<'r, R, T, F> {
-    let (mut cursor, mut started) = (read.scan(Family::Zk, from, Some(to)), false);
+    let mut cursor = read.scan(Family::Zk, from, Some(to));
+    let mut started = false;
     std::iter::from_fn(move || {
         if std::mem::replace(&mut started, true) && cursor.valid() {
             cursor.next();
@@ -171,7 +176,10 @@ pub(super) fn scan<'r, R: Read, T, F: FnMut(&[u8], &[u8]) -> T>(
 
 pub(super) fn node(read: &impl Read, path: &str) -> Option<Node> {
     // A zero in a relative path could imitate the key of another znode.
-    path.starts_with('/').then(|| get::<StoredNode>(read, &node_key(path)))?.map(Node::from)
+    if !path.starts_with('/') {
+        return None;
+    }
+    get::<StoredNode>(read, &node_key(path)).map(Node::from)
 }
 
 pub(super) fn decode_node(key: &[u8], value: &[u8]) -> Node {
@@ -190,14 +198,18 @@ pub(super) fn children<T>(
     mut map: impl FnMut(&str, &[u8]) -> T,
 ) -> impl Iterator<Item = T> {
     let stem = path_key(NODES, path::stem(path));
-    let (from, to) = ([&stem[..], &[0], after.as_bytes(), &[0]].concat(), [&stem[..], &[1]].concat());
+    let from = [&stem[..], &[0], after.as_bytes(), &[0]].concat();
+    let to = [&stem[..], &[1]].concat();
     scan(read, &from, &to, move |key, value| map(text(&key[stem.len() + 1..]), value))
 }
 
 /// Maps the key and record of every znode below `path`, each after its parent.
 pub(super) fn descendants<T>(read: &impl Read, path: &str, map: fn(&[u8], &[u8]) -> T) -> impl Iterator<Item = T> {
     let bound = |suffix: &[u8]| [&path_key(NODES, path::stem(path)), suffix].concat();
-    scan(read, &bound(&[0, 0]), &bound(&[1]), map).chain(scan(read, &bound(b"/"), &bound(&[b'/' + 1]), map))
+    // See `node_key`: a zero follows the stem in a child's key, and a slash in the key of a deeper znode.
+    let children = scan(read, &bound(&[0, 0]), &bound(&[1]), map);
+    let deeper = scan(read, &bound(b"/"), &bound(&[b'/' + 1]), map);
+    children.chain(deeper)
 }
 
 /// The inverse of [`node_key`].
@@ -207,7 +219,8 @@ pub(super) fn node_path(key: &[u8]) -> String {
 
 /// Returns the paths of a session's ephemeral znodes, starting at `from`.
 pub(super) fn ephemerals(read: &impl Read, session: SessionId, from: &str) -> impl Iterator<Item = String> {
-    let (from, to) = (numbered_key(EPHEMERALS, session, from), numbered_key(EPHEMERALS, session.saturating_add(1), ""));
+    let from = numbered_key(EPHEMERALS, session, from);
+    let to = numbered_key(EPHEMERALS, session.saturating_add(1), "");
     scan(read, &from, &to, |key, _| split_numbered_key(key).1.to_owned())
 }
 

@@ -112,7 +112,9 @@ impl Executor<'_, '_> {
     }
 
     fn new_fields(&self, create: &Create) -> Result<Fields, Code> {
-        let (zxid, time, inline) = (self.edit.zxid, self.time_ms, create.data.clone());
+        let zxid = self.edit.zxid;
+        let time = self.time_ms;
+        let inline = create.data.clone();
         let fields =
             Fields { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, inline, ..Fields::default() };
         let owner = self.write.order.unwrap_or_default().session;
