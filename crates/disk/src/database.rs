@@ -146,7 +146,8 @@ impl Rocks {
         without_log.disable_wal(true);
         let mut only_flushed = ReadOptions::default();
         only_flushed.set_read_tier(ReadTier::Persisted);
-        let (rewritten, unflushed) = (AtomicI64::new(0), AtomicU64::new(0));
+        let rewritten = AtomicI64::new(0);
+        let unflushed = AtomicU64::new(0);
         let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
         Ok(Self {
             families,
@@ -328,7 +329,7 @@ impl Rocks {
     fn value_bytes(&self) -> Option<u64> {
         let family = self.families.get(Family::Val)?;
         let properties = self.db().property_value_cf(family, "rocksdb.aggregated-table-properties").ok()??;
-        properties.split(';').find_map(|one| one.trim().strip_prefix("raw value size=")?.parse().ok())
+        properties.split(';').find_map(|property| property.trim().strip_prefix("raw value size=")?.parse().ok())
     }
 
     fn worth_rewriting(&self, floor: Revision) -> bool {
@@ -426,13 +427,15 @@ impl Rocks {
             let families = Family::STORED.into_iter().filter(|family| family.is_stored_once());
             families.map(|family| self.property(family, property)).sum::<u64>()
         };
-        let (once, memtables) = (stored_once(FILE_BYTES), self.memtables());
+        let once = stored_once(FILE_BYTES);
+        let memtables = self.memtables();
         let versions = self.property(Family::Cur, FILE_BYTES).max(self.files().saturating_sub(once) / 2);
         once + versions + memtables.midpoint(stored_once(MEMTABLE_BYTES).min(memtables))
     }
 
     pub(crate) fn size(&self) -> Size {
-        let (memtables, files) = (self.memtables(), self.files());
+        let memtables = self.memtables();
+        let files = self.files();
         // RocksDB's estimate can exceed the files for a moment.
         let live = self.sum("rocksdb.estimate-live-data-size").min(files);
         // Memtables count towards both, so `in_use` never exceeds `on_disk`.
@@ -445,7 +448,9 @@ impl Rocks {
 fn compaction_ranges_of(family: Family, files: &[LiveFile]) -> Vec<CompactionRange> {
     let own = || files.iter().filter(|file| file.column_family_name == family.name());
     let deepest = own().map(|file| file.level).max();
-    let (mut chunks, mut from, mut bytes) = (Vec::new(), None, 0);
+    let mut chunks = Vec::new();
+    let mut from = None;
+    let mut bytes = 0;
     for file in own().filter(|file| Some(file.level) == deepest) {
         bytes += file.size as u64;
         if bytes >= CHUNK_BYTES {

@@ -12,8 +12,8 @@ use std::{fs::File, io::Read, path::Path};
 
 use conclave_storage::engine::OpenError;
 
-const BLOCK: usize = 32 * 1024;
-const HEADER: usize = 7;
+const BLOCK_BYTES: usize = 32 * 1024;
+const HEADER_BYTES: usize = 7;
 /// The constant that RocksDB adds to a rotated checksum (`util/crc32c.h`).
 const MASK: u32 = 0xa282_ead8;
 /// A manifest uses only the types full, first, middle and last. Type 0 is preallocated space.
@@ -24,28 +24,33 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let Ok(current) = std::fs::read_to_string(dir.join("CURRENT")) else { return Ok(()) };
     let path = dir.join(current.trim_end());
     // An empty `CURRENT` resolves to the directory itself.
-    let Some(mut file) = File::open(&path).ok().filter(|_| path.is_file()) else { return Ok(()) };
-    let mut invalid = None;
+    if !path.is_file() {
+        return Ok(());
+    }
+    let Ok(mut file) = File::open(&path) else { return Ok(()) };
+
+    let mut first_torn_offset = None;
     for number in 0.. {
-        let mut block = Vec::with_capacity(BLOCK);
-        let read = file.by_ref().take(BLOCK as u64).read_to_end(&mut block);
+        let mut block = Vec::with_capacity(BLOCK_BYTES);
+        let read = file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block);
         read.map_err(|error| OpenError::Io(format!("{}: {error}", path.display())))?;
         if block.is_empty() {
             break;
         }
-        let found = inspect(&block);
-        let corrupt = match found {
+
+        let state = inspect(&block);
+        let corrupt = match state {
             BlockState::Corrupt(at) => Some(at),
             // A later valid record proves that the invalid one was once complete.
-            _ if invalid.is_some() && valid_record_len(&block, 0).is_some() => invalid,
+            _ if first_torn_offset.is_some() && valid_record_len(&block, 0).is_some() => first_torn_offset,
             _ => None,
         };
         if let Some(at) = corrupt {
-            let at = if invalid.is_some() { at } else { number * BLOCK + at };
+            let at = if first_torn_offset.is_some() { at } else { number * BLOCK_BYTES + at };
             return Err(OpenError::corrupt(&path, format!("the record at byte {at} is damaged")));
         }
-        if let (BlockState::Torn(at), None) = (found, invalid) {
-            invalid = Some(number * BLOCK + at);
+        if let (BlockState::Torn(at), None) = (state, first_torn_offset) {
+            first_torn_offset = Some(number * BLOCK_BYTES + at);
         }
     }
     Ok(())
@@ -61,7 +66,7 @@ enum BlockState {
 
 fn inspect(block: &[u8]) -> BlockState {
     let mut at = 0;
-    while block.len() - at >= HEADER {
+    while block.len() - at >= HEADER_BYTES {
         match valid_record_len(block, at) {
             Some(length) => at += length,
             None if block[at + 6] > LAST_TYPE => return BlockState::Corrupt(at),
@@ -77,10 +82,10 @@ fn inspect(block: &[u8]) -> BlockState {
 
 /// Returns the record's length including its header, if it is valid.
 fn valid_record_len(block: &[u8], at: usize) -> Option<usize> {
-    let head = block.get(at..)?.first_chunk::<HEADER>()?;
-    let masked = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
-    let length = HEADER + usize::from(u16::from_le_bytes([head[4], head[5]]));
-    let covered = block.get(at + HEADER - 1..at + length)?;
-    let known = (1..=LAST_TYPE).contains(&head[6]);
-    (known && masked.wrapping_sub(MASK).rotate_left(15) == crc32c::crc32c(covered)).then_some(length)
+    let head = block.get(at..)?.first_chunk::<HEADER_BYTES>()?;
+    let masked_checksum = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
+    let length = HEADER_BYTES + usize::from(u16::from_le_bytes([head[4], head[5]]));
+    let covered = block.get(at + HEADER_BYTES - 1..at + length)?;
+    let is_known_type = (1..=LAST_TYPE).contains(&head[6]);
+    (is_known_type && masked_checksum.wrapping_sub(MASK).rotate_left(15) == crc32c::crc32c(covered)).then_some(length)
 }

@@ -20,7 +20,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub(crate) struct RocksScrub {
     path: PathBuf,
     family: usize,
-    from: Vec<u8>,
+    resume_key: Vec<u8>,
 }
 
 impl Scrub for RocksScrub {
@@ -42,20 +42,28 @@ impl Scrub for RocksScrub {
                 Err(other) => other.to_string(),
             },
         };
+
         // Errors such as too many open files do not justify discarding the state.
         tracing::warn!(target: "conclave", problem, family = Family::STORED[self.family].name(), "scrub skipped a table");
-        (self.family, self.from) = (self.family + 1, Vec::new());
+        self.next_family();
         Ok(())
     }
 }
 
 impl RocksScrub {
     pub(crate) fn of(path: &Path) -> Self {
-        Self { path: path.to_owned(), family: 0, from: Vec::new() }
+        Self { path: path.to_owned(), family: 0, resume_key: Vec::new() }
     }
 
+    fn next_family(&mut self) {
+        self.family += 1;
+        self.resume_key = Vec::new();
+    }
+
+    /// Reads on from the saved position, until [`STEP_BYTES`] are read or `pause` returns false.
     fn read(&mut self, path: &Path, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), rocksdb::Error> {
-        let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
+        let mut options = Options::default();
+        let mut table = BlockBasedOptions::default();
         table.disable_cache();
         options.set_block_based_table_factory(&table);
         options.set_max_open_files(32);
@@ -64,29 +72,33 @@ impl RocksScrub {
         options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
         let families = families::existing(path)?.into_iter().map(|family| (family.name(), options.clone()));
         let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
-        let (mut read, mut pauses) = (0, 0);
+
+        let mut bytes_read = 0;
+        let mut bytes_at_last_pause = 0;
         while let Some(family) = Family::STORED.get(self.family) {
             let Some(handle) = db.cf_handle(family.name()) else {
-                (self.family, self.from) = (self.family + 1, Vec::new());
+                self.next_family();
                 continue;
             };
             let mut read_options = ReadOptions::default();
             read_options.set_readahead_size(CHUNK_BYTES);
             let mut cursor = db.raw_iterator_cf_opt(handle, read_options);
-            cursor.seek(&self.from);
+            cursor.seek(&self.resume_key);
+
             while let Some((key, value)) = cursor.item() {
-                if read >= pauses + CHUNK_BYTES {
-                    let proceed = pause(read - pauses);
-                    (self.from, pauses) = (key.to_vec(), read);
-                    if read >= STEP_BYTES || !proceed {
+                if bytes_read >= bytes_at_last_pause + CHUNK_BYTES {
+                    let proceed = pause(bytes_read - bytes_at_last_pause);
+                    self.resume_key = key.to_vec();
+                    bytes_at_last_pause = bytes_read;
+                    if bytes_read >= STEP_BYTES || !proceed {
                         return Ok(());
                     }
                 }
-                read += key.len() + value.len();
+                bytes_read += key.len() + value.len();
                 cursor.next();
             }
             cursor.status()?;
-            (self.family, self.from) = (self.family + 1, Vec::new());
+            self.next_family();
         }
         Ok(())
     }

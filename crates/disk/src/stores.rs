@@ -191,7 +191,9 @@ struct Layout {
 
 impl Layout {
     fn scan(path: &Path) -> Result<Self, OpenError> {
-        let (mut numbers, mut files, mut leftovers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut files = Vec::new();
+        let mut leftovers = Vec::new();
         for entry in on(path, fs::read_dir(path))? {
             let entry = on(path, entry)?;
             let name = entry.file_name().to_string_lossy().into_owned();

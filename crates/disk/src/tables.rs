@@ -51,7 +51,9 @@ impl TableWriter {
     /// Several writers may share `dir`.
     pub(crate) fn start(dir: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
         let (queue, batches) = mpsc::sync_channel::<Vec<Record>>(QUEUED_BATCHES);
-        let (path, options, cache) = (dir.to_owned(), options.clone(), cache.clone());
+        let path = dir.to_owned();
+        let options = options.clone();
+        let cache = cache.clone();
         let write = move || {
             on(&path, std::fs::create_dir_all(&path))?;
             let mut tables = Tables { dir: path, options, cache, open: None, files: TableFiles(Vec::new()) };

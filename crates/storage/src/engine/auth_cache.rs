@@ -64,7 +64,10 @@ impl AuthValues<'_> {
     #[must_use]
     pub fn get<T: Any + Send + Sync>(self, name: &str) -> Option<Arc<T>> {
         let state = lock(&self.0.caches.auth.0);
-        let entry = state.entries.get(name).filter(|_| self.0.batches >= state.changed_by)?;
+        if self.0.batches < state.changed_by {
+            return None;
+        }
+        let entry = state.entries.get(name)?;
         Arc::clone(&entry.value).downcast().ok()
     }
 

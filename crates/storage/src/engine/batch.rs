@@ -129,14 +129,15 @@ impl Batch {
     #[must_use]
     pub fn first_from(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
         let mut writes = self.families[family as usize].range(at, Unbounded).peekable();
-        let mut below = self.first_below(family, at);
+        let mut in_base = self.first_in_base(family, at);
         loop {
-            match (writes.peek(), below) {
+            match (writes.peek(), in_base) {
                 (Some((key, _)), Some(found)) if found.0 < **key => return Some(found),
                 (Some((key, Some(value))), _) => return Some(((*key).clone(), value.clone())),
+                // The batch deletes this key, which hides it in the base too.
                 (Some((key, None)), found) => {
-                    below = match found {
-                        Some(found) if found.0 == **key => self.first_below(family, &[key.as_slice(), &[0]].concat()),
+                    in_base = match found {
+                        Some(found) if found.0 == **key => self.first_in_base(family, &[key.as_slice(), &[0]].concat()),
                         found => found,
                     };
                     writes.next();
@@ -146,7 +147,7 @@ impl Batch {
         }
     }
 
-    fn first_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+    fn first_in_base(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
         self.base.with_dependent(|view, finders| view.first_from(family, at, &mut finders.borrow_mut()))
     }
 
@@ -207,7 +208,8 @@ impl Read for Batch {
     }
 
     fn auth_values(&self) -> Option<AuthValues<'_>> {
-        self.base.borrow_owner().auth_values().filter(|_| self.keys_in(Family::Auth) == 0)
+        // The view's cached values do not reflect this batch's writes.
+        if self.keys_in(Family::Auth) == 0 { self.base.borrow_owner().auth_values() } else { None }
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
@@ -225,11 +227,11 @@ impl Read for Batch {
         let mut at = at.to_vec();
         let mut bound_is_open = false;
         loop {
-            let below = self.base.borrow_owner().last(family, &at, bound_is_open);
+            let in_base = self.base.borrow_owner().last(family, &at, bound_is_open);
             let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
-            match (writes.range(&[], upper).next_back(), below) {
-                (None, below) => return below,
-                (Some((key, _)), Some(below)) if *key < below.0 => return Some(below),
+            match (writes.range(&[], upper).next_back(), in_base) {
+                (None, in_base) => return in_base,
+                (Some((key, _)), Some(in_base)) if *key < in_base.0 => return Some(in_base),
                 (Some((key, Some(value))), _) => return Some((key.clone(), value.clone())),
                 (Some((key, None)), _) => {
                     at.clone_from(key);

@@ -76,7 +76,10 @@ impl Counts<'_> {
     #[must_use]
     pub fn get(self, key: &CountKey) -> Option<Count> {
         let state = lock(&self.0.caches.counts.0);
-        state.counts.get(key).copied().filter(|_| self.0.batches >= state.first_batch)
+        if self.0.batches < state.first_batch {
+            return None;
+        }
+        state.counts.get(key).copied()
     }
 
     /// Stores a count, unless a newer one is stored or a scan of this view ended early.

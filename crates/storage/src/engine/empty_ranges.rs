@@ -90,7 +90,9 @@ impl EmptyRanges {
     pub(super) fn before_write(&self, batch: &Batch) {
         let mut state = lock(&self.state);
         state.batches += 1;
-        for (family, ranges) in Family::STORED.into_iter().zip(&mut state.families).filter(|(_, of)| !of.0.is_empty()) {
+        for (family, ranges) in
+            Family::STORED.into_iter().zip(&mut state.families).filter(|(_, ranges)| !ranges.0.is_empty())
+        {
             for (key, _) in batch.written(family).filter(|(_, value)| value.is_some()) {
                 ranges.remove_key(key, self.min_tombstones);
             }
@@ -123,6 +125,7 @@ impl EmptyRanges {
         let first = ranges.containing(from).map_or(from, |(start, _)| start);
         let overlapping =
             ranges.0.range::<[u8], _>((Included(first), Unbounded)).take_while(|(start, _)| end.is_after(start));
+
         let mut from = from;
         for (start, range) in overlapping.filter(|(_, range)| range.is_confirmed && range.since <= batches) {
             if from < start.as_slice() {
@@ -144,11 +147,13 @@ impl Ranges {
     /// keys again is dropped before its fragments cost more than they save.
     fn remove_key(&mut self, key: &[u8], min_tombstones: u64) {
         let Some((start, range)) = self.containing(key) else { return };
-        let (start, half) = (start.to_vec(), Range { tombstones: range.tombstones / 2, ..range.clone() });
+        let start = start.to_vec();
+        let half = Range { tombstones: range.tombstones / 2, ..range.clone() };
         self.0.remove(&start);
         if half.tombstones < min_tombstones / 2 || key.len() > MAX_KEY_BYTES {
             return;
         }
+
         if start.as_slice() < key {
             self.0.insert(start, Range { end: End::Before(key.to_vec()), ..half });
         }
@@ -174,8 +179,11 @@ impl Ranges {
         if let Some(end) = gap.end.key() {
             self.split_at(end);
         }
+
+        // Walk the gap from left to right. Each part is a known range, or the space before the next one.
         let is_settled = |range: &Range| range.is_confirmed && range.since + MERGE_AFTER_BATCHES <= now;
-        let (mut parts, mut next) = (Vec::<(Vec<u8>, Range)>::new(), Some(gap.from.clone()));
+        let mut parts = Vec::<(Vec<u8>, Range)>::new();
+        let mut next = Some(gap.from.clone());
         while let Some(start) = next.filter(|start| gap.end.is_after(start)) {
             let mut range = self.0.remove(&start).unwrap_or_else(|| {
                 let following = self.0.range::<[u8], _>((Included(start.as_slice()), Unbounded)).next();
@@ -184,8 +192,10 @@ impl Ranges {
             });
             if !range.is_confirmed && range.since <= batches {
                 // The view may include deletes after `batches`, but none after `now`.
-                (range.is_confirmed, range.since) = (true, now);
+                range.is_confirmed = true;
+                range.since = now;
             }
+
             next = range.end.key().map(<[u8]>::to_vec);
             match parts.last_mut() {
                 Some((_, last)) if is_settled(last) && is_settled(&range) => {

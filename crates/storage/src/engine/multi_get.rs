@@ -28,28 +28,36 @@ struct ValuesRead {
 impl ValuesRead {
     fn push(&mut self, value: Option<Bytes>) {
         let bytes = value.as_ref().map_or(0, Bytes::len);
-        (self.bytes, self.largest) = (self.bytes + bytes, self.largest.max(bytes));
+        self.bytes += bytes;
+        self.largest = self.largest.max(bytes);
         self.values.push(value);
     }
 
-    /// Estimates how many more keys will reach `enough` bytes. The first key is read alone.
-    fn next_immediately(&self, enough: usize) -> usize {
-        if self.values.is_empty() { 1 } else { ((enough - self.bytes) / self.largest.max(1)).clamp(1, MAX_BATCH_KEYS) }
+    /// Estimates how many more keys will reach `enough_bytes` bytes. The first key is read alone.
+    fn next_batch_len(&self, enough_bytes: usize) -> usize {
+        if self.values.is_empty() {
+            1
+        } else {
+            ((enough_bytes - self.bytes) / self.largest.max(1)).clamp(1, MAX_BATCH_KEYS)
+        }
     }
 }
 
 impl View {
     /// See [`super::Batch::get_each`].
-    pub(super) fn get_each(&self, keys: &[&Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
+    pub(super) fn get_each(&self, keys: &[&Key<'_>], enough_bytes: usize) -> Vec<Option<Bytes>> {
         let Some(family) = keys.first().map(|key| key.family()) else { return Vec::new() };
         let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
+
         let may_be_neighbours = keys.len() >= MIN_CURSOR_KEYS && encoded.is_sorted();
         let walked =
-            may_be_neighbours.then(|| self.with_bounded_scans(|view| view.neighbours(family, &encoded, enough)));
+            may_be_neighbours.then(|| self.with_bounded_scans(|view| view.neighbours(family, &encoded, enough_bytes)));
         let mut found = walked.flatten().unwrap_or_default();
-        while found.values.len() < keys.len() && found.bytes < enough {
+
+        // Look up the keys that the cursor did not reach.
+        while found.values.len() < keys.len() && found.bytes < enough_bytes {
             let from = found.values.len();
-            let next = from..keys.len().min(from + found.next_immediately(enough));
+            let next = from..keys.len().min(from + found.next_batch_len(enough_bytes));
             if next.len() > 1 {
                 let values = self.raw.get_each(family, &mut encoded[next].iter().map(AsRef::as_ref));
                 values.into_iter().for_each(|value| found.push(value));
@@ -61,7 +69,7 @@ impl View {
     }
 
     /// Reads ascending `keys` with a cursor while they stay close together.
-    fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough: usize) -> ValuesRead {
+    fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough_bytes: usize) -> ValuesRead {
         let after_last = [&keys[keys.len() - 1][..], &[0]].concat();
         let mut cursor = self.scan(family, &keys[0], Some(&after_last));
         let mut found = ValuesRead { values: Vec::with_capacity(keys.len()), ..ValuesRead::default() };
@@ -75,7 +83,7 @@ impl View {
                 steps += 1;
             }
             found.push((cursor.valid() && cursor.key() == key).then(|| Bytes::copy_from_slice(cursor.value())));
-            if found.bytes >= enough {
+            if found.bytes >= enough_bytes {
                 break;
             }
         }

@@ -40,7 +40,8 @@ impl<'a> SkippingCursor<'a> {
 
     /// Completes a move that began when the backend had skipped `skipped_before` tombstones.
     fn settle(&mut self, skipped_before: u64) {
-        let (view, mut reopened) = (self.view, 0);
+        let view = self.view;
+        let mut reopened = 0;
         while let Some((_, end)) = self.part.take_if(|(cursor, _)| !cursor.valid()) {
             if view.has_given_up() {
                 return;

@@ -60,10 +60,11 @@ impl Weighter<Box<[u8]>, CachedValue> for Weight {
 impl ValueCache {
     /// Creates a cache of at most `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
-        let (firsts, rest) = (bytes / SEEK_CACHE_DIVISOR, bytes - bytes / SEEK_CACHE_DIVISOR);
+        let seek_bytes = bytes / SEEK_CACHE_DIVISOR;
+        let value_bytes = bytes - bytes / SEEK_CACHE_DIVISOR;
         Self {
-            values: CACHED.map(|_| Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight))),
-            seeks: Mutex::new(SeekCaches { families: Family::STORED.map(|_| SeekCache::new(firsts)), batches: 0 }),
+            values: CACHED.map(|_| Mutex::new(Cache::with_weighter(value_bytes / 512, value_bytes as u64, Weight))),
+            seeks: Mutex::new(SeekCaches { families: Family::STORED.map(|_| SeekCache::new(seek_bytes)), batches: 0 }),
             written: AtomicU64::new(0),
         }
     }
@@ -103,8 +104,10 @@ impl ValueCache {
         if seeks.batches != batches {
             return seek();
         }
-        let firsts = &mut seeks.families[family as usize];
-        firsts.get(at).or_else(|| seek().inspect(|(key, value)| firsts.found(at.to_vec(), key.clone(), value.clone())))
+        let seek_cache = &mut seeks.families[family as usize];
+        seek_cache
+            .get(at)
+            .or_else(|| seek().inspect(|(key, value)| seek_cache.found(at.to_vec(), key.clone(), value.clone())))
     }
 
     /// Caches a batch's writes, then passes it to `write`.
@@ -113,12 +116,16 @@ impl ValueCache {
         for family in CACHED.into_iter().filter(|family| batch.written(*family).next().is_some()) {
             self.record_family(&batch, family, number);
         }
+
         let mut seeks = self.seeks();
         seeks.batches = number;
-        for (family, firsts) in Family::STORED.into_iter().zip(&mut seeks.families).filter(|(_, of)| !of.is_empty()) {
-            batch.written(family).for_each(|(key, value)| firsts.written(key, value));
+        for (family, seek_cache) in
+            Family::STORED.into_iter().zip(&mut seeks.families).filter(|(_, cache)| !cache.is_empty())
+        {
+            batch.written(family).for_each(|(key, value)| seek_cache.written(key, value));
         }
         drop(seeks);
+
         write(batch);
         self.written.store(number, SeqCst);
     }
@@ -133,8 +140,8 @@ impl ValueCache {
             let cached = CachedValue { value: value.clone(), batch: number };
             // Update in place if the value does not grow, which avoids copying the key. A larger value must be
             // inserted, or the cache would exceed its limit.
-            if let Some(mut here) = values.get_mut(key).filter(|here| here.value.len() >= value.len()) {
-                *here = cached;
+            if let Some(mut existing) = values.get_mut(key).filter(|existing| existing.value.len() >= value.len()) {
+                *existing = cached;
             } else {
                 values.insert(key.into(), cached);
             }
@@ -148,7 +155,8 @@ impl ValueCache {
 
     /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
     pub(super) fn replace(&self, replace: impl FnOnce()) {
-        let (mut seeks, number) = (self.seeks(), self.written() + 1);
+        let mut seeks = self.seeks();
+        let number = self.written() + 1;
         seeks.families.iter_mut().for_each(SeekCache::clear);
         seeks.batches = number;
         drop(seeks);

@@ -91,9 +91,10 @@ fn unlink(path: &Path) -> io::Result<File> {
 /// Returns the file's length if it should be shrunk. A file that still has a link is in use, for example by a
 /// hard-linked copy of the directory.
 fn worth_shrinking(file: &File) -> Option<u64> {
-    let (found, disk) = (file.metadata().ok()?, rustix::fs::fstatvfs(file).ok()?);
+    let metadata = file.metadata().ok()?;
+    let disk = rustix::fs::fstatvfs(file).ok()?;
     let is_ample = disk.f_bavail.saturating_mul(disk.f_frsize) >= MIN_FREE_BYTES;
-    (found.nlink() == 0 && found.len() > STEP && is_ample).then_some(found.len())
+    (metadata.nlink() == 0 && metadata.len() > STEP && is_ample).then_some(metadata.len())
 }
 
 /// Errors are ignored: closing the file frees the rest.
