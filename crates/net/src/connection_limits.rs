@@ -47,26 +47,26 @@ impl ConnectionLimits {
     /// # Errors
     /// Returns the limit that was reached.
     pub fn take(self: &Arc<Self>, from: Option<IpAddr>) -> Result<ConnectionSlot, Full> {
-        let mut taken = self.lock();
-        if taken.total >= self.max {
+        let mut counts = self.lock();
+        if counts.total >= self.max {
             return Err(Full::Total);
         }
         if let Some(from) = from {
-            let existing = taken.by_address.get(&from).copied().unwrap_or_default();
+            let existing = counts.by_address.get(&from).copied().unwrap_or_default();
             if existing >= self.max_per_address {
                 return Err(Full::Address);
             }
-            taken.by_address.insert(from, existing + 1);
+            counts.by_address.insert(from, existing + 1);
         }
-        taken.total += 1;
+        counts.total += 1;
         Ok(ConnectionSlot { limits: Arc::clone(self), from })
     }
 
     /// Returns whether no slot is taken and no address is tracked.
     #[cfg(any(test, feature = "testing"))]
     pub fn are_free(&self) -> bool {
-        let taken = self.lock();
-        taken.by_address.is_empty() && taken.total == 0
+        let counts = self.lock();
+        counts.by_address.is_empty() && counts.total == 0
     }
 
     /// Ignores poisoning: nothing panics in the middle of an update.
@@ -77,13 +77,13 @@ impl ConnectionLimits {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.limits.lock();
-        taken.total -= 1;
+        let mut counts = self.limits.lock();
+        counts.total -= 1;
         let Some(from) = self.from else { return };
-        if let Some(existing) = taken.by_address.get_mut(&from) {
+        if let Some(existing) = counts.by_address.get_mut(&from) {
             *existing -= 1;
             if *existing == 0 {
-                taken.by_address.remove(&from);
+                counts.by_address.remove(&from);
             }
         }
     }

@@ -92,7 +92,8 @@ impl File {
     pub(super) fn described(&self, is_ca: bool) -> Result<Vec<Certificate>, TlsError> {
         let certificates = self.certificates()?;
         let presented = if is_ca { &certificates[..] } else { &certificates[..1] };
-        let read = |one| Certificate::read(self.path.clone(), one, is_ca).map_err(|reason| self.fail(reason));
+        let read =
+            |certificate| Certificate::read(self.path.clone(), certificate, is_ca).map_err(|reason| self.fail(reason));
         presented.iter().map(read).collect()
     }
 
@@ -104,16 +105,18 @@ impl File {
             .map(CertificateInfo::read)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|reason| self.fail(reason))?;
-        if !info.iter().any(|one| one.is_ca) {
+        if !info.iter().any(|certificate| certificate.is_ca) {
             let file = self.path.display();
             tracing::warn!(target: "conclave", %file, "trusted file has no CA; only the certificates in it are accepted");
         }
-        info.iter().filter(|one| one.has_weak_key).for_each(CertificateInfo::warn_of_weak_key);
+        info.iter().filter(|certificate| certificate.has_weak_key).for_each(CertificateInfo::warn_of_weak_key);
 
         // One valid certificate is enough, because the file may hold an expired CA during a rotation.
         let now = UnixTime::now();
         match info[0].check_time(now) {
-            Err(reason) if info.iter().all(|one| one.check_time(now).is_err()) => Err(self.fail(reason)),
+            Err(reason) if info.iter().all(|certificate| certificate.check_time(now).is_err()) => {
+                Err(self.fail(reason))
+            }
             _ => Ok(certificates),
         }
     }

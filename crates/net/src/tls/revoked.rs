@@ -42,9 +42,9 @@ impl Revoked {
         };
         let mut revoked = BTreeSet::new();
         for list in &lists {
-            let (_, read) = CertificateRevocationList::from_der(list)
+            let (_, parsed) = CertificateRevocationList::from_der(list)
                 .map_err(|error| file.fail(format!("not a certificate revocation list: {error}")))?;
-            revoked.extend(read.iter_revoked_certificates().map(|one| trimmed(one.raw_serial())));
+            revoked.extend(parsed.iter_revoked_certificates().map(|entry| trimmed(entry.raw_serial())));
         }
         Ok(Self(revoked))
     }

@@ -70,9 +70,10 @@ impl Server {
     ) -> Result<Self, TlsError> {
         let prefix = flags.prefix;
         let pair = server_pair(flags)?;
-        if let Some(other) = client_pair(flags)? {
+        // Only outbound connections use this pair. Load it here to report a bad file at once.
+        if let Some(outbound_pair) = client_pair(flags)? {
             let provider = suites::provider(flags)?;
-            other.load(&provider)?;
+            outbound_pair.load(&provider)?;
         }
 
         let ca_file = (!flags.trusted_ca_file.as_os_str().is_empty())
@@ -154,7 +155,9 @@ impl Server {
             None => None,
             Some(chain) => {
                 let caller = self.rules.check(chain).map_err(HandshakeError::Certificate)?;
-                if let Some(from) = from.filter(|_| self.checks_source_address) {
+                if self.checks_source_address
+                    && let Some(from) = from
+                {
                     verify::check_source_address(&caller, from).await.map_err(HandshakeError::Certificate)?;
                 }
                 Some(Arc::new(caller))
@@ -221,6 +224,7 @@ impl RejectionLog {
             tracing::debug!(target: "conclave", %from, "a connection to the {listener} port ended before its handshake");
             return;
         }
+
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         if self.second.swap(now, Relaxed) == now {
             self.suppressed.fetch_add(1, Relaxed);

@@ -75,7 +75,7 @@ pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, TlsError
     // Prefer TLS 1.3 suites, then the configured order.
     provider
         .cipher_suites
-        .sort_by_key(|suite| wanted.iter().position(|one| *one == suite.suite()).map_or(0, |at| at + 1));
+        .sort_by_key(|suite| wanted.iter().position(|id| *id == suite.suite()).map_or(0, |at| at + 1));
     if flags.versions == TlsVersions::Only12 && wanted.is_empty() {
         let known: Vec<_> = SUITES.iter().map(|(name, _)| *name).collect();
         return Err(TlsError::NoSupportedSuite { supported: known.join(", ") });

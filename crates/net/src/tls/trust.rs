@@ -77,7 +77,7 @@ impl Trust {
         }
 
         let names = anchors.iter().map(|(anchor, _)| DistinguishedName::in_sequence(&anchor.subject)).collect();
-        let pinned = certificates.iter().map(|one| one.to_vec()).collect();
+        let pinned = certificates.iter().map(|certificate| certificate.to_vec()).collect();
         Ok(Self { anchors, pinned, names, provider })
     }
 

@@ -138,9 +138,11 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 /// If another program's file has one of their names.
 pub fn check_names_are_free(dir: &Path) -> Result<(), DataDirError> {
     let taken = names(dir).map_err(failed(dir, "list it"))?.into_iter().find(|name| is_reserved(name));
-    match taken.filter(|_| !has_conclave_files(dir)) {
-        Some(name) => Err(failed(dir, "create Conclave's files")(io::Error::other(format!("move `{name}` away")))),
-        None => Ok(()),
+    match taken {
+        Some(name) if !has_conclave_files(dir) => {
+            Err(failed(dir, "create Conclave's files")(io::Error::other(format!("move `{name}` away"))))
+        }
+        _ => Ok(()),
     }
 }
 

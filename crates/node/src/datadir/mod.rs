@@ -373,9 +373,9 @@ impl DataDir {
             if (self.identity.initialised || self.identity.origin.is_some()) && !quarantined {
                 return Err(DataDirError::Incomplete { path: self.dir.path.clone(), missing: name });
             }
-            match self.dir.log_at.as_ref().filter(|_| name == LOG) {
-                Some(log_at) => self.dir.link_log(log_at)?,
-                None => {
+            match &self.dir.log_at {
+                Some(log_at) if name == LOG => self.dir.link_log(log_at)?,
+                _ => {
                     DirBuilder::new()
                         .mode(MODE)
                         .create(&path)

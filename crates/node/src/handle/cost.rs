@@ -119,7 +119,9 @@ impl Estimator<'_> {
         if !range.range_end.is_empty() {
             (range.limit, range.revision, range.sort_target, range.count_only).hash(&mut self.signature);
             // The current keys say nothing about a past revision.
-            self.counting_us = self.counting_us.filter(|_| range.revision <= 0);
+            if range.revision > 0 {
+                self.counting_us = None;
+            }
         }
         self.range(&range.key, &range.range_end, STEP_US)
     }

@@ -59,7 +59,10 @@ impl Digests {
 
     /// Builds the response, or returns `None` if the range is not applied yet. The requester retries.
     pub(crate) fn respond(&self, request: &Message) -> Option<Message> {
-        let (after, _) = request.digest_range().filter(|_| request.index <= self.last)?;
+        if request.index > self.last {
+            return None;
+        }
+        let (after, _) = request.digest_range()?;
         let sum = self.sum(after, request.index);
         let response = Message::new(MessageKind::CompareResponse, request.to, request.from, request.term);
         Some(Message { index: request.index, ..response }.with(Extension::DigestRange { after, sum }))
@@ -134,7 +137,10 @@ impl DigestComparison {
     }
 
     pub(crate) fn handle_response(&mut self, now_ms: u64, response: &Message) {
-        let Some((after, sum)) = response.digest_range().filter(|_| response.from != self.local_id) else { return };
+        if response.from == self.local_id {
+            return;
+        }
+        let Some((after, sum)) = response.digest_range() else { return };
         self.last_contact_ms.insert(response.from, now_ms);
         if let Some(round) = self.round.as_mut().filter(|round| (round.after, round.last) == (after, response.index)) {
             round.sums.insert(response.from, sum);
@@ -144,15 +150,15 @@ impl DigestComparison {
     /// Ends the round if its result is known. Returns the range (exclusive start, inclusive end) and the result.
     pub(crate) fn finish_round(&mut self, now_ms: u64, voters: &Voters) -> Option<(LogIndex, LogIndex, RoundResult)> {
         let round = self.round.as_ref()?;
-        let own = round.sums[&self.local_id];
+        let own_sum = round.sums[&self.local_id];
         let sum_of = |voter| *round.sums.get(&voter)?;
         let is_finished =
             voters.iter().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
         let result = match voters.agreed(sum_of) {
-            Some(sum) if Some(sum) == own => RoundResult::Same,
+            Some(sum) if Some(sum) == own_sum => RoundResult::Same,
             Some(_) => RoundResult::Outvoted,
             None if !is_finished => return None,
-            None if voters.iter().filter_map(sum_of).all(|sum| Some(sum) == own) => RoundResult::Unknown,
+            None if voters.iter().filter_map(sum_of).all(|sum| Some(sum) == own_sum) => RoundResult::Unknown,
             None => RoundResult::Disputed,
         };
 

@@ -76,7 +76,10 @@ impl<Io: LogIo> RaftStage<Io> {
 
         let damage = shared.findings.damage();
         shared.stats.damaged.store(damage.is_some().into(), Relaxed);
-        if let Some(damage) = damage.as_ref().filter(|_| self.heals && self.others_can_repair(&voters)) {
+        if let Some(damage) = damage.as_ref()
+            && self.heals
+            && self.others_can_repair(&voters)
+        {
             engine::exit_on_corruption(damage);
         }
     }

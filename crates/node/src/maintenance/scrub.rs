@@ -59,7 +59,11 @@ pub(crate) fn start<Io: LogIo>(
     interval: Duration,
     seed: u64,
 ) -> std::io::Result<Option<ScrubThread>> {
-    let Some(store) = store.filter(|_| !interval.is_zero()) else { return Ok(None) };
+    let Some(store) = store else { return Ok(None) };
+    if interval.is_zero() {
+        return Ok(None);
+    }
+
     let (alive, end) = mpsc::sync_channel(0);
     let first_delay = interval.min(MAX_FIRST_DELAY).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
     let scrubber = Scrubber { shared, store, log, end };

@@ -6,23 +6,24 @@ use super::{Kind, Text};
 
 /// Writes the `process_*` families and etcd's `os_fd_*`. Omits values that cannot be read.
 pub fn process(text: &mut Text) {
-    let ticks = rustix::param::clock_ticks_per_second();
-    let page = rustix::param::page_size();
+    let ticks_per_second = rustix::param::clock_ticks_per_second();
+    let page_bytes = rustix::param::page_size();
     if let Some(stat) = fs::read_to_string("/proc/self/stat").ok().and_then(|stat| Stat::parse(&stat)) {
         #[expect(clippy::cast_precision_loss, reason = "seconds of CPU time, shown to two digits")]
-        let cpu = (stat.user_ticks + stat.system_ticks) as f64 / ticks as f64;
+        let cpu = (stat.user_ticks + stat.system_ticks) as f64 / ticks_per_second as f64;
         let help = "Total user and system CPU time spent in seconds.";
         text.single("process_cpu_seconds_total", Kind::Counter, help, cpu);
-        let resident = stat.resident_pages * page as u64;
+        let resident = stat.resident_pages * page_bytes as u64;
         text.single("process_resident_memory_bytes", Kind::Gauge, "Resident memory size in bytes.", resident);
         text.single("process_virtual_memory_bytes", Kind::Gauge, "Virtual memory size in bytes.", stat.virtual_bytes);
         if let Some(boot) = boot_seconds() {
             #[expect(clippy::cast_precision_loss, reason = "a time in seconds, shown to two digits")]
-            let start = boot as f64 + stat.start_ticks as f64 / ticks as f64;
+            let start = boot as f64 + stat.start_ticks as f64 / ticks_per_second as f64;
             let help = "Start time of the process since unix epoch in seconds.";
             text.single("process_start_time_seconds", Kind::Gauge, help, start);
         }
     }
+
     if let Some(open) = open_files() {
         text.single("process_open_fds", Kind::Gauge, "Number of open file descriptors.", open);
         text.single("os_fd_used", Kind::Gauge, "The number of used file descriptors.", open);

@@ -47,7 +47,7 @@ impl Bootstrap {
     pub(crate) fn decode(message: Option<&pb::Bootstrap>) -> Self {
         message.map_or_else(Self::default, |message| Self {
             undecided: message.undecided,
-            cohort: message.cohort.iter().map(|one| (MemberId(one.member), one.incarnation)).collect(),
+            cohort: message.cohort.iter().map(|peer| (MemberId(peer.member), peer.incarnation)).collect(),
         })
     }
 

@@ -97,7 +97,10 @@ impl<T> Queue<T> {
 
     fn try_claim_step(&self) -> Option<Arc<dyn Step<T>>> {
         let mut inner = self.lock();
-        let step = self.step.get().filter(|_| inner.sleeping && !inner.stepping_inline)?.upgrade()?;
+        if !inner.sleeping || inner.stepping_inline {
+            return None;
+        }
+        let step = self.step.get()?.upgrade()?;
         inner.stepping_inline = true;
         Some(step)
     }

@@ -173,7 +173,10 @@ impl<Io: LogIo> RaftStage<Io> {
         let timers = &mut self.timers;
         timers.rests_until = None;
         let until_ms = timers.rest.until_ms(self.shared.now_ms(), &self.shared, timers.last_heartbeat_ms);
-        let Some(until_ms) = until_ms.filter(|_| timers.wakes_at == timers.next_tick) else { return Duration::ZERO };
+        let Some(until_ms) = until_ms else { return Duration::ZERO };
+        if timers.wakes_at != timers.next_tick {
+            return Duration::ZERO;
+        }
 
         // End on a tick. Times in milliseconds are rounded down, which must not select the tick before.
         let spare_ms = self.shared.instant(until_ms + 1).saturating_duration_since(timers.next_tick).as_millis() as u64;

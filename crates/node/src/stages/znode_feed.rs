@@ -27,7 +27,9 @@ impl ZnodeFeed {
             shared.lessor.follow_sessions(&changes.sessions, shared.now_ms());
             Stats::add(&shared.stats.zookeeper_sessions_expired, changes.expired);
         }
-        if let Some(path) = changes.over_quota.as_ref().filter(|_| shared.coarse_ms() >= self.next_quota_log_ms) {
+        if let Some(path) = &changes.over_quota
+            && shared.coarse_ms() >= self.next_quota_log_ms
+        {
             self.next_quota_log_ms = shared.coarse_ms() + QUOTA_LOG_MS;
             tracing::warn!(target: "conclave", path, "znodes exceed their soft quota");
         }

@@ -43,20 +43,22 @@ impl Source {
     /// # Errors
     /// See [`BadFile`].
     pub fn check(path: &Path, digest_is_optional: bool, progress: &mut dyn FnMut(u64, u64)) -> Result<Self, BadFile> {
-        let unread = |source| BadFile::Unread { path: path.to_owned(), source };
+        let read_error = |source| BadFile::Unread { path: path.to_owned(), source };
         let mut snapshot = SnapshotFile::open(path, digest_is_optional)?;
-        let file = File::open(path).map_err(unread)?;
+        let file = File::open(path).map_err(read_error)?;
         let total = snapshot.bytes;
-        let mut first_bytes = Vec::new();
         let progress = &mut |at| progress(at, total);
-        (&file).take(64).read_to_end(&mut first_bytes).map_err(unread)?;
+
+        // etcd's snapshots are bbolt databases. Anything else is read as Conclave's format.
+        let mut first_bytes = Vec::new();
+        (&file).take(64).read_to_end(&mut first_bytes).map_err(read_error)?;
         if !has_bolt_header(&first_bytes) {
             let held = snapshot.read(progress, &mut |_| Ok(()))?;
             return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Snapshot(snapshot) });
         }
 
         let Some(file) = LockedFile::try_shared(file) else {
-            return Err(unread(std::io::Error::other(
+            return Err(read_error(std::io::Error::other(
                 "etcd is still running on it. Stop etcd first, or take a snapshot",
             )));
         };

@@ -72,7 +72,9 @@ impl Housekeeping {
 
         let is_new = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
         self.corrupt = self.corrupt.filter(is_new);
-        if let Some(alarm) = self.corrupt.filter(|_| now_ms >= self.next_alarm_ms) {
+        if let Some(alarm) = self.corrupt
+            && now_ms >= self.next_alarm_ms
+        {
             self.next_alarm_ms = now_ms + ALARM_INTERVAL_MS;
             commands.push(raise(alarm));
         }

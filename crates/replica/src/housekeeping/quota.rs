@@ -123,7 +123,10 @@ impl Quota {
 
     /// Whether a request of this cost fits, and counts it if so.
     pub fn admits(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
-        let Some(limit) = self.limit().filter(|_| cost > 0) else { return true };
+        if cost == 0 {
+            return true;
+        }
+        let Some(limit) = self.limit() else { return true };
         if self.used().saturating_add(cost) >= limit {
             self.set_measured(measure());
             if self.used().saturating_add(cost) >= limit {

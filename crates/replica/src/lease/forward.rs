@@ -123,7 +123,9 @@ impl LeaseQueries {
             let Some(sent_ms) = waiting.attempts_ms.get(attempt) else { continue };
 
             let late_ms = now_ms.saturating_sub(sent_ms + self.fresh_ms);
-            if let Some(lease) = lease.as_mut().filter(|_| late_ms > 0) {
+            if late_ms > 0
+                && let Some(lease) = lease.as_mut()
+            {
                 lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(lease.remaining_ms.min(0));
                 // A session counts from its request, so a delay cannot mislead it.
                 if matches!(waiting.query.op, LeaseOp::Renew { stream: 0 }) {

@@ -187,9 +187,12 @@ impl<F> Index<F> {
 
     /// Bytes of log written since the record that holds `index`.
     pub(super) fn bytes_from(&self, index: LogIndex) -> u64 {
+        if index > self.last {
+            return 0;
+        }
         let after = self.extents.partition_point(|extent| extent.first <= index);
         let extent = if after == 0 { self.extents.first() } else { self.extents.get(after - 1) };
-        extent.filter(|_| index <= self.last).map_or(0, |extent| self.written - extent.bytes_before)
+        extent.map_or(0, |extent| self.written - extent.bytes_before)
     }
 
     /// Returns the oldest generation needed for entries from `index` on. Segments are dropped whole, oldest first, and

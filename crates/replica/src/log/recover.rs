@@ -21,7 +21,7 @@ use super::{
 };
 
 /// Bytes read at a time during a scan. Grows for a longer record.
-const WINDOW: u64 = 1024 * 1024;
+const WINDOW_BYTES: u64 = 1024 * 1024;
 
 /// An interrupted write, truncated because its batch was never reported as durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,6 +152,7 @@ pub(super) fn validate<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<ValidatedLo
         if header.log_id != log_id {
             return Err(OpenError::Foreign { file: name });
         }
+
         next_generation = next_generation.max(header.generation + 1);
         let in_use = (hard.now().first_generation..=hard.now().active_generation).contains(&header.generation);
         if !in_use {
@@ -166,7 +167,9 @@ pub(super) fn validate<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<ValidatedLo
     let first = ordered.first().expect("the active segment at least").0;
     let mut builder = IndexBuilder { io, index: Index::new((first.prev_index, first.prev_term)), commit: LogIndex(0) };
     for pair in ordered.windows(2) {
-        builder.read_closed(&pair[0].0, &pair[0].1, &pair[1].0)?;
+        let (header, file) = &pair[0];
+        let (next_header, _) = &pair[1];
+        builder.read_closed(header, file, next_header)?;
     }
     let (active, file) = ordered.last().expect("the active segment at least");
     let (end, chain, watermark, torn) = builder.read_active(active, file)?;
@@ -195,12 +198,12 @@ type Segment<F> = (Header, Arc<SegmentFile<F>>);
 /// The segments of the log, oldest first, by the links from each to the one before it.
 fn order_segments<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> Result<Vec<Segment<F>>, OpenError> {
     let mut ordered = Vec::new();
-    let mut wanted = slot.active_generation;
+    let mut generation = slot.active_generation;
     loop {
-        let Some((header, file)) = segments.remove(&wanted) else {
+        let Some((header, file)) = segments.remove(&generation) else {
             let known = ordered.last().map(|(header, _): &(Header, _)| header.prev_index);
             return Err(OpenError::Corrupt(Box::new(Corruption {
-                file: format!("segment number {wanted}"),
+                file: format!("segment number {generation}"),
                 offset: 0,
                 damage: Damage::Segment,
                 readable_to: LogIndex(0),
@@ -208,10 +211,10 @@ fn order_segments<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> R
             })));
         };
         ordered.push((header, file));
-        if wanted == slot.first_generation {
+        if generation == slot.first_generation {
             break;
         }
-        wanted = header.prev_generation;
+        generation = header.prev_generation;
     }
     ordered.reverse();
     Ok(ordered)
@@ -351,12 +354,12 @@ fn scan<I: LogIo>(
     let mut chain = header.seed();
     let mut window = Vec::new();
     let mut window_start = offset;
-    let mut wanted = record::HEADER as u64;
+    let mut needed_bytes = record::HEADER as u64;
     // Terminates because each iteration advances `offset`, enlarges the window to fit the current record, or returns.
     loop {
         let capacity = limit.saturating_sub(offset);
-        if window_start + (window.len() as u64) < offset + wanted.min(capacity) {
-            window.resize(usize::try_from(WINDOW.max(wanted).min(capacity)).expect("fits memory"), 0);
+        if window_start + (window.len() as u64) < offset + needed_bytes.min(capacity) {
+            window.resize(usize::try_from(WINDOW_BYTES.max(needed_bytes).min(capacity)).expect("fits memory"), 0);
             window_start = offset;
             io.read_at(&file.file, offset, &mut window).map_err(|source| LogFailed::new("read", &file.name, source))?;
         }
@@ -367,9 +370,9 @@ fn scan<I: LogIo>(
                 visit(offset, chain, &record);
                 offset += record.len as u64;
                 chain = record.chain;
-                wanted = record::HEADER as u64;
+                needed_bytes = record::HEADER as u64;
             }
-            Parsed::Need(len) => wanted = len as u64,
+            Parsed::Need(len) => needed_bytes = len as u64,
             Parsed::Blank => return Ok(Scanned { end: offset, chain, torn: false }),
             Parsed::Broken => return Ok(Scanned { end: offset, chain, torn: true }),
         }

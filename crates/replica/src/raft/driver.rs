@@ -543,8 +543,8 @@ impl<Io: LogIo> Driver<Io> {
     /// Skips the election timeout if the leader's process has exited.
     fn handle_leader_exit(&mut self, now_ms: u64) {
         let status = self.core.raft_status();
-        let Some(leader) = status.leader.filter(|_| !status.leading) else { return };
-        if self.links.is_down(leader, now_ms) {
+        let Some(leader) = status.leader else { return };
+        if !status.leading && self.links.is_down(leader, now_ms) {
             self.core.forget_leader();
         }
     }

@@ -80,8 +80,13 @@ impl Message {
     /// Clones everything except the entries.
     #[must_use]
     pub fn clone_head(&self) -> Self {
-        let (entries, context, snapshot) = (Vec::new(), self.context.clone(), self.snapshot.clone());
-        Self { entries, context, snapshot, extension: self.extension.clone(), ..*self }
+        Self {
+            entries: Vec::new(),
+            context: self.context.clone(),
+            snapshot: self.snapshot.clone(),
+            extension: self.extension.clone(),
+            ..*self
+        }
     }
 
     /// Creates a message with all other fields zero or empty.

@@ -42,8 +42,9 @@ impl<Io: LogIo> Driver<Io> {
             }
         }
 
-        let route = match leader.filter(|_| !transferring) {
+        let route = match leader {
             None => Route::None,
+            Some(_) if transferring => Route::None,
             Some(_) if is_batching => Route::NextBatch,
             Some(_) if leading => Route::Local,
             Some(leader) => Route::To(leader, term),
