@@ -153,7 +153,7 @@ impl Call {
             Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Complete),
             Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Complete),
             Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Complete),
-            rare => api.rare(rare, message, metadata).await.map(Reply::Complete),
+            _ => api.dispatch_boxed(method, message, metadata).await.map(Reply::Complete),
         }
     }
 
@@ -166,6 +166,7 @@ impl Call {
                 return Ok(Responses::run(self.tally.take(), out(), |out| async move { range.send(&api, &out).await }));
             }
         };
+
         if let Some(tally) = &mut self.tally {
             tally.sent(reply.len());
             tally.end(Ok(()));
@@ -240,6 +241,7 @@ impl Api {
         if let Some(record) = &metadata.record {
             record.record_credentials(&metadata);
         }
+
         if needs_auth
             && !self.is_guarded()
             && !matches!(method, Method::HealthCheck | Method::HealthWatch | Method::HealthList)
@@ -251,20 +253,21 @@ impl Api {
         {
             return Err(codec::no_decompressor(&String::from_utf8_lossy(encoding.as_bytes())));
         }
+
         let status = self.handle.status();
-        // A learner allows serializable reads, so Range is checked after decoding.
-        let own = matches!(
+        let is_about_this_member = matches!(
             method,
             Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates | Method::InspectOverview
         );
+        // A learner allows serializable reads, so Range is checked after decoding.
         if !status.serves_clients()
-            && !own
+            && !is_about_this_member
             && !matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive)
         {
             return Err(Error::NotSupportedForLearner.into());
         }
         // Clients treat this error as a member shutting down, and try another.
-        if self.handle.is_draining() && !own && method != Method::Status {
+        if self.handle.is_draining() && !is_about_this_member && method != Method::Status {
             return Err(Error::Stopped.into());
         }
         if metadata.require_leader && status.leader.is_none() {
@@ -274,7 +277,7 @@ impl Api {
     }
 
     /// Returns a trait object, so that rare methods enlarge neither the future of frequent ones nor each caller's code.
-    fn rare<'a>(
+    fn dispatch_boxed<'a>(
         self: &'a Rc<Self>,
         method: Method,
         message: Bytes,
@@ -430,10 +433,11 @@ pub async fn within<T>(
 /// Returns the HTTP status and the gRPC status of the first check that fails.
 pub fn check_headers(parts: &Parts) -> Result<(Method, Option<Duration>), (StatusCode, Status)> {
     if !is_grpc(&parts.headers) {
-        let given = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-        let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(given));
+        let content_type = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+        let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content_type));
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, Status::with(Code::InvalidArgument, text)));
     }
+
     let deadline = match parts.headers.get("grpc-timeout") {
         None => None,
         Some(value) => {
@@ -443,6 +447,7 @@ pub fn check_headers(parts: &Parts) -> Result<(Method, Option<Duration>), (Statu
             })?)
         }
     };
+
     if parts.method != http::Method::POST {
         let text = format!("Received a HEADERS frame with :method {:?} which should be POST", parts.method.as_str());
         return Err((StatusCode::METHOD_NOT_ALLOWED, Status::with(Code::Internal, text)));

@@ -180,7 +180,8 @@ impl Activity {
 
     /// Starts or prolongs the count, and returns the requests so far with the time that they cover.
     fn requests(&self) -> (Table, Duration) {
-        let (mut guard, now) = (self.windows(), Instant::now());
+        let mut guard = self.windows();
+        let now = Instant::now();
         let (both, current) = Default::default();
         let windows =
             guard.get_or_insert(Windows { last_report: now, previous_start: now, current_start: now, both, current });

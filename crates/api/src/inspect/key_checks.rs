@@ -17,7 +17,7 @@ use crate::Api;
 
 const MAX_EXAMINED_KEYS: usize = 50_000;
 const LARGEST_VALUES: usize = 3;
-const OBSERVATION: Duration = Duration::from_secs(2);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(2);
 const MAX_CHANGE_BYTES: usize = 4 << 20;
 
 /// Finds the largest values among the first keys.
@@ -37,15 +37,20 @@ pub(super) fn largest_values(store: &ReadView) -> Keys {
 
 /// Waits briefly, and counts the changes that were made meanwhile.
 pub(super) async fn changes(api: &Api) -> Result<Tally, Error> {
-    let (from, started) = (api.handle.read_view().position.revision.next(), Instant::now());
-    tokio::time::sleep(OBSERVATION).await;
-    let (store, published, elapsed) = (api.handle.read_view(), api.handle.published().clone(), started.elapsed());
+    let from = api.handle.read_view().position.revision.next();
+    let started = Instant::now();
+    tokio::time::sleep(OBSERVATION_PERIOD).await;
+
+    let store = api.handle.read_view();
+    let published = api.handle.published().clone();
+    let elapsed = started.elapsed();
     let count = move || {
         let chunk = mvcc::read_past(&published, &store, from, |store| {
             mvcc::feed_matching(&store.view, store.position, from, MAX_CHANGE_BYTES, MAX_CHANGE_BYTES, &|_| {
                 mvcc::Needs::Metadata
             })
         })?;
+
         let mut tally = Tally::default();
         // A chunk that ends early covers a proportional part of the time.
         let revisions = (store.position.revision.next().0 - from.0).max(1);

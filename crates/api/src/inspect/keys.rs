@@ -35,18 +35,23 @@ fn page(scope: &Scope, request: &pb::ListKeysRequest) -> pb::ListKeysResponse {
     let limit = if *limit == 0 { MAX_ENTRIES } else { MAX_ENTRIES.min(*limit as usize) };
     let count = |prefix: &[u8]| mvcc::count_in(&scope.store.view, &scope.ranges(prefix, &[]));
     let mut page = pb::ListKeysResponse { header: scope.header, total: count(prefix), ..Default::default() };
-    let (mut allowance, mut bytes) = (Allowance::of_keys(MAX_EXAMINED_KEYS), 0);
+
+    let mut allowance = Allowance::of_keys(MAX_EXAMINED_KEYS);
+    let mut page_bytes = 0;
     mvcc::browse(&scope.store.view, &scope.ranges(prefix, from), &mut |info| {
-        if page.entries.len() == limit || bytes >= PAGE_BYTES || allowance.is_spent() {
+        if page.entries.len() == limit || page_bytes >= PAGE_BYTES || allowance.is_spent() {
             page.next = Bytes::copy_from_slice(info.key);
             return Browse::Stop;
         }
+
         page.examined += 1;
         allowance.spend(1, info.key.len() + info.value_bytes);
         let name = &info.key[prefix.len()..];
         if !contains.is_empty() && !name.windows(contains.len()).any(|part| part.eq_ignore_ascii_case(contains)) {
             return Browse::Next;
         }
+
+        // A directory is listed once, with the number of its keys.
         let (entry, step) = match directory_length(name, separator) {
             None => (with_preview(scope, entry(info)), Browse::Next),
             Some(length) => {
@@ -55,7 +60,7 @@ fn page(scope: &Scope, request: &pb::ListKeysRequest) -> pb::ListKeysResponse {
                 (pb::KeyEntry { descendants: count(&key), key, ..Default::default() }, step)
             }
         };
-        bytes += entry.key.len() + entry.preview.len();
+        page_bytes += entry.key.len() + entry.preview.len();
         page.entries.push(entry);
         step
     });

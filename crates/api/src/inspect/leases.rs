@@ -33,12 +33,15 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
 
 fn page(scope: &Scope, request: pb::ListLeasesRequest) -> pb::ListLeasesResponse {
     if request.id != 0 {
-        let (id, mut allowance) = (LeaseId(request.id), Allowance::of_keys(MAX_EXAMINED_KEYS));
+        let id = LeaseId(request.id);
+        let mut allowance = Allowance::of_keys(MAX_EXAMINED_KEYS);
         let found =
             lease::get(&scope.store.view, id).and_then(|grant| entry(scope, id, grant, DETAILED_KEYS, &mut allowance));
         return pb::ListLeasesResponse { header: scope.header, leases: Vec::from_iter(found), next: None };
     }
-    let (mut leases, mut bytes) = (Vec::new(), 0);
+
+    let mut leases = Vec::new();
+    let mut bytes = 0;
     let next = walk(scope, request.from, |id, grant, allowance| {
         if let Some(entry) = entry(scope, id, grant, LISTED_KEYS, allowance) {
             bytes += entry.keys.iter().map(Bytes::len).sum::<usize>();
@@ -59,7 +62,8 @@ fn entry(
     allowance: &mut Allowance,
 ) -> Option<pb::LeaseEntry> {
     let mut entry = pb::LeaseEntry { id: id.0, granted_ms: grant.ttl_ms, ..Default::default() };
-    let (mut is_readable, mut bytes) = (true, 0);
+    let mut is_readable = true;
+    let mut bytes = 0;
     entry.truncated = visit_keys(scope, id, allowance, |key| {
         is_readable &= scope.readable.reach(key).is_some();
         entry.key_count += 1;
@@ -68,19 +72,26 @@ fn entry(
             entry.keys.push(Bytes::copy_from_slice(key));
         }
     });
-    (is_readable && (entry.key_count > 0 || scope.readable.cover(&[0], &[0]))).then_some(entry)
+
+    let may_read_all_keys = || scope.readable.cover(&[0], &[0]);
+    (is_readable && (entry.key_count > 0 || may_read_all_keys())).then_some(entry)
 }
 
 /// Visits the first keys of a lease, and returns whether it has more.
-pub(super) fn visit_keys(scope: &Scope, id: LeaseId, page: &mut Allowance, mut visit: impl FnMut(&[u8])) -> bool {
-    let mut own = Allowance::of_keys(MAX_EXAMINED_KEYS);
-    page.spend(SEEK_COST_KEYS, 0);
+pub(super) fn visit_keys(
+    scope: &Scope,
+    id: LeaseId,
+    page_allowance: &mut Allowance,
+    mut visit: impl FnMut(&[u8]),
+) -> bool {
+    let mut lease_allowance = Allowance::of_keys(MAX_EXAMINED_KEYS);
+    page_allowance.spend(SEEK_COST_KEYS, 0);
     let flow = lease::visit_keys(&scope.store.view, id, &mut |key| {
-        if own.is_spent() {
+        if lease_allowance.is_spent() {
             return ControlFlow::Break(());
         }
-        own.spend(1, key.len());
-        page.spend(1, key.len());
+        lease_allowance.spend(1, key.len());
+        page_allowance.spend(1, key.len());
         visit(key);
         ControlFlow::Continue(())
     });
@@ -101,7 +112,8 @@ pub(super) fn walk(
 
 /// Returns a number in `last + 1..=next` that ends in as many zero bits as possible, so that it does not reveal a random ID.
 fn cursor_between(last: i64, next: i64) -> i64 {
-    next & (-1 << (last ^ next).cast_unsigned().ilog2())
+    let highest_differing_bit = (last ^ next).cast_unsigned().ilog2();
+    next & (-1 << highest_differing_bit)
 }
 
 /// Asks the leader for the remaining time of each lease.

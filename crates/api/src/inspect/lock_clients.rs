@@ -105,7 +105,9 @@ pub(super) async fn fill(api: &Api, locks: &mut [LockEntry]) {
     let keys: Vec<_> = locks.iter().flat_map(|lock| &lock.queue).filter_map(key_id).collect();
 
     let mut clients = api.inspector.lock_clients.find(&keys);
-    if let Some(probe) = api.inspector.samples.probe.as_ref().filter(|_| !keys.is_empty()) {
+    if !keys.is_empty()
+        && let Some(probe) = &api.inspector.samples.probe
+    {
         let members = members::all(&api.handle.read_view().view);
         let others = members.iter().filter(|member| member.id != api.member);
         let queries = others.map(|member| {

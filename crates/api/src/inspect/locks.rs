@@ -28,6 +28,7 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
     let request: pb::ListLocksRequest = codec::decode(message)?;
     let scope = Scope::of(api, &metadata).await?;
     let mut page = api.readers.run(move || page(&scope, &request)).await?;
+
     let entries = page.locks.iter_mut().flat_map(|lock| &mut lock.queue);
     let queued = entries.filter_map(|entry| Some((entry.key.as_ref()?.lease, &mut entry.remaining_ms)));
     let sessions = page.consul_locks.iter_mut().filter(|lock| lock.lease != 0);
@@ -39,33 +40,39 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
 fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse {
     // A part of a queue would name the wrong holder.
     let is_readable = |prefix: &[u8]| scope.readable.cover(prefix, &state::prefix_end(prefix));
-    let mut queues = Allowance::of_keys(2 * MAX_EXAMINED_KEYS);
+    let mut queue_allowance = Allowance::of_keys(2 * MAX_EXAMINED_KEYS);
     if !request.prefix.is_empty() {
-        let lock =
-            is_readable(&request.prefix).then(|| read_queue(scope, &request.prefix, MAX_QUEUE_ENTRIES, &mut queues));
+        let lock = is_readable(&request.prefix)
+            .then(|| read_queue(scope, &request.prefix, MAX_QUEUE_ENTRIES, &mut queue_allowance));
         return pb::ListLocksResponse {
             header: scope.header,
             locks: Vec::from_iter(lock.filter(|lock| lock.length > 0)),
             ..Default::default()
         };
     }
-    let (mut locks, mut bytes) = (BTreeMap::<Bytes, _>::new(), 0);
+
+    // Without a prefix, find locks through the keys of each lease, and list only the first entry of each queue.
+    let mut locks = BTreeMap::<Bytes, _>::new();
+    let mut page_bytes = 0;
     let next = leases::walk(scope, request.from, |id, _, allowance| {
-        let (marker, mut prefixes) = (format!("/{:x}", id.0), BTreeSet::new());
+        let marker = format!("/{:x}", id.0);
+        let mut prefixes = BTreeSet::new();
         leases::visit_keys(scope, id, allowance, |key| {
             if prefixes.len() < MAX_LOCKS_PER_LEASE
-                && bytes < 2 * PAGE_BYTES
+                && page_bytes < 2 * PAGE_BYTES
                 && let Some(prefix) = lock_prefix(key, marker.as_bytes())
                 && !locks.contains_key(prefix)
                 && is_readable(prefix)
                 && prefixes.insert(Bytes::copy_from_slice(prefix))
             {
-                bytes += prefix.len() + key.len();
+                page_bytes += prefix.len() + key.len();
             }
         });
-        locks.extend(prefixes.iter().map(|prefix| (prefix.clone(), read_queue(scope, prefix, 1, &mut queues))));
-        locks.len() < PAGE_LOCKS && bytes < PAGE_BYTES && !queues.is_spent()
+        locks
+            .extend(prefixes.iter().map(|prefix| (prefix.clone(), read_queue(scope, prefix, 1, &mut queue_allowance))));
+        locks.len() < PAGE_LOCKS && page_bytes < PAGE_BYTES && !queue_allowance.is_spent()
     });
+
     let (consul_locks, consul_next) = consul_locks::page(scope, &request.consul_from);
     pb::ListLocksResponse {
         header: scope.header,
@@ -84,7 +91,8 @@ fn lock_prefix<'a>(key: &'a [u8], marker: &[u8]) -> Option<&'a [u8]> {
 }
 
 fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut Allowance) -> pb::LockEntry {
-    let (mut keys, mut truncated) = (Vec::new(), false);
+    let mut keys = Vec::new();
+    let mut truncated = false;
     mvcc::browse(&scope.store.view, &scope.ranges(prefix, &[]), &mut |info| {
         truncated = allowance.is_spent();
         allowance.spend(1, info.key.len() + info.value_bytes);
@@ -95,7 +103,9 @@ fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut
     if truncated {
         return lock;
     }
+
     keys.sort_by_key(|key| key.create_revision);
+    // The holders are the shared entries at the front, or else the first entry alone.
     lock.holders = keys.iter().take_while(|entry| session::is_shared(&entry.key)).count().max(1) as u64;
     let mut bytes = 0;
     for key in keys.into_iter().take(max_entries) {

@@ -97,9 +97,11 @@ impl Metadata {
 
     /// Charges a write of `bytes` to the connection until the returned guard is dropped.
     pub(crate) fn portion(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
+        if self.is_sign_of_life {
+            return Ok(None);
+        }
         self.in_flight_writes
             .as_ref()
-            .filter(|_| !self.is_sign_of_life)
             .map(|in_flight_writes| in_flight_writes.take(bytes, api.handle.write_capacity()))
             .transpose()
     }

@@ -13,6 +13,7 @@ use crate::{Api, Method};
 /// Long enough for an election, so that most clients of a restarting member see only a delay.
 const MAX_WAIT: Duration = Duration::from_secs(4);
 
+/// Returns the reason why `method` cannot be served now, if there is one.
 fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
     let exempt = match method {
         // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
@@ -20,7 +21,7 @@ fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
         Method::Alarm => readiness.replay == Replay::Done,
         _ => false,
     };
-    readiness.obstacle().filter(|_| !exempt)
+    if exempt { None } else { readiness.obstacle() }
 }
 
 fn unavailable(reason: &str) -> Status {
@@ -53,7 +54,8 @@ impl Api {
     }
 
     pub(crate) async fn wait_until_ready(&self, method: Method) -> Result<(), Status> {
-        let (gate, mut stopping) = (self.handle.readiness(), self.signals.stopping.clone());
+        let gate = self.handle.readiness();
+        let mut stopping = self.signals.stopping.clone();
         let decided =
             gate.wait_for(|readiness| obstacle(readiness, method).is_none() || readiness.turns_clients_away());
         tokio::select! {

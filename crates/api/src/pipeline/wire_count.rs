@@ -19,7 +19,9 @@ pub(crate) fn check_txn(message: &[u8], max_ops: usize) -> Result<(), Error> {
     if message.len() <= UNCOUNTED_BYTES {
         return Ok(());
     }
-    let (mut txns, mut remaining) = (vec![message], max_ops);
+
+    let mut txns = vec![message];
+    let mut remaining = max_ops;
     while let Some(txn) = txns.pop() {
         for (number, op) in delimited_fields(txn).filter(|(number, _)| *number <= TXN_FAILURE) {
             remaining = remaining.checked_sub(1).ok_or(Error::TooManyOps)?;

@@ -32,10 +32,11 @@ impl WideGrants {
         let is_named = |prefix: &[u8]| {
             let end = prefix_end(prefix);
             let permissions = user.roles.iter().filter_map(|name| auth::role(&view.view, name)).flatten();
-            let mut exact = permissions.filter(|one| one.key[..] == *prefix && one.range_end[..] == end[..]);
+            let mut exact =
+                permissions.filter(|permission| permission.key[..] == *prefix && permission.range_end[..] == end[..]);
             // The first test saves reading the roles.
             ranges.cover(prefix, &end)
-                && exact.any(|one| [kind, Type::Readwrite].map(i32::from).contains(&one.perm_type))
+                && exact.any(|permission| [kind, Type::Readwrite].map(i32::from).contains(&permission.perm_type))
         };
 
         let all_services = is_named(PREFIX);
@@ -61,8 +62,16 @@ pub(super) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Requ
         Request::PutBelow(put) => (&put.key[..], Access::Write),
         _ => return by_keys,
     };
-    let is_undecided = by_keys.map_or_else(|error| error == Error::PermissionDenied, |()| is_of_nodes(prefix));
-    let Some(caller) = caller.filter(|_| is_undecided) else { return by_keys };
+
+    // A wide grant can allow what the keys deny. The nodes need such a grant even if the keys allow them.
+    let is_undecided = match by_keys {
+        Ok(()) => is_of_nodes(prefix),
+        Err(error) => error == Error::PermissionDenied,
+    };
+    if !is_undecided {
+        return by_keys;
+    }
+    let Some(caller) = caller else { return by_keys };
 
     let account = auth::account(&view.view, &caller.user);
     let user = account.user.as_ref().ok_or(Error::PermissionDenied)?;

@@ -184,7 +184,10 @@ impl Api {
 
         let request = Request::WriteLease(session);
         let check = |view: Arc<ReadView>| {
-            if let Some(caller) = metadata.caller.as_ref().filter(|_| view.guarded && metadata.token.is_some()) {
+            if view.guarded
+                && metadata.token.is_some()
+                && let Some(caller) = &metadata.caller
+            {
                 let account = auth::account(&view.view, &caller.user);
                 let user = account.user.as_ref().ok_or(Error::InvalidAuthToken)?;
                 if caller.auth_revision < user.since.max(account.status.tokens_since) {
@@ -268,7 +271,9 @@ impl Api {
     /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
     /// Permissions are still checked at the current auth revision.
     fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
-        if let Some(known) = metadata.caller.as_ref().filter(|_| view.guarded) {
+        if view.guarded
+            && let Some(known) = &metadata.caller
+        {
             let auth_revision = auth::account(&view.view, &known.user).status.revision;
             return Ok(Some(Caller { auth_revision, ..known.clone() }));
         }

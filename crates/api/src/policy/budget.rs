@@ -119,7 +119,8 @@ impl Api {
         let mut wait = MemoryWait::new(self);
         loop {
             let check = move |memory: &Budget| if needed == 0 { Ok(()) } else { memory.check(Pool::Replies, needed) };
-            let (build, memory) = (Arc::clone(&build), self.memory.clone());
+            let build = Arc::clone(&build);
+            let memory = self.memory.clone();
             let failure: Status = match check(&memory) {
                 Err(exhausted) => exhausted.into(),
                 Ok(()) => match self.readers.run(move || check(&memory).map(|()| build(&memory))).await {

@@ -56,16 +56,17 @@ impl Passwords {
 
     /// Whether the password is the user's.
     pub(crate) async fn fits(&self, user: Option<User>, password: String) -> Result<bool, Error> {
-        let (cost, nobody) = (self.cost, Arc::clone(&self.dummy_hash));
+        let cost = self.cost;
+        let cached_dummy = Arc::clone(&self.dummy_hash);
         let work = move || {
-            let dummy_hash = || nobody.get_or_init(|| bcrypt::hash("", cost).unwrap_or_default()).clone();
-            let is_authenticated = user.is_some();
+            let dummy_hash = || cached_dummy.get_or_init(|| bcrypt::hash("", cost).unwrap_or_default()).clone();
+            let user_exists = user.is_some();
             let hash = match user {
                 Some(user) => String::from_utf8(user.password_hash.to_vec()).unwrap_or_default(),
                 None => dummy_hash(),
             };
             // A malformed hash matches no password.
-            password.len() <= MAX_BYTES && bcrypt::verify(password, &hash).unwrap_or(false) && is_authenticated
+            password.len() <= MAX_BYTES && bcrypt::verify(password, &hash).unwrap_or(false) && user_exists
         };
         self.threads.run(work).await
     }

@@ -26,14 +26,19 @@ pub struct Rates {
     /// The time of the next reload, in milliseconds since `started`.
     next_poll_ms: AtomicU64,
     /// Whether any prefix has a write quota.
-    any: AtomicBool,
+    has_limits: AtomicBool,
+    /// By prefix: its limit in writes per second, and its bucket.
     buckets: Mutex<BTreeMap<Bytes, (u32, Bucket)>>,
 }
 
 impl Default for Rates {
     fn default() -> Self {
-        let (next_poll_ms, any, buckets) = (AtomicU64::new(0), AtomicBool::new(false), Mutex::default());
-        Self { started: Instant::now(), next_poll_ms, any, buckets }
+        Self {
+            started: Instant::now(),
+            next_poll_ms: AtomicU64::new(0),
+            has_limits: AtomicBool::new(false),
+            buckets: Mutex::default(),
+        }
     }
 }
 
@@ -48,17 +53,23 @@ impl Rates {
         request: &Request<'_>,
         now: Instant,
     ) -> Result<(), Error> {
-        let ms = u64::try_from(now.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX);
-        let due = self.next_poll_ms.load(Relaxed);
-        if ms >= due && self.next_poll_ms.compare_exchange(due, ms + POLL_INTERVAL_MS, Relaxed, Relaxed).is_ok() {
+        let now_ms = u64::try_from(now.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX);
+        let due_ms = self.next_poll_ms.load(Relaxed);
+        // Only the thread that advances the time reloads.
+        if now_ms >= due_ms
+            && self.next_poll_ms.compare_exchange(due_ms, now_ms + POLL_INTERVAL_MS, Relaxed, Relaxed).is_ok()
+        {
             self.reload(&view(), now);
         }
-        if !self.any.load(Relaxed) {
+        if !self.has_limits.load(Relaxed) {
             return Ok(());
         }
+
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let mut keys = Vec::new();
-        written(request, &mut keys);
+        collect_written_keys(request, &mut keys);
+
+        // Check all buckets before charging any, so that a rejected request costs nothing.
         for (prefix, (per_second, bucket)) in buckets.iter_mut() {
             if keys.iter().any(|key| key.starts_with(prefix)) {
                 *bucket = bucket.filled(now, (*per_second).into());
@@ -76,32 +87,32 @@ impl Rates {
     fn reload(&self, view: &ReadView, now: Instant) {
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let rated = quotas::all(&view.view).into_iter().filter(|(_, quota)| quota.limits.writes > 0);
-        let found = rated.map(|(prefix, quota)| {
+        let reloaded = rated.map(|(prefix, quota)| {
             let writes = quota.limits.writes;
             let bucket = buckets.get(&prefix).map_or_else(|| Bucket::full(now, writes.into()), |(_, bucket)| *bucket);
             (prefix, (writes, bucket))
         });
-        *buckets = found.collect();
-        self.any.store(!buckets.is_empty(), Relaxed);
+        *buckets = reloaded.collect();
+        self.has_limits.store(!buckets.is_empty(), Relaxed);
     }
 }
 
 /// Collects one key per write operation, from both branches of a transaction.
-fn written<'r>(request: &Request<'r>, keys: &mut Vec<&'r [u8]>) {
+fn collect_written_keys<'r>(request: &Request<'r>, keys: &mut Vec<&'r [u8]>) {
     match request {
         Request::Put(r) | Request::PutBelow(r) => keys.push(&r.key),
         Request::DeleteRange(r) => keys.push(&r.key),
-        Request::Txn(r) => in_txn(r, keys),
+        Request::Txn(r) => collect_txn_keys(r, keys),
         _ => {}
     }
 }
 
-fn in_txn<'r>(txn: &'r TxnRequest, keys: &mut Vec<&'r [u8]>) {
+fn collect_txn_keys<'r>(txn: &'r TxnRequest, keys: &mut Vec<&'r [u8]>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(request_op::Request::RequestPut(r)) => keys.push(&r.key),
             Some(request_op::Request::RequestDeleteRange(r)) => keys.push(&r.key),
-            Some(request_op::Request::RequestTxn(r)) => in_txn(r, keys),
+            Some(request_op::Request::RequestTxn(r)) => collect_txn_keys(r, keys),
             Some(request_op::Request::RequestRange(_)) | None => {}
         }
     }

@@ -28,8 +28,11 @@ pub(crate) fn format_token(random: &str, index: LogIndex) -> String {
 /// Returns a token's hash and index, or `None` if it is malformed.
 pub(crate) fn parse(token: &[u8]) -> Option<(TokenHash, LogIndex)> {
     let (random, index) = std::str::from_utf8(token).ok()?.split_once('.')?;
-    let canonical = !index.is_empty() && index.bytes().all(|digit| digit.is_ascii_digit());
-    let index = index.parse().ok().filter(|_| canonical)?;
+    // `parse` would accept a sign.
+    if !index.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    let index = index.parse().ok()?;
     Some((hash(random.as_bytes()), LogIndex(index)))
 }
 

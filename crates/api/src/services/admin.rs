@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::ProgressRequest = codec::decode(message)?;
     let progress = api.handle.progress()?;
-    let of = |member: &MemberProgress| pb::MemberProgress {
+    let describe = |member: &MemberProgress| pb::MemberProgress {
         id: member.id.0,
         voter: member.voter,
         leader: member.id == api.member,
@@ -44,7 +44,7 @@ pub(crate) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         header: Some(api.current_header()),
         last_index: progress.last.0,
         commit_index: progress.commit.0,
-        members: progress.members.iter().map(of).collect(),
+        members: progress.members.iter().map(describe).collect(),
     };
     Ok(codec::encode(&response))
 }
@@ -76,13 +76,15 @@ pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
     super::upgrade::require_cluster_level(api, MemberId(request.new_id))?;
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
     cluster::changed(api, metadata, Kind::MemberReplace(command)).await?;
-    let mut remaining = api.limits.election_timeout.as_millis() * 10 / POLL_INTERVAL.as_millis();
+
+    // The old voter is removed when Raft leaves the joint configuration. Wait up to ten election timeouts for that.
+    let mut polls_left = api.limits.election_timeout.as_millis() * 10 / POLL_INTERVAL.as_millis();
     let members = loop {
         let view = api.handle.read_view();
         if members::is_removed(&view.view, MemberId(request.old_id)) {
             break members::all(&view.view);
         }
-        remaining = remaining.checked_sub(1).ok_or(Error::Timeout)?;
+        polls_left = polls_left.checked_sub(1).ok_or(Error::Timeout)?;
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let response = pb::ReplaceResponse { header: Some(api.current_header()), members: cluster::listed(members) };
@@ -91,7 +93,8 @@ pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
 
 pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::InfoRequest = codec::decode(message)?;
-    let (status, size) = (api.handle.status(), api.handle.size());
+    let status = api.handle.status();
+    let size = api.handle.size();
     let store = api.handle.read_view();
     let position = store.position;
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -125,7 +128,7 @@ pub(crate) async fn drain(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 pub(crate) fn certificates(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::CertificatesRequest = codec::decode(message)?;
-    let one = |loaded: Loaded| pb::Certificate {
+    let describe = |loaded: Loaded| pb::Certificate {
         door: loaded.listener.to_owned(),
         file: loaded.certificate.file.display().to_string(),
         sha256: loaded.certificate.fingerprint.to_vec().into(),
@@ -134,6 +137,6 @@ pub(crate) fn certificates(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         authority: loaded.certificate.is_ca,
         trouble: loaded.error,
     };
-    let certificates = api.certificates.loaded().into_iter().map(one).collect();
+    let certificates = api.certificates.loaded().into_iter().map(describe).collect();
     Ok(codec::encode(&pb::CertificatesResponse { header: Some(api.current_header()), certificates }))
 }

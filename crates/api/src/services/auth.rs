@@ -33,7 +33,7 @@ const NO_PASSWORD: Status =
 const VERIFY_ONLY: Status = Status::new(Code::Unknown, "auth: token signing attempted with verify-only key");
 
 /// Maximum password checks when the auth state keeps changing concurrently.
-const TRIES: usize = 5;
+const MAX_PASSWORD_CHECKS: usize = 5;
 
 /// Decodes a request, proposes it as a command, and responds with a header.
 macro_rules! change {
@@ -144,12 +144,13 @@ async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> 
 /// before the token is applied.
 async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::AuthenticateRequest = codec::decode(message)?;
-    for _ in 0..TRIES {
+    for _ in 0..MAX_PASSWORD_CHECKS {
         let view = api.handle.linearizable().await?;
         let status = auth::status(&view.view);
         if !status.enabled {
             return Err(Error::AuthNotEnabled.into());
         }
+
         let user = auth::user(&view.view, &request.name);
         if user.as_ref().is_some_and(|user| user.no_password) {
             return Err(NO_PASSWORD);
@@ -157,6 +158,8 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         if !api.passwords.fits(user, request.password.clone()).await? {
             return Err(Error::AuthFailed.into());
         }
+
+        // A JWT needs no stored state. A simple token is replicated, so that every member accepts it.
         if let Some(jwt) = &api.jwt {
             let token = jwt.sign(&request.name, status.revision).ok_or(VERIFY_ONLY)?;
             let header = Some(api.header(view.position.revision, api.handle.status().term));

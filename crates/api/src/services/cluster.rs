@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// A connection counts as healthy after this long (etcd's `HealthInterval`).
-const HEALTHY: Duration = Duration::from_secs(5);
+const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The leader sends every entry to each read replica, so their number is limited.
 const MAX_READ_REPLICAS: u32 = 8;
@@ -87,8 +87,10 @@ pub(crate) async fn read_replicas(api: &Api, message: Bytes) -> Result<Bytes, St
 
 async fn add(api: &Api, metadata: Metadata, peer_urls: &[String], role: Role) -> Result<Bytes, Error> {
     let peer_urls = urls(peer_urls)?;
-    let (learner, read_replica) = (role != Role::Voter, role == Role::ReadReplica);
+    let learner = role != Role::Voter;
+    let read_replica = role == Role::ReadReplica;
     may_add(api, learner)?;
+
     let id = members::added_id(&peer_urls, unix_seconds());
     let command = Kind::MemberAdd(MemberAdd {
         id: id.0,
@@ -99,8 +101,14 @@ async fn add(api: &Api, metadata: Metadata, peer_urls: &[String], role: Role) ->
         strict: api.limits.strict_reconfiguration,
     });
     let (term, members) = changed(api, metadata, command).await?;
-    let (name, client_ur_ls) = (String::new(), Vec::new());
-    let member = pb::Member { id: id.0, name, peer_ur_ls: peer_urls, client_ur_ls, is_learner: learner };
+
+    let member = pb::Member {
+        id: id.0,
+        name: String::new(),
+        peer_ur_ls: peer_urls,
+        client_ur_ls: Vec::new(),
+        is_learner: learner,
+    };
     let response = pb::MemberAddResponse { header: header(api, term), member: Some(member), members };
     Ok(codec::encode(&response))
 }
@@ -165,9 +173,11 @@ fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
     if !members::may_remove_voter(&members, id) {
         return Err(Error::MemberNotEnoughStarted);
     }
-    let away = id != api.member && api.handle.connected_for(id).is_none();
+
+    // The count of connected voters includes the one to remove, hence the 1 more.
+    let is_disconnected = id != api.member && api.handle.connected_for(id).is_none();
     let voters = members.listed_voters();
-    if !away && connected(api, &voters) < 1 + voters.quorum_after(-1) {
+    if !is_disconnected && connected(api, &voters) < 1 + voters.quorum_after(-1) {
         return Err(Error::Unhealthy);
     }
     Ok(())
@@ -175,7 +185,7 @@ fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
 
 /// Counts the voters with a stable connection to this member, including itself.
 fn connected(api: &Api, voters: &Voters) -> usize {
-    voters.count(|id| id == api.member || api.handle.connected_for(id).is_some_and(|time| time > HEALTHY))
+    voters.count(|id| id == api.member || api.handle.connected_for(id).is_some_and(|time| time > HEALTHY_AFTER))
 }
 
 /// Validates peer URLs and sorts them as strings, as etcd does.

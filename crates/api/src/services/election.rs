@@ -85,8 +85,11 @@ pub(crate) async fn observe(
     let metadata = &waiter_key::begin(api, metadata.clone(), &request.name).await.map_err(raw)?;
     loop {
         let (header, kv) = elected(api, metadata, &request.name).await.map_err(raw)?;
-        let (key, seen) = (kv.key.clone(), Revision(header.revision));
+        let key = kv.key.clone();
+        let seen = Revision(header.revision);
         send_leader(out, header, kv).await;
+
+        // Follow this leader's proclamations until its key is deleted.
         let mut watcher = InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(raw)?;
         while let Some((header, event)) = watcher.next().await.map_err(raw)? {
             match event.kv {
@@ -112,6 +115,8 @@ async fn elected(api: &Api, metadata: &Metadata, name: &Bytes) -> Result<(Respon
         if let Some(kv) = head {
             return Ok((api.header(seen, api.handle.status().term), kv));
         }
+
+        // The queue is empty, so the next key in it is the leader's.
         let mut watcher = InternalWatcher::open(api, waiter_key::queue_range(name), seen, EventFilter::Puts)?;
         if let Some((header, event)) = watcher.next().await?
             && let Some(kv) = event.kv

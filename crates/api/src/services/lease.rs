@@ -135,7 +135,8 @@ fn with_keys(
     memory: &Budget,
 ) -> Result<Encoded, BuildError> {
     const KEYS_PER_READ: usize = 32;
-    let (mut charge, mut from) = (memory.empty(Pool::Replies), Vec::new());
+    let mut charge = memory.empty(Pool::Replies);
+    let mut from = Vec::new();
     loop {
         let keys = lease::held(&view.view, &[LeaseId(response.id)], &from, KEYS_PER_READ);
         let Some((_, last)) = keys.last() else { break };
@@ -160,7 +161,9 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
         let checked = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
         api.readers.run(checked).await??;
     }
-    let (handle, header) = (api.handle.clone(), Some(api.current_header()));
+
+    let handle = api.handle.clone();
+    let header = Some(api.current_header());
     // All lists are made on the reader thread, so that a waiting call holds none.
     api.build(0, move |memory| {
         // Only the leader knows which expires first; etcd's followers list them in no order.

@@ -49,6 +49,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     if !status.serves_clients() && !request.serializable {
         return Err(Error::NotSupportedForLearner.into());
     }
+
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
     let view = api.reading(&metadata, request.serializable, &requested).await?;
     let query = state::query(&request)?;
@@ -78,7 +79,7 @@ async fn read_long(
     header: pb::ResponseHeader,
     started: Option<Box<BufferedRange>>,
 ) -> Result<Reply, Status> {
-    let whole = {
+    let buffered = {
         let published = api.handle.published().clone();
         let view = Arc::clone(&view);
         let query = query.clone();
@@ -93,7 +94,7 @@ async fn read_long(
             }
         })
     };
-    Ok(match whole.await? {
+    Ok(match buffered.await? {
         Some(reply) => Reply::Complete(reply),
         None => Reply::Large(Box::new(LargeRange::measure(api, view, query, header).await?)),
     })
@@ -168,6 +169,7 @@ impl LargeRange {
                 Next::Done(summary) => break summary,
             }
         };
+
         length += pb::RangeResponse { header: Some(header), kvs: Vec::new(), more, count }.encoded_len();
         codec::check_length(length)?;
         let head = codec::encode(&pb::RangeResponse { header: Some(header), ..Default::default() });
@@ -189,6 +191,7 @@ impl LargeRange {
                 Ok((chunk.finish_part().pending_in(&backlog), next))
             });
             let (chunk, next) = chunk.await?;
+
             // Only now, so that a failure of the first chunk does not leave half a message.
             if let Some(head) = head.take() {
                 out.start(self.length, head).await;

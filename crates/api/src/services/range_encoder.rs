@@ -124,7 +124,8 @@ impl RangeReply {
 
     /// Makes space for `bytes` contiguous bytes, in this chunk or a new one.
     fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
-        let (needed, capacity) = (self.buffer.len() + bytes + NUMBERS / 2, self.buffer.capacity());
+        let needed = self.buffer.len() + bytes + NUMBERS / 2;
+        let capacity = self.buffer.capacity();
         if needed <= capacity {
             return ControlFlow::Continue(());
         }

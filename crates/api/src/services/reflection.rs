@@ -33,12 +33,14 @@ pub(crate) async fn serve(mut messages: Requests, out: &Outgoing) -> Result<(), 
         if message.len() > MAX_REQUEST_BYTES {
             return Err(Status::new(Code::InvalidArgument, "conclave: a reflection request is limited to 4096 bytes"));
         }
+
         let request: ServerReflectionRequest = codec::decode_streamed(message)?;
         let response = request.message_request.as_ref().and_then(respond).unwrap_or_else(|| {
             let error_message = "no such file, symbol or extension".to_owned();
             MessageResponse::ErrorResponse(ErrorResponse { error_code: Code::NotFound as i32, error_message })
         });
-        let (valid_host, message_response) = (request.host.clone(), Some(response));
+        let valid_host = request.host.clone();
+        let message_response = Some(response);
         out.send(codec::encode(&ServerReflectionResponse {
             valid_host,
             original_request: Some(request),
@@ -77,7 +79,9 @@ fn file_of(symbol: &str) -> Option<FileDescriptor> {
 }
 
 fn with_imports(file: FileDescriptor) -> MessageResponse {
-    let (mut pending, mut seen, mut file_descriptor_proto) = (vec![file], BTreeSet::new(), Vec::new());
+    let mut pending = vec![file];
+    let mut seen = BTreeSet::new();
+    let mut file_descriptor_proto = Vec::new();
     while let Some(file) = pending.pop() {
         if seen.insert(file.name().to_owned()) {
             file_descriptor_proto.push(file.encode_to_vec().into());

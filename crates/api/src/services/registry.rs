@@ -47,10 +47,12 @@ async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata
         Some(write) => *write,
         None => parse_write(method, message)?,
     };
+
     let endpoints = PutRequest { key: service_prefix(&write.key.service), ..Default::default() };
-    let needed = Request::PutBelow(&endpoints);
-    let metadata = api.begin(metadata, &needed).await?;
-    let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &needed).map(drop);
+    let permission = Request::PutBelow(&endpoints);
+    let metadata = api.begin(metadata, &permission).await?;
+    let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &permission).map(drop);
+
     let revision = api.registry.write(&api.handle, &write, &authorize).await?;
     // A DNS query to this member then sees the write. The write has succeeded even if this wait fails.
     let _ = api.registry.catalog_at(revision).await;
@@ -68,8 +70,11 @@ async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &M
         None => Some(Principal::UNRESTRICTED),
     };
     let may_read = |name: &str| reader.as_ref().is_some_and(|reader| reader.may_read(name));
+
     let catalog = api.registry.catalog_at(view.position.revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
+
+    // A page token is the name of the page's first service.
     let all = catalog.services();
     let mut rest = all.iter().filter(|service| *service.name() >= *request.page_token && may_read(service.name()));
     let services = rest.by_ref().take(page_size(request.limit)).map(|service| pb::ServiceSummary {
@@ -93,23 +98,27 @@ async fn list_instances(
     request.tags.iter_mut().for_each(|tag| tag.make_ascii_lowercase());
     request.tags.sort_unstable();
     request.tags.dedup();
+
     let key = service_prefix(&request.service);
-    let needed = Request::Range { key: &key, range_end: &prefix_end(&key) };
-    let revision = api.reading(metadata, request.serializable, &needed).await?.position.revision;
+    let permission = Request::Range { key: &key, range_end: &prefix_end(&key) };
+    let revision = api.reading(metadata, request.serializable, &permission).await?.position.revision;
     let catalog = api.registry.catalog_at(revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
+
     let service = catalog.service(&request.service);
     let all = service.as_ref().map_or(&[][..], |service| service.instances());
     let rest = all[all.partition_point(|instance| *instance.suffix < *request.page_token)..].iter();
     let rest = rest.filter(|instance| !request.healthy_only || instance.health().is_healthy());
-    let (mut response, mut bytes) = (pb::ListInstancesResponse { header, ..Default::default() }, 0);
+
+    let mut response = pb::ListInstancesResponse { header, ..Default::default() };
+    let mut page_bytes = 0;
     for instance in rest.filter(|instance| request.tags.iter().all(|tag| instance.has_tag(tag))) {
-        if response.instances.len() == page_size(request.limit) || bytes >= MAX_PAGE_BYTES {
+        if response.instances.len() == page_size(request.limit) || page_bytes >= MAX_PAGE_BYTES {
             response.next_page_token = instance.suffix.to_string();
             break;
         }
         let instance = pb::ServiceInstance::from(&*api.registry.with_latest_notes(instance));
-        bytes += instance.encoded_len();
+        page_bytes += instance.encoded_len();
         response.instances.push(instance);
     }
     Ok(codec::encode(&response))

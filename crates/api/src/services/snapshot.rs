@@ -32,6 +32,7 @@ pub(crate) async fn stream(
     // The storage version, as an etcd version number.
     let version = api.handle.agreed_versions().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
+
     let mut transfer = api.inspector.backups.begin(kind, backup.revision);
     while let Some((blob, remaining_bytes)) = backup.chunks.recv().await {
         transfer.add(blob.len());
@@ -45,14 +46,17 @@ pub(crate) async fn stream(
 pub(crate) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: admin::LogRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await?;
-    let (handle, applied) = (api.handle.clone(), view.applied);
+    let handle = api.handle.clone();
+    let applied = view.applied;
     let first = if request.first == 0 { applied } else { LogIndex(request.first) };
     let Some(entries) = api.readers.run(move || handle.entries(first, applied)).await? else {
         return Err(Status::new(Code::OutOfRange, "conclave: the log of this member does not have that entry"));
     };
+
     let mut transfer = api.inspector.backups.begin(Kind::Log, view.position.revision);
     transfer.add(entries.iter().map(|entry| entry.data.len()).sum());
     transfer.complete();
+
     let entry = |LogEntry { index, term, kind, data }| admin::LogEntry {
         index: index.0,
         term: term.0,

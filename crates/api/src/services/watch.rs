@@ -277,11 +277,14 @@ async fn send_stored(
     stored: &Arc<StoredEvents>,
     out: &Outgoing,
 ) -> Result<(), Status> {
-    let (mut cursor, mut is_first) = (Some(EventCursor::default()), true);
+    let mut cursor = Some(EventCursor::default());
+    let mut is_first = true;
     let max_bytes = api.chunk_bytes().min(stored.bytes());
     while let Some(at) = cursor {
         out.flush().await;
-        let (events, published, backlog) = (Arc::clone(stored), api.handle.published().clone(), out.backlog.clone());
+        let events = Arc::clone(stored);
+        let published = api.handle.published().clone();
+        let backlog = out.backlog.clone();
         outbox.set_reading_store(true);
         let read = api.build(max_bytes, move |memory| {
             let (chunk, next) = events.read(&published, at, max_bytes)?;

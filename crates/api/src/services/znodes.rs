@@ -60,8 +60,12 @@ pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Res
 
 fn read_page(tree: &Tree, pb::ZnodesRequest { path, after, limit }: &pb::ZnodesRequest) -> pb::ZnodesResponse {
     let summary = tree.summary();
-    let (zxid, total_nodes, total_sessions) = (summary.zxid, summary.nodes, summary.sessions);
-    let mut page = pb::ZnodesResponse { zxid, total_nodes, total_sessions, ..Default::default() };
+    let mut page = pb::ZnodesResponse {
+        zxid: summary.zxid,
+        total_nodes: summary.nodes,
+        total_sessions: summary.sessions,
+        ..Default::default()
+    };
     let Some(node) = tree.node(path) else {
         // The root is not stored until the tree is first used.
         page.node = (path == "/").then(|| pb::Znode { kind: "persistent".to_owned(), ..Default::default() });

@@ -24,12 +24,12 @@ use crate::traces::TracesConfig;
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 /// Maximum batch size and delay (`OTEL_BSP_MAX_EXPORT_BATCH_SIZE`, `OTEL_BSP_SCHEDULE_DELAY`).
-const BATCH: usize = 512;
+const MAX_BATCH_SPANS: usize = 512;
 const BATCH_DELAY: Duration = Duration::from_secs(5);
 
 /// Timeouts for a call (`OTEL_EXPORTER_OTLP_TIMEOUT`) and for connecting.
-const CALL: Duration = Duration::from_secs(10);
-const CONNECT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Initial and maximum retry backoff. After a minute, a batch is dropped in favor of newer spans.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time allowed for the final export at shutdown.
-const LAST_CALL: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Exporter {
     address: String,
@@ -45,29 +45,29 @@ pub(super) struct Exporter {
     dropped: Arc<AtomicU64>,
     /// The number of dropped spans already logged.
     reported: u64,
-    ends: watch::Receiver<bool>,
+    stopping: watch::Receiver<bool>,
     failing: bool,
 }
 
 impl Exporter {
-    pub(super) fn new(config: &TracesConfig, dropped: Arc<AtomicU64>, ends: watch::Receiver<bool>) -> Self {
+    pub(super) fn new(config: &TracesConfig, dropped: Arc<AtomicU64>, stopping: watch::Receiver<bool>) -> Self {
         let mut attributes = vec![text("service.name", &config.service_name)];
         if !config.instance_id.is_empty() {
             attributes.push(text("service.instance.id", &config.instance_id));
         }
         let resource = Resource { attributes };
-        Self { address: config.address.clone(), resource, dropped, reported: 0, ends, failing: false }
+        Self { address: config.address.clone(), resource, dropped, reported: 0, stopping, failing: false }
     }
 
     /// Runs until the member stops.
     pub(super) async fn run(mut self, mut spans: mpsc::Receiver<Span>) {
         loop {
             let mut batch = Vec::new();
-            let more = next_batch(&mut spans, &mut batch).await;
+            let is_open = next_batch(&mut spans, &mut batch).await;
             if !batch.is_empty() {
                 self.export(batch).await;
             }
-            if !more {
+            if !is_open {
                 return;
             }
         }
@@ -79,23 +79,26 @@ impl Exporter {
         let scope_spans = vec![ScopeSpans { scope: Some(scope), spans }];
         let resource_spans = vec![ResourceSpans { resource: Some(self.resource.clone()), scope_spans }];
         let request = ExportTraceServiceRequest { resource_spans };
-        let (started, mut pause) = (Instant::now(), FIRST_PAUSE);
+
+        let started = Instant::now();
+        let mut pause = FIRST_PAUSE;
         loop {
             let connecting = TcpStream::connect(&self.address);
             let server = format!("http://{}", self.address);
-            let call = timeout(CALL, unary::call(connecting, CONNECT, &server, "", PATH, &request));
+            let call = timeout(CALL_TIMEOUT, unary::call(connecting, CONNECT_TIMEOUT, &server, "", PATH, &request));
             let response = tokio::select! {
                 response = call => match response {
                     Ok(result) => result.map_err(|error| error.to_string()),
                     Err(_) => Err("request timed out".to_owned()),
                 },
-                () = out_of_time(self.ends.clone()) => Err("no response before shutdown".to_owned()),
+                () = shutdown_deadline(self.stopping.clone()) => Err("no response before shutdown".to_owned()),
             };
             let reason = match response {
-                Ok(reply) => return self.sent(&reply),
+                Ok(reply) => return self.record_success(&reply),
                 Err(reason) => reason,
             };
-            let shutdown = *self.ends.borrow();
+
+            let shutdown = *self.stopping.borrow();
             if !std::mem::replace(&mut self.failing, true) {
                 tracing::warn!(collector = self.address, reason, "cannot send traces; they are kept for a minute");
             }
@@ -106,16 +109,16 @@ impl Exporter {
             tokio::select! {
                 () = sleep(pause) => {}
                 // A dropped sender also means shutdown.
-                _ = self.ends.wait_for(|ends| *ends) => {}
+                _ = self.stopping.wait_for(|stopping| *stopping) => {}
             }
             pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
-    fn sent(&mut self, reply: &ExportTraceServiceResponse) {
+    fn record_success(&mut self, reply: &ExportTraceServiceResponse) {
         let rejected = reply.partial_success.as_ref().map_or(0, |partial| partial.rejected_spans);
-        let dropped = self.dropped.fetch_add(u64::try_from(rejected).unwrap_or(0), Relaxed);
-        let dropped = dropped + u64::try_from(rejected).unwrap_or(0);
+        let rejected = u64::try_from(rejected).unwrap_or(0);
+        let dropped = self.dropped.fetch_add(rejected, Relaxed) + rejected;
         if dropped > self.reported {
             tracing::warn!(collector = self.address, spans = dropped - self.reported, "dropped trace spans");
             self.reported = dropped;
@@ -126,21 +129,21 @@ impl Exporter {
     }
 }
 
-/// Completes `LAST_CALL` after shutdown begins.
-async fn out_of_time(mut ends: watch::Receiver<bool>) {
+/// Completes `SHUTDOWN_TIMEOUT` after shutdown begins.
+async fn shutdown_deadline(mut stopping: watch::Receiver<bool>) {
     // A dropped sender also means shutdown.
-    let _ = ends.wait_for(|ends| *ends).await;
-    sleep(LAST_CALL).await;
+    let _ = stopping.wait_for(|stopping| *stopping).await;
+    sleep(SHUTDOWN_TIMEOUT).await;
 }
 
 /// Waits for a span, then for a full batch or the batch delay. Returns false if the channel is closed.
 async fn next_batch(spans: &mut mpsc::Receiver<Span>, batch: &mut Vec<Span>) -> bool {
-    if spans.recv_many(batch, BATCH).await == 0 {
+    if spans.recv_many(batch, MAX_BATCH_SPANS).await == 0 {
         return false;
     }
     let until = Instant::now() + BATCH_DELAY;
-    while batch.len() < BATCH {
-        match timeout_at(until, spans.recv_many(batch, BATCH - batch.len())).await {
+    while batch.len() < MAX_BATCH_SPANS {
+        match timeout_at(until, spans.recv_many(batch, MAX_BATCH_SPANS - batch.len())).await {
             Ok(0) => return false,
             Ok(_) => {}
             Err(_) => break,

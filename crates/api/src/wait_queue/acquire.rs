@@ -66,7 +66,7 @@ pub(crate) enum AcquireKind {
     WaiterKey { number: u64, rule: Rule, wait_mode: WaitMode },
     /// An etcd lock, which is acquired only if the key still exists.
     Lock,
-    /// A place that was there is given the new value. As in etcd, a candidate whose lease has ended is still answered.
+    /// An election. An existing key gets the new value. As in etcd, a candidate whose lease has ended is still answered.
     Proclaim,
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Acquisition {
     pub(crate) reached: pb::ResponseHeader,
 }
 
-type AcquireResult = oneshot::Sender<Result<Acquisition, Status>>;
+type ResultSender = oneshot::Sender<Result<Acquisition, Status>>;
 
 /// Enters the queue and waits for the acquisition.
 ///
@@ -116,6 +116,7 @@ pub(crate) async fn enter_and_wait(
         }
         return Err(options.kind.status(Error::RequestTooManyRequests));
     };
+
     let (response, response_rx) = oneshot::channel();
     let api = Rc::clone(api);
     tokio::task::spawn_local(async move {
@@ -126,12 +127,13 @@ pub(crate) async fn enter_and_wait(
 }
 
 /// Runs an acquisition. A failure to deliver the result matters only on success, when the key must be cleaned up.
-async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: AcquireOptions, mut response: AcquireResult) {
+async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: AcquireOptions, mut response: ResultSender) {
     let started = Instant::now();
     let lease = match lease_or_new(api, metadata, options.lease).await {
         Ok(lease) => lease,
         Err(status) => return drop(response.send(Err(status))),
     };
+
     loop {
         // If the queue is already watched, there is no need to read it.
         let check_empty = !api.wait_queues.is_followed(&options.name);
@@ -140,12 +142,15 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
             Ok(entered) => entered,
             Err(error) => {
                 let _ = response.send(Err(options.kind.status(error)));
+                // The key may have been written, and would then block the queue.
                 if is_unknown(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged) {
                     entry.take_back(api, metadata, &options).await;
                 }
                 return;
             }
         };
+
+        // The releases are committed, so a further attempt must not repeat them.
         options.releases.clear();
         let outcome = match claim(api, metadata, &options, &mut entered).await {
             Ok(true) => tokio::select! {
@@ -157,6 +162,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
             Ok(false) => Ok(None),
             Err(error) => Err(options.kind.status(error)),
         };
+
         let waiter = entered.waiter;
         match outcome {
             Ok(Some(acquisition)) => {
@@ -167,6 +173,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
                     api.followers.grants.insert(waiter.revision);
                 }
             }
+            // Another attempt changed or removed the key. Enter again, if the client still waits.
             Ok(None) if response.is_closed() => {}
             Ok(None) => continue,
             Err(status) => {
@@ -190,7 +197,8 @@ async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered
 
 /// Completes when this member stops or drains, so that waiters can move to another member.
 async fn stopping_or_draining(api: &Api) {
-    let (mut stopping, mut draining) = (api.signals.stopping.clone(), api.handle.draining());
+    let mut stopping = api.signals.stopping.clone();
+    let mut draining = api.handle.draining();
     // A dropped sender means that the member has stopped.
     tokio::select! {
         _ = stopping.wait_for(|stopping| *stopping) => {}
@@ -210,26 +218,30 @@ async fn wait_for_grant(
     if *queue_was_empty {
         return granted(*header);
     }
-    let status = |error| options.kind.status(error);
+
+    let to_status = |error| options.kind.status(error);
     let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(waiter.lease)).is_some();
     let is_etcd = options.kind.wait_mode() == WaitMode::Endless;
     let wait_mode = if is_etcd { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
-    let mut reported = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(status)?;
+    let mut outcome = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(to_status)?;
     let is_held = waiter.is_held(&api.handle.read_view());
     if !is_held
         && !options.client_cleans_up
         && has_lease()
-        && waiter.was_cleaned_up(api, options.kind.rule()).await.map_err(status)?
+        && waiter.was_cleaned_up(api, options.kind.rule()).await.map_err(to_status)?
     {
         return Ok(None);
     }
-    if is_etcd && reported == WaitOutcome::Never {
+
+    if is_etcd && outcome == WaitOutcome::Never {
         // etcd reports a lost key only when its turn would have come.
-        reported = api.wait_queues.wait(api, waiter, options, WaitMode::Endless).await.map_err(status)?;
+        outcome = api.wait_queues.wait(api, waiter, options, WaitMode::Endless).await.map_err(to_status)?;
     }
+
+    // Permissions and the key itself may have changed during the wait.
     let view = api.handle.read_view();
-    waiter.check_permissions(api, metadata, &view).map_err(status)?;
-    match reported {
+    waiter.check_permissions(api, metadata, &view).map_err(to_status)?;
+    match outcome {
         WaitOutcome::NotYet => return Err(Error::LockHeld.into()),
         WaitOutcome::Now if waiter.is_held(&view) || mutants::is(Mutant::LockOfTheDead) => {}
         WaitOutcome::Now if options.kind == AcquireKind::Proclaim && has_lease() => {

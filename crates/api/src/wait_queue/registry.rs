@@ -160,7 +160,10 @@ impl WaitQueues {
         }
         let followed = Rc::<WatchedQueue>::default();
         self.followed.borrow_mut().insert(prefix.clone(), Rc::clone(&followed));
-        let (api, prefix, queue) = (Rc::clone(api), prefix.clone(), Rc::clone(&followed));
+
+        let api = Rc::clone(api);
+        let prefix = prefix.clone();
+        let queue = Rc::clone(&followed);
         tokio::task::spawn_local(async move {
             let released = api.followers.join(&prefix);
             let outcome = queue.keep_up(&api, &prefix, released).await;

@@ -79,8 +79,7 @@ pub(crate) struct Entry {
     txn: pb::TxnRequest,
     /// The keys that the request releases.
     releases: Vec<ReleaseRequest>,
-    /// The idempotency key.
-    once: Bytes,
+    idempotency_key: Bytes,
 }
 
 impl Entry {
@@ -93,8 +92,8 @@ impl Entry {
         let has_suffix = matches!(options.kind, AcquireKind::WaiterKey { .. });
         let txn =
             Enter { prefix: &prefix, put, is_retry: has_suffix, check_empty, releases: &options.releases }.request();
-        let once = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
-        Self { prefix, key, lease, has_suffix, txn, releases: options.releases.clone(), once }
+        let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+        Self { prefix, key, lease, has_suffix, txn, releases: options.releases.clone(), idempotency_key }
     }
 
     pub(crate) async fn try_enter(&self, api: &Api, metadata: &Metadata) -> Result<Entered, Error> {
@@ -114,18 +113,21 @@ impl Entry {
         {
             api.wait_queues.batch_delay(&self.prefix).await;
         }
+
         let response = api
             .handle
-            .propose_until(call_ended, caller, command::Kind::Txn(self.txn.clone()), self.once.clone())
+            .propose_until(call_ended, caller, command::Kind::Txn(self.txn.clone()), self.idempotency_key.clone())
             .await?;
+
         let reply = headed!(api, response, Txn);
         let header = reply.header.unwrap_or_default();
         let queue_was_empty = Enter::was_alone(&reply);
-        let found = reply.responses.into_iter().find_map(ranged).and_then(|range| range.kvs.into_iter().next());
+        let found = reply.responses.into_iter().find_map(range_response).and_then(|range| range.kvs.into_iter().next());
         let revision = Revision(found.as_ref().map_or(header.revision, |kv| kv.create_revision));
         let is_creator = reply.succeeded;
         let written = (is_creator || self.has_suffix).then_some(Revision(header.revision));
-        let (prefix, key) = (self.prefix.clone(), self.key.clone());
+        let prefix = self.prefix.clone();
+        let key = self.key.clone();
         let waiter = WaiterKey { prefix, key, revision, lease: self.lease, written, is_creator };
         Ok(Entered { waiter, header, queue_was_empty, found: found.map(|kv| kv.value) })
     }
@@ -143,7 +145,8 @@ impl WaiterKey {
     /// Builds the waiter key that a client claims to hold.
     pub(crate) async fn resumed(api: &Api, metadata: &Metadata, leader: LeaderKey) -> Result<Self, Status> {
         let lease = lease_or_new(api, metadata, leader.lease).await?;
-        let (prefix, revision) = (queue_prefix(&leader.name), Revision(leader.rev));
+        let prefix = queue_prefix(&leader.name);
+        let revision = Revision(leader.rev);
         Ok(Self { prefix, key: leader.key, revision, lease, written: None, is_creator: false })
     }
 
@@ -265,7 +268,7 @@ async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Resu
     let txn = pb::TxnRequest { success: ops([Request::RequestRange(request)]), ..Default::default() };
     let max_bytes = api.memory.largest(conclave_state::memory::Pool::Replies);
     let reply = api.readers.run(move || state::read_txn(&published, &view, &txn, max_bytes)).await??;
-    Ok(reply.responses.into_iter().find_map(ranged).unwrap_or_default())
+    Ok(reply.responses.into_iter().find_map(range_response).unwrap_or_default())
 }
 
 pub(crate) async fn lease_or_new(api: &Api, metadata: &Metadata, lease: i64) -> Result<i64, Status> {
@@ -338,11 +341,12 @@ fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
 }
 
 fn oldest(prefix: &Bytes) -> pb::RangeRequest {
-    let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
+    let sort_order = SortOrder::Ascend.into();
+    let sort_target = SortTarget::Create.into();
     pb::RangeRequest { limit: 1, sort_order, sort_target, ..prefix_range(prefix) }
 }
 
-fn ranged(op: pb::ResponseOp) -> Option<pb::RangeResponse> {
+fn range_response(op: pb::ResponseOp) -> Option<pb::RangeResponse> {
     match op.response {
         Some(Response::ResponseRange(range)) => Some(range),
         _ => None,

@@ -115,95 +115,120 @@ pub(crate) fn is_read(method: Method, message: &Bytes) -> bool {
 }
 
 /// Decodes a request and selects fields, each given as `"name in the log" Kind field`.
-macro_rules! named {
+macro_rules! pick {
     ($message:expr, $type:path, $($name:literal $kind:ident $field:ident),*) => {{
-        let r: $type = codec::decode($message)?;
-        vec![$(($name, Value::$kind(r.$field))),*]
+        let request: $type = codec::decode($message)?;
+        vec![$(($name, Value::$kind(request.$field))),*]
     }};
 }
 
 /// Returns the logged fields of a unary call other than a key-value request.
-fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
+fn fields(method: Method, body: Bytes) -> Result<Fields, Status> {
     Ok(match method {
-        Method::Compact => named!(m, pb::CompactionRequest, "revision" Number revision),
-        Method::InspectListKeys => named!(m, admin::ListKeysRequest, "prefix" Name prefix),
-        Method::InspectListDeletions => named!(m, admin::ListDeletionsRequest, "prefix" Name prefix, "key" Name key),
-        Method::AdminEditZnode => edited_znode(codec::decode(m)?),
-        Method::InspectListLocks => named!(m, admin::ListLocksRequest, "prefix" Name prefix),
-        Method::InspectListLeases => named!(m, admin::ListLeasesRequest, "lease" Lease id),
-        Method::LeaseGrant => named!(m, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
-        Method::LeaseRevoke => named!(m, pb::LeaseRevokeRequest, "lease" Lease id),
-        Method::LeaseTimeToLive => named!(m, pb::LeaseTimeToLiveRequest, "lease" Lease id, "keys" Flag keys),
+        Method::Compact => pick!(body, pb::CompactionRequest, "revision" Number revision),
+        Method::InspectListKeys => pick!(body, admin::ListKeysRequest, "prefix" Name prefix),
+        Method::InspectListDeletions => {
+            pick!(body, admin::ListDeletionsRequest, "prefix" Name prefix, "key" Name key)
+        }
+        Method::AdminEditZnode => znode_edit_fields(codec::decode(body)?),
+        Method::InspectListLocks => pick!(body, admin::ListLocksRequest, "prefix" Name prefix),
+        Method::InspectListLeases => pick!(body, admin::ListLeasesRequest, "lease" Lease id),
+        Method::LeaseGrant => pick!(body, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
+        Method::LeaseRevoke => pick!(body, pb::LeaseRevokeRequest, "lease" Lease id),
+        Method::LeaseTimeToLive => pick!(body, pb::LeaseTimeToLiveRequest, "lease" Lease id, "keys" Flag keys),
         Method::Alarm => {
-            let r: pb::AlarmRequest = codec::decode(m)?;
-            let (action, alarm) = (r.action().as_str_name().to_owned(), r.alarm().as_str_name().to_owned());
-            vec![("action", Value::Text(action)), ("alarm", Value::Text(alarm)), ("member", Value::Id(r.member_id))]
+            let request: pb::AlarmRequest = codec::decode(body)?;
+            let action = Value::Text(request.action().as_str_name().to_owned());
+            let alarm = Value::Text(request.alarm().as_str_name().to_owned());
+            vec![("action", action), ("alarm", alarm), ("member", Value::Id(request.member_id))]
         }
-        Method::MoveLeader => named!(m, pb::MoveLeaderRequest, "member" Id target_id),
+        Method::MoveLeader => pick!(body, pb::MoveLeaderRequest, "member" Id target_id),
         Method::Downgrade => {
-            let r: pb::DowngradeRequest = codec::decode(m)?;
-            vec![("action", Value::Text(r.action().as_str_name().to_owned())), ("version", Value::Text(r.version))]
+            let request: pb::DowngradeRequest = codec::decode(body)?;
+            vec![
+                ("action", Value::Text(request.action().as_str_name().to_owned())),
+                ("version", Value::Text(request.version)),
+            ]
         }
-        Method::MemberAdd => named!(m, pb::MemberAddRequest, "peer_urls" Texts peer_ur_ls, "learner" Flag is_learner),
-        Method::MemberRemove => named!(m, pb::MemberRemoveRequest, "member" Id id),
-        Method::MemberUpdate => named!(m, pb::MemberUpdateRequest, "member" Id id, "peer_urls" Texts peer_ur_ls),
-        Method::MemberPromote => named!(m, pb::MemberPromoteRequest, "member" Id id),
-        Method::AdminAddReadReplica => named!(m, admin::AddReadReplicaRequest, "peer_urls" Texts peer_urls),
-        Method::AdminCanRemove => named!(m, admin::CanRemoveRequest, "member" Id id),
-        Method::AdminCanStop => named!(m, admin::CanStopRequest, "member" Id id),
-        Method::AdminReplace => named!(m, admin::ReplaceRequest, "member" Id old_id, "by" Id new_id),
-        Method::AdminSetStorageQuota => named!(m, admin::SetStorageQuotaRequest, "bytes" Number bytes),
+        Method::MemberAdd => {
+            pick!(body, pb::MemberAddRequest, "peer_urls" Texts peer_ur_ls, "learner" Flag is_learner)
+        }
+        Method::MemberRemove => pick!(body, pb::MemberRemoveRequest, "member" Id id),
+        Method::MemberUpdate => {
+            pick!(body, pb::MemberUpdateRequest, "member" Id id, "peer_urls" Texts peer_ur_ls)
+        }
+        Method::MemberPromote => pick!(body, pb::MemberPromoteRequest, "member" Id id),
+        Method::AdminAddReadReplica => pick!(body, admin::AddReadReplicaRequest, "peer_urls" Texts peer_urls),
+        Method::AdminCanRemove => pick!(body, admin::CanRemoveRequest, "member" Id id),
+        Method::AdminCanStop => pick!(body, admin::CanStopRequest, "member" Id id),
+        Method::AdminReplace => pick!(body, admin::ReplaceRequest, "member" Id old_id, "by" Id new_id),
+        Method::AdminSetStorageQuota => pick!(body, admin::SetStorageQuotaRequest, "bytes" Number bytes),
         Method::AdminSetQuota => {
-            let prefix = codec::decode::<admin::SetQuotaRequest>(m)?.quota.unwrap_or_default().prefix;
+            let prefix = codec::decode::<admin::SetQuotaRequest>(body)?.quota.unwrap_or_default().prefix;
             vec![("prefix", Value::Name(prefix))]
         }
-        Method::AdminFinalizeUpgrade => named!(m, admin::FinalizeUpgradeRequest, "voters_only" Flag voters_only),
-        Method::AdminDrain => named!(m, admin::DrainRequest, "undo" Flag undo),
-        Method::Authenticate => named!(m, pb::AuthenticateRequest, "user" Text name),
-        Method::UserAdd => named!(m, pb::AuthUserAddRequest, "user" Text name),
-        Method::UserGet | Method::AdminUserOptions => named!(m, pb::AuthUserGetRequest, "user" Text name),
-        Method::UserDelete => named!(m, pb::AuthUserDeleteRequest, "user" Text name),
-        Method::UserChangePassword => named!(m, pb::AuthUserChangePasswordRequest, "user" Text name),
-        Method::UserGrantRole => named!(m, pb::AuthUserGrantRoleRequest, "user" Text user, "role" Text role),
-        Method::UserRevokeRole => named!(m, pb::AuthUserRevokeRoleRequest, "user" Text name, "role" Text role),
-        Method::RoleAdd => named!(m, pb::AuthRoleAddRequest, "role" Text name),
-        Method::RoleGet => named!(m, pb::AuthRoleGetRequest, "role" Text role),
-        Method::RoleDelete => named!(m, pb::AuthRoleDeleteRequest, "role" Text role),
-        Method::RoleGrantPermission => granted(codec::decode(m)?),
-        Method::RoleRevokePermission => {
-            named!(m, pb::AuthRoleRevokePermissionRequest, "role" Text role, "key" Name key, "range_end" Name range_end)
+        Method::AdminFinalizeUpgrade => {
+            pick!(body, admin::FinalizeUpgradeRequest, "voters_only" Flag voters_only)
         }
-        Method::Lock => named!(m, LockRequest, "name" Name name, "lease" Lease lease),
-        Method::Unlock => named!(m, UnlockRequest, "key" Name key),
-        Method::Campaign => named!(m, CampaignRequest, "name" Name name, "lease" Lease lease),
-        Method::Proclaim => leading(codec::decode::<ProclaimRequest>(m)?.leader),
-        Method::Leader => named!(m, LeaderRequest, "name" Name name),
-        Method::Resign => leading(codec::decode::<ResignRequest>(m)?.leader),
+        Method::AdminDrain => pick!(body, admin::DrainRequest, "undo" Flag undo),
+        Method::Lock => pick!(body, LockRequest, "name" Name name, "lease" Lease lease),
+        Method::Unlock => pick!(body, UnlockRequest, "key" Name key),
+        Method::Campaign => pick!(body, CampaignRequest, "name" Name name, "lease" Lease lease),
+        Method::Proclaim => leader_key_fields(codec::decode::<ProclaimRequest>(body)?.leader),
+        Method::Leader => pick!(body, LeaderRequest, "name" Name name),
+        Method::Resign => leader_key_fields(codec::decode::<ResignRequest>(body)?.leader),
         Method::RegistryListServices => Vec::new(),
         Method::RegistryListInstances => {
-            vec![("service", Value::Text(registry_request::decode::<ListInstancesRequest>(m)?.service))]
+            vec![("service", Value::Text(registry_request::decode::<ListInstancesRequest>(body)?.service))]
         }
         _ if method.is_registry() => {
-            vec![("instance", Value::Text(registry_request::instance_of(method, m)?.to_string()))]
+            vec![("instance", Value::Text(registry_request::instance_of(method, body)?.to_string()))]
+        }
+        _ => auth_fields(method, body)?,
+    })
+}
+
+/// Returns the logged fields of a call about users or roles.
+fn auth_fields(method: Method, body: Bytes) -> Result<Fields, Status> {
+    Ok(match method {
+        Method::Authenticate => pick!(body, pb::AuthenticateRequest, "user" Text name),
+        Method::UserAdd => pick!(body, pb::AuthUserAddRequest, "user" Text name),
+        Method::UserGet | Method::AdminUserOptions => pick!(body, pb::AuthUserGetRequest, "user" Text name),
+        Method::UserDelete => pick!(body, pb::AuthUserDeleteRequest, "user" Text name),
+        Method::UserChangePassword => pick!(body, pb::AuthUserChangePasswordRequest, "user" Text name),
+        Method::UserGrantRole => pick!(body, pb::AuthUserGrantRoleRequest, "user" Text user, "role" Text role),
+        Method::UserRevokeRole => {
+            pick!(body, pb::AuthUserRevokeRoleRequest, "user" Text name, "role" Text role)
+        }
+        Method::RoleAdd => pick!(body, pb::AuthRoleAddRequest, "role" Text name),
+        Method::RoleGet => pick!(body, pb::AuthRoleGetRequest, "role" Text role),
+        Method::RoleDelete => pick!(body, pb::AuthRoleDeleteRequest, "role" Text role),
+        Method::RoleGrantPermission => permission_fields(codec::decode(body)?),
+        Method::RoleRevokePermission => {
+            pick!(body, pb::AuthRoleRevokePermissionRequest, "role" Text role, "key" Name key, "range_end" Name range_end)
         }
         // The remaining methods apply to the whole member or cluster.
         _ => Vec::new(),
     })
 }
 
-fn granted(r: pb::AuthRoleGrantPermissionRequest) -> Fields {
-    let perm = r.perm.unwrap_or_default();
+fn permission_fields(request: pb::AuthRoleGrantPermissionRequest) -> Fields {
+    let perm = request.perm.unwrap_or_default();
     let access = perm.perm_type().as_str_name().to_owned();
     let keys = [("key", Value::Name(perm.key)), ("range_end", Value::Name(perm.range_end))];
-    [("role", Value::Text(r.name)), ("access", Value::Text(access))].into_iter().chain(keys).collect()
+    [("role", Value::Text(request.name)), ("access", Value::Text(access))].into_iter().chain(keys).collect()
 }
 
-fn edited_znode(r: admin::EditZnodeRequest) -> Fields {
-    let action = r.action().as_str_name().to_owned();
-    vec![("action", Value::Text(action)), ("path", Value::Text(r.path)), ("digest_user", Value::Text(r.digest_user))]
+fn znode_edit_fields(request: admin::EditZnodeRequest) -> Fields {
+    let action = request.action().as_str_name().to_owned();
+    vec![
+        ("action", Value::Text(action)),
+        ("path", Value::Text(request.path)),
+        ("digest_user", Value::Text(request.digest_user)),
+    ]
 }
 
-fn leading(leader: Option<LeaderKey>) -> Fields {
+fn leader_key_fields(leader: Option<LeaderKey>) -> Fields {
     vec![("key", Value::Name(leader.unwrap_or_default().key))]
 }
 
@@ -216,67 +241,72 @@ impl Operations {
     fn read(method: Method, message: Bytes) -> Result<Self, Status> {
         Ok(match method {
             Method::Range => {
-                let r: pb::RangeRequest = codec::decode(message)?;
-                Self::of(&Request::Range { key: &r.key, range_end: &r.range_end })
+                let request: pb::RangeRequest = codec::decode(message)?;
+                Self::of(&Request::Range { key: &request.key, range_end: &request.range_end })
             }
             Method::Put => Self::of(&Request::Put(&codec::decode(message)?)),
             Method::DeleteRange => Self::of(&Request::DeleteRange(&codec::decode(message)?)),
             Method::Txn => Self::of(&Request::Txn(&codec::decode(message)?)),
             other => {
-                let mut kind = Self::default();
-                kind.add(fields(other, message)?);
-                kind
+                let mut operations = Self::default();
+                operations.add(fields(other, message)?);
+                operations
             }
         })
     }
 
     /// Describes an authorization request.
     pub(super) fn of(request: &Request<'_>) -> Self {
-        let mut kind = Self::default();
+        let mut operations = Self::default();
         match *request {
             Request::Open | Request::AnyUser | Request::Root | Request::MemberOrRoot | Request::ReadLeases => {}
-            Request::Range { key, range_end } => kind.keys("range", "", key, range_end),
-            Request::Put(r) => kind.put(r, ""),
-            Request::PutBelow(r) => kind.put(r, "numbered"),
-            Request::DeleteRange(r) => kind.keys("delete", "", &r.key, &r.range_end),
-            Request::Txn(r) => kind.txn(r, ""),
-            Request::WriteLease(id) | Request::ReadLease(id) => kind.add(vec![("lease", Value::Lease(id.0))]),
-            Request::User(name) => kind.add(vec![("user", Value::Text(name.to_owned()))]),
-            Request::Role(name) => kind.add(vec![("role", Value::Text(name.to_owned()))]),
+            Request::Range { key, range_end } => operations.keys("range", "", key, range_end),
+            Request::Put(r) => operations.add_put(r, ""),
+            Request::PutBelow(r) => operations.add_put(r, "numbered"),
+            Request::DeleteRange(r) => operations.keys("delete", "", &r.key, &r.range_end),
+            Request::Txn(r) => operations.add_txn(r, ""),
+            Request::WriteLease(id) | Request::ReadLease(id) => operations.add(vec![("lease", Value::Lease(id.0))]),
+            Request::User(name) => operations.add(vec![("user", Value::Text(name.to_owned()))]),
+            Request::Role(name) => operations.add(vec![("role", Value::Text(name.to_owned()))]),
         }
-        kind
+        operations
     }
 
     /// Adds the compares and both branches, because both are authorized. `branch` is the path from the outermost
     /// transaction.
-    fn txn(&mut self, r: &pb::TxnRequest, branch: &str) {
-        for compare in &r.compare {
+    fn add_txn(&mut self, txn: &pb::TxnRequest, branch: &str) {
+        for compare in &txn.compare {
             self.keys("compare", branch, &compare.key, &compare.range_end);
         }
-        for (ops, name) in [(&r.success, "success"), (&r.failure, "failure")] {
+        for (ops, name) in [(&txn.success, "success"), (&txn.failure, "failure")] {
             let branch = if branch.is_empty() { name.to_owned() } else { format!("{branch}/{name}") };
             for op in ops {
                 match &op.request {
                     Some(request_op::Request::RequestRange(r)) => self.keys("range", &branch, &r.key, &r.range_end),
-                    Some(request_op::Request::RequestPut(r)) => self.put(r, &branch),
+                    Some(request_op::Request::RequestPut(r)) => self.add_put(r, &branch),
                     Some(request_op::Request::RequestDeleteRange(r)) => {
                         self.keys("delete", &branch, &r.key, &r.range_end);
                     }
-                    Some(request_op::Request::RequestTxn(r)) => self.txn(r, &branch),
+                    Some(request_op::Request::RequestTxn(r)) => self.add_txn(r, &branch),
                     None => {}
                 }
             }
         }
     }
 
-    fn put(&mut self, r: &pb::PutRequest, branch: &str) {
-        let (op, branch) = (Value::Text("put".to_owned()), Value::Text(branch.to_owned()));
-        let (key, lease) = (Value::Name(r.key.clone()), Value::Lease(r.lease));
-        self.add(vec![("op", op), ("in", branch), ("key", key), ("lease", lease)]);
+    fn add_put(&mut self, put: &pb::PutRequest, branch: &str) {
+        self.add(vec![
+            ("op", Value::Text("put".to_owned())),
+            ("in", Value::Text(branch.to_owned())),
+            ("key", Value::Name(put.key.clone())),
+            ("lease", Value::Lease(put.lease)),
+        ]);
     }
 
+    /// Adds an operation on a key or a range.
     pub(super) fn keys(&mut self, op: &str, branch: &str, key: &[u8], range_end: &[u8]) {
-        let (op, branch) = (Value::Text(op.to_owned()), Value::Text(branch.to_owned()));
+        let op = Value::Text(op.to_owned());
+        let branch = Value::Text(branch.to_owned());
         let name = |bytes| Value::Name(Bytes::copy_from_slice(bytes));
         self.add(vec![("op", op), ("in", branch), ("key", name(key)), ("range_end", name(range_end))]);
     }
@@ -286,6 +316,7 @@ impl Operations {
             self.more += 1;
             return;
         }
+
         let fields: Vec<_> = fields.iter().filter_map(|(name, value)| value.display(name)).collect();
         if !fields.is_empty() {
             let comma = if self.items.is_empty() { "" } else { "," };
@@ -295,13 +326,15 @@ impl Operations {
 }
 
 impl Value {
+    /// Returns `"name":value`, or `None` for an empty or zero value.
     fn display(&self, name: &str) -> Option<String> {
         let text = |bytes: &[u8]| {
-            let cut =
+            let length_field =
                 if bytes.len() > MAX_NAME_BYTES { format!(",\"{name}_bytes\":{}", bytes.len()) } else { String::new() };
             let displayed = Escaped(&bytes[..bytes.len().min(MAX_NAME_BYTES)]);
-            (!bytes.is_empty()).then(|| format!("\"{name}\":\"{displayed}\"{cut}"))
+            (!bytes.is_empty()).then(|| format!("\"{name}\":\"{displayed}\"{length_field}"))
         };
+
         match self {
             Self::Name(bytes) => text(bytes),
             Self::Text(word) => text(word.as_bytes()),

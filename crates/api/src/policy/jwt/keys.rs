@@ -123,15 +123,17 @@ impl Keys {
             Method::Hs512 => return secret(hmac::HMAC_SHA512),
             _ => {}
         }
+
+        // The public key comes from its own file or from the private key. If there are both, they must agree.
         let private = private.map(|file| read_private(method, file)).transpose()?;
-        let given = public.map(|file| read_public(file).ok_or("the public key cannot be read")).transpose()?;
-        let own = private.as_ref().map(|(_, public)| public.clone());
-        if let (Some(given), Some(own)) = (&given, &own)
-            && given != own
+        let configured = public.map(|file| read_public(file).ok_or("the public key cannot be read")).transpose()?;
+        let derived = private.as_ref().map(|(_, public)| public.clone());
+        if let (Some(configured), Some(derived)) = (&configured, &derived)
+            && configured != derived
         {
             return Err(MISMATCH.to_owned());
         }
-        let public = recogniser(method, own.or(given).ok_or(MISSING)?)?;
+        let public = verifying_key(method, derived.or(configured).ok_or(MISSING)?)?;
         Ok(Self { method, private: private.map(|(private, _)| private), public })
     }
 
@@ -175,6 +177,7 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
         |reason: &dyn std::fmt::Display| format!("the private key is not valid for {}: {reason}", method.name());
     let text = std::str::from_utf8(file).map_err(|error| invalid(&error))?;
     let (label, der) = der::pem(text, "PRIVATE KEY").ok_or("the private key is not in a PEM file")?;
+
     let rsa = |padding: RsaPadding| {
         let key = if label == "RSA PRIVATE KEY" { RsaKeyPair::from_der(&der) } else { RsaKeyPair::from_pkcs8(&der) };
         let key = key.map_err(|error| invalid(&error))?;
@@ -188,6 +191,7 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
         let key = EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, &public, &rng);
         Ok((Private::Ec(key.map_err(|error| invalid(&error))?), public))
     };
+
     match method {
         Method::Hs256 | Method::Hs384 | Method::Hs512 => Err(invalid(&"this method uses a shared secret")),
         Method::Rs256 => rsa(&signature::RSA_PKCS1_SHA256),
@@ -226,7 +230,7 @@ fn read_public(file: &[u8]) -> Option<Vec<u8>> {
     if label == "RSA PUBLIC KEY" { Some(der) } else { der::subject_key(&der) }
 }
 
-fn recogniser(method: Method, key: Vec<u8>) -> Result<Public, String> {
+fn verifying_key(method: Method, key: Vec<u8>) -> Result<Public, String> {
     let algorithm: Verification = match method {
         Method::Hs256 | Method::Hs384 | Method::Hs512 => return Err(MISSING.to_owned()),
         Method::Rs256 => &signature::RSA_PKCS1_2048_8192_SHA256,
