@@ -42,10 +42,12 @@ pub(crate) async fn run(registry: &Registry, handle: &Handle) {
 }
 
 async fn wait_until_needed(registry: &Registry, handle: &Handle) {
-    let mut checked = Revision(0);
+    let mut checked_revision = Revision(0);
     while !registry.options.preload && !registry.used.load(Relaxed) {
         let revision = handle.read_view().position.revision;
-        if std::mem::replace(&mut checked, revision) != revision && store::has_registrations(&handle.read_view()) {
+        if std::mem::replace(&mut checked_revision, revision) != revision
+            && store::has_registrations(&handle.read_view())
+        {
             return;
         }
         let _ = timeout(IDLE_POLL_INTERVAL, registry.demand.notified()).await;
@@ -63,15 +65,17 @@ async fn follow(registry: &Registry, handle: &Handle) {
         } else if last_needed.elapsed() > UNLOAD_AFTER {
             return;
         }
+
         if handle.read_view().position.revision.0 == catalog.revision() {
             let _ = timeout(IDLE_POLL_INTERVAL, handle.applied_more()).await;
             continue;
         }
-        let index = catalog.index();
+
+        let index_before = catalog.index();
         if advance(registry, handle, &sources).await.is_none() || has_space_for_ignored(registry) {
             sources = load(registry, &handle.read_view()).await;
         }
-        if catalog.index() == index {
+        if catalog.index() == index_before {
             let _ = timeout(BATCH_PAUSE, registry.demand.notified()).await;
         }
         yield_now().await;
@@ -80,7 +84,8 @@ async fn follow(registry: &Registry, handle: &Handle) {
 
 /// Whether records were ignored at the limit, and the catalog has since shrunk by a tenth.
 fn has_space_for_ignored(registry: &Registry) -> bool {
-    let (totals, options) = (registry.catalog.totals(), &registry.options);
+    let totals = registry.catalog.totals();
+    let options = &registry.options;
     registry.counters.incomplete.load(Relaxed)
         && totals.instances < options.max_instances - options.max_instances / 10
         && totals.text_bytes < options.max_text_bytes() / 10 * 9
@@ -88,7 +93,8 @@ fn has_space_for_ignored(registry: &Registry) -> bool {
 
 /// Replaces the catalog's contents with the instances in `view`.
 async fn load(registry: &Registry, view: &ReadView) -> Sources {
-    let (sources, revision) = (Sources::read(view), view.position.revision.0);
+    let sources = Sources::read(view);
+    let revision = view.position.revision.0;
     registry.counters.incomplete.store(false, Relaxed);
     let mut batch = Batch {
         registry,
@@ -98,6 +104,7 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
         updates: Updates::default(),
         nodes: BTreeMap::new(),
     };
+
     // Known instances come first, so that they keep their place in a full catalog.
     for service in registry.catalog.services().into_iter().chain(registry.catalog.node_records()) {
         for instances in service.instances().chunks(SCAN_CHUNK_KEYS) {
@@ -105,6 +112,7 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
             yield_now().await;
         }
     }
+
     let mut ranges = sources.ranges();
     while let Some(range) = ranges.pop() {
         let mut keys = Vec::new();
@@ -114,6 +122,7 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
         keys.into_iter().for_each(|key| batch.read(key, revision, None));
         yield_now().await;
     }
+
     tracing::info!(instances = batch.totals.instances, revision, "loaded the service catalog");
     registry.catalog.apply(revision, batch.updates);
     sources
@@ -121,7 +130,8 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
 
 /// Applies the changes since the catalog's revision. Returns `None` if the store must be scanned instead.
 async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Option<()> {
-    let (view, catalog) = (handle.read_view(), &registry.catalog);
+    let view = handle.read_view();
+    let catalog = &registry.catalog;
     let first = Revision(catalog.revision()).next();
     let mut changed = changed_instances(&view, sources, first, registry.options.max_instances).await?;
     add_instances_of_nodes(catalog, &mut changed);
@@ -129,6 +139,7 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
     if handle.read_view().position.compacted >= first {
         return None;
     }
+
     let mut batch = Batch {
         registry,
         view: &view,
@@ -165,7 +176,7 @@ async fn changed_instances(
     view: &ReadView,
     sources: &Sources,
     mut next: Revision,
-    max: usize,
+    max_instances: usize,
 ) -> Option<BTreeMap<InstanceKey, i64>> {
     let mut changed = BTreeMap::new();
     loop {
@@ -173,7 +184,9 @@ async fn changed_instances(
             sources.needs(key)
         })
         .ok()?;
+
         for change in chunk.changes.iter().flat_map(|(_, changes)| changes) {
+            // The set of exposed prefixes has changed, which can affect keys that the log does not mention.
             if change.kv.key.starts_with(EXPOSED) {
                 return None;
             }
@@ -181,7 +194,8 @@ async fn changed_instances(
             let keys = versions.flat_map(|kv| sources.instances_of(&kv.key, &kv.value));
             changed.extend(keys.map(|key| (key, change.kv.mod_revision)));
         }
-        if chunk.next == next || changed.len() > max {
+
+        if chunk.next == next || changed.len() > max_instances {
             return None;
         }
         next = chunk.next;
@@ -210,16 +224,17 @@ impl Batch<'_> {
         if self.updates.contains(&key) {
             return;
         }
+
         let Registry { options, counters, .. } = self.registry;
         let is_full = (known.is_none() && self.totals.instances >= options.max_instances)
             || self.totals.text_bytes >= options.max_text_bytes();
         let grows = |instance: &Instance| known.is_none_or(|known| instance.text_bytes() > known.text_bytes());
         let mut instance = self.sources.instance(self.view, &key);
-        if instance.take_if(|instance| is_full && !instance.managed && grows(instance)).is_some()
-            && !counters.incomplete.swap(true, Relaxed)
-        {
+        let is_ignored = instance.take_if(|instance| is_full && !instance.managed && grows(instance)).is_some();
+        if is_ignored && !counters.incomplete.swap(true, Relaxed) {
             tracing::warn!(instance = %key, "service catalog is full; ignoring records above --registry-max-instances");
         }
+
         if let Some(instance) = &mut instance {
             if let Some(node) = &mut instance.node_record {
                 let known = || self.registry.catalog.instance(&node.key()).filter(|known| known == &*node);

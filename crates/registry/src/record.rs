@@ -72,7 +72,11 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
     // An application's settings may have an `Addr` field too, and must not be published.
     let is_record = fields.get("Op").map_or(fields.is_empty(), |op| *op == 0);
     let is_nested = key.suffix.contains('/') && *key.suffix != *address;
-    let (host, port) = parse_address(address).filter(|_| is_record && !is_nested)?;
+    if !is_record || is_nested {
+        return None;
+    }
+
+    let (host, port) = parse_address(address)?;
     let labels = metadata.labels;
     let tags = labels.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     Some(Instance {

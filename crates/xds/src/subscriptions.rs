@@ -86,8 +86,10 @@ impl Subscriptions {
             let reason = &detail.message[..detail.message.floor_char_boundary(MAX_LOGGED_BYTES)];
             tracing::warn!(reason, "xDS client rejected an update");
         }
+
         let names: BTreeSet<String> = request.resource_names.into_iter().collect();
-        match if request.type_url.is_empty() { self.default_type } else { &request.type_url } {
+        let type_url: &str = if request.type_url.is_empty() { self.default_type } else { &request.type_url };
+        match type_url {
             LISTENER => self.listeners.request(names),
             CLUSTER => self.request_clusters(names),
             ENDPOINTS => {
@@ -137,21 +139,25 @@ impl Subscriptions {
         } else {
             (ENDPOINTS, self.take_changed_endpoints(catalog, may_read)?)
         };
+
         self.nonce += 1;
-        let (version_info, nonce) = (catalog.index().to_string(), self.nonce.to_string());
+        let version_info = catalog.index().to_string();
+        let nonce = self.nonce.to_string();
         let envelope = DiscoveryResponse { version_info, nonce, type_url: type_url.to_owned(), resources: Vec::new() };
         chunks.push(envelope.encode_to_vec().into());
         Some(chunks)
     }
 
     fn take_changed_endpoints(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
-        let (mut changed, mut bytes) = (Vec::new(), 0);
+        let mut changed = Vec::new();
+        let mut bytes = 0;
         for (name, sent) in &mut self.endpoints {
             let (index, service) = catalog.lookup(name, may_read);
             let readable = service.as_ref().map_or(0, |service| service.instances().len());
             if (index, readable) == (sent.index, sent.readable) || bytes >= RESPONSE_BYTES {
                 continue;
             }
+
             let resource = resources::endpoints(name, service.as_deref());
             if resource != sent.resource {
                 bytes += resource.len();

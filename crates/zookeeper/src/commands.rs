@@ -28,7 +28,11 @@ pub(crate) const VERSION: &str =
 
 /// Returns the response, or `None` if the bytes are not a word. As a frame length, any word would exceed 1 GiB.
 pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> Option<String> {
-    let word = str::from_utf8(word).ok().filter(|_| word.iter().all(u8::is_ascii_lowercase))?;
+    if !word.iter().all(u8::is_ascii_lowercase) {
+        return None;
+    }
+    let word = str::from_utf8(word).ok()?;
+
     let is_enabled = |word| worker.options().commands.contains(word);
     let is_trusted =
         (is_certified(worker, peer) || !worker.requires_credentials()) && !must_wait_for_auth(worker, peer);
@@ -59,11 +63,19 @@ fn mode(worker: &Worker) -> Option<&'static str> {
     let opens_sessions = worker.handle.agreed_versions().level >= znode::LEVEL
         && worker.frontend.registry.tree().summary().importing.is_none()
         && !has_alarm(worker, Kind::CORRUPT);
-    Some(match status.leader.filter(|_| worker.is_serving() && opens_sessions)? {
-        _ if status.learner => "observer",
-        leader if leader != status.member => "follower",
-        _ if !members::all(&worker.handle.read_view().view).has_other_than(status.member) => "standalone",
-        _ => "leader",
+    if !worker.is_serving() || !opens_sessions {
+        return None;
+    }
+
+    let leader = status.leader?;
+    Some(if status.learner {
+        "observer"
+    } else if leader != status.member {
+        "follower"
+    } else if members::all(&worker.handle.read_view().view).has_other_than(status.member) {
+        "leader"
+    } else {
+        "standalone"
     })
 }
 
@@ -95,12 +107,18 @@ impl Report<'_> {
         let clients = |detailed: bool| {
             let clients = if may_list_clients { registry.clients() } else { Vec::new() };
             // Parsers of `stat` expect the connection that sent the word. go-zookeeper's parser of `cons` fails on it.
-            let own = (!detailed).then(|| format!(" /{}[0](queued=0,recved=1,sent=0)", self.peer.address));
-            clients.iter().map(|client| self.client(client, detailed)).chain(own).chain([String::new()]).collect()
+            let this_connection = (!detailed).then(|| format!(" /{}[0](queued=0,recved=1,sent=0)", self.peer.address));
+            clients
+                .iter()
+                .map(|client| self.client(client, detailed))
+                .chain(this_connection)
+                .chain([String::new()])
+                .collect()
         };
         let watches = || registry.watches().into_iter().map(|(session, path)| (format!("{session:#x}"), path));
         let by_path = || group(watches().map(|(session, path)| (path, session)));
         let version = format!("Zookeeper version: {VERSION}");
+
         Some(match word {
             "srvr" => [vec![version], self.server()].concat(),
             "stat" => [vec![version, "Clients:".to_owned()], clients(false), self.server()].concat(),
@@ -131,8 +149,11 @@ impl Report<'_> {
 
     fn server(&self) -> Vec<String> {
         let registry = &self.worker.frontend.registry;
-        let ((traffic, outstanding), summary) = (registry.traffic(), registry.tree().summary());
-        let (min, mean, max) = (traffic.min_latency_ms, traffic.mean_latency_ms(), traffic.max_latency_ms);
+        let (traffic, outstanding) = registry.traffic();
+        let summary = registry.tree().summary();
+        let min = traffic.min_latency_ms;
+        let mean = traffic.mean_latency_ms();
+        let max = traffic.max_latency_ms;
         let mut lines = vec![
             format!("Latency min/avg/max: {min}/{mean:.4}/{max}"),
             format!("Received: {}", traffic.received),
@@ -164,12 +185,17 @@ impl Report<'_> {
     fn sessions(&self) -> Vec<String> {
         let tree = self.worker.frontend.registry.tree();
         let sessions = tree.sessions();
-        let owned = sessions.iter().map(|(id, _)| (format!("{id:#x}:"), tree.ephemerals(*id)));
-        let owned: BTreeMap<_, _> = owned.filter(|(_, paths)| !paths.is_empty()).collect();
+        let ephemerals_by_session = sessions.iter().map(|(id, _)| (format!("{id:#x}:"), tree.ephemerals(*id)));
+        let ephemerals_by_session: BTreeMap<_, _> =
+            ephemerals_by_session.filter(|(_, paths)| !paths.is_empty()).collect();
+
         let mut lines = vec!["SessionTracker dump:".to_owned(), format!("Global Sessions({}):", sessions.len())];
         lines.extend(sessions.iter().map(|(id, timeout_ms)| format!("{id:#x}\t{timeout_ms}ms")));
-        lines.extend(["ephemeral nodes dump:".to_owned(), format!("Sessions with Ephemerals ({}):", owned.len())]);
-        lines.extend(outline(owned));
+        lines.extend([
+            "ephemeral nodes dump:".to_owned(),
+            format!("Sessions with Ephemerals ({}):", ephemerals_by_session.len()),
+        ]);
+        lines.extend(outline(ephemerals_by_session));
         lines
     }
 
@@ -178,6 +204,7 @@ impl Report<'_> {
         let statistics = *lock(&client.statistics);
         let activity = statistics.connection;
         let traffic = activity.traffic;
+
         let mut fields = vec![
             format!("queued={}", statistics.outstanding),
             format!("recved={}", traffic.received),

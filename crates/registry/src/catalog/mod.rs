@@ -108,7 +108,8 @@ pub struct Catalog {
 impl Catalog {
     /// Builds a catalog that follows no store.
     pub fn from_instances(revision: i64, instances: impl IntoIterator<Item = Instance>) -> Self {
-        let (catalog, mut updates) = (Self::default(), Updates::default());
+        let catalog = Self::default();
+        let mut updates = Updates::default();
         for instance in instances {
             updates.insert(instance.key(), revision, Some(Arc::new(instance)));
         }
@@ -231,14 +232,19 @@ impl Catalog {
     pub(crate) fn apply(&self, revision: i64, updates: Updates) {
         let mut contents = self.contents.write().unwrap_or_else(PoisonError::into_inner);
         let former_index = contents.index;
+
+        // On the first load, nothing is known about earlier changes.
         if former_index == 0 {
             contents.index = revision;
             contents.registration_index = revision;
             contents.removal_index = revision;
         }
-        let (mut replaced, mut names_changed) = (Vec::new(), false);
+
+        let mut replaced = Vec::new();
+        let mut names_changed = false;
         for (name, update) in updates.0 {
-            let (former, index) = (contents.services.get(&name).cloned(), update.revision);
+            let former = contents.services.get(&name).cloned();
+            let index = update.revision;
             let current = former.as_ref().map_or(&[][..], |service| service.instances());
             if let Some(instances) = contents.merge(current, update) {
                 names_changed |= former.is_none() || instances.is_empty();
@@ -247,6 +253,7 @@ impl Catalog {
         }
         let changed = contents.index != former_index;
         drop(contents);
+
         self.revision.send_replace(revision);
         replaced.iter().for_each(|service| service.replaced.notify_waiters());
         if names_changed {
@@ -261,8 +268,10 @@ impl Catalog {
 impl Contents {
     /// Returns a service's instances after `update`, or `None` if it changes nothing. Updates the totals and the index.
     fn merge(&mut self, mut rest: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
-        let (mut merged, mut changed) = (Vec::with_capacity(rest.len() + update.instances.len()), false);
+        let mut merged = Vec::with_capacity(rest.len() + update.instances.len());
+        let mut changed = false;
         for (suffix, new) in update.instances {
+            // Both lists are sorted by suffix. Copy the untouched instances up to this one.
             let (before, from) = rest.split_at(rest.partition_point(|instance| instance.suffix < suffix));
             merged.extend_from_slice(before);
             let old = from.first().filter(|instance| instance.suffix == suffix);
@@ -271,6 +280,7 @@ impl Contents {
                 merged.extend(old.cloned());
                 continue;
             }
+
             changed = true;
             if !old.zip(new.as_ref()).is_some_and(|(old, new)| old.is_registered_like(new)) {
                 self.registration_index = self.registration_index.max(update.revision);
@@ -302,8 +312,10 @@ impl Contents {
         }
 
         let lower = name.to_ascii_lowercase();
-        let (mut each, former) =
-            self.folded.remove(&lower).map_or((Vec::new(), None), |former| (former.each, Some(former.merged)));
+        let (mut each, former) = match self.folded.remove(&lower) {
+            Some(spellings) => (spellings.each, Some(spellings.merged)),
+            None => (Vec::new(), None),
+        };
         each.retain(|spelling| *spelling.name() != *name);
         each.extend(service);
         each.sort_unstable_by(|a, b| a.name().cmp(b.name()));

@@ -49,19 +49,24 @@ impl Exchange {
 /// Checks the client's response, and returns the digest that authenticates the server.
 fn verify(directives: &Directives, users: &Users, nonce: &str, uri: &str) -> Option<String> {
     let get = |name: &str| directives.get(name).map(String::as_str);
-    let (user, client_nonce, response) = (get("username")?, get("cnonce")?, get("response")?);
+    let user = get("username")?;
+    let client_nonce = get("cnonce")?;
+    let response = get("response")?;
     let acting_as = match get("authzid") {
         None => String::new(),
         Some(name) if name == user => format!(":{name}"),
         Some(_) => return None,
     };
+
     // The digest covers the expected nonce, count, protection and URI, so the client's copies need no comparison.
     let digest = |secret: &[u8], method: &str| {
         let key =
             Md5::new().chain_update(Md5::digest(secret)).chain_update(format!(":{nonce}:{client_nonce}{acting_as}"));
-        let (key, target) = (hex(&key.finalize()), hex(&Md5::digest(format!("{method}:{uri}"))));
+        let key = hex(&key.finalize());
+        let target = hex(&Md5::digest(format!("{method}:{uri}")));
         hex(&Md5::digest(format!("{key}:{nonce}:00000001:{client_nonce}:auth:{target}")))
     };
+
     let parts = [user, get("realm").unwrap_or_default(), users.password(user)?];
     // The RFC hashes Latin-1 where possible, and so does Java. Python's client always hashes UTF-8.
     let secrets = [parts.map(latin_1_if_possible).join(&b':'), parts.join(":").into_bytes()];
@@ -96,7 +101,8 @@ fn parse_value(text: &str) -> Option<(String, &str)> {
         let (value, rest) = text.split_once(',').unwrap_or((text, ""));
         return Some((value.trim().to_owned(), rest));
     };
-    let (mut chars, mut value) = (quoted.chars(), String::new());
+    let mut chars = quoted.chars();
+    let mut value = String::new();
     loop {
         match chars.next()? {
             '"' => return Some((value, chars.as_str())),

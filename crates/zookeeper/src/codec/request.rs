@@ -116,7 +116,8 @@ pub(crate) enum RestoredWatch {
 impl Request {
     /// Decodes a frame into its xid, opcode and request. Fails only if ZooKeeper would close the connection without a reply.
     pub(crate) fn decode(mut record: Reader<'_>) -> Result<(i32, Opcode, Self), Malformed> {
-        let (xid, opcode) = (record.i32()?, Opcode::from_number(record.i32()?));
+        let xid = record.i32()?;
+        let opcode = Opcode::from_number(record.i32()?);
         let request = match opcode {
             Opcode::Auth => {
                 let _type = record.i32()?;
@@ -192,9 +193,11 @@ fn required_path(record: &mut Reader<'_>) -> Result<String, Malformed> {
     Ok(String::from_utf8_lossy(record.buffer()?.ok_or(Malformed)?).into_owned())
 }
 
+/// Decodes `lists` lists of paths, one for each kind of watch. Only `setWatches2` has the persistent kinds.
 fn set_watches(record: &mut Reader<'_>, lists: usize) -> Result<Read, Malformed> {
     use RestoredWatch::{Children, Data, Exists, Persistent, Recursive};
-    let (since, mut watches) = (record.i64()?, Vec::new());
+    let since = record.i64()?;
+    let mut watches = Vec::new();
     for kind in [Data, Exists, Children, Persistent, Recursive].into_iter().take(lists) {
         watches.extend(record.list(|record| Ok((kind, record.string()?)))?);
     }
@@ -226,7 +229,9 @@ fn multi<T>(
 ) -> Result<Vec<T>, Malformed> {
     let mut items = Vec::new();
     loop {
-        let (opcode, is_end, _error) = (Opcode::from_number(record.i32()?), record.bool()?, record.i32()?);
+        let opcode = Opcode::from_number(record.i32()?);
+        let is_end = record.bool()?;
+        let _error = record.i32()?;
         if is_end {
             return Ok(items);
         }
@@ -243,7 +248,9 @@ fn multi_operation(opcode: Opcode, record: &mut Reader<'_>) -> Result<(Op, Opcod
             return Err(Malformed);
         }
         Op::Create(create) => {
-            create.ttl_ms = create.ttl_ms.filter(|_| TTL_FLAGS.contains(&create.flags));
+            if !TTL_FLAGS.contains(&create.flags) {
+                create.ttl_ms = None;
+            }
             let has_stat =
                 create.flags >= CONTAINER_FLAGS || matches!(opcode, Opcode::Create2 | Opcode::CreateContainer);
             if has_stat { Opcode::Create2 } else { Opcode::Create }
@@ -254,7 +261,8 @@ fn multi_operation(opcode: Opcode, record: &mut Reader<'_>) -> Result<(Op, Opcod
 }
 
 fn multi_read(opcode: Opcode, record: &mut Reader<'_>) -> Result<(Projection, String), Malformed> {
-    let (path, _watch) = (required_path(record)?, record.bool()?);
+    let path = required_path(record)?;
+    let _watch = record.bool()?;
     match opcode {
         Opcode::GetData => Ok((Projection::Data, path)),
         Opcode::GetChildren => Ok((Projection::Children, path)),

@@ -49,16 +49,18 @@ impl Responder<'_> {
     /// Executes a read now, or answers it as of `point`, where its [`watch_change`] was already made.
     pub(super) fn read(&mut self, call: Call, read: &Read, point: Option<&mut ReadPoint>) -> Result<Answer, Close> {
         let registration = self.registration;
-        let past = point.as_ref().map(|point| Arc::clone(&point.tree));
-        let tree = || past.clone().unwrap_or_else(|| registration.tree());
+        let tree_at_point = point.as_ref().map(|point| Arc::clone(&point.tree));
+        let tree = || tree_at_point.clone().unwrap_or_else(|| registration.tree());
+
         let sent = match read {
             Read::Node { projection, path, watch } => {
                 let query = Query::new(*projection, path);
                 let identities = self.credentials.identities();
-                if !*watch || past.is_some() {
+                if !*watch || tree_at_point.is_some() {
                     let tree = tree();
                     return self.read_node(call, query, query.find(&tree, identities), tree);
                 }
+
                 let (tree, node) = registration.read_and_watch(path, |tree| {
                     let node = query.find(tree, identities);
                     let modes = query.watch_modes(&node);
@@ -85,7 +87,11 @@ impl Responder<'_> {
                 out.list(identities, |out, identity| out.string(&identity.scheme).string(user_name(identity)))
             }),
             Read::AddWatch { path, mode } => {
-                let tree = if past.is_some() { tree() } else { registration.read_and_watch(path, |_| ((), *mode))?.0 };
+                let tree = if tree_at_point.is_some() {
+                    tree()
+                } else {
+                    registration.read_and_watch(path, |_| ((), *mode))?.0
+                };
                 self.reply(call, tree.zxid(), Ok(()), |out, ()| out.i32(0))
             }
             Read::FindWatches { path, modes, remove } => {
