@@ -152,7 +152,7 @@ fn versions(values: &Values<'_>) -> Result<TlsVersions, String> {
 }
 
 fn list(values: &Values<'_>, name: &str) -> Vec<String> {
-    values.text(name).split(',').map(str::trim).filter(|one| !one.is_empty()).map(str::to_owned).collect()
+    values.text(name).split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
 /// One kind of listener, with its flag, URLs and TLS settings.

@@ -25,6 +25,7 @@ pub(super) fn parse(text: &str, messages: &mut Vec<DeferredLog>) -> Result<Optio
         }
         options.push((name, value));
     }
+
     match kind {
         "simple" => return Ok(None),
         "" => {
@@ -38,7 +39,8 @@ pub(super) fn parse(text: &str, messages: &mut Vec<DeferredLog>) -> Result<Optio
         "jwt" => {}
         _ => return rejected("the token type must be simple or jwt"),
     }
-    for (name, _) in options.iter().filter(|(name, _)| !KNOWN.contains(name)) {
+
+    for (name, _) in options.iter().filter(|(name, _)| !JWT_OPTIONS.contains(name)) {
         messages.push(DeferredLog::warning("unknown JWT options", "auth-token", (*name).to_owned()));
     }
     let option = |name: &str| {
@@ -58,4 +60,4 @@ pub(super) fn parse(text: &str, messages: &mut Vec<DeferredLog>) -> Result<Optio
     }))
 }
 
-const KNOWN: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
+const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];

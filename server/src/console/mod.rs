@@ -123,7 +123,8 @@ impl Console {
 
     /// Describes the member to a page that has not logged in. `/metrics` shows the same facts about the cluster.
     fn info(&self) -> String {
-        let (status, store) = (self.handle.status(), self.handle.read_view());
+        let status = self.handle.status();
+        let store = self.handle.read_view();
         let member = |member: members::Member| {
             let connected = member.id == status.member || self.handle.connected_for(member.id).is_some();
             serde_json::json!({ "id": member.id.0.to_string(), "connected": connected })

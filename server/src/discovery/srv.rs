@@ -10,16 +10,16 @@ use conclave_net::{
 use crate::config::{Config, SrvDomain};
 
 pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
-    let own = addresses(&config.advertise_peer).await?;
+    let own_addresses = addresses(&config.advertise_peer).await?;
     let resolver = Resolver::from_system()?;
     let suffix = if domain.service.is_empty() { String::new() } else { format!("-{}", domain.service) };
 
     let mut members = BTreeMap::new();
-    let mut failed = Vec::new();
+    let mut errors = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let found = match resolver.srv(&format!("_{service}._tcp.{}", domain.domain)).await {
-            Ok(records) => name_records(&config.name, scheme, records, &own).await,
+            Ok(records) => name_records(&config.name, scheme, records, &own_addresses).await,
             Err(error) => Err(error.to_string()),
         };
         match found {
@@ -29,12 +29,12 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
                     members.entry(name).or_insert_with(Vec::new).push(url.into());
                 }
             }
-            Err(reason) => failed.push(format!("error querying DNS SRV records for _{service} {reason}")),
+            Err(reason) => errors.push(format!("error querying DNS SRV records for _{service} {reason}")),
         }
     }
 
     if members.is_empty() {
-        return Err(failed.join("; "));
+        return Err(errors.join("; "));
     }
     if !members.contains_key(&config.name) {
         return Err(format!("cannot find local etcd member {:?} in SRV records", config.name));
@@ -61,20 +61,23 @@ async fn name_records(
     name: &str,
     scheme: &str,
     records: Vec<Record>,
-    own: &[SocketAddr],
+    own_addresses: &[SocketAddr],
 ) -> Result<Vec<(String, Url)>, String> {
-    let mut found = Vec::new();
-    let mut failed = String::new();
+    let mut named_urls = Vec::new();
+    let mut last_error = String::new();
     for (number, record) in records.into_iter().enumerate() {
         let host = record.target.trim_end_matches('.');
         match resolve(host, record.port).await {
             Ok(addresses) => {
-                let name =
-                    if addresses.iter().any(|one| own.contains(one)) { name.to_owned() } else { number.to_string() };
-                found.push((name, Url::parse(&format!("{scheme}://{host}:{}", record.port))?));
+                let name = if addresses.iter().any(|address| own_addresses.contains(address)) {
+                    name.to_owned()
+                } else {
+                    number.to_string()
+                };
+                named_urls.push((name, Url::parse(&format!("{scheme}://{host}:{}", record.port))?));
             }
-            Err(reason) => failed = reason,
+            Err(reason) => last_error = reason,
         }
     }
-    if found.is_empty() { Err(failed) } else { Ok(found) }
+    if named_urls.is_empty() { Err(last_error) } else { Ok(named_urls) }
 }

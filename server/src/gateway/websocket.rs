@@ -36,7 +36,7 @@ use super::Gateway;
 use crate::transport::Body;
 
 /// Buffer size between a WebSocket and its connection, in each direction.
-const BUFFER: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
 
 /// Holds the stream to which a connection is forwarded after a protocol upgrade.
 #[derive(Clone, Default)]
@@ -44,9 +44,9 @@ pub struct Upgrade(Arc<Mutex<Option<DuplexStream>>>);
 
 impl Upgrade {
     fn begin(&self) -> DuplexStream {
-        let (here, remote) = tokio::io::duplex(BUFFER);
+        let (local, remote) = tokio::io::duplex(BUFFER_BYTES);
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(remote);
-        here
+        local
     }
 
     /// Takes the stream. Returns `None` if the connection was not upgraded.
@@ -60,7 +60,7 @@ impl Upgrade {
 pub(super) fn is_requested(headers: &HeaderMap) -> bool {
     let has = |name: header::HeaderName, token: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-        values.flat_map(|value| value.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
+        values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
     };
     has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
 }
@@ -73,6 +73,8 @@ pub(super) fn begin(gateway: &Gateway, parts: &Parts) -> Response<Body> {
     else {
         return reject(&parts.method);
     };
+
+    // Build the `POST` that the messages will be the body of.
     let mut head = parts.clone();
     head.method = Method::POST;
     head.headers = HeaderMap::new();
@@ -82,6 +84,7 @@ pub(super) fn begin(gateway: &Gateway, parts: &Parts) -> Response<Body> {
         let token = rest.trim_start_matches(',').trim();
         head.headers.extend(HeaderValue::from_str(token).ok().map(|token| (header::AUTHORIZATION, token)));
     }
+
     tokio::task::spawn_local(serve(gateway.clone(), head, upgrade.begin()));
     response
 }
@@ -99,15 +102,17 @@ fn reject(method: &Method) -> Response<Body> {
 
 /// Serves the WebSocket until the call ends or the client disconnects.
 async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
-    let max = Some(gateway.max_request_bytes());
-    let config = WebSocketConfig::default().read_buffer_size(BUFFER).write_buffer_size(0);
-    let config = config.max_message_size(max).max_frame_size(max);
+    let max_bytes = Some(gateway.max_request_bytes());
+    let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES).write_buffer_size(0);
+    let config = config.max_message_size(max_bytes).max_frame_size(max_bytes);
     let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
-    let (request, request_rx) = mpsc::channel(1);
+
+    let (request_tx, request_rx) = mpsc::channel(1);
     let (response_tx, mut response_rx) = mpsc::channel(1);
     let mut call = pin!(call(&gateway, &head, Chunks { from: request_rx, ends_line: false }, response_tx));
     let mut is_in_progress = true;
-    let mut unsent = None;
+    // The socket is not read while a message waits here, which slows a client that sends too fast.
+    let mut pending_input = None;
     loop {
         tokio::select! {
             () = &mut call, if is_in_progress => is_in_progress = false,
@@ -115,16 +120,18 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
                 Some(line) => if socket.send(Message::Frame(line)).await.is_err() { return },
                 None => break,
             },
-            message = socket.next(), if unsent.is_none() => match message {
-                Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => unsent = Some(message.into_data()),
+            message = socket.next(), if pending_input.is_none() => match message {
+                Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => pending_input = Some(message.into_data()),
                 // The library responds to control frames.
                 Some(Ok(_)) => {}
                 Some(Err(_)) | None => return,
             },
             // The receiver is dropped once the call needs no more input.
-            capacity = request.reserve(), if unsent.is_some() => if let (Ok(capacity), Some(chunk)) = (capacity, unsent.take()) {
-                capacity.send(chunk);
-            },
+            permit = request_tx.reserve(), if pending_input.is_some() => {
+                if let (Ok(permit), Some(chunk)) = (permit, pending_input.take()) {
+                    permit.send(chunk);
+                }
+            }
         }
     }
     let _ = socket.close(None).await;
@@ -145,6 +152,8 @@ async fn call(gateway: &Gateway, head: &Parts, chunks: Chunks, response_tx: mpsc
             return;
         }
     }
+
+    // The body ended within a line, so finish its message.
     if kind == Data::Continue {
         let _ = response_tx.send(Fragment::message(Bytes::new(), OpCode::Data(kind), true)).await;
     }
@@ -153,6 +162,7 @@ async fn call(gateway: &Gateway, head: &Parts, chunks: Chunks, response_tx: mpsc
 /// The client's messages as a request body, one per line.
 struct Chunks {
     from: mpsc::Receiver<Bytes>,
+    /// The last message still needs its newline.
     ends_line: bool,
 }
 

@@ -54,9 +54,9 @@ impl Access {
     fn respond(&self, Parts { method, headers, .. }: &Parts) -> Option<Response<Bytes>> {
         // Browsers only restrict reading the response. The server must block cross-origin side effects and WebSockets
         // (CVE-2018-1098).
-        let acts = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);
-        let origin = headers.get(header::ORIGIN).filter(|_| acts);
-        if origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists(origin)) {
+        let has_side_effects = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);
+        let origin = headers.get(header::ORIGIN);
+        if has_side_effects && origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists(origin)) {
             return Some(plain(StatusCode::FORBIDDEN, "This origin is not allowed by --cors.\n"));
         }
         // A CORS preflight request.

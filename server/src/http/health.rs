@@ -72,8 +72,9 @@ impl Http {
             if !selected || excluded.contains(probe.name) {
                 continue;
             }
+
             let counts = &self.shared.health.probes[number];
-            let obstacle = self.handle.readiness().get().obstacle().filter(|_| probe.kind == "readyz");
+            let obstacle = if probe.kind == "readyz" { self.handle.readiness().get().obstacle() } else { None };
             let checked = match (obstacle, probe.check) {
                 (Some(reason), Check::SerializableRead | Check::LinearizableRead) => Err(reason.to_owned()),
                 _ => self.check(probe.check).await,
@@ -92,6 +93,7 @@ impl Http {
                 }
             }
         }
+
         if failed {
             tracing::error!(path = selection.kind, reason = report, "Health check error");
             // Go's `http.Error` appends a newline.
@@ -121,8 +123,8 @@ impl Http {
     /// Returns the failure reason for the first alarm that `query` does not exclude.
     fn alarm(&self, query: &str) -> Option<String> {
         let excluded: BTreeSet<&str> = values(query, "exclude").collect();
-        let counts = |alarm: &Alarm| !alarm.kind.name().is_some_and(|name| excluded.contains(name));
-        let alarm = self.handle.alarms().into_iter().find(counts)?;
+        let is_included = |alarm: &Alarm| !alarm.kind.name().is_some_and(|name| excluded.contains(name));
+        let alarm = self.handle.alarms().into_iter().find(is_included)?;
         Some(match alarm.kind {
             Kind::NO_SPACE => "ALARM NOSPACE".to_owned(),
             Kind::CORRUPT => "ALARM CORRUPT".to_owned(),
@@ -136,12 +138,13 @@ impl Http {
             Some(alarm)
         } else if !serializable && self.handle.status().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
-        } else if let Some(cause) = self.handle.readiness().get().obstacle().filter(|_| !serializable) {
+        } else if !serializable && let Some(cause) = self.handle.readiness().get().obstacle() {
             // The serializable form is used as a liveness probe.
             Some(cause.to_owned())
         } else {
             self.read(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
         };
+
         let Some(reason) = reason else {
             self.shared.health.success.fetch_add(1, Relaxed);
             return reply(StatusCode::OK, "text/plain; charset=utf-8", "{\"health\":\"true\",\"reason\":\"\"}");

@@ -389,7 +389,7 @@ fn health(text: &mut Text, checks: &Checks) {
 
 /// Writes the expiry of the certificates that this member presents. CA expiry is left to the CA's owner.
 fn certificates(text: &mut Text, certificates: &Certificates) {
-    let presented: Vec<_> = certificates.loaded().into_iter().filter(|one| !one.certificate.is_ca).collect();
+    let presented: Vec<_> = certificates.loaded().into_iter().filter(|loaded| !loaded.certificate.is_ca).collect();
     if presented.is_empty() {
         return;
     }

@@ -26,9 +26,9 @@ struct Endpoint {
 
 impl Endpoints {
     #[must_use]
-    pub fn new(found: impl IntoIterator<Item = (u16, Url)>, cooldown: Duration) -> Self {
-        let one = |(priority, url)| Endpoint { url, priority, failed: Cell::new(None) };
-        Self { all: found.into_iter().map(one).collect(), next_index: Cell::new(0), cooldown }
+    pub fn new(urls: impl IntoIterator<Item = (u16, Url)>, cooldown: Duration) -> Self {
+        let to_endpoint = |(priority, url)| Endpoint { url, priority, failed: Cell::new(None) };
+        Self { all: urls.into_iter().map(to_endpoint).collect(), next_index: Cell::new(0), cooldown }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -39,9 +39,10 @@ impl Endpoints {
     pub(super) fn order(&self) -> Vec<usize> {
         let first = self.next_index.replace(self.next_index.get().wrapping_add(1));
         let mut order: Vec<_> = (0..self.count()).map(|n| (first % self.count() + n) % self.count()).collect();
+        // The sort is stable, so endpoints of equal rank keep the round-robin order.
         order.sort_by_key(|n| {
-            let one = &self.all[*n];
-            (one.failed.get().is_some_and(|at| at.elapsed() < self.cooldown), one.priority)
+            let entry = &self.all[*n];
+            (entry.failed.get().is_some_and(|at| at.elapsed() < self.cooldown), entry.priority)
         });
         order
     }
@@ -51,9 +52,9 @@ impl Endpoints {
     }
 
     pub(super) fn failed(&self, number: usize, reason: &str) {
-        let one = &self.all[number];
-        if one.failed.replace(Some(Instant::now())).is_none_or(|before| before.elapsed() >= self.cooldown) {
-            tracing::warn!(target: "conclave", endpoint = %one.url, error = reason, rest = ?self.cooldown, "deactivated endpoint");
+        let entry = &self.all[number];
+        if entry.failed.replace(Some(Instant::now())).is_none_or(|before| before.elapsed() >= self.cooldown) {
+            tracing::warn!(target: "conclave", endpoint = %entry.url, error = reason, rest = ?self.cooldown, "deactivated endpoint");
         }
     }
 

@@ -229,8 +229,13 @@ impl Feeds {
             0 => Rc::ptr_eq(watcher, first),
             _ => watcher.next.get().max(feed.next.get()) < compacted,
         };
-        let canceled: Vec<_> =
-            feed.watchers.borrow().iter().filter(|one| feed.delivers_to(one) && affected(one)).cloned().collect();
+        let canceled: Vec<_> = feed
+            .watchers
+            .borrow()
+            .iter()
+            .filter(|watcher| feed.delivers_to(watcher) && affected(watcher))
+            .cloned()
+            .collect();
         for watcher in canceled {
             let created = !watcher.created.replace(true);
             watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, created, ..response.clone() });

@@ -95,7 +95,9 @@ impl Service {
         mut request: Request<Incoming>,
         in_flight_writes: conclave_api::InFlightWrites,
     ) -> Response<Body> {
-        if let Some(api) = self.api.as_ref().filter(|_| for_grpc(&request)) {
+        if let Some(api) = &self.api
+            && for_grpc(&request)
+        {
             return transport::serve(Rc::clone(api), request, in_flight_writes).await;
         }
 

@@ -25,7 +25,7 @@ use super::socket::bind_network;
 use crate::listener::{Accepted, ERROR_BACKOFF, ListenSocket, Listener, PortKind, Stream};
 
 /// Datagrams read per system call.
-const BATCH: usize = 16;
+const BATCH_DATAGRAMS: usize = 16;
 
 /// Bytes kept of each request. Real queries are far smaller, and one that is cut off gets FORMERR.
 const MAX_REQUEST_BYTES: usize = 4096;
@@ -58,6 +58,7 @@ impl DnsSockets {
             udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
             udp.bind(&address.into())?;
             tracing::info!(%address, "listening for DNS queries");
+
             let udp_state = UdpSocketState::new((&udp).into())?;
             allow_fragments(&udp, address.is_ipv6())?;
             Ok(Self { tcp, udp_state, udp: udp.into() })
@@ -94,9 +95,10 @@ fn send((socket, state): &(UdpSocket, UdpSocketState), query: &RecvMeta, respons
 async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Responder>) {
     let udp = Rc::new((socket, state));
     let (socket, state) = &*udp;
-    let mut storage = vec![0; BATCH * MAX_REQUEST_BYTES];
-    let mut received = [RecvMeta::default(); BATCH];
+    let mut storage = vec![0; BATCH_DATAGRAMS * MAX_REQUEST_BYTES];
+    let mut received = [RecvMeta::default(); BATCH_DATAGRAMS];
     let mut buffers: Vec<_> = storage.chunks_mut(MAX_REQUEST_BYTES).map(IoSliceMut::new).collect();
+
     loop {
         let read = || state.recv(socket.into(), &mut buffers, &mut received);
         let count = match socket.async_io(Interest::READABLE, read).await {
@@ -107,6 +109,7 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
                 continue;
             }
         };
+
         for (buffer, meta) in buffers.iter().zip(&received[..count]) {
             let destination = meta.dst_ip.unwrap_or(net::Ipv4Addr::UNSPECIFIED.into());
             let arrival = Arrival { transport: Transport::Udp, source: meta.addr, destination };
@@ -159,11 +162,13 @@ async fn exchange(stream: &mut TcpStream, responder: &Responder, arrival: Arriva
     if length > request.len() {
         tokio::io::copy(&mut stream.take((length - request.len()) as u64), &mut tokio::io::sink()).await?;
     }
+
     let response = match responder.respond(&request, arrival) {
         Ok(response) => response,
         Err(lookup) => responder.respond_after(lookup, &request, arrival).await,
     };
     let mut response = response.ok_or(io::ErrorKind::InvalidData)?;
+
     let length = u16::try_from(response.len()).map_err(io::Error::other)?;
     response.splice(..0, length.to_be_bytes());
     let _charge = responder.charge(&response);

@@ -69,7 +69,8 @@ fn registry_options(config: &Config) -> Result<Options, String> {
         .clone()
         .map(|path| tls::File { flag: "--health-checks-ca-file".to_owned(), path });
     let trust = ca_file.map(|file| tls::client_config(&tls::TlsFlags::default(), &tls::TrustPolicy::File(file), None));
-    let own = [&config.listen_client, &config.listen_client_http, &config.listen_peer, &config.listen_metrics];
+    let own_listeners =
+        [&config.listen_client, &config.listen_client_http, &config.listen_peer, &config.listen_metrics];
     Ok(Options {
         methods: config.registry.probe_methods.clone(),
         trust: trust.transpose()?,
@@ -80,7 +81,7 @@ fn registry_options(config: &Config) -> Result<Options, String> {
         max_watchers: config.registry.max_watchers,
         max_leases: config.limits.leases as u64,
         targets: config.health_checks.clone(),
-        own_ports: own
+        own_ports: own_listeners
             .into_iter()
             .flatten()
             .chain(urls(config))
@@ -217,12 +218,12 @@ impl Threads<'_> {
         })
     }
 
-    /// Starts an HTTP front end, if it has sockets. `make` creates its request handler.
+    /// Starts an HTTP front end, if it has sockets. `make_handler` creates its request handler.
     fn serve_http<H, R>(
         &mut self,
         name: &str,
         sockets: Vec<(ListenSocket, Schemes)>,
-        make: impl FnOnce(Gate) -> H + Send + 'static,
+        make_handler: impl FnOnce(Gate) -> H + Send + 'static,
     ) -> Result<(), String>
     where
         H: Fn(Request<Incoming>) -> R + 'static,
@@ -231,13 +232,15 @@ impl Threads<'_> {
         if sockets.is_empty() {
             return Ok(());
         }
+
         let listeners = Port::all(sockets, &self.tls);
         let settings = self.settings;
         let limits = Arc::clone(self.limits);
         let stopping = self.stopping.clone();
+
         self.spawn(name, move |gate| async move {
             let memory = gate.memory().clone();
-            let handler = Rc::new(make(gate));
+            let handler = Rc::new(make_handler(gate));
             let mut accepting = JoinSet::new();
             for listener in listeners {
                 let handler = Rc::clone(&handler);

@@ -37,7 +37,7 @@ impl Port {
     pub(super) fn all(sockets: Vec<(ListenSocket, Schemes)>, tls: &Option<Arc<tls::Server>>) -> Vec<Self> {
         let port = |(socket, schemes)| Self {
             socket,
-            tls: tls.clone().filter(|_| schemes != Schemes::Plain),
+            tls: if schemes == Schemes::Plain { None } else { tls.clone() },
             tls_optional: schemes == Schemes::Both,
         };
         sockets.into_iter().map(port).collect()

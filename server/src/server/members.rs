@@ -55,6 +55,7 @@ pub(super) async fn discover(mut config: Config, stop_signals: &mut StopSignals)
         }
         return Ok(Some(config));
     };
+
     let found = tokio::select! {
         found = discovery::members(&config, &discovery) => found?,
         signal = stop_signals.next() => {
@@ -118,6 +119,7 @@ pub(super) async fn check_first_start(
     if prepared.needs_handshake() {
         return wait_for_admission(prepared.role(), peers, stop_signals).await;
     }
+
     let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
     tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
     tokio::select! {
@@ -129,7 +131,10 @@ pub(super) async fn check_first_start(
         }
         () = tokio::time::sleep(delay) => {}
     }
-    if let Some(objection) = peers.gate().objection().filter(|_| prepared.identity().origin.is_none()) {
+
+    if prepared.identity().origin.is_none()
+        && let Some(objection) = peers.gate().objection()
+    {
         return Err(causes::cluster_exists(&objection));
     }
     // The connection back to that member may have failed, or the member may never have met the old directory.
@@ -154,22 +159,25 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
             HandshakeStatus::Removed { by } => return Err(causes::removed(peers.member(), *by)),
             HandshakeStatus::Waiting(members) => members.iter().map(|member| format!("{:x}", member.0)).collect(),
         };
-        if let Some(objection) = peers.gate().objection().filter(|_| role == StartRole::Initial) {
+        if role == StartRole::Initial
+            && let Some(objection) = peers.gate().objection()
+        {
             return Err(causes::cluster_exists(&objection));
         }
 
         let members = absent.join(",");
         let waited = started.elapsed();
-        if peers
+        let may_start = peers
             .gate()
             .try_start(waited)
-            .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?
-        {
+            .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?;
+        if may_start {
             if !absent.is_empty() && waited >= GRACE_PERIOD {
                 tracing::info!(members, "starting without some initial members; they can join later");
             }
             return Ok(true);
         }
+
         if waited >= next_log {
             next_log = waited + WAITING_LOG_INTERVAL;
             let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
@@ -180,6 +188,7 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
                 tracing::warn!(%member, hint, "first start is waiting for a member that answers but fails the handshake");
             }
         }
+
         tokio::select! {
             changed = handshake.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
             signal = stop_signals.next() => {
@@ -354,11 +363,13 @@ fn check_initial_cluster(config: &Config, members: &[(MemberId, Vec<String>)]) -
         .collect();
     named.sort_unstable();
     existing.sort_unstable();
+
     let is_named =
-        |urls: &Vec<String>| named.contains(urls) || named.iter().any(|one| same_urls(one, urls) == Ok(true));
+        |urls: &Vec<String>| named.contains(urls) || named.iter().any(|listed| same_urls(listed, urls) == Ok(true));
     if named.len() == existing.len() && existing.iter().all(is_named) {
         return Ok(());
     }
+
     let list = |all: &[Vec<String>]| all.iter().map(|urls| urls.join("+")).collect::<Vec<_>>().join(", ");
     Err(Failure::from(format!(
         "--initial-cluster names members at {}, but the cluster has members at {}: use the value that `member add` \

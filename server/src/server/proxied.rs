@@ -83,6 +83,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
     start_log(false)?;
     let listener = listen(&flags.listen_addr)?;
     let limits = descriptors::proxy_limits();
+
     runtime.block_on(LocalSet::new().run_until(async {
         let member_urls = members(&flags.discover, false).await?;
         let member_urls = match flags.discover {
@@ -99,6 +100,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
             Listener::new(ListenSocket::Tcp(listener), PortKind::Other, limits).map_err(|error| error.to_string())?;
         tracing::info!(endpoints = names.join(","), "ready to proxy client requests");
         notify::ready();
+
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -141,6 +143,7 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
         }
         return Ok(member_urls);
     }
+
     let url = |text: &String| {
         let scheme = if tls { "https" } else { "http" };
         let text = if text.contains("://") { text.clone() } else { format!("{scheme}://{text}") };
@@ -159,6 +162,7 @@ async fn verified_members(
     let policy = trust_policy(ca_file, "--trusted-ca-file", false);
     let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &policy, None)?));
     let name = ServerName::try_from(domain.to_owned()).map_err(|error| format!("{domain}: {error}"))?;
+
     let mut verified = Vec::new();
     for (priority, url) in member_urls {
         let handshake = timeout(HANDSHAKE_TIMEOUT, async {
@@ -186,15 +190,17 @@ fn trust_policy(ca_file: &Path, flag: &str, skip_verify: bool) -> TrustPolicy {
 
 /// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
 async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) -> Result<(), String> {
-    let own = listener.local_addr().map_err(|error| error.to_string())?;
+    let listen_address = listener.local_addr().map_err(|error| error.to_string())?;
     for (_, url) in member_urls {
         let addresses = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
         let mut addresses =
             addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
         // A wildcard listener is bound to `[::]` even if it was given as `0.0.0.0`.
-        let is_own = |ip: std::net::IpAddr| ip == own.ip() || (ip.is_unspecified() && own.ip().is_unspecified());
-        if url.port == own.port() && addresses.any(|address| is_own(address.ip())) {
-            return Err(format!("endpoint {url} should not resolve to the listen address ({own})"));
+        let is_own = |ip: std::net::IpAddr| {
+            ip == listen_address.ip() || (ip.is_unspecified() && listen_address.ip().is_unspecified())
+        };
+        if url.port == listen_address.port() && addresses.any(|address| is_own(address.ip())) {
+            return Err(format!("endpoint {url} should not resolve to the listen address ({listen_address})"));
         }
     }
     Ok(())
@@ -203,12 +209,12 @@ async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) ->
 fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
     let MainRuntime { runtime, mut stop_signals } = MainRuntime::new().map_err(|failure| failure.text)?;
     start_log(flags.debug)?;
-    for (name, given) in [
+    for (name, is_set) in [
         ("endpoints-auto-sync-interval", !flags.others.endpoints_auto_sync_interval.is_zero()),
         ("experimental-enable-grpc-logging", flags.others.experimental_enable_grpc_logging),
         ("enable-pprof", flags.others.enable_pprof),
     ] {
-        if given {
+        if is_set {
             tracing::warn!(flag = name, "this flag has no effect on Conclave's proxy");
         }
     }
@@ -220,6 +226,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         let tls = listeners[0].tls.clone().filter(|_| endpoint.tls());
         listeners.push(Port { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
     }
+
     let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
         let tls = member_tls(flags)?;
@@ -230,6 +237,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
             timeout: flags.pings.dial_keepalive_timeout,
             when_idle: flags.pings.permit_without_stream,
         });
+        // Without TLS flags, `https` endpoints are verified against the system's roots.
         let tls = tls.map_or_else(|| tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None), Ok).ok();
         let proxy =
             Proxy::new(Upstream::new(Endpoints::new(member_urls, ENDPOINT_COOLDOWN), tls, pings), options(flags));
@@ -240,14 +248,14 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         // Only the first listener serves gRPC: the metrics listener may lack its client certificate check.
         for (listener, serves_grpc) in listeners.into_iter().zip([true, false]) {
             let proxy = Rc::clone(&proxy);
-            let response = move || responder(&proxy, serves_grpc);
+            let new_responder = move || responder(&proxy, serves_grpc);
             servers.spawn_local(serve_on_this_thread(
                 listener,
                 settings(flags),
                 Arc::clone(&limits),
                 None,
                 shutdown.clone(),
-                response,
+                new_responder,
             ));
         }
         tracing::info!(address = flags.listen_addr, "started gRPC proxy");
@@ -257,6 +265,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         tracing::info!(signal, "stopping");
         stop.send_replace(true);
         proxy.stop();
+        // A second signal ends the wait for open connections.
         tokio::select! {
             () = async { while servers.join_next().await.is_some() {} } => {}
             _ = stop_signals.next() => {}
@@ -308,24 +317,25 @@ fn settings(flags: &ProxyFlags) -> Settings {
 
 /// Returns the TLS acceptor for clients, or `None` for plaintext.
 fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
-    let given = &flags.clients;
+    let clients = &flags.clients;
     let mut tls = TlsFlags {
-        cert_file: given.cert_file.clone(),
-        key_file: given.key_file.clone(),
-        trusted_ca_file: given.trusted_ca_file.clone(),
-        crl_file: given.client_crl_file.clone(),
-        cipher_suites: given.listen_cipher_suites.clone(),
-        versions: match (given.tls_min_version.as_str(), given.tls_max_version.as_str()) {
+        cert_file: clients.cert_file.clone(),
+        key_file: clients.key_file.clone(),
+        trusted_ca_file: clients.trusted_ca_file.clone(),
+        crl_file: clients.client_crl_file.clone(),
+        cipher_suites: clients.listen_cipher_suites.clone(),
+        versions: match (clients.tls_min_version.as_str(), clients.tls_max_version.as_str()) {
             ("TLS1.3", _) => TlsVersions::Only13,
             (_, "TLS1.2") => TlsVersions::Only12,
             _ => TlsVersions::Both,
         },
         ..TlsFlags::default()
     };
-    if tls.is_empty() && given.auto_tls {
+
+    if tls.is_empty() && clients.auto_tls {
         let host = Url::parse(&format!("https://{}", flags.listen_addr))?.host;
-        let dir = given.data_dir.join("fixtures").join("proxy");
-        (tls.cert_file, tls.key_file) = tls::make_self_signed(&dir, vec![host], given.self_signed_cert_validity)?;
+        let dir = clients.data_dir.join("fixtures").join("proxy");
+        (tls.cert_file, tls.key_file) = tls::make_self_signed(&dir, vec![host], clients.self_signed_cert_validity)?;
     }
     if tls.is_empty() && tls.trusted_ca_file.as_os_str().is_empty() {
         return Ok(None);
@@ -335,20 +345,22 @@ fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
 fn member_tls(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
-    let given = &flags.members;
-    let cert = (!given.cert.as_os_str().is_empty() || !given.key.as_os_str().is_empty()).then(|| tls::Pair {
-        certificate: tls::File::new("--cert", &given.cert),
-        key: tls::File::new("--key", &given.key),
-    });
+    let member_flags = &flags.members;
+    let cert =
+        (!member_flags.cert.as_os_str().is_empty() || !member_flags.key.as_os_str().is_empty()).then(|| tls::Pair {
+            certificate: tls::File::new("--cert", &member_flags.cert),
+            key: tls::File::new("--key", &member_flags.key),
+        });
     if let Some(name) = cert.as_ref().map(|pair| pair.certificate.common_name()).transpose()?.flatten() {
         return Err(format!(
             "--cert {}: cert has non empty Common Name ({name}): every client of the proxy would be that user",
-            given.cert.display()
+            member_flags.cert.display()
         ));
     }
-    if cert.is_none() && given.cacert.as_os_str().is_empty() && !given.insecure_skip_tls_verify {
+
+    if cert.is_none() && member_flags.cacert.as_os_str().is_empty() && !member_flags.insecure_skip_tls_verify {
         return Ok(None);
     }
-    let policy = trust_policy(&given.cacert, "--cacert", given.insecure_skip_tls_verify);
+    let policy = trust_policy(&member_flags.cacert, "--cacert", member_flags.insecure_skip_tls_verify);
     Ok(Some(tls::client_config(&TlsFlags::default(), &policy, cert.as_ref())?))
 }

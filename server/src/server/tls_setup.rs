@@ -43,16 +43,19 @@ impl TlsSetup {
                 .then(|| Server::new(listener, flags, checks_source_address, config.limits.handshake).map(Arc::new))
                 .transpose()
         };
-        let mut for_clients = config
+
+        // Without their own certificates, ZooKeeper's ports use those of the client port.
+        let mut client_urls = config
             .listen_client
             .iter()
             .chain(&config.listen_client_http)
             .chain(front_ends::urls(config))
             .chain(config.zookeeper.listen.iter().filter(|_| zookeeper.is_none()));
-        let for_members = config.listen_peer.iter().any(Endpoint::tls);
+        let peers_use_tls = config.listen_peer.iter().any(Endpoint::tls);
+
         Ok(Self {
-            client: server(for_clients.any(Endpoint::tls), "client", client, false)?,
-            peer: server(for_members, "peer", peer, !peer.skip_client_san_verification)?,
+            client: server(client_urls.any(Endpoint::tls), "client", client, false)?,
+            peer: server(peers_use_tls, "peer", peer, !peer.skip_client_san_verification)?,
             metrics: server(config.listen_metrics.iter().any(Endpoint::tls), "metrics", client, true)?,
             zookeeper: match zookeeper {
                 Some(flags) => server(config.zookeeper.listen.iter().any(Endpoint::tls), "zookeeper", flags, false)?,
@@ -74,10 +77,13 @@ fn make_certificates(config: &mut Config) -> Result<(), String> {
         .chain(front_ends::urls(config))
         .chain(&config.zookeeper.listen)
         .chain(&config.listen_metrics);
-    let client = for_clients.map(Endpoint::server_name).collect();
-    let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();
-    let TlsConfig { client: for_clients, peer: for_peers, .. } = &mut config.tls;
-    for (flags, dir, hosts) in [(for_clients, dir.join("client"), client), (for_peers, dir.join("peer"), peer)] {
+    let client_hosts = for_clients.map(Endpoint::server_name).collect();
+    let peer_hosts = config.listen_peer.iter().map(Endpoint::server_name).collect();
+
+    let TlsConfig { client: client_flags, peer: peer_flags, .. } = &mut config.tls;
+    for (flags, dir, hosts) in
+        [(client_flags, dir.join("client"), client_hosts), (peer_flags, dir.join("peer"), peer_hosts)]
+    {
         if flags.auto {
             let created: (PathBuf, PathBuf) = tls::make_self_signed(&dir, hosts, flags.self_signed_years)?;
             (flags.cert_file, flags.key_file) = created;

@@ -85,6 +85,7 @@ impl Reader {
         if self.last_length() != payload.len() || payload.len() > self.max_bytes {
             return Ok(None);
         }
+
         let mut payload = std::mem::take(&mut self.chunk);
         payload.advance(PREFIX_BYTES);
         let message = self.complete(payload)?;
@@ -113,7 +114,9 @@ impl Reader {
                 State::Payload { remaining } => {
                     let bytes = self.take(remaining);
                     self.state = State::Payload { remaining: remaining - bytes.len() };
-                    if let Some((_, connection)) = self.account.as_ref().filter(|_| self.charge.is_some()) {
+                    if self.charge.is_some()
+                        && let Some((_, connection)) = &self.account
+                    {
                         connection.backlog().record_transfer(bytes.len());
                     }
                     return Poll::Ready(Ok(Some(bytes)));
@@ -130,7 +133,7 @@ impl Reader {
             let text = format!("grpc: received message larger than max ({length} vs. {})", self.max_bytes);
             return Err(Status::with(Code::ResourceExhausted, text));
         }
-        self.hold(length)?;
+        self.grow_charge(length)?;
         self.state = State::Payload { remaining: length };
         Ok(with_prefix(length, &[]))
     }
@@ -138,7 +141,7 @@ impl Reader {
     /// Decompresses an assembled message and attaches its charge.
     pub(super) fn complete(&mut self, payload: Bytes) -> Result<Bytes, Status> {
         let message = self.decompress(self.prefix[0], payload)?;
-        self.hold(message.len())?;
+        self.grow_charge(message.len())?;
         self.state = match self.shape {
             Shape::BidiStream => State::Prefix { received: 0 },
             Shape::Unary | Shape::ServerStream => State::Draining { message_bytes: message.len(), pending: None },
@@ -197,8 +200,10 @@ impl Reader {
         if bytes < self.chunk.len() { self.chunk.split_to(bytes) } else { std::mem::take(&mut self.chunk) }
     }
 
-    fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        if let Some((api, connection)) = self.account.as_ref().filter(|_| bytes > UNCHARGED_BYTES) {
+    fn grow_charge(&mut self, bytes: usize) -> Result<(), Status> {
+        if bytes > UNCHARGED_BYTES
+            && let Some((api, connection)) = &self.account
+        {
             self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())).grow_to(bytes)?;
         }
         Ok(())

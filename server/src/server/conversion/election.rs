@@ -92,7 +92,8 @@ impl Ballot {
         match acceptable.max_by_key(|(_, source)| (source.committed, source.log_end, source.attempt)) {
             Some((_, source)) if is_voter(source) => Some(Outcome::Follow(source.clone())),
             Some((running, _)) => Some(Outcome::Join(*running)),
-            None => round.serving.filter(|_| round.sources.is_empty()).map(Outcome::Join),
+            None if round.sources.is_empty() => round.serving.map(Outcome::Join),
+            None => None,
         }
     }
 }
