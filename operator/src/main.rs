@@ -78,16 +78,16 @@ fn default_name() -> String {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let done = match Cli::parse().command {
-        Command::Run(request) => run(request).await,
-        Command::Plan(request) => show(request).await,
+    let result = match Cli::parse().command {
+        Command::Run(args) => run(args).await,
+        Command::Plan(args) => show(args).await,
         Command::Crd => crd(),
         Command::Version => {
             println!("conclave-operator {}", env!("CARGO_PKG_VERSION"));
             Ok(())
         }
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("conclave-operator: {error}");
@@ -98,26 +98,28 @@ async fn main() -> ExitCode {
 
 type Done = Result<(), Box<dyn std::error::Error>>;
 
-async fn run(request: Run) -> Done {
+async fn run(args: Run) -> Done {
     let filter = EnvFilter::try_from_env("CONCLAVE_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let log = log.with_ansi(std::io::stderr().is_terminal());
-    if request.log_json {
+    if args.log_json {
         log.json().init()
     } else {
         log.init()
     }
+
     let metrics = Arc::<Metrics>::default();
-    let listener =
-        listen(request.listen).await.map_err(|error| format!("cannot listen on {}: {error}", request.listen))?;
+    let listener = listen(args.listen).await.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
     tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
+
     let client = Client::try_default().await?;
     // Operators compete only with those that manage the same clusters.
-    let lease_name = request
+    let lease_name = args
         .namespace
         .as_ref()
         .map_or_else(|| "conclave-operator".to_owned(), |name| format!("conclave-operator-{name}"));
-    let mut lease = Lease::new(&client, client.default_namespace(), &lease_name, &request.name);
+    let mut lease = Lease::new(&client, client.default_namespace(), &lease_name, &args.name);
+
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let stop = async move {
@@ -125,13 +127,15 @@ async fn run(request: Run) -> Done {
         tracing::info!("shutting down after the current reconciliations");
     };
     let mut stop = Box::pin(stop);
+
+    // Reconcile only while holding the lease.
     tokio::select! {
         () = lease.acquire() => (),
         () = &mut stop => return Ok(()),
     }
     metrics.became_leader();
     tokio::select! {
-        done = control::run(client.clone(), request.namespace.as_deref(), &request.name, metrics, stop) => done?,
+        result = control::run(client.clone(), args.namespace.as_deref(), &args.name, metrics, stop) => result?,
         lost = lease.keep() => return Err(lost.into()),
     }
     lease.release().await;
@@ -148,10 +152,10 @@ async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     }
 }
 
-async fn show(request: Show) -> Done {
+async fn show(args: Show) -> Done {
     let client = Client::try_default().await?;
-    let namespace = request.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
-    let names = match request.cluster {
+    let namespace = args.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
+    let names = match args.cluster {
         Some(name) => vec![name],
         None => {
             let clusters: Api<ConclaveCluster> = Api::namespaced(client.clone(), &namespace);
@@ -162,15 +166,17 @@ async fn show(request: Show) -> Done {
         let objects = control::read(&client, &namespace, &name).await?;
         let objects = objects.ok_or_else(|| format!("there is no ConclaveCluster {name} in {namespace}"))?;
         let urls = objects.urls();
-        let is_requested = !urls.is_empty();
+        let has_pods = !urls.is_empty();
         let observation = Observation::query(urls, objects, &mut UnreachableSince::default()).await?;
-        if is_requested && observation.responses.clusters.is_empty() {
+        if has_pods && observation.responses.clusters.is_empty() {
             eprintln!("no Pod of {name} responds; this is expected outside the Kubernetes network");
         }
         match plan(&observation.observed) {
             Plan::Act(act) => println!("{name}: {:?}\n  because {}", act.step, act.reason),
             Plan::Wait(description) => println!("{name}: waiting for {description}"),
-            Plan::Blocked(reason) => println!("{name}: {:?}: {}\n  {}", reason.reason, reason.message, reason.remedy),
+            Plan::Blocked(blocked) => {
+                println!("{name}: {:?}: {}\n  {}", blocked.reason, blocked.message, blocked.remedy)
+            }
             Plan::Settled => println!("{name}: nothing to do"),
         }
     }

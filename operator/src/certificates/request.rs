@@ -19,7 +19,10 @@ fn unfinished(
     operations.iter().filter_map(|operation| {
         let Task::RotateAuthority(requested) = &operation.spec.task else { return None };
         let is_finished = operation.status.as_ref().is_some_and(|status| status.phase.is_finished());
-        Some((operation.uid().filter(|_| !is_finished)?, operation, requested))
+        if is_finished {
+            return None;
+        }
+        Some((operation.uid()?, operation, requested))
     })
 }
 

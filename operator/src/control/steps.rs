@@ -35,6 +35,7 @@ impl Observation {
         let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
         let create = PostParams::default();
+
         match *step {
             Step::WriteStatus(ref status) => self.write_status(&clusters, status).await?,
             Step::CreateDisk { serial, bytes, read_replica } => {
@@ -193,7 +194,7 @@ impl Observation {
         params: &PostParams,
     ) -> Result<(), ReconcileError> {
         let is_updated = self.observed.revision_for(serial) == self.observed.desired.revision();
-        let working = self.objects.cluster.with_working_template().filter(|_| !is_updated);
+        let working = if is_updated { None } else { self.objects.cluster.with_working_template() };
         let cluster = working.as_ref().unwrap_or(&self.objects.cluster);
 
         let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);

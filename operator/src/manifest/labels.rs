@@ -124,7 +124,7 @@ impl<'c> Names<'c> {
         let is_label = |part: &str| {
             part.starts_with(is_plain)
                 && part.ends_with(is_plain)
-                && part.chars().all(|one| is_plain(one) || one == '-')
+                && part.chars().all(|character| is_plain(character) || character == '-')
         };
         if user.split('.').all(is_label) {
             return format!("{}-user-{user}", self.0.name_any());

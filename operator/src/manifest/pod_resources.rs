@@ -47,7 +47,10 @@ pub fn pod_resources_hash(pod: &Pod) -> Option<u64> {
     let is_rejected = conditions
         .iter()
         .any(|condition| condition.type_ == PENDING && condition.reason.as_deref() == Some(INFEASIBLE));
-    u64::from_str_radix(pod.annotations().get(RESOURCES_ANNOTATION).filter(|_| !is_rejected)?, 16).ok()
+    if is_rejected {
+        return None;
+    }
+    u64::from_str_radix(pod.annotations().get(RESOURCES_ANNOTATION)?, 16).ok()
 }
 
 pub(super) fn set_resources_hash(meta: &mut ObjectMeta, cluster: &ConclaveCluster) {

@@ -32,7 +32,10 @@ pub(super) fn restricted() -> SecurityContext {
 
 /// Leaves the user and group IDs to the platform, unless the cluster sets its own security context.
 pub fn omit_default_ids(cluster: &ConclaveCluster, pod: &mut Pod) {
-    let Some(spec) = pod.spec.as_mut().filter(|_| cluster.spec.pod.security_context.is_none()) else { return };
+    if cluster.spec.pod.security_context.is_some() {
+        return;
+    }
+    let Some(spec) = pod.spec.as_mut() else { return };
     let context = spec.security_context.get_or_insert_default();
     (context.run_as_user, context.run_as_group, context.fs_group) = (None, None, None);
     share_secrets(spec);

@@ -44,8 +44,10 @@ pub async fn loaded(
 fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
     let mut listeners: BTreeMap<&str, (Option<[u8; 32]>, BTreeSet<CaFingerprint>)> = BTreeMap::new();
     for certificate in certificates {
-        let fingerprint =
-            <[u8; 32]>::try_from(&certificate.sha256[..]).ok().filter(|_| certificate.trouble.is_empty())?;
+        if !certificate.trouble.is_empty() {
+            return None;
+        }
+        let fingerprint = <[u8; 32]>::try_from(&certificate.sha256[..]).ok()?;
         let (presented, trusted) = listeners.entry(&certificate.door).or_default();
         if certificate.authority {
             trusted.insert(CaFingerprint(fingerprint));
@@ -54,11 +56,13 @@ fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
         }
     }
 
-    let mut all = listeners.into_values();
-    let first = all.next()?;
-    let is_complete = all.all(|other| other == first);
+    let mut by_port = listeners.into_values();
+    let first = by_port.next()?;
+    if by_port.any(|other| other != first) {
+        return None;
+    }
     let (presented, trusted) = first;
-    presented.filter(|_| is_complete).map(|presented| Loaded { presented, trusted })
+    Some(Loaded { presented: presented?, trusted })
 }
 
 #[cfg(test)]

@@ -45,7 +45,10 @@ impl Objects {
     pub fn client_urls(&self) -> BTreeMap<Serial, Option<String>> {
         let url = |pod: &Pod| {
             // A terminal Pod still shows its address, which may belong to another Pod by now.
-            let ip = pod.status.as_ref().filter(|_| !is_terminal(pod))?.pod_ip.as_deref()?.parse().ok()?;
+            if is_terminal(pod) {
+                return None;
+            }
+            let ip = pod.status.as_ref()?.pod_ip.as_deref()?.parse().ok()?;
             Some(Names::of(&self.cluster).client_url_at(SocketAddr::new(ip, CLIENT_PORT)))
         };
         self.pods.iter().filter_map(|pod| Some((serial_of(&pod.metadata)?, url(pod)))).collect()

@@ -406,8 +406,8 @@ impl Observed {
 
     /// Returns whether the Pod has been ready for `min_ready_s`.
     pub(super) fn has_been_ready(&self, pod: &Pod) -> bool {
-        let ready_since_s = pod.ready_since_s.filter(|_| pod.state == PodState::Running);
-        ready_since_s.is_some_and(|since_s| self.has_passed(since_s, self.desired.min_ready_s))
+        pod.state == PodState::Running
+            && pod.ready_since_s.is_some_and(|since_s| self.has_passed(since_s, self.desired.min_ready_s))
     }
 
     /// Returns whether a requested restart of this member is pending.

@@ -24,7 +24,10 @@ impl Observed {
     /// Returns the revision that a new Pod of this member gets.
     #[must_use]
     pub fn revision_for(&self, serial: Serial) -> Revision {
-        self.status.working.filter(|_| !self.is_moved(serial)).unwrap_or(self.desired.revision())
+        match self.status.working {
+            Some(working) if !self.is_moved(serial) => working,
+            _ => self.desired.revision(),
+        }
     }
 
     /// Returns whether recreating the member's Pod would give it another revision.
@@ -137,7 +140,7 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
         // A Pod that is ready, or only lacks a sidecar, may be part of a quorum that the operator cannot reach.
         let is_cut_off = pod.state == PodState::Running && pod.ready_since_s.is_none() && !pod.failing;
         let reason = format!("the Pod of {serial} is outdated and does not respond");
-        observed.delete_pod(serial, reason).filter(|_| is_abandoned && (is_sole_voter || is_cut_off))
+        if is_abandoned && (is_sole_voter || is_cut_off) { observed.delete_pod(serial, reason) } else { None }
     })
 }
 
@@ -175,7 +178,10 @@ pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
         (member.read_replica, context.is_serving(member), id == context.member_list.leader)
     })?;
 
-    let status = observed.status_after_moving(serial).filter(|_| context.others_can_cover(id))?;
+    if !context.others_can_cover(id) {
+        return None;
+    }
+    let status = observed.status_after_moving(serial)?;
     if status != observed.status {
         return Some(Plan::act(Step::WriteStatus(status), format!("the Pod of {serial} is resized next")));
     }

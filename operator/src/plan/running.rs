@@ -91,7 +91,9 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
     // Reverting the specification would restore the quorum without losing data.
-    if let Some(serial) = rollout::failing_trial(observed).next().filter(|_| running_pods + 1 > voters / 2) {
+    if running_pods + 1 > voters / 2
+        && let Some(serial) = rollout::failing_trial(observed).next()
+    {
         return rollout::report_halt(serial);
     }
 
@@ -170,9 +172,11 @@ impl Context<'_> {
 
     /// Transfers leadership away from `from`. Returns `None` if it is not the leader or there is no candidate.
     pub(super) fn transfer_leadership(&self, from: MemberId) -> Option<Plan> {
+        if self.member_list.leader != from {
+            return None;
+        }
         let others = self.member_list.voters().filter(|(id, member)| *id != from && member.is_reachable());
-        let (to, _) =
-            others.min_by_key(|(id, member)| (member.lag, *id)).filter(|_| self.member_list.leader == from)?;
+        let (to, _) = others.min_by_key(|(id, member)| (member.lag, *id))?;
         Some(Plan::act(Step::MoveLeader { to }, format!("transferring leadership before member {:x} stops", from.0)))
     }
 

@@ -41,8 +41,10 @@ impl Problem {
     #[must_use]
     pub fn blocked(plan: &Plan, pods: &[Pod]) -> Option<Self> {
         let Plan::Blocked(blocked) = plan else { return None };
-        let output = pods::termination_messages(pods)
-            .filter(|_| matches!(blocked.reason, Reason::BootstrapFailed | Reason::PodsDoNotStart));
+        let output = match blocked.reason {
+            Reason::BootstrapFailed | Reason::PodsDoNotStart => pods::termination_messages(pods),
+            _ => None,
+        };
         let output = output.map_or_else(String::new, |output| format!(" ({output})"));
         let message = format!("{}{output}: {}", blocked.message, blocked.remedy);
         Some(Self { reason: format!("{:?}", blocked.reason), message, needs_user: true })
@@ -92,7 +94,7 @@ pub fn add_readiness(
 ) {
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let generation = cluster.metadata.generation;
-    let is_working = status.conditions.iter().any(|one| one.type_ == "Progressing" && one.status == "True");
+    let is_working = status.conditions.iter().any(|current| current.type_ == "Progressing" && current.status == "True");
     let unready = pods
         .iter()
         .filter(|pod| serial_of(&pod.metadata).is_some() && !pods::is_ready(pod))
@@ -125,8 +127,9 @@ pub fn add_readiness(
     if let Some(problem) = problems.iter().find(|problem| problem.reason == NO_SPACE) {
         for (kind, holds) in [("Degraded", true), ("StorageReady", false)] {
             let new = condition(kind, ConditionState::new(holds, NO_SPACE, &problem.message), old, generation, now);
-            let healthy = status.conditions.iter_mut().filter(|one| one.type_ == kind && one.status != new.status);
-            healthy.for_each(|one| one.clone_from(&new));
+            let healthy =
+                status.conditions.iter_mut().filter(|current| current.type_ == kind && current.status != new.status);
+            healthy.for_each(|current| current.clone_from(&new));
         }
     }
     status.conditions.extend(state.conditions(reason, &message, old, generation, now));

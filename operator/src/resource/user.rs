@@ -71,7 +71,8 @@ impl ConclaveUser {
     #[must_use]
     pub fn may_use_zookeeper(&self) -> bool {
         let permissions = &self.spec.permissions;
-        let is_read_only = !permissions.is_empty() && permissions.iter().all(|one| one.access == Access::Read);
+        let is_read_only =
+            !permissions.is_empty() && permissions.iter().all(|permission| permission.access == Access::Read);
         self.spec.zookeeper.unwrap_or(!is_read_only)
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn change(target: &TargetCluster, field: &str, value: bool, wai
 pub(crate) async fn settled(target: &TargetCluster, generation: Option<i64>) -> Done {
     let clusters = target.api::<ConclaveCluster>();
     let mut reported = String::new();
-    let mut since = Instant::now();
+    let mut reported_at = Instant::now();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
@@ -46,7 +46,7 @@ pub(crate) async fn settled(target: &TargetCluster, generation: Option<i64>) -> 
         // The members can match the spec while a password or a Pod still keeps the cluster from being ready.
         let unready =
             status.conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "False");
-        let progress = unready.filter(|_| progress.reason == "Settled").unwrap_or(progress);
+        let progress = if progress.reason == "Settled" { unready.unwrap_or(progress) } else { progress };
         if cluster.spec.paused || progress.reason == "Settled" {
             println!("{}", if cluster.spec.paused { "the cluster is paused" } else { progress.message.as_str() });
             return Ok(());
@@ -55,10 +55,10 @@ pub(crate) async fn settled(target: &TargetCluster, generation: Option<i64>) -> 
         if progress.message != reported {
             eprintln!("{}", progress.message);
             reported.clone_from(&progress.message);
-            since = Instant::now();
+            reported_at = Instant::now();
         }
         let needs_manual_action = progress.status == "False";
-        if needs_manual_action && since.elapsed() > BLOCKED_TIMEOUT {
+        if needs_manual_action && reported_at.elapsed() > BLOCKED_TIMEOUT {
             return Err(format!("{reported}; see `kubectl conclave status {}`", target.name).into());
         }
     }

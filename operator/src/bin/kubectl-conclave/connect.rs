@@ -29,14 +29,14 @@ pub(crate) async fn connect(
 ) -> Done<ExitCode> {
     let cluster = target.api::<ConclaveCluster>().get(&target.name).await?;
     let pods = target.api::<Pod>();
-    let ours = pods.list(&ListParams::default().labels(&Names::of(&cluster).query())).await?;
-    let serving = ours.into_iter().find(is_ready);
+    let member_pods = pods.list(&ListParams::default().labels(&Names::of(&cluster).query())).await?;
+    let serving = member_pods.into_iter().find(is_ready);
     let name = &target.name;
     let serving = serving.ok_or_else(|| format!("no member is ready; see `kubectl conclave status {name}`"))?;
 
     let names = Names::of(&cluster);
     let url = names.client_url_at(forward(pods, serving.name_any(), port).await?);
-    let mut settings = vec![("ETCDCTL_ENDPOINTS", url)];
+    let mut environment = vec![("ETCDCTL_ENDPOINTS", url)];
     let dir = private_dir()?;
     if cluster.spec.tls.mode != TlsMode::Disabled {
         let secret_name = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
@@ -45,15 +45,16 @@ pub(crate) async fn connect(
             let file = dir.path().join(key);
             let data = secret.data.as_ref().and_then(|data| data.get(key));
             fs::write(&file, &data.ok_or_else(|| format!("the Secret {secret_name} has no {key}"))?.0)?;
-            settings.push((variable, file.display().to_string()));
+            environment.push((variable, file.display().to_string()));
         }
     }
+
     if !command.is_empty() {
-        return child::run(&command, settings).await;
+        return child::run(&command, environment).await;
     }
 
     let mut stop = StopSignals::listen()?;
-    for (variable, value) in settings {
+    for (variable, value) in environment {
         println!("export {variable}={value}");
     }
     eprintln!("forwarding to {}; press Ctrl-C to stop", serving.name_any());
