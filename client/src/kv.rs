@@ -94,7 +94,11 @@ impl Client {
                 request.revision = listing.revision;
             }
             listing.kvs.extend(page.kvs);
-            let Some(last) = listing.kvs.last().filter(|_| page.more) else { return Ok(listing) };
+
+            if !page.more {
+                return Ok(listing);
+            }
+            let Some(last) = listing.kvs.last() else { return Ok(listing) };
             request.key = last.key.iter().copied().chain([0]).collect();
         }
     }

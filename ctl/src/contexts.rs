@@ -113,7 +113,7 @@ impl Secret {
     /// # Errors
     /// Fails if the file or command yields no password.
     pub(crate) fn read(&self) -> Result<String, Failure> {
-        let (text, from) = match self {
+        let (contents, from) = match self {
             Self::PasswordFile(path) => (fs::read(path), path.display().to_string()),
             Self::PasswordCommand(command) => {
                 let output = crate::supervisor::run(&["sh".into(), "-c".into(), command.into()], |shell| {
@@ -128,7 +128,8 @@ impl Secret {
         };
 
         let to_failure = |reason: String| Failure::new(code::ERROR, format!("no password from {from}: {reason}"));
-        let text = String::from_utf8(input::content(&text.map_err(|error| to_failure(error.to_string()))?).to_vec());
+        let contents = contents.map_err(|error| to_failure(error.to_string()))?;
+        let text = String::from_utf8(input::content(&contents).to_vec());
         let text = text.map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
         let first = text.lines().next().filter(|line| !line.is_empty());
         first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))
@@ -210,7 +211,9 @@ impl File {
         }
 
         let is_set = |name: &str| globals.sources.contains_key(name);
-        if let Some(cacert) = cacert.filter(|_| !is_set("cacert")) {
+        if let Some(cacert) = cacert
+            && !is_set("cacert")
+        {
             globals.cacert = cacert;
         }
         if let (Some(cert), Some(key)) = (cert, key)
@@ -220,9 +223,12 @@ impl File {
             globals.cert = cert;
             globals.key = key;
         }
-        if let Some(user) = user.filter(|_| !is_set("user") && !is_set("auth-jwt-token")) {
+        if let Some(user) = user
+            && !is_set("user")
+            && !is_set("auth-jwt-token")
+        {
             globals.user = user;
-            globals.secret = password.filter(|_| !is_set("password"));
+            globals.secret = if is_set("password") { None } else { password };
         }
         Ok(())
     }
@@ -263,7 +269,7 @@ pub(crate) fn applied(globals: &Globals) -> Result<Globals, Failure> {
     let mut globals = globals.clone();
     // `--context=` disables contexts.
     let is_disabled = globals.sources.contains_key("context") && globals.context.is_empty();
-    if let Some(path) = path().filter(|_| !is_disabled) {
+    if !is_disabled && let Some(path) = path() {
         File::parse(&path, &text(&path)?)?.fill(&mut globals)?;
     }
     Ok(globals)
@@ -272,7 +278,7 @@ pub(crate) fn applied(globals: &Globals) -> Result<Globals, Failure> {
 /// Validates `text` and atomically replaces the file, readable only by its owner.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     File::parse(path, text)?;
-    let replaced = || {
+    let replace_file = || {
         // Replace a symlink's target, not the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -283,7 +289,7 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<(), Failure> {
         file.persist(&path)?;
         io::Result::Ok(())
     };
-    replaced().map_err(|error| Failure::new(code::ERROR, format!("cannot write {}: {error}", path.display())))
+    replace_file().map_err(|error| Failure::new(code::ERROR, format!("cannot write {}: {error}", path.display())))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ pub(crate) fn content(line: &[u8]) -> &[u8] {
 
 /// Removes the byte order mark and the CRLF endings that an editor added. Those of the `original` are kept.
 pub(crate) fn without_editor_additions(original: &[u8], edited: &[u8]) -> Vec<u8> {
-    let edited = edited.strip_prefix(BOM).filter(|_| !original.starts_with(BOM)).unwrap_or(edited);
+    let edited = if original.starts_with(BOM) { edited } else { edited.strip_prefix(BOM).unwrap_or(edited) };
     if original.windows(2).any(|pair| pair == b"\r\n") {
         return edited.to_vec();
     }

@@ -108,8 +108,10 @@ impl<T: DeserializeOwned> Reader<T> {
         let is_in_rollout = f64::from(staged.unwrap_or(0)) / 100.0 > self.rollout_position;
         // The previous value is preferred to `last`, unless it was staged or the default.
         let needs_fallback = former.is_staged || former.current.revision == 0;
-        let candidates =
-            [(next.filter(|_| is_in_rollout), true), (value, false), (last.filter(|_| needs_fallback), false)];
+        let staged_value = if is_in_rollout { next } else { None };
+        let fallback = if needs_fallback { last } else { None };
+        let candidates = [(staged_value, true), (value, false), (fallback, false)];
+
         let first_valid = candidates.into_iter().find_map(|(kv, is_staged)| {
             let kv = kv?;
             match self.version_of(kv, former) {
@@ -128,7 +130,9 @@ impl<T: DeserializeOwned> Reader<T> {
             let deleted = Error::Rejected { revision: listing.revision, why: "it was deleted".to_owned() };
             rejection.get_or_insert(deleted);
         }
-        if let Some(error) = rejection.as_ref().filter(|_| !is_same_error(&rejection, &former.rejection)) {
+        if let Some(error) = &rejection
+            && !is_same_error(&rejection, &former.rejection)
+        {
             tracing::warn!(config = self.name, %error, "rejected new configuration; keeping the previous one");
         }
         Chosen { current, text, is_staged, rejection, staged, ended: former.ended.clone() }

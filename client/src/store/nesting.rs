@@ -51,12 +51,13 @@ impl Client {
 
 impl KeyPrefix {
     async fn check_undeclared(&self, layout: Layout) -> Result<(), Error> {
-        let own = match layout {
+        // A name that already holds data is not checked.
+        let own_keys = match layout {
             Layout::Key if !self.name.contains('/') => return Ok(()),
             Layout::Key => vec![Keys::one(self.name.to_string())],
             Layout::Prefix(starts) => starts.iter().map(|start| self.all(start)).collect(),
         };
-        let reads: Vec<_> = own.into_iter().map(|keys| Get::range(keys).keys_only().limit(1).into()).collect();
+        let reads: Vec<_> = own_keys.into_iter().map(|keys| Get::range(keys).keys_only().limit(1).into()).collect();
         if !reads.is_empty() && self.read_each(reads).await?.0.iter().any(|found| !found.kvs.is_empty()) {
             return Ok(());
         }
@@ -106,7 +107,8 @@ impl KeyPrefix {
                     self.require_no_recipe(inner).await?;
                 }
             }
-            let Some(last) = page.kvs.last().filter(|_| page.more) else {
+
+            let (true, Some(last)) = (page.more, page.kvs.last()) else {
                 return Ok(txn::none_written_after(self.all(""), revision));
             };
             rest.key = [&last.key[..], &[0]].concat().into();
@@ -116,14 +118,15 @@ impl KeyPrefix {
     /// Fails if `other` is a recipe. Otherwise returns the condition that it has not become one.
     async fn require_no_recipe(&self, other: &str) -> Result<Compare, Error> {
         let key = format!("{other}/about");
-        let ([found], _) = self.read([txn::read(Keys::one(key.clone()))]).await?;
-        let found = found.kvs.first();
+        let ([about], _) = self.read([txn::read(Keys::one(key.clone()))]).await?;
+        let about = about.kvs.first();
+
         let overlap = format!(
             "the name {:?} overlaps the existing recipe {other:?}; choose a name that is not nested",
             self.name
         );
-        require(found.is_none_or(|kv| decode::<RecipeInfo<IgnoredAny>>(kv).is_err()), &overlap)?;
-        Ok(txn::written_at(key, found.map_or(0, |kv| kv.mod_revision)))
+        require(about.is_none_or(|kv| decode::<RecipeInfo<IgnoredAny>>(kv).is_err()), &overlap)?;
+        Ok(txn::written_at(key, about.map_or(0, |kv| kv.mod_revision)))
     }
 }
 

@@ -77,33 +77,30 @@ async fn progress(session: &Session) -> Result<(), Failure> {
     let response = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
     let replicas = member::read_replicas(&mut leader).await?;
 
-    let word = |yes: bool, word: &str| if yes { word.to_owned() } else { String::new() };
+    let word_if = |condition: bool, word: &str| if condition { word.to_owned() } else { String::new() };
     let row = |member: &admin::MemberProgress| {
         let is_replica = replicas.contains(&member.id);
         let non_voter = if is_replica { "read replica" } else { "learner" };
         vec![
             format!("{:x}", member.id),
             if member.voter { "voter" } else { non_voter }.to_owned(),
-            word(member.leader, "leads"),
+            word_if(member.leader, "leads"),
             member.match_index.to_string(),
             member.lag.to_string(),
             if member.alive { "alive" } else { "SILENT" }.to_owned(),
-            word(!member.voter && !is_replica && member.ready, "ready"),
+            word_if(!member.voter && !is_replica && member.ready, "ready"),
         ]
     };
     let rows: Vec<_> = response.members.iter().map(row).collect();
     emit(draw(&["ID", "ROLE", "LEADER", "MATCH INDEX", "LAG", "ACTIVITY", "PROMOTION"], &rows).as_bytes())
 }
 
-fn require_safe(response: admin::Verdict, id: u64, description: &str) -> Result<(), Failure> {
+fn require_safe(response: admin::Verdict, id: u64, action: &str) -> Result<(), Failure> {
     let voters = format!("{} voters would be healthy, {} are needed", response.healthy, response.needed);
     if response.allowed {
-        return emit(format!("Member {id:16x} may be {description}: {voters}\n").as_bytes());
+        return emit(format!("Member {id:16x} may be {action}: {voters}\n").as_bytes());
     }
-    Err(Failure::new(
-        code::ERROR,
-        format!("member {id:x} must not be {description} now: {} ({voters})", response.reason),
-    ))
+    Err(Failure::new(code::ERROR, format!("member {id:x} must not be {action} now: {} ({voters})", response.reason)))
 }
 
 async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {

@@ -13,6 +13,7 @@ use crate::{
 pub(super) async fn run(globals: &Globals, args: &MoveLeader) -> Result<(), Failure> {
     let [text] = args.args.as_slice() else { return Err(Failure::bad_args("move-leader command needs 1 argument")) };
     let to = uint64_in(text, 16).map_err(Failure::bad_args)?;
+
     let session = Session::new(globals)?;
     let deadline = session.client().deadline();
     for target in session.config.targets.clone() {
@@ -21,11 +22,13 @@ pub(super) async fn run(globals: &Globals, args: &MoveLeader) -> Result<(), Fail
         if status.header.unwrap_or_default().member_id != status.leader {
             continue;
         }
-        let response = rpc!(client, by deadline, Repeat::No, MaintenanceClient.move_leader, pb::MoveLeaderRequest { target_id: to })?;
+        let request = pb::MoveLeaderRequest { target_id: to };
+        let response = rpc!(client, by deadline, Repeat::No, MaintenanceClient.move_leader, request)?;
         return session.print(&Printable::MoveLeader { from: status.leader, to, response });
     }
-    let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
-    Err(Failure::bad_args(format!("no leader endpoint given at [{}]", given.join(" "))).hint(
+
+    let endpoints: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
+    Err(Failure::bad_args(format!("no leader endpoint given at [{}]", endpoints.join(" "))).hint(
         "Only the leader can transfer leadership, so list all members in --endpoints. `conclavectl status` shows the \
          leader.",
     ))

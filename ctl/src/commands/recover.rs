@@ -21,7 +21,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const LOST_CLUSTER_ID: &str = "CONCLAVECTL_LOST_CLUSTER_ID";
 
 pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure> {
-    let Some(data_dir) = args.data_dir.as_ref().filter(|_| args.new_cluster) else {
+    let (true, Some(data_dir)) = (args.new_cluster, &args.data_dir) else {
         return Err(
             Failure::bad_args("recover requires --new-cluster and --data-dir").hint("See `conclavectl help recover`.")
         );
@@ -31,6 +31,7 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
     let mut recovery = Recovery::open(data_dir).map_err(|error| failure(&error))?;
     let old = recovery.identity().clone();
     let indexes = recovery.indexes();
+
     if recovery.is_resumed() {
         eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");
     } else if old.origin.is_some_and(|origin| origin.how == OriginKind::Recovered && Some(origin.cluster) == lost) {
@@ -38,8 +39,8 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
             format!("already recovered: this is a member of the new cluster {:x}\n", old.cluster.0).as_bytes(),
         );
     } else {
-        let known = statuses(globals, recovery.members(), old.member).await?;
-        let peers = recovery.check_peers(&known).map_err(|error| failure(&error))?;
+        let peer_states = statuses(globals, recovery.members(), old.member).await?;
+        let peers = recovery.check_peers(&peer_states).map_err(|error| failure(&error))?;
         if !peers.is_empty() && !args.yes_the_others_are_gone {
             let failure = Failure::new(code::ERROR, format!("no leader of cluster {:x} is reachable", old.cluster.0));
             return Err(peers.iter().map(ToString::to_string).fold(failure, Failure::hint).hint(
@@ -97,15 +98,16 @@ fn failure(error: &RecoverFailed) -> Failure {
 async fn statuses(
     globals: &Globals,
     members: &[Member],
-    this: MemberId,
+    local_id: MemberId,
 ) -> Result<BTreeMap<MemberId, PeerState>, Failure> {
     let session = Session::new(globals)?;
     let mut tasks = tokio::task::JoinSet::new();
-    for member in members.iter().filter(|member| member.id != this) {
+    for member in members.iter().filter(|member| member.id != local_id) {
         let targets: Vec<_> = member.client_urls.iter().filter_map(|url| Endpoint::parse(url).ok()).collect();
         if targets.is_empty() {
             continue;
         }
+
         let id = member.id;
         let config = session.config.clone();
         tasks.spawn_local(async move {

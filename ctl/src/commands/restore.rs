@@ -15,11 +15,11 @@ use crate::{
     print::{Format, Progress, emit, humanize, quote},
 };
 
-pub(super) fn run(globals: &Globals, given: &cli::Restore) -> Result<(), Failure> {
-    let [file] = given.args.as_slice() else {
+pub(super) fn run(globals: &Globals, flags: &cli::Restore) -> Result<(), Failure> {
+    let [file] = flags.args.as_slice() else {
         return Err(Failure::bad_args("snapshot restore requires exactly one argument"));
     };
-    make(globals, &Restore { file: file.clone(), bare: given.skip_hash_check, ..work(&given.member)? }, None)
+    make(globals, &Restore { file: file.clone(), bare: flags.skip_hash_check, ..work(&flags.member)? }, None)
 }
 
 /// Builds the restore options, except for the source.
@@ -38,30 +38,32 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
     })
 }
 
-/// Parses `--initial-cluster`, checking that member `name` has the URLs `own`.
-pub(super) fn initial(name: &str, all: &str, own: &str) -> Result<Vec<InitialMember>, Failure> {
-    let all = initial_cluster::parse(name, all, own).map_err(Failure::bad_args)?.into_iter();
-    Ok(all
+/// Parses `--initial-cluster`, checking that member `name` has the URLs `own_urls`.
+pub(super) fn initial(name: &str, members: &str, own_urls: &str) -> Result<Vec<InitialMember>, Failure> {
+    let members = initial_cluster::parse(name, members, own_urls).map_err(Failure::bad_args)?.into_iter();
+    Ok(members
         .map(|(name, urls)| InitialMember { name, peer_urls: urls.iter().map(ToString::to_string).collect() })
         .collect())
 }
 
-/// Verifies a whole file. With `bare`, it may lack the final digest.
-pub(super) fn check(file: &Path, bare: bool) -> Result<Source, Failure> {
+/// Verifies a whole file. With `skip_hash_check`, it may lack the final digest.
+pub(super) fn check(file: &Path, skip_hash_check: bool) -> Result<Source, Failure> {
     let mut progress = Progress::new();
-    let checked = Source::check(file, bare, &mut |at, total| progress.show(at, total.saturating_sub(at)));
+    let checked = Source::check(file, skip_hash_check, &mut |bytes_read, total| {
+        progress.show(bytes_read, total.saturating_sub(bytes_read))
+    });
     progress.end();
-    checked.map_err(|bad| failure(&bad.into()))
+    checked.map_err(|error| failure(&error.into()))
 }
 
-/// Creates the member's data directory. `checked` is the source, if already verified.
-pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -> Result<(), Failure> {
+/// Creates the member's data directory. `verified_source` is the source, if already verified.
+pub(super) fn make(globals: &Globals, options: &Restore, verified_source: Option<Source>) -> Result<(), Failure> {
     let format = report_format(globals)?;
-    let restored = with_progress(|show| match checked {
-        Some(source) => work.make(source, show),
-        None => work.run(show),
+    let restored = with_progress(|show| match verified_source {
+        Some(source) => options.make(source, show),
+        None => options.run(show),
     })?;
-    report(format, &work.file.to_string_lossy(), work, &restored)
+    report(format, &options.file.to_string_lossy(), options, &restored)
 }
 
 pub(super) fn report_format(globals: &Globals) -> Result<Format, Failure> {
@@ -84,10 +86,10 @@ pub(super) fn with_progress(
 }
 
 /// Prints the result. `source` is the name by which the user knows the input.
-pub(super) fn report(format: Format, source: &str, work: &Restore, restored: &Restored) -> Result<(), Failure> {
+pub(super) fn report(format: Format, source: &str, options: &Restore, restored: &Restored) -> Result<(), Failure> {
     match format {
         Format::Json => emit(json(restored).as_bytes()),
-        _ => emit(simple(source, restored, work).as_bytes()),
+        _ => emit(text_report(source, restored, options).as_bytes()),
     }
 }
 
@@ -111,14 +113,14 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
     }
 }
 
-fn simple(source: &str, restored: &Restored, work: &Restore) -> String {
-    let Restored { cluster, member, members, origin, held } = restored;
+fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
+    let Restored { cluster, member, members, origin, held: snapshot } = restored;
     let mut text = format!(
         "Restored {source} ({} keys, {}, {}) to {}\nmember {:x} of the new cluster {:x}{}\n",
-        held.keys,
-        held.counts,
-        humanize(held.bytes),
-        work.data_dir.display(),
+        snapshot.keys,
+        snapshot.counts,
+        humanize(snapshot.bytes),
+        options.data_dir.display(),
         member.0,
         cluster.0,
         if origin.cluster.0 == 0 {
@@ -128,24 +130,26 @@ fn simple(source: &str, restored: &Restored, work: &Restore) -> String {
         },
     );
 
+    // The new cluster begins at a higher revision than the backup only after a revision bump.
     if origin.began == origin.revision {
         text += &format!("revision {}, with its history\n", origin.began);
     } else {
         text +=
             &format!("revision {} (the backup had {}); earlier history is compacted\n", origin.began, origin.revision);
     }
-    if origin.index > held.point.index {
+    if origin.index > snapshot.point.index {
         text += &format!(
             "{} entries were applied after revision {}, up to index {}\n",
-            origin.index.0 - held.point.index.0,
-            held.point.revision,
+            origin.index.0 - snapshot.point.index.0,
+            snapshot.point.revision,
             origin.index
         );
     }
-    if held.counts.znodes > 0 {
+
+    if snapshot.counts.znodes > 0 {
         text += "ZooKeeper sessions and ephemeral znodes were not restored\n";
     }
-    for alarm in &held.alarms {
+    for alarm in &snapshot.alarms {
         let name = alarm.kind.name().unwrap_or("of an unknown type");
         text += &format!("the alarm {name} of the old member {:x} was not restored\n", alarm.member.0);
     }
@@ -157,7 +161,7 @@ fn simple(source: &str, restored: &Restored, work: &Restore) -> String {
 }
 
 fn json(restored: &Restored) -> String {
-    let Restored { cluster, member, origin, held, .. } = restored;
+    let Restored { cluster, member, origin, held: snapshot, .. } = restored;
     format!(
         "{{\"cluster_id\":{},\"member_id\":{},\"revision\":{},\"compact_revision\":{},\"restored\":{{\"cluster_id\":{},\
          \"revision\":{},\"totalKey\":{},\"totalSize\":{},\"sha256\":{},\"index\":{},\"counts\":{}}}}}\n",
@@ -167,10 +171,10 @@ fn json(restored: &Restored) -> String {
         origin.compacted,
         origin.cluster.0,
         origin.revision,
-        held.keys,
-        held.bytes,
-        quote(held.digest.as_bytes()),
+        snapshot.keys,
+        snapshot.bytes,
+        quote(snapshot.digest.as_bytes()),
         origin.index,
-        serde_json::json!(held.counts),
+        serde_json::json!(snapshot.counts),
     )
 }

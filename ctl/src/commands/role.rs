@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure> {
-    let (session, users) = match command {
+    let (session, output) = match command {
         Role::Add { args } => {
             let name = single_argument(args, "role add command requires role name as its argument")?;
             let session = Session::new(globals)?;
@@ -52,7 +52,7 @@ pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure>
         Role::GrantPermission { args, span } => grant(globals, args, span).await?,
         Role::RevokePermission { args, span } => revoke(globals, args, span).await?,
     };
-    session.print(&Printable::Users(users))
+    session.print(&Printable::Users(output))
 }
 
 async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Session, Users), Failure> {
@@ -61,6 +61,7 @@ async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result
             "role grant command requires role name, permission type, and key [endkey] as its argument",
         ));
     }
+
     let mut words = args.into_iter().map(bytes);
     let name = text(&words.next().unwrap_or_default());
     let kind = text(&words.next().unwrap_or_default());
@@ -86,16 +87,17 @@ async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Resul
             "role revoke-permission command requires role name and key [endkey] as its argument",
         ));
     }
+
     let mut words = args.into_iter().map(bytes);
     let role = text(&words.next().unwrap_or_default());
     let words: Vec<Bytes> = words.collect();
     // etcdctl prints the key as given, even when it means all keys.
-    let given = text(&words[0]);
+    let key_text = text(&words[0]);
     let (key, range_end) = range(words, span)?;
     let message = match &range_end[..] {
-        [] => format!("Permission of key {given} is revoked from role {role}"),
-        [0] => format!("Permission of range [{given}, <open ended> is revoked from role {role}"),
-        end => format!("Permission of range [{given}, {}) is revoked from role {role}", text(end)),
+        [] => format!("Permission of key {key_text} is revoked from role {role}"),
+        [0] => format!("Permission of range [{key_text}, <open ended> is revoked from role {role}"),
+        end => format!("Permission of range [{key_text}, {}) is revoked from role {role}", text(end)),
     };
 
     let session = Session::new(globals)?;
@@ -116,6 +118,7 @@ fn range(words: Vec<Bytes>, span: RoleSpan) -> Result<(Bytes, Bytes), Failure> {
     let conflict = "--from-key and --prefix flags are mutually exclusive";
     let open_end = Bytes::from_static(b"\0");
     let RoleSpan { prefix, from_key } = span;
+
     if key.is_empty() {
         if prefix && from_key {
             return Err(Failure::bad_args(conflict));

@@ -84,9 +84,9 @@ impl Drop for Part<'_> {
 async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Failure> {
     let session = Session::new(globals)?;
     if session.config.targets.len() != 1 {
-        let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
-        let given = given.join(" ");
-        return Err(failed(format!("snapshot must be requested to one selected node, not multiple [{given}]"))
+        let endpoints: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
+        let endpoints = endpoints.join(" ");
+        return Err(failed(format!("snapshot must be requested to one selected node, not multiple [{endpoints}]"))
             .hint("Pass one member in --endpoints, preferably a follower to avoid loading the leader."));
     }
 
@@ -109,27 +109,27 @@ async fn fetch(session: &Session, as_archive: bool, file: &mut File) -> Result<S
     // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
     client.connected(deadline).await.map_err(|fault| fault.failure(code::INTERRUPTED))?;
-    let parts = if as_archive {
+    let chunks = if as_archive {
         rpc!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {})
     } else {
         rpc!(client, by Deadline::NEVER, Repeat::Yes, MaintenanceClient.snapshot, pb::SnapshotRequest {})
     };
-    let mut parts = parts.map_err(|fault| fault.failure(code::INTERRUPTED))?;
+    let mut chunks = chunks.map_err(|fault| fault.failure(code::INTERRUPTED))?;
 
     let mut writer = HashingWriter::new(file);
     let mut version = String::new();
     let mut progress = Progress::new();
     loop {
-        let part = parts
+        let chunk = chunks
             .message()
             .await
             .map_err(|status| failed(format!("could not write snapshot: {}", crate::client::status_text(&status))))?;
-        let Some(part) = part else { break };
+        let Some(chunk) = chunk else { break };
         if version.is_empty() {
-            version = part.version;
+            version = chunk.version;
         }
-        writer.add(&part.blob)?;
-        progress.show(writer.bytes, part.remaining_bytes);
+        writer.add(&chunk.blob)?;
+        progress.show(writer.bytes, chunk.remaining_bytes);
     }
     progress.end();
     writer.finish()?;

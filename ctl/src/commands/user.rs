@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure> {
-    let (session, users) = match command {
+    let (session, output) = match command {
         User::Add { args, interactive, new_user_password, no_password } => {
             let request = new_user(args, interactive, new_user_password, no_password)?;
             let session = Session::new(globals)?;
@@ -53,8 +53,8 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             (session, Users::Changed(response.header, "Password updated".to_owned()))
         }
         User::GrantRole { args } => {
-            let missing = "user grant command requires user name and role name as its argument";
-            let [user, role] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
+            let usage = "user grant command requires user name and role name as its argument";
+            let [user, role] = args.try_into().map_err(|_| Failure::bad_args(usage))?;
             let message = format!("Role {role} is granted to user {user}");
             let session = Session::new(globals)?;
             let request = pb::AuthUserGrantRoleRequest { user, role };
@@ -62,8 +62,8 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             (session, Users::Changed(response.header, message))
         }
         User::RevokeRole { args } => {
-            let missing = "user revoke-role requires user name and role name as its argument";
-            let [name, role] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
+            let usage = "user revoke-role requires user name and role name as its argument";
+            let [name, role] = args.try_into().map_err(|_| Failure::bad_args(usage))?;
             let message = format!("Role {role} is revoked from user {name}");
             let session = Session::new(globals)?;
             let request = pb::AuthUserRevokeRoleRequest { name, role };
@@ -71,7 +71,7 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             (session, Users::Changed(response.header, message))
         }
     };
-    session.print(&Printable::Users(users))
+    session.print(&Printable::Users(output))
 }
 
 /// As in etcd, the server reports success for a user without a password, and changes nothing.
@@ -96,14 +96,14 @@ pub(super) fn single_argument(args: Vec<String>, missing: &str) -> Result<String
 fn new_user(
     args: Vec<String>,
     interactive: bool,
-    given: String,
+    password_flag: String,
     no_password: bool,
 ) -> Result<pb::AuthUserAddRequest, Failure> {
     let name = single_argument(args, "user add command requires user name as its argument")?;
     let (name, password) = if no_password {
         (name, String::new())
-    } else if !given.is_empty() {
-        (name, given)
+    } else if !password_flag.is_empty() {
+        (name, password_flag)
     } else if let Some((name, password)) = name.split_once(':') {
         if name.is_empty() {
             return Err(Failure::bad_args("empty user name is not allowed"));

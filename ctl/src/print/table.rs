@@ -51,20 +51,23 @@ pub(crate) fn draw(header: &[&str], rows: &[Vec<String>]) -> String {
         .enumerate()
         .map(|(n, name)| rows.iter().map(|row| width(&row[n])).chain([width(name)]).max().unwrap_or_default())
         .collect();
+
     let rule = |left: &str, middle: &str, right: &str| {
         let parts: Vec<_> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", parts.join(middle))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
-    let centred = |text: &str, to: usize| {
-        let gap = to - width(text);
+    let centred = |text: &str, column_width: usize| {
+        let gap = column_width - width(text);
         format!("{}{text}{}", " ".repeat(gap / 2), " ".repeat(gap - gap / 2))
     };
+
     let mut out = rule("┌", "┬", "┐");
     out += &line(header.iter().zip(&widths).map(|(name, width)| centred(name, *width)).collect());
     out += &rule("├", "┼", "┤");
     for row in rows {
-        let right = |(cell, to): (&String, &usize)| format!("{}{cell}", " ".repeat(to - width(cell)));
+        let right =
+            |(cell, column_width): (&String, &usize)| format!("{}{cell}", " ".repeat(column_width - width(cell)));
         out += &line(row.iter().zip(&widths).map(right).collect());
     }
     out + &rule("└", "┴", "┘")

@@ -34,16 +34,23 @@ impl Stat {
 
 pub(super) fn signal_descendants(root: Pid, signal: Signal) {
     // The terminal sends Ctrl-C to its whole foreground group, and many programs take a second one as "abort".
-    let own = Stat::read(Path::new("/proc/self")).filter(|own| own.group == own.foreground);
-    let already_signalled = own.filter(|_| [Signal::INT, Signal::QUIT].contains(&signal)).map(|own| own.group);
+    let is_from_keyboard = [Signal::INT, Signal::QUIT].contains(&signal);
+    let signalled_group = match Stat::read(Path::new("/proc/self")) {
+        Some(own) if is_from_keyboard && own.group == own.foreground => Some(own.group),
+        _ => None,
+    };
+
     let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
     for stat in fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| Stat::read(&entry.path())) {
         children.entry(stat.parent).or_default().push(stat);
     }
+
     let mut pending = children.remove(&root.as_raw_nonzero().get()).unwrap_or_default();
     while let Some(process) = pending.pop() {
         pending.extend(children.remove(&process.pid).unwrap_or_default());
-        if let Some(pid) = Pid::from_raw(process.pid).filter(|_| Some(process.group) != already_signalled) {
+        if Some(process.group) != signalled_group
+            && let Some(pid) = Pid::from_raw(process.pid)
+        {
             // It may have exited since it was listed.
             let _ = kill_process(pid, signal);
         }

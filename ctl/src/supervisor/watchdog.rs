@@ -1,4 +1,4 @@
-//! The process between `conclavectl` and its program.
+//! The process between `conclavectl` and its program. If `conclavectl` dies, it stops the program and its descendants.
 
 use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, time::Duration};
 
@@ -11,7 +11,8 @@ use tokio::signal::unix::{self, SignalKind};
 use super::{Stop, processes};
 use crate::failure::{Failure, code};
 
-/// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the command line follow.
+/// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the
+/// command line follow.
 pub(crate) const FLAG: &str = "--internal-watchdog";
 /// The mode in which the watchdog exits with its last descendant.
 pub(super) const WAIT_FOR_TREE: &str = "tree";
@@ -59,12 +60,16 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     let [mode, parent, report, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
     let parent_id = parent.to_string_lossy().parse::<i32>().map_err(io::Error::other)?;
     let parent_lives = || Pid::as_raw(getppid()) == parent_id;
-    let mut woken = unix::signal(SignalKind::child())?;
+
+    // Adopt orphaned descendants. The parent's death also arrives as SIGCHLD, so one signal covers both events.
+    let mut sigchld = unix::signal(SignalKind::child())?;
     set_child_subreaper(Some(getpid()))?;
     set_parent_process_death_signal(Some(Signal::CHILD))?;
+    // No signal comes if the parent died before that call.
     if !parent_lives() {
         return Ok(());
     }
+
     let report = File::options().write(true).open(format!("/proc/{}/fd/{}", parent.display(), report.display()))?;
     let program = match Command::new(program).args(args).spawn() {
         Ok(child) => Pid::from_child(&child),
@@ -72,28 +77,32 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
             return Report::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error())).write(&report);
         }
     };
+
     // Survive a SIGKILL for the whole group, which misses descendants that have left it. A new group in the same
     // session would not do: the program's exit could then orphan the caller's group, and the kernel sends SIGHUP to
     // such a group if one of its processes is stopped.
     setsid()?;
+
     let mut state = Report::Running;
     while parent_lives() {
-        let remain = processes::reap(|pid, status| {
+        let has_children = processes::reap(|pid, status| {
             if pid == program && matches!(state, Report::Running) {
                 state = Report::Exited(status.as_raw());
             }
         });
         state.write(&report)?;
-        if !remain || (mode == WAIT_FOR_PROGRAM && matches!(state, Report::Exited(_))) {
+        if !has_children || (mode == WAIT_FOR_PROGRAM && matches!(state, Report::Exited(_))) {
             return Ok(());
         }
-        woken.recv().await;
+        sigchld.recv().await;
     }
+
+    // The parent has died, and the program must not outlive it.
     if mode == WAIT_FOR_PROGRAM {
         processes::signal_descendants(getpid(), Signal::TERM);
         let all_exited = async {
             while processes::reap(|_, _| {}) {
-                woken.recv().await;
+                sigchld.recv().await;
             }
         };
         let _ = tokio::time::timeout(GRACE_PERIOD, all_exited).await;

@@ -42,7 +42,8 @@ fn decompress_gzip(file: &[u8]) -> io::Result<Vec<u8>> {
 
 fn decompress_snappy(file: &[u8]) -> Result<Vec<u8>, FileError> {
     let mut blocks = Reader::new(file.strip_prefix(SNAPPY_MAGIC).ok_or(FileError::Foreign)?);
-    let (_versions, mut plain) = (blocks.i64()?, Vec::new());
+    let _versions = blocks.i64()?;
+    let mut plain = Vec::new();
     while !blocks.rest().is_empty() {
         let block = blocks.buffer()?.ok_or(Malformed)?;
         plain.extend(snap::raw::Decoder::new().decompress_vec(block).map_err(|_| Malformed)?);
@@ -55,6 +56,7 @@ fn parse(file: &[u8]) -> Result<Replay, FileError> {
     let _sessions = fields.list(|session| Ok((session.i64()?, session.i32()?)))?;
     let acls = fields.list(|entry| Ok((entry.i64()?, entry.acls()?)))?;
     let acls: BTreeMap<_, _> = acls.into_iter().chain([(OPEN_ACL, Vec::new())]).collect();
+
     let mut replay = Replay::default();
     loop {
         // The root's path is empty, and a slash ends the list.
@@ -63,19 +65,28 @@ fn parse(file: &[u8]) -> Result<Replay, FileError> {
             "" => "/".to_owned(),
             path => path.to_owned(),
         };
-        let (data, acl) = (fields.buffer()?.map(Bytes::copy_from_slice), acls.get(&fields.i64()?).cloned());
+        let data = fields.buffer()?.map(Bytes::copy_from_slice);
+        let acl = acls.get(&fields.i64()?).cloned();
         let (record, owner) = read_stat(&mut fields)?;
         replay.insert(Record { path, data, ..record }, acl, owner);
     }
+
     let end = file.len() - fields.rest().len();
     if fields.i64()? == checksum(&file[..end]) { Ok(replay) } else { Err(FileError::Checksum(end)) }
 }
 
 /// Reads a stored Stat. Also returns the session of an ephemeral znode.
 fn read_stat(fields: &mut Reader<'_>) -> Result<(Record, Option<i64>), Malformed> {
-    let (czxid, mzxid, ctime, mtime) = (fields.i64()?, fields.i64()?, fields.i64()?, fields.i64()?);
-    let (version, children_created, aversion) = (fields.i32()?, fields.i32()?, fields.i32()?);
-    let (owner, pzxid) = (fields.i64()?, fields.i64()?);
+    let czxid = fields.i64()?;
+    let mzxid = fields.i64()?;
+    let ctime = fields.i64()?;
+    let mtime = fields.i64()?;
+    let version = fields.i32()?;
+    let children_created = fields.i32()?;
+    let aversion = fields.i32()?;
+    let owner = fields.i64()?;
+    let pzxid = fields.i64()?;
+
     let record = Record { czxid, mzxid, pzxid, ctime, mtime, version, aversion, children_created, ..Record::default() };
     Ok(match owner {
         0 => (record, None),

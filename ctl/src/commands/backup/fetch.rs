@@ -23,7 +23,8 @@ pub(super) async fn to_fetch(
     let inventory = Inventory::read_for_restore(location).await?;
     let selection = inventory.select(Until::End)?;
     selection.confirm(allow_incomplete)?.iter().for_each(warn);
-    let (newest, end) = (selection.history.newest(), selection.base.end());
+    let newest = selection.history.newest();
+    let end = selection.base.end();
     if end.index > newest.index {
         warn(format_args!(
             "this full backup ends at index {}; `backup restore` also applies the increments up to {end}",

@@ -73,6 +73,9 @@ impl<'s> Shipper<'s> {
                 Err(fault) => failure = Some(fault.into()),
             }
         }
-        failure.filter(|_| !responded).map_or(Ok(None), Err)
+        match failure {
+            Some(failure) if !responded => Err(failure),
+            _ => Ok(None),
+        }
     }
 }

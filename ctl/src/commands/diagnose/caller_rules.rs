@@ -23,11 +23,11 @@ fn clusters(report: &ClusterReport) -> Vec<Finding> {
     if clusters.len() < 2 {
         return Vec::new();
     }
-    let each: Vec<_> = responded.map(|(probe, cluster)| format!("{} {cluster:x}", probe.endpoint)).collect();
+    let descriptions: Vec<_> = responded.map(|(probe, cluster)| format!("{} {cluster:x}", probe.endpoint)).collect();
     vec![finding(
         "clusters",
         Severity::Wrong,
-        format!("--endpoints names members of different clusters: {}", each.join(", ")),
+        format!("--endpoints names members of different clusters: {}", descriptions.join(", ")),
         "each command may reach either cluster, and they hold different data",
         "name the members of one cluster only; `conclavectl member list` at each endpoint shows its members",
     )]
@@ -57,14 +57,14 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
             ));
         }
         (!reported.contains(&endpoint)).then(|| {
-            let (weight, consequence) = if report.members.is_empty() {
+            let (severity, consequence) = if report.members.is_empty() {
                 (Severity::Wrong, "commands sent to this endpoint fail")
             } else {
                 (Severity::Soon, "commands that try it first are delayed, and have one endpoint fewer for failover")
             };
             finding(
                 "endpoint",
-                weight,
+                severity,
                 format!("no response from {}, which is listed in --endpoints: {reason}", probe.endpoint),
                 consequence,
                 "correct --endpoints, or start the member there",
@@ -75,23 +75,27 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
 }
 
 fn unused_certificates(report: &ClusterReport) -> Vec<Finding> {
-    let bare: Vec<_> =
+    let plaintext: Vec<_> =
         report.inspection.probes.iter().filter(|probe| probe.bare).map(|probe| probe.endpoint.as_str()).collect();
-    if bare.is_empty() {
+    if plaintext.is_empty() {
         return Vec::new();
     }
     vec![finding(
         "certificates-unused",
         Severity::Note,
-        format!("certificates are given, but {} is reached without TLS", bare.join(", ")),
+        format!("certificates are given, but {} is reached without TLS", plaintext.join(", ")),
         "passwords and data are sent unencrypted",
-        format!("--endpoints={}", bare.join(",").replace("http://", "https://")),
+        format!("--endpoints={}", plaintext.join(",").replace("http://", "https://")),
     )]
 }
 
 /// Reports a single endpoint that names one of several members. An address shared by all members is fine.
 fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
     let [probe] = report.inspection.probes.as_slice() else { return Vec::new() };
+    if report.members.len() < 2 {
+        return Vec::new();
+    }
+
     let urls = report.members.iter().flat_map(|member| member.member.client_ur_ls.first());
     let named = report.members.iter().find(|member| {
         member
@@ -100,7 +104,7 @@ fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
             .iter()
             .any(|url| authority(url).is_some_and(|at| Some(at) == authority(&probe.endpoint)))
     });
-    let Some(named) = named.filter(|_| report.members.len() > 1) else { return Vec::new() };
+    let Some(named) = named else { return Vec::new() };
     vec![finding(
         "one-endpoint",
         Severity::Note,

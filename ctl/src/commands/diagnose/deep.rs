@@ -24,9 +24,9 @@ const MAX_BYTES_READ: u64 = 32 << 20;
 const PAGE_BYTES: u64 = 1 << 20;
 const PAGE_KEYS: u64 = 1_000;
 /// Keys in the first page, before sizes are known.
-const FIRST_PAGE: u64 = 16;
+const FIRST_PAGE_KEYS: u64 = 16;
 /// Number of largest values to report.
-const LARGEST: usize = 3;
+const LARGEST_VALUES: usize = 3;
 
 /// Adds deep inspection results. Checks that fail are listed in `unseen` and are not errors.
 pub(in crate::commands) async fn inspect_deeply(
@@ -69,7 +69,7 @@ fn or_note_failure<T>(unseen: &mut Vec<String>, description: &str, result: Resul
 
 /// Probes each of `--endpoints` separately, as given.
 async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
-    let certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
+    let has_certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
     let mut tasks = Vec::new();
     for target in session.config.targets.clone() {
         let config = session.config.to(vec![target.clone()]);
@@ -83,10 +83,11 @@ async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointPr
                 (header.cluster_id, header.member_id)
             });
             let other_scheme = if response.is_err() { config.detect_other_scheme(&target).await } else { None };
-            let bare = certificates && target.text.starts_with("http://");
+            let bare = has_certificates && target.text.starts_with("http://");
             EndpointProbe { endpoint: target.text, response, other_scheme, bare }
         }));
     }
+
     let mut probes = Vec::new();
     for task in tasks {
         probes.push(task.await.expect("the task neither panics nor is aborted"));
@@ -119,11 +120,11 @@ async fn keys(session: &Session) -> Result<Keys, Fault> {
     let mut bytes = 0;
     let mut from = Bytes::from_static(b"\0");
     while keys.read < MAX_KEYS_READ && bytes < MAX_BYTES_READ {
-        let fitting = if keys.read == 0 { FIRST_PAGE } else { PAGE_BYTES * keys.read / bytes.max(1) };
+        let page_keys = if keys.read == 0 { FIRST_PAGE_KEYS } else { PAGE_BYTES * keys.read / bytes.max(1) };
         let request = pb::RangeRequest {
             key: from,
             range_end: Bytes::from_static(b"\0"),
-            limit: i64::try_from(fitting.clamp(1, PAGE_KEYS)).expect("a thousand at most"),
+            limit: i64::try_from(page_keys.clamp(1, PAGE_KEYS)).expect("a thousand at most"),
             serializable: true,
             ..Default::default()
         };
@@ -136,8 +137,12 @@ async fn keys(session: &Session) -> Result<Keys, Fault> {
             keys.largest.push((kv.key.to_vec(), kv.value.len() as u64));
         }
         keys.largest.sort_by_key(|(_, size)| std::cmp::Reverse(*size));
-        keys.largest.truncate(LARGEST);
-        let Some(last) = response.kvs.last().filter(|_| response.more) else { break };
+        keys.largest.truncate(LARGEST_VALUES);
+
+        if !response.more {
+            break;
+        }
+        let Some(last) = response.kvs.last() else { break };
         from = [&last.key[..], b"\0"].concat().into();
     }
     Ok(keys)

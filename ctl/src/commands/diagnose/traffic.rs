@@ -36,6 +36,8 @@ impl Traffic {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         requests.send(request).await.expect("the queue is new");
         let request = client.request(ReceiverStream::new(queue), Deadline::NEVER);
+
+        // The first response confirms the watch, or cancels it.
         let mut stub = stub!(WatchClient, channel, client.config.max_recv);
         let opened = deadline.limit(async {
             let mut responses = stub.watch(request).await?.into_inner();

@@ -26,6 +26,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     };
     let mut stop = Stop::new()?;
     let client = session.config.options().connect().await.map_err(Fault::from)?;
+
     match command {
         Service::Register(instance) => register(&client, *instance, stop, is_json).await?,
         Service::Deregister(instance) => managed::deregister(&client, &instance).await?,
@@ -46,8 +47,8 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         Service::List { service: None } => managed::list_services(&client, is_json).await?,
         Service::List { service: Some(service) } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            for found in instances(&service).values() {
-                show("", found, is_json)?;
+            for instance in instances(&service).values() {
+                show("", instance, is_json)?;
             }
         }
         Service::Watch { service } => {
@@ -125,8 +126,8 @@ fn instances(service: &Discovery) -> BTreeMap<String, DiscoveredInstance> {
     found.into_iter().map(|found| (found.id.clone(), found)).collect()
 }
 
-fn show(sign: &str, found: &DiscoveredInstance, is_json: bool) -> Result<(), Failure> {
-    let DiscoveredInstance { id, record } = found;
+fn show(sign: &str, instance: &DiscoveredInstance, is_json: bool) -> Result<(), Failure> {
+    let DiscoveredInstance { id, record } = instance;
     let Record { address, weight, zone, healthy, labels } = record;
     let line = if is_json {
         let change = match sign {
@@ -135,8 +136,11 @@ fn show(sign: &str, found: &DiscoveredInstance, is_json: bool) -> Result<(), Fai
             "~" => "changed",
             _ => "listed",
         };
-        json!({ "change": change, "id": id, "address": address, "weight": weight, "zone": zone, "healthy": healthy, "labels": labels })
-            .to_string()
+        json!({
+            "change": change, "id": id, "address": address, "weight": weight, "zone": zone, "healthy": healthy,
+            "labels": labels,
+        })
+        .to_string()
     } else {
         let mut words = vec![address.clone(), format!("weight={weight}")];
         words.extend((id != address).then(|| format!("id={id}")));

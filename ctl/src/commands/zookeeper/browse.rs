@@ -23,6 +23,7 @@ pub(super) async fn list(session: &Session, top: String, recursive: bool) -> Res
         if page.node.is_none() && request.path == top {
             return Err(not_found(&top));
         }
+
         let path = |child: &Znode| child_path(&request.path, &child.name);
         let line = |child: &Znode| match session.printer.format {
             Format::Json => json_line(&stat_json(&path(child), child)),
@@ -30,7 +31,11 @@ pub(super) async fn list(session: &Session, top: String, recursive: bool) -> Res
             _ => escaped(&child.name) + "\n",
         };
         emit(page.children.iter().map(line).collect::<String>().as_bytes())?;
-        if let Some(last) = page.children.last().filter(|_| page.more) {
+
+        // `requests` is a stack: this page's subtrees are listed first, in order, and then the next page.
+        if page.more
+            && let Some(last) = page.children.last()
+        {
             requests.push(ZnodesRequest { after: last.name.clone(), ..request.clone() });
         }
         let parents = page.children.iter().rev().filter(|child| recursive && child.num_children > 0);
@@ -54,8 +59,10 @@ pub(super) async fn stat(session: &Session, path: &str) -> Result<(), Failure> {
     let (node, ZnodesResponse { acl, .. }) = fetch_node(session, path).await?;
     if session.printer.format == Format::Json {
         let mut object = stat_json(path, &node);
-        object["acl"] =
-            acl.iter().map(|one| json!({ "scheme": one.scheme, "id": one.id, "perms": letters(one) })).collect();
+        object["acl"] = acl
+            .iter()
+            .map(|entry| json!({ "scheme": entry.scheme, "id": entry.id, "perms": permission_letters(entry) }))
+            .collect();
         return emit(json_line(&object).as_bytes());
     }
     // The names and order of zkCli.
@@ -74,7 +81,9 @@ pub(super) async fn stat(session: &Session, path: &str) -> Result<(), Failure> {
         ("kind", node.kind),
     ];
     fields.extend((node.ttl_ms > 0).then(|| ("ttl", format!("{}ms", node.ttl_ms))));
-    fields.extend(acl.iter().map(|entry| ("acl", format!("{}:{}:{}", entry.scheme, entry.id, letters(entry)))));
+    fields.extend(
+        acl.iter().map(|entry| ("acl", format!("{}:{}:{}", entry.scheme, entry.id, permission_letters(entry)))),
+    );
     emit(fields.iter().map(|(name, value)| format!("{name} = {}\n", escaped(value))).collect::<String>().as_bytes())
 }
 
@@ -101,7 +110,7 @@ fn stat_json(path: &str, node: &Znode) -> Value {
     })
 }
 
-fn letters(entry: &Acl) -> String {
+fn permission_letters(entry: &Acl) -> String {
     let all =
         [(perms::CREATE, 'c'), (perms::DELETE, 'd'), (perms::READ, 'r'), (perms::WRITE, 'w'), (perms::ADMIN, 'a')];
     all.into_iter().filter_map(|(bit, letter)| (entry.perms & bit != 0).then_some(letter)).collect()
