@@ -48,10 +48,8 @@ foreign = ("conclave.dev/", "monitoring.coreos.com/")
 documents = [one for one in yaml.safe_load_all(open(sys.argv[1])) if one and not one["apiVersion"].startswith(foreign)]
 yaml.safe_dump_all(documents, open(sys.argv[2], "w"))
 P
-    for version in 1.33 1.34 1.35 1.36 1.37; do
-      "$cache/bin/kubernetes-validate" --quiet --strict --kubernetes-version "$version" "$work/known.yaml" ||
-        fail "$chart with $values is nothing that Kubernetes $version takes"
-    done
+    "$cache/bin/kubernetes-validate" --quiet --strict --kubernetes-version=1.{33..37} "$work/known.yaml" ||
+      fail "$chart with $values is not valid in every supported version of Kubernetes"
   done
 done
 

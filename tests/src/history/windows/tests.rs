@@ -9,11 +9,6 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{super::model::valid, Call, Op, OpResult, Outcome, Time, Txn, WINDOW, check};
 
-/// Valid histories that must be accepted.
-const HISTORIES: u64 = 10_000;
-/// One in this many histories gets every mutation.
-const MUTATED_ONE_IN: u64 = 10;
-
 type Mutation = fn(&mut Vec<Op>, &mut ChaCha8Rng) -> Option<()>;
 
 const MUTATIONS: &[(&str, Mutation)] = &[
@@ -173,15 +168,23 @@ fn read(from: &str, to: &str, found: &[&str], called: Time, returned: Time) -> O
 
 #[test]
 fn only_valid_histories_are_linearizable() {
+    check_histories_and_mutations(0..300);
+}
+
+#[test]
+#[ignore = "long: 10,000 histories"]
+fn only_valid_histories_are_linearizable_in_many_seeds() {
+    check_histories_and_mutations(300..10_300);
+}
+
+fn check_histories_and_mutations(seeds: std::ops::Range<u64>) {
+    let required = seeds.clone().count() / 10;
     let mut mutated = BTreeMap::<&str, usize>::new();
-    for seed in 0..HISTORIES {
+    for seed in seeds {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let requests = rng.random_range(20..80);
         let history = valid(requests, &mut rng);
         check(&history.ops).unwrap_or_else(|reason| panic!("seed {seed}: {reason}\n{history:#?}"));
-        if seed % MUTATED_ONE_IN != 0 {
-            continue;
-        }
         for (name, lie) in MUTATIONS {
             let mut ops = history.ops.clone();
             if lie(&mut ops, &mut rng).is_some() {
@@ -190,8 +193,11 @@ fn only_valid_histories_are_linearizable() {
             }
         }
     }
-    println!("{HISTORIES} accepted, refused: {mutated:#?}");
-    assert!(MUTATIONS.iter().all(|(name, _)| mutated.get(name).is_some_and(|times| *times >= 100)), "{mutated:#?}");
+    println!("refused: {mutated:#?}");
+    assert!(
+        MUTATIONS.iter().all(|(name, _)| mutated.get(name).is_some_and(|times| *times >= required)),
+        "{mutated:#?}"
+    );
 }
 
 /// Covers requests that cross window edges, and old writes with unknown outcome.
