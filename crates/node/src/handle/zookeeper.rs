@@ -155,9 +155,9 @@ impl Handle {
     /// [`Self::must_wait_for_reclaim`] cannot keep the store below it, because other members accept znode writes too.
     pub(super) fn reclaims_znodes_for(&self, cost: u64) -> bool {
         let shared = &self.shared;
-        shared.quota.fits_without_recent_znodes(cost)
-            && !shared.space.is_low()
+        !shared.space.is_low()
             && !shared.has_space_alarm()
+            && shared.quota.admits_while_reclaiming(cost, || self.engine.logical_bytes())
             && shared.reclaim.ensure_full_compaction(|| true)
     }
 

@@ -9,7 +9,7 @@
 //! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
 //!
 //! Znodes have no history, so no operator can prevent their garbage. Recent znode writes therefore raise no alarm until a
-//! full compaction has shown that they are live ([`Quota::fits_without_recent_znodes`]).
+//! full compaction has shown that they are live ([`Quota::admits_while_reclaiming`]).
 
 use std::{
     num::NonZeroI64,
@@ -19,6 +19,9 @@ use std::{
 /// Garbage is reclaimed eagerly once only `1 / TIGHT` of the quota is left. With etcd's default that is 256 MiB, more
 /// than the default memtables, whose counted size shrinks on flush.
 const TIGHT: u64 = 8;
+
+/// During one full compaction, a member admits one part in so many of the quota beyond it.
+const EXCESS_DIVISOR: u64 = 4;
 
 /// Stands for the size until it is first measured. It exceeds every quota, so the first request triggers a measurement.
 const UNMEASURED: u64 = u64::MAX;
@@ -39,6 +42,8 @@ pub struct Quota {
     recent_znodes: AtomicU64,
     /// The part of `recent_znodes` that the running full compaction covers.
     compacting_znodes: AtomicU64,
+    /// Cost of the requests admitted above the quota since the last full compaction ended.
+    excess: AtomicU64,
 }
 
 impl Quota {
@@ -51,6 +56,7 @@ impl Quota {
             smallest: AtomicU64::new(0),
             recent_znodes: AtomicU64::new(0),
             compacting_znodes: AtomicU64::new(0),
+            excess: AtomicU64::new(0),
         }
     }
 
@@ -80,6 +86,7 @@ impl Quota {
 
     pub fn finish_full_compaction(&self) {
         self.recent_znodes.fetch_sub(self.compacting_znodes.swap(0, Relaxed), Relaxed);
+        self.excess.store(0, Relaxed);
     }
 
     /// Records that znode writes of about this size were applied.
@@ -103,13 +110,22 @@ impl Quota {
 
     /// Returns whether a full compaction may free enough for this request and a [`Quota::step`] of further ones.
     pub fn may_gain_room_for(&self, cost: u64) -> bool {
-        self.leaves_room(self.smallest.load(Relaxed), cost) || self.fits_without_recent_znodes(cost)
+        let without_recent_znodes = self.used().saturating_sub(self.recent_znodes.load(Relaxed));
+        self.leaves_room(self.smallest.load(Relaxed).min(without_recent_znodes), cost)
     }
 
-    /// Returns whether there would be room if all recent znode writes were overwrites. Is false at twice the quota.
-    pub fn fits_without_recent_znodes(&self, cost: u64) -> bool {
-        let garbage = self.recent_znodes.load(Relaxed).min(self.limit().unwrap_or(0));
-        garbage > 0 && self.leaves_room(self.used().saturating_sub(garbage), cost)
+    /// Returns whether a request would fit if all recent znode writes were overwrites, and counts it if so.
+    ///
+    /// The bound is on these requests and not on the store, because a member that catches up can apply any number of
+    /// overwrites before it reclaims them.
+    pub fn admits_while_reclaiming(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
+        // During the measurement, a compaction may end or more writes may be applied.
+        let garbage_before = self.recent_znodes.load(Relaxed);
+        let size = measure();
+        let garbage = garbage_before.max(self.recent_znodes.load(Relaxed));
+
+        self.leaves_room(size.saturating_sub(garbage), cost)
+            && self.limit().is_some_and(|limit| self.excess.fetch_add(cost, Relaxed) < limit / EXCESS_DIVISOR)
     }
 
     fn leaves_room(&self, size: u64, cost: u64) -> bool {
@@ -179,17 +195,31 @@ mod tests {
         let quota = Quota::new(Some(1_000));
         let fits_at = |size| {
             quota.set_measured(size);
-            quota.fits_without_recent_znodes(1)
+            quota.admits_while_reclaiming(1, || size)
         };
         assert!(!fits_at(1_000));
 
         quota.add_znode_writes(5_000);
         quota.begin_full_compaction(1_500);
         quota.add_znode_writes(200);
-        assert!(fits_at(1_700) && !fits_at(2_000));
+        assert!(!fits_at(6_200) && fits_at(6_000) && quota.may_gain_room_for(1));
+        assert!(quota.admits_while_reclaiming(250, || 1_700) && !fits_at(1_700), "the excess is bounded");
 
         quota.finish_full_compaction();
         assert!(!fits_at(1_200) && fits_at(1_100) && quota.may_gain_room_for(1));
+    }
+
+    #[test]
+    fn a_compaction_that_ends_around_a_measurement_causes_no_refusal() {
+        let quota = Quota::new(Some(1_000));
+        quota.add_znode_writes(500);
+        quota.begin_full_compaction(1_200);
+        let outdated_size = || {
+            quota.finish_full_compaction();
+            1_200
+        };
+        assert!(quota.admits_while_reclaiming(1, outdated_size));
+        assert!(quota.admits_while_reclaiming(1, || 700));
     }
 
     #[test]
