@@ -1,10 +1,12 @@
 //! Translates a ZooKeeper server's settings into Conclave's flags. Every setting becomes a flag or gets a note.
 
-use std::{collections::BTreeMap, net::IpAddr, str::FromStr};
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, str::FromStr};
 
 use conclave_zookeeper::COMMANDS;
 
 const DEFAULT_TICK_MS: u32 = 3_000;
+/// The durations that a member accepts.
+const DURATIONS_MS: RangeInclusive<u64> = 10..=500 * 3_600_000;
 /// The default of `--max-request-bytes`, and what a request needs beyond its data.
 const MAX_REQUEST_BYTES: u64 = 3 << 19;
 const REQUEST_OVERHEAD_BYTES: u64 = 128 << 10;
@@ -92,6 +94,15 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
 impl Translator {
     fn flag(&mut self, name: &str, value: impl std::fmt::Display) {
         self.result.flags.push(format!("--{name}={value}"));
+    }
+
+    /// Operators write 0 or the largest integer to turn a limit off.
+    fn duration_flag(&mut self, key: &str, name: &str, given_ms: u64) {
+        let accepted_ms = given_ms.clamp(*DURATIONS_MS.start(), *DURATIONS_MS.end());
+        if accepted_ms != given_ms {
+            self.note(key, &format!("changed to the nearest value that --{name} accepts"));
+        }
+        self.flag(name, format_args!("{accepted_ms}ms"));
     }
 
     fn note(&mut self, key: &str, note: &str) {
@@ -216,11 +227,11 @@ impl Translator {
             ("maxSessionTimeout", "zookeeper-max-session-timeout", 20),
         ] {
             let timeout_ms = self.number(key)?.map_or(ticks * tick_ms, u64::from);
-            self.flag(flag, format_args!("{timeout_ms}ms"));
+            self.duration_flag(key, flag, timeout_ms);
         }
 
         if let Some(interval_ms) = self.number("znode.container.checkIntervalMs")? {
-            self.flag("zookeeper-reap-interval", format_args!("{interval_ms}ms"));
+            self.duration_flag("znode.container.checkIntervalMs", "zookeeper-reap-interval", interval_ms.into());
         }
         if let Some(bytes) = self.number("jute.maxbuffer")? {
             self.flag("zookeeper-max-request-bytes", bytes);
@@ -338,6 +349,17 @@ mod tests {
             assert!(notes.contains_key(key), "{key}");
         }
         assert!(!notes["ssl.keyStore.password"].contains("secret"));
+    }
+
+    #[test]
+    fn unlimited_timeouts_become_the_nearest_valid_ones() {
+        let text = "clientPort=1\nminSessionTimeout=0\nmaxSessionTimeout=2147483647";
+        let Translation { flags, notes } = translated(text).expect("the settings are valid");
+        assert_eq!(
+            flags[1..],
+            ["--zookeeper-min-session-timeout=10ms", "--zookeeper-max-session-timeout=1800000000ms"]
+        );
+        assert_eq!(notes.len(), 2);
     }
 
     #[test]
