@@ -26,6 +26,9 @@ pub use session::{Reply, Session};
 /// JVM flags that halve the cost of a short run.
 pub const LIGHT_JVM: &[&str] = &["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m"];
 
+/// A [`Session`] sends no pings. With this flag, it outlasts the slow steps of a test.
+pub const LONG_SESSIONS: &str = "--zookeeper-max-session-timeout=1h";
+
 /// Returns a command for a program of `scripts/zookeeper.sh`, which is installed on first use.
 ///
 /// # Errors

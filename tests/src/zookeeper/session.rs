@@ -5,7 +5,7 @@ use std::{io::ErrorKind, net::SocketAddr};
 use anyhow::{Context, Result, ensure};
 use conclave_zookeeper::codec::{EVENT_XID, Reader, Writer};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, BufReader},
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
 };
 
@@ -97,6 +97,13 @@ impl Session {
             self.last_zxid = self.last_zxid.max(reply.zxid);
         }
         Ok(Some(reply))
+    }
+
+    /// Returns the xid of the next frame, and leaves the frame unread.
+    pub async fn peek_xid(&mut self) -> Result<i32> {
+        let mut header = Reader::new(in_time("frame", self.stream.fill_buf()).await??);
+        let _length = header.i32()?;
+        Ok(header.i32()?)
     }
 
     /// Sends a request and returns its reply. Fails if an event arrives first.

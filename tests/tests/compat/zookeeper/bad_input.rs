@@ -6,7 +6,7 @@ use conclave_tests::{
     client::in_time,
     process::metric,
     zookeeper::{
-        Session,
+        LONG_SESSIONS, Session,
         request::{self, PERSISTENT, Request},
         start_member,
     },
@@ -65,7 +65,7 @@ async fn limits_stop_only_the_client_that_exceeds_them() -> Result<()> {
     let limits = [
         "--zookeeper-max-watches-per-connection=1",
         "--zookeeper-max-sessions=2",
-        "--zookeeper-max-session-timeout=1h",
+        LONG_SESSIONS,
         "--max-client-memory-bytes=33554432",
     ];
     let (server, address) = start_member(&limits).await?;
@@ -91,7 +91,7 @@ async fn limits_stop_only_the_client_that_exceeds_them() -> Result<()> {
 
 #[tokio::test]
 async fn one_request_reads_a_bounded_number_of_acl_entries() -> Result<()> {
-    let (server, address) = start_member(&["--zookeeper-max-session-timeout=1h"]).await?;
+    let (server, address) = start_member(&[LONG_SESSIONS]).await?;
     let mut session = Session::open(address).await?;
     let acl = Vec::from_iter((0..2_000).map(|user| request::acl(perms::READ, "sasl", &user.to_string())));
     session

@@ -3,9 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::eventually,
-    process::metric,
+    process::{Tracer, metric},
     zookeeper::{
-        Reply, Session,
+        LONG_SESSIONS, Reply, Session,
         request::{self, EPHEMERAL, PERSISTENT, Request},
         start_member,
     },
@@ -38,9 +38,9 @@ fn random_request(rng: &mut ChaCha8Rng) -> Request {
     }
 }
 
-/// Sends the requests to a new member, `window` at a time. Returns its replies and events, and its log syncs.
-async fn transcript(requests: &[Request], window: usize) -> Result<(Vec<Reply>, f64)> {
-    let (server, address) = start_member(&[]).await?;
+/// Sends the requests to a new member, `window` at a time. Returns its replies and events.
+async fn transcript(requests: &[Request], window: usize) -> Result<Vec<Reply>> {
+    let (_server, address) = start_member(&[LONG_SESSIONS]).await?;
     let mut session = Session::open(address).await?;
     let mut frames = Vec::new();
     for batch in requests.chunks(window) {
@@ -57,25 +57,51 @@ async fn transcript(requests: &[Request], window: usize) -> Result<(Vec<Reply>, 
             frames.push(frame);
         }
     }
-    Ok((frames, metric(server.client, SYNCS)?))
+    Ok(frames)
 }
 
 #[tokio::test]
-async fn a_mixed_pipeline_shares_log_syncs_and_equals_one_request_at_a_time() -> Result<()> {
+async fn a_mixed_pipeline_equals_one_request_at_a_time() -> Result<()> {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let requests: Vec<_> = (0..2_000).map(|_| random_request(&mut rng)).collect();
-    let (expected, serial_syncs) = transcript(&requests, 1).await?;
-    let (found, syncs) = transcript(&requests, 100).await?;
+    let expected = transcript(&requests, 1).await?;
+    let found = transcript(&requests, 100).await?;
 
     assert!(expected.len() > requests.len() + 100, "too few watches fired");
     assert_eq!(found.iter().zip(&expected).find(|(found, expected)| found != expected), None);
-    assert!(syncs < serial_syncs / 3.0, "{syncs} of {serial_syncs} syncs");
+    Ok(())
+}
+
+#[tokio::test]
+async fn writes_share_log_syncs_although_reads_are_between_them() -> Result<()> {
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let requests: Vec<_> = (0..200).map(|_| random_request(&mut rng)).collect();
+    let is_write = |request: &&Request| matches!(request.opcode, Opcode::Create | Opcode::SetData | Opcode::Delete);
+    let writes = requests.iter().filter(is_write).count() as f64;
+    let (server, address) = start_member(&[LONG_SESSIONS]).await?;
+    let mut session = Session::open(address).await?;
+    let syncs_before = metric(server.client, SYNCS)?;
+
+    // A fast disk could otherwise finish each sync before the next write is proposed.
+    let stall = Tracer::attach(&server, "log", "fdatasync,fsync", "delay_exit=600s")?;
+    session.send(&requests).await?;
+    eventually("proposals for all writes", async || {
+        let pending = metric(server.client, "etcd_server_proposals_pending")?;
+        ensure!(pending >= writes, "{pending} of {writes}");
+        Ok(())
+    })
+    .await?;
+    drop(stall);
+
+    while session.receive().await?.context("the connection closed")?.xid != i32::try_from(requests.len())? {}
+    let syncs = metric(server.client, SYNCS)? - syncs_before;
+    assert!(syncs < writes / 3.0, "{syncs} syncs for {writes} writes");
     Ok(())
 }
 
 #[tokio::test]
 async fn bursts_above_the_memory_budget_disconnect_no_client() -> Result<()> {
-    let (_server, address) = start_member(&[SMALL_BUDGET]).await?;
+    let (_server, address) = start_member(&[SMALL_BUDGET, LONG_SESSIONS]).await?;
     let client = async |number: u8| {
         let mut session = Session::open(address).await?;
         let path = format!("/n{number}");
@@ -98,20 +124,32 @@ async fn bursts_above_the_memory_budget_disconnect_no_client() -> Result<()> {
 
 #[tokio::test]
 async fn a_stalled_client_gives_way_to_one_that_waits_and_pings() -> Result<()> {
-    let (server, address) = start_member(&[SMALL_BUDGET]).await?;
-    let mut stalled = Session::open(address).await?;
-    stalled.succeed(&request::create("/large", &vec![1; 1_000_000], PERSISTENT)).await?;
+    let (server, address) = start_member(&[SMALL_BUDGET, LONG_SESSIONS]).await?;
+    let mut sessions = [Session::open(address).await?, Session::open(address).await?];
+    sessions[0].succeed(&request::create("/large", &vec![1; 1_000_000], PERSISTENT)).await?;
     let read = request::multi(Opcode::MultiRead, &vec![request::read(Opcode::GetData, "/large", false); 14]);
-    stalled.send(std::slice::from_ref(&read)).await?;
-    eventually("a reply that holds the memory", async || {
-        ensure!(metric(server.client, r#"conclave_zookeeper_requests_total{operation="multiRead"}"#)? > 0.0);
-        Ok(())
-    })
-    .await?;
+    let requests = [read, request::empty(Opcode::Ping)];
 
-    let mut healthy = Session::connect(address, (0, &[0; 16]), 9_000, 0).await?;
-    healthy.send(&[read, request::empty(Opcode::Ping)]).await?;
-    assert_eq!(healthy.receive().await?.context("no reply to the ping")?.xid, PING_XID);
-    assert!(healthy.receive().await?.context("no reply to the read")?.body.len() > 14_000_000);
-    stalled.expect_closed().await
+    // The member finds both reads at once, so the stall and the wait begin together. Either may get the memory.
+    server.pause(true)?;
+    for session in &mut sessions {
+        session.send(&requests).await?;
+    }
+    server.pause(false)?;
+
+    // Neither client reads its reply until both replies have begun.
+    let mut pings_ahead = [0; 2];
+    for (session, pings) in sessions.iter_mut().zip(&mut pings_ahead) {
+        while session.peek_xid().await? == PING_XID {
+            session.receive().await?;
+            *pings += 1;
+        }
+    }
+
+    let replies = [sessions[0].receive().await?, sessions[1].receive().await?];
+    let stalled = replies.iter().position(Option::is_none).context("no connection was closed")?;
+    let waiting = 1 - stalled;
+    assert_eq!(pings_ahead[waiting], 1);
+    assert!(replies[waiting].as_ref().context("no reply to the read")?.body.len() > 14_000_000);
+    Ok(())
 }

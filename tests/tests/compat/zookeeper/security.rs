@@ -11,7 +11,7 @@ use conclave_tests::{
     process::{Server, free_ports, metric},
     secured::TestCerts,
     zookeeper::{
-        Session, four_letter_word, program,
+        LONG_SESSIONS, Session, four_letter_word, program,
         request::{self, EPHEMERAL, PERSISTENT, Request},
         start_member,
     },
@@ -76,7 +76,7 @@ async fn cluster_authentication_excludes_unverified_clients() -> Result<()> {
 #[tokio::test]
 async fn unverified_clients_cannot_use_up_the_sessions() -> Result<()> {
     let ((_file, users), log_in) = (users_file()?, request::auth("digest", "ann:secret"));
-    let flags = [users.as_str(), "--zookeeper-max-sessions=3", "--zookeeper-max-session-timeout=1h"];
+    let flags = [users.as_str(), "--zookeeper-max-sessions=3", LONG_SESSIONS];
     let (server, address) = start_member(&flags).await?;
     enable_authentication(&server).await?;
     let (mut reader, mut owner) = (Session::open(address).await?, Session::open(address).await?);
@@ -129,9 +129,11 @@ async fn a_client_that_cannot_log_in_loses_its_ephemerals_although_it_reconnects
     let (_file, users) = users_file()?;
     let (_server, address) = start_member(&[&users, "--zookeeper-require-auth=digest"]).await?;
     let log_in = request::auth("digest", "ann:secret");
-    let mut revoked = Session::connect(address, (0, &[0; 16]), 4_000, 0).await?;
+    let mut revoked = Session::open(address).await?;
     revoked.succeed(&log_in).await?;
     revoked.succeed(&request::create("/lock", b"", EPHEMERAL)).await?;
+    // The first reconnect shortens the timeout.
+    revoked.timeout_ms = 4_000;
     eventually("expiry", async || {
         let mut resumed = revoked.resume(address).await?;
         ensure!(resumed.id == 0, "{:?}", resumed.call(&request::auth("digest", "ann:old")).await);

@@ -5,7 +5,7 @@ use conclave_state::znode::{Code, EventKind};
 use conclave_tests::{
     cluster::eventually,
     zookeeper::{
-        Session, four_letter_word,
+        LONG_SESSIONS, Session, four_letter_word,
         request::{self, EPHEMERAL, PERSISTENT},
         start_cluster, start_member,
     },
@@ -49,7 +49,7 @@ async fn a_long_pipeline_keeps_its_order_when_the_member_is_overloaded() -> Resu
 
 #[tokio::test]
 async fn a_session_moves_between_members_and_leaves_one_without_a_quorum() -> Result<()> {
-    let (mut cluster, addresses) = start_cluster(3, &["--zookeeper-max-session-timeout=1h"]).await?;
+    let (mut cluster, addresses) = start_cluster(3, &[LONG_SESSIONS]).await?;
     let mut first = Session::open(addresses[0]).await?;
     let create = request::create("/a", b"", EPHEMERAL);
     first.succeed(&create).await?;

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_state::znode::CONFIG;
 use conclave_tests::zookeeper::{
-    Ensemble, LIGHT_JVM, Session,
+    Ensemble, LIGHT_JVM, LONG_SESSIONS, Session,
     request::{self, PERSISTENT, Request},
     start_member,
 };
@@ -135,7 +135,7 @@ async fn a_tree_that_does_not_fit_replaces_nothing() -> Result<()> {
 
 /// Moves a tree from ZooKeeper through Conclave to an ensemble of this size, and then below a chroot.
 async fn round_trip(size: usize) -> Result<()> {
-    let (server, address) = start_member(&[]).await?;
+    let (server, address) = start_member(&[LONG_SESSIONS]).await?;
     let sasl = "-Dzookeeper.authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider";
     let mut ensemble = Ensemble::start(size, &[LIGHT_JVM, &[sasl, "-Dzookeeper.preAllocSize=512"]].concat()).await?;
     let real = ensemble.addresses[0];

@@ -5,7 +5,7 @@ use conclave_state::znode::{Record, STAGED_IMPORT_LEVEL};
 use conclave_tests::{
     client::Client,
     cluster::eventually,
-    zookeeper::{start_cluster, start_member},
+    zookeeper::{LONG_SESSIONS, start_cluster, start_member},
 };
 use conclave_wire::conclave::admin::v1::{
     ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, import_znodes_request::Step,
@@ -26,7 +26,7 @@ async fn begin_import(url: &str, id: u64) -> Result<()> {
 
 #[tokio::test]
 async fn the_old_tree_outlasts_an_interrupted_import() -> Result<()> {
-    let (mut cluster, addresses) = start_cluster(1, &["--zookeeper-max-session-timeout=1h"]).await?;
+    let (mut cluster, addresses) = start_cluster(1, &[LONG_SESSIONS]).await?;
     cluster.wait_for_feature_level(STAGED_IMPORT_LEVEL).await?;
     let url = cluster.members[0].url();
     let dir = tempfile::tempdir()?;

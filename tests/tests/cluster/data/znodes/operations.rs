@@ -10,8 +10,8 @@ use conclave_tests::{
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, free_ports, metric},
     zookeeper::{
-        Session,
-        request::{self, PERSISTENT},
+        LONG_SESSIONS, Session,
+        request::{self, PERSISTENT, Request},
         start_cluster, start_member,
     },
 };
@@ -48,7 +48,7 @@ async fn every_kind_of_backup_restores_the_tree_without_sessions() -> Result<()>
     let mut earlier_zxid = holder.last_zxid;
     for name in ["chain", "file", "for-etcd"] {
         let (address, _) = free_ports()?;
-        let flags = vec![format!("--listen-zookeeper-urls=zk://{address}")];
+        let flags = vec![format!("--listen-zookeeper-urls=zk://{address}"), LONG_SESSIONS.to_owned()];
         let restored =
             Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join(name)), flags, ..Options::default() })?;
         let mut session = eventually("a session", async || Session::open(address).await).await?;
@@ -106,7 +106,7 @@ async fn znodes_count_towards_the_backend_quota() -> Result<()> {
 #[tokio::test]
 async fn overwrites_through_all_members_leave_space_for_keys_and_znodes() -> Result<()> {
     const NODES: usize = 60;
-    let (cluster, addresses) = start_cluster(3, &["--quota-backend-bytes=8000000"]).await?;
+    let (cluster, addresses) = start_cluster(3, &["--quota-backend-bytes=8000000", LONG_SESSIONS]).await?;
     let mut data = vec![0_u8; 100_000];
     ChaCha8Rng::seed_from_u64(1).fill(&mut data[..]);
     let mut session = Session::open(addresses[0]).await?;
@@ -115,19 +115,28 @@ async fn overwrites_through_all_members_leave_space_for_keys_and_znodes() -> Res
     }
 
     let overwrites: Vec<_> = (0..NODES).map(|number| request::set_data(&format!("/{number}"), &data, -1)).collect();
-    let write_through = async |member: usize| {
-        let mut session = Session::open(addresses[member]).await?;
-        let mut client = Client::connect(&cluster.members[member].url()).await?;
-        for pipelined in overwrites.chunks(6) {
-            session.send(pipelined).await?;
-            for _ in pipelined {
-                assert_eq!(session.receive().await?.context("the connection closed")?.code, 0);
-            }
-            client.kv.put(pb::PutRequest { key: "key".into(), ..Default::default() }).await?;
-        }
-        session.succeed(&request::create("/lock", b"", SEQUENTIAL)).await
-    };
-    try_join_all((0..3).map(write_through)).await.map(drop)
+    let mut writers = Vec::new();
+    for (address, url) in addresses.into_iter().zip(cluster.urls()) {
+        writers.push((Session::open(address).await?, Client::connect(&url).await?));
+    }
+
+    // In rounds, so that the writers overlap however they are scheduled.
+    for round in overwrites.chunks(4) {
+        try_join_all(writers.iter_mut().map(|(session, client)| write_znodes_and_key(session, client, round))).await?;
+    }
+    for (session, _) in &mut writers {
+        session.succeed(&request::create("/lock", b"", SEQUENTIAL)).await?;
+    }
+    Ok(())
+}
+
+async fn write_znodes_and_key(session: &mut Session, client: &mut Client, pipelined: &[Request]) -> Result<()> {
+    session.send(pipelined).await?;
+    for _ in pipelined {
+        assert_eq!(session.receive().await?.context("the connection closed")?.code, 0);
+    }
+    client.kv.put(pb::PutRequest { key: "key".into(), ..Default::default() }).await?;
+    Ok(())
 }
 
 #[tokio::test]

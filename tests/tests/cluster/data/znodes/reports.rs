@@ -9,7 +9,7 @@ use conclave_tests::{
     etcdctl::Bare,
     process::{Kind, conclavectl, free_ports, run_to_end},
     release::Release,
-    zookeeper::{Session, start_member},
+    zookeeper::{LONG_SESSIONS, Session, start_member},
 };
 
 use super::{hold_ephemeral, populate};
@@ -17,7 +17,7 @@ use crate::data::{assert_rejected, done, typed};
 
 #[tokio::test]
 async fn every_report_counts_every_kind_of_data() -> Result<()> {
-    let (server, address) = start_member(&["--zookeeper-max-session-timeout=1h"]).await?;
+    let (server, address) = start_member(&[LONG_SESSIONS]).await?;
     let dir = tempfile::tempdir()?;
     let line = |arguments: &str| format!("conclavectl --endpoints={} --command-timeout=30s {arguments}", server.url());
     let run = |arguments: &str| done(dir.path(), &line(arguments));
