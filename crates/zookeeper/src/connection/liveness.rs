@@ -23,9 +23,9 @@ pub(super) struct Liveness {
     /// When the last successful renewal started.
     confirmed_ms: u64,
     /// The earliest start of the next renewal.
-    next_ms: u64,
+    next_renewal_ms: u64,
     /// The client has been active since the last renewal started.
-    wanted: bool,
+    is_owed: bool,
     /// The renewal in flight, and when it started.
     renewal: Option<(u64, Operation<Result<bool, Error>>)>,
 }
@@ -33,7 +33,7 @@ pub(super) struct Liveness {
 impl Liveness {
     /// The handshake counts as a renewal.
     pub(super) fn new(session: Attached, handshake_started_ms: u64) -> Self {
-        let mut liveness = Self { session, confirmed_ms: 0, next_ms: 0, wanted: false, renewal: None };
+        let mut liveness = Self { session, confirmed_ms: 0, next_renewal_ms: 0, is_owed: false, renewal: None };
         liveness.confirm(handshake_started_ms);
         liveness
     }
@@ -44,7 +44,7 @@ impl Liveness {
 
     fn confirm(&mut self, started_ms: u64) {
         self.confirmed_ms = started_ms;
-        self.next_ms = started_ms + self.interval_ms();
+        self.next_renewal_ms = started_ms + self.interval_ms();
     }
 
     /// Returns the time between renewals, which is shorter than that between a client's pings.
@@ -53,7 +53,7 @@ impl Liveness {
     }
 
     pub(super) fn record_activity(&mut self) {
-        self.wanted = true;
+        self.is_owed = true;
     }
 
     pub(super) fn may_reply(&self, now_ms: u64) -> bool {
@@ -62,11 +62,11 @@ impl Liveness {
 
     /// Returns whether the client's latest activity has yet to start a renewal.
     pub(super) fn is_renewal_owed(&self) -> bool {
-        self.wanted
+        self.is_owed
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
-        (self.wanted && self.renewal.is_none()).then_some(self.next_ms)
+        (self.is_owed && self.renewal.is_none()).then_some(self.next_renewal_ms)
     }
 
     /// Starts and completes renewals. `is_waiting` is set if the client is waiting for a reply.
@@ -79,22 +79,30 @@ impl Liveness {
     ) -> Result<(), Close> {
         loop {
             if let Some((started_ms, renewal)) = &mut self.renewal {
-                let (started_ms, Poll::Ready(result)) = (*started_ms, renewal.as_mut().poll(cx)) else { return Ok(()) };
+                let started_ms = *started_ms;
+                let Poll::Ready(result) = renewal.as_mut().poll(cx) else { return Ok(()) };
                 self.renewal = None;
                 match result {
                     Ok(true) => self.confirm(started_ms),
                     Ok(false) => return Err(Close::SessionEnded),
                     Err(error) if now_ms >= self.confirmed_ms + self.timeout_ms() => return Err(error.into()),
-                    Err(_) => (self.wanted, self.next_ms) = (true, now_ms + RETRY_MS),
+                    Err(_) => {
+                        self.is_owed = true;
+                        self.next_renewal_ms = now_ms + RETRY_MS;
+                    }
                 }
             }
-            self.wanted |= is_waiting && !self.may_reply(now_ms);
-            if !self.wanted || now_ms < self.next_ms {
+
+            // A reply that is held back needs a renewal, even if the client sends nothing more.
+            self.is_owed |= is_waiting && !self.may_reply(now_ms);
+            if !self.is_owed || now_ms < self.next_renewal_ms {
                 return Ok(());
             }
-            let (worker, session) = (Rc::clone(worker), self.session.session);
+
+            let worker = Rc::clone(worker);
+            let session = self.session.session;
             self.renewal = Some((now_ms, Box::pin(async move { worker.handle.zk_renew(session).await })));
-            self.wanted = false;
+            self.is_owed = false;
         }
     }
 }

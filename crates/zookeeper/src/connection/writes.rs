@@ -104,10 +104,12 @@ impl Pipeline {
         now_ms: u64,
     ) -> Result<Option<Completed>, Close> {
         loop {
+            // After a rejection, all proposals must return before the writes are proposed again from the first.
             if self.rejected == 0 || self.proposals.is_empty() {
                 self.rejected = 0;
                 self.propose(worker, identities, now_ms)?;
             }
+
             let oldest = self.proposals.front_mut().map(|proposal| Pin::new(proposal).poll(cx));
             let Some(Poll::Ready(outcome)) = oldest else { return Ok(None) };
             self.proposals.pop_front();
@@ -117,6 +119,7 @@ impl Pipeline {
                 self.retry_ms = Some(now_ms + RETRY_MS);
                 continue;
             }
+
             match outcome? {
                 WriteOutcome::Applied { zxid, results } if self.rejected == 0 => {
                     let (call, write) = self.queue.pop_front().expect("each proposal has a queued write");
