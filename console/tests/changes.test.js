@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { buffer } from "node:stream/consumers";
 import { after, afterEach, before, test } from "node:test";
 import { launch, Tab } from "./support/browser.js";
-import { Cluster, decode, directory, encode, PASSWORD, until } from "./support/cluster.js";
+import { Cluster, decode, directory, encode, PASSWORD } from "./support/cluster.js";
 
 let browser, cluster, tab;
 
@@ -96,17 +96,9 @@ test("a draft survives navigation, and only a confirmation discards it", async (
   await declineReload();
   await ctl("put draft meanwhile");
   await tab.page.goBack();
-  let slowSave;
-  await tab.page.route(
-    "**/Txn",
-    (route) => {
-      slowSave = route;
-    },
-    { times: 1 },
-  );
-  await tab.click("Save");
+  const slowSave = await tab.intercept("Txn", () => tab.click("Save"));
   await tab.page.locator("textarea:read-only").waitFor();
-  await (await until("the save is sent", () => slowSave)).continue();
+  await slowSave.continue();
   await tab.see("another client changed");
   await tab.click("Cancel");
   await tab.click("Keep editing");
@@ -120,12 +112,23 @@ test("a draft survives navigation, and only a confirmation discards it", async (
 test("a save whose response was lost does not conflict with itself", async () => {
   await edit("retried", "old");
   await tab.fill("Value", "new");
-  await tab.page.route("**/Txn", (route) => route.fetch().then(() => route.fulfill({ status: 504 })), { times: 1 });
-  await tab.click("Save");
+  const lost = await tab.intercept("Txn", () => tab.click("Save"));
+  await lost.fetch();
+  await lost.fulfill({ status: 504 });
   await tab.see("status 504");
   assert.equal(await stored("retried"), "new");
   await save();
   assert.equal((await cluster.get("retried")).version, "2");
+});
+
+test("the old value is neither shown nor editable after a save", async () => {
+  await edit("slow", "old");
+  await tab.fill("Value", "new");
+  const slowRead = await tab.intercept("Range", () => tab.click("Save"));
+  const shown = await tab.texts("pre, .page-header .primary");
+  await slowRead.continue();
+  assert.deepEqual(shown, []);
+  await tab.see("new", "pre");
 });
 
 test("a lease that ends during an edit is dropped only with consent", async () => {

@@ -7,19 +7,21 @@ import { useSession } from "./session.js";
 export const POLL_INTERVAL_MS = 2000;
 
 /**
- * A failed refresh sets `error` and keeps the previous `data`.
+ * `reload` keeps the previous `data` until it succeeds. `invalidate` drops it at once, for a page that has changed it.
  * @template T
- * @typedef {{data?: T, error?: unknown, reload: () => void}} Query
+ * @typedef {{data?: T, error?: unknown, reload: () => void, invalidate: () => void}} Query
  */
 
 /**
- * Runs `load` whenever `id` or the login changes. A hidden tab does not poll.
+ * Runs `load` whenever `subject` or the login changes. A hidden tab does not poll.
  * @template T
- * @param {string} id Identifies the data that `load` returns.
+ * @param {string} subject Identifies the data that `load` returns.
  * @param {() => Promise<T>} load
  * @returns {Query<T>}
  */
-export function useQuery(id, load, { poll = false, anonymous = false } = {}) {
+export function useQuery(subject, load, { poll = false, anonymous = false } = {}) {
+  const [invalidations, setInvalidations] = useState(0);
+  const id = `${invalidations} ${subject}`;
   const [result, setResult] = useState(/** @type {{id: string, data?: T, error?: unknown}} */ ({ id }));
   const [reloads, setReloads] = useState(0);
   const session = useSession();
@@ -46,7 +48,11 @@ export function useQuery(id, load, { poll = false, anonymous = false } = {}) {
       clearTimeout(timer);
     };
   }, [id, reloads, session?.token, session?.expired]);
-  return { ...(result.id === id && result), reload: () => setReloads((count) => count + 1) };
+  return {
+    ...(result.id === id && result),
+    reload: () => setReloads((count) => count + 1),
+    invalidate: () => setInvalidations((count) => count + 1),
+  };
 }
 
 /**

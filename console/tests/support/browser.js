@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
-import { PASSWORD, TIMEOUT_MS } from "./cluster.js";
+import { PASSWORD, TIMEOUT_MS, until } from "./cluster.js";
 
 export const LAPTOP = { width: 1366, height: 860 };
 export const PHONE = { width: 360, height: 740 };
@@ -59,6 +59,20 @@ export class Tab {
     await this.fill("User name", name);
     await this.fill("Password", password);
     await this.click("Log in");
+  }
+
+  /**
+   * Runs `action`, and returns the route of the next call of `method`, which waits until the test handles it.
+   * The interception stays on, because ending it would race with the page's polling.
+   */
+  async intercept(method, action) {
+    let held;
+    await this.page.route(`**/api/${method}`, async (route) => {
+      if (held) await route.fallback();
+      else held = route;
+    });
+    await action();
+    return until(`${method} is called`, () => held);
   }
 
   /** Waits for an element that contains the text. */

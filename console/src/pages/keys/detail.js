@@ -56,7 +56,7 @@ function ValueTab({ params }) {
   const { mayWrite } = usePermissions();
   const closeEditor = () => {
     setEdited(undefined);
-    query.reload();
+    query.invalidate();
   };
   if (edited) return html`${heading(params)}${keyEditor(key, edited, closeEditor)}`;
 
@@ -65,7 +65,7 @@ function ValueTab({ params }) {
     if (!kv || !mayWrite({ key: kv.key })) return null;
     if (revision)
       return html`<${RestoreButton} label="Revert to this version" version=${kv} onRestored=${() => navigate("key", { key, separator })} />`;
-    if (deletedAt) return html`<${RestoreButton} label="Restore key" version=${kv} onRestored=${query.reload} />`;
+    if (deletedAt) return html`<${RestoreButton} label="Restore key" version=${kv} onRestored=${query.invalidate} />`;
     return html`
       ${deleteKeyButton(kv, () => navigate("keys", { prefix: directoriesOf(key, separator).at(-1), separator }))}
       <button class="primary" onClick=${() => setEdited(storedKey(kv))}>Edit</button>`;

@@ -27,7 +27,7 @@ export function ZnodesPage({ params }) {
   const { info } = useCluster();
   const closeEditor = () => {
     setEdited(undefined);
-    query.reload();
+    query.invalidate();
   };
   const description = path === "/" ? "The znodes of ZooKeeper clients." : znodeBreadcrumbs(path);
   if (edited) return html`${pageHeader("ZooKeeper", description)}${znodeEditor(path, edited, closeEditor)}`;
