@@ -12,7 +12,12 @@ import { launch, Tab } from "./support/browser.js";
 import { freeAddress, PROGRAMS, request, TIMEOUT_MS, until } from "./support/cluster.js";
 
 const dir = mkdtempSync(join(tmpdir(), "conclave-console-"));
-const env = { ...process.env, PATH: `${PROGRAMS}:${process.env.PATH}:/usr/sbin`, ETCDCTL_COMMAND_TIMEOUT: "60s" };
+const env = {
+  ...process.env,
+  PATH: `${PROGRAMS}:${process.env.PATH}:/usr/sbin`,
+  ETCDCTL_COMMAND_TIMEOUT: "60s",
+  ETCDCTL_DIAL_TIMEOUT: "60s",
+};
 const manual = (page) => readFileSync(new URL(`../../docs/${page}`, import.meta.url), "utf8");
 const file = (name) => readFileSync(join(dir, name));
 const bash = (script) => promisify(execFile)("bash", ["-euc", script], { cwd: dir, env, timeout: TIMEOUT_MS });
@@ -49,8 +54,10 @@ before(async () => {
       `env $(sed s,/etc/conclave,${name}, ${name}/settings) conclave --data-dir=${name}/data --bcrypt-cost=4 --election-timeout=2000 --log-level=error`,
     );
   await until("all members serve", async () => !(await ctl("member list")).stdout.includes("unstarted"));
-  // A linearizable read on each member ensures that all have enabled authentication.
-  await bash(`. ./definitions\n${operate.replace("auth enable", "$&; conclavectl endpoint health")}`);
+  // A linearizable read on each member ensures that all have applied a change of access.
+  await bash(
+    `. ./definitions\n${operate.replace(/auth enable|user grant-role .*/g, "$&; conclavectl endpoint health")}`,
+  );
   password = file("alice.password").toString().trim();
 });
 after(async () => {

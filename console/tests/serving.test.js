@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
 import { launch } from "./support/browser.js";
-import { Cluster, request, until } from "./support/cluster.js";
+import { Cluster, request, TIMEOUT_MS, until } from "./support/cluster.js";
 
 const source = readFileSync(new URL("../../server/src/console/methods.rs", import.meta.url), "utf8");
 const METHODS = [...source.matchAll(/\("(\w+)", Method::/g)].map(([, name]) => name);
@@ -105,6 +105,7 @@ test("the page adds the slash that a proxy's path prefix lacks", async (context)
   const browser = await launch();
   context.after(() => browser.close());
   const page = await browser.newPage();
+  page.setDefaultTimeout(TIMEOUT_MS);
   const rewrite = async (route) => route.fulfill({ response: await route.fetch({ url: `${normal.url}/ui/` }) });
   await page.route(`${normal.url}/ui`, rewrite);
   await page.goto(`${normal.url}/ui#/leases`, { waitUntil: "commit" });

@@ -53,6 +53,8 @@ test("a protected znode is edited, and a child created and deleted, with its own
   await tab.logIn("root");
   await tab.click("Edit");
   await tab.fill("Value", "shards=3\n");
+  // These fields arrive later and move the controls below them, so a pointer could miss.
+  await tab.see("ZooKeeper password");
   await tab.click("Save");
   await tab.see("ACL does not permit");
   await enterCredentials();
@@ -80,11 +82,12 @@ test("a protected znode is edited, and a child created and deleted, with its own
   await tab.click("Edit");
   await tab.fill("Value", "rescued");
   await tab.follow("Leases");
+  await tab.see("Your draft of /solr/lost");
   await change("DELETE", "/solr/lost", "", OWNER);
   await tab.follow("Continue editing");
   await tab.click("Save");
-  await tab.page.getByLabel("Create it again").check();
   await enterCredentials();
+  await tab.page.getByLabel("Create it again").check();
   await tab.click("Save");
   await tab.see("rescued", "pre");
   await tab.close();

@@ -3,7 +3,8 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { connect } from "node:net";
-import { TIMEOUT_MS } from "./cluster.js";
+import { text } from "node:stream/consumers";
+import { TIMEOUT_MS, until } from "./cluster.js";
 
 const CREATE = 1;
 const ALL_PERMISSIONS = 31;
@@ -21,7 +22,11 @@ function encode(field) {
 /** Each znode gives all permissions to `owner`, a scheme and an ID. */
 export async function createZnodes(member, dataByPath, owner = ["world", "anyone"]) {
   const { hostname, port } = new URL(member.zookeeperUrl);
-  const socket = connect({ host: hostname, port, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const open = () => connect({ host: hostname, port, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  // After a slow first election, the port refuses sessions until it has noticed the leader.
+  await until("the member opens sessions", async () => (await text(open().end("isro"))) === "rw");
+
+  const socket = open();
   const chunks = socket[Symbol.asyncIterator]();
   const exchange = async (...fields) => {
     socket.write(encode(fields));
