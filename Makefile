@@ -36,9 +36,8 @@ format: ## Format the Rust code
 docs: ## Build the manual into target/docs
 	@"$$(scripts/setup.sh mdbook)" build docs
 
-bench: ## Compare with etcd, ZooKeeper and Consul; takes over an hour
-	@scripts/measure.sh bench
-	@$(MAKE) --no-print-directory --keep-going locks changes leases
+bench: ## Compare with etcd, ZooKeeper and Consul; updates docs/benchmarks.md
+	@scripts/measure.sh publish
 
 release: ## Build and test the archive, Debian package and container image
 	@scripts/release.sh
@@ -62,7 +61,7 @@ lab:
 	@scripts/charts.sh
 	@scripts/lab.sh
 
-# Single benchmarks; see docs/benchmarks.md.
+# Single benchmarks; see docs/benchmarking.md.
 
 profile availability locks queues apiserver scale size:
 	@scripts/measure.sh $@
@@ -71,8 +70,8 @@ catchup:
 	@scripts/measure.sh catch_up
 
 changes:
-	@scripts/measure.sh changes --etcd --publish
-	@scripts/measure.sh changes --mixed --only add-member,backup --publish; mixed=$$?; scripts/measure.sh changes && exit $$mixed
+	@scripts/measure.sh changes --etcd
+	@scripts/measure.sh changes --mixed --only add-member,backup; mixed=$$?; scripts/measure.sh changes && exit $$mixed
 
 leases:
-	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered --publish && exit $$ordered
+	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered && exit $$ordered

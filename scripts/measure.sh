@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs one benchmark against a release build: `scripts/measure.sh bench --only get --rounds 1`.
-# With no options, or with --publish, it also updates its section of docs/benchmarks.md.
+# See docs/benchmarking.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 program=${1:?which program?}
@@ -11,14 +11,13 @@ shift
 built=$(scripts/build.sh)
 export CONCLAVE_BIN=${CONCLAVE_BIN:-$built} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-${built}ctl}
 case $program in
-  bench | discovery) PATH=$PATH:$(scripts/setup.sh others) ;;
+  bench) PATH=$PATH:$(scripts/setup.sh others) ;;
   profile) scripts/setup.sh perf ;;
 esac
-[ $# -gt 0 ] || set -- --publish
 case $program in
   console) exec scripts/console.sh scale "$@" ;;
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
-  bench | profile | changes | discovery | leases | size) exec cargo run --locked --bin bench -- "$program" "$@" ;;
+  bench | publish | profile | changes | discovery | leases | size) exec cargo run --locked --bin bench -- "$program" "$@" ;;
 esac
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()

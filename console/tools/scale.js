@@ -1,8 +1,8 @@
 // Measures the data that each page loads from a large store, and the CPU time that an open console costs each member.
-// Prints Markdown tables, and fails if a page exceeds its budget. --publish also updates docs/benchmarks.md.
+// Prints Markdown tables, and fails if a page exceeds its budget.
 
 import assert from "node:assert/strict";
-import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync } from "node:fs";
 import { cpus } from "node:os";
 import { setTimeout } from "node:timers/promises";
 import { parseArgs } from "node:util";
@@ -28,24 +28,10 @@ const PAGES = {
 
 const { values: options } = parseArgs({
   options: {
-    publish: { type: "boolean" },
     keys: { type: "string", default: "1000000" },
     seconds: { type: "string", default: "30" },
   },
 });
-
-const lines = [];
-
-function report(line) {
-  console.log(line);
-  lines.push(line);
-}
-
-function publish() {
-  const path = new URL("../../docs/benchmarks.md", import.meta.url);
-  const section = /(?<=<!-- results: console -->).*?(?=<!-- end -->)/s;
-  writeFileSync(path, readFileSync(path, "utf8").replace(section, `\n\n${lines.join("\n")}\n\n`));
-}
 
 /** Returns each member's CPU use over a period, in percent of one core. */
 async function cpuPercent(cluster, seconds) {
@@ -69,7 +55,7 @@ async function measurePage(tab, route, text) {
   await tab.see(text, "main");
   tab.page.off("response", record);
   const bytes = Buffer.concat(await Promise.all(responses.map((response) => response.body()))).length;
-  report(`| \`${route}\` | ${responses.length} | ${(bytes / 1000).toFixed(1)} |`);
+  console.log(`| \`${route}\` | ${responses.length} | ${(bytes / 1000).toFixed(1)} |`);
   assert(responses.length <= MAX_CALLS && bytes <= MAX_BYTES, `${route} exceeds its budget`);
 }
 
@@ -82,21 +68,21 @@ try {
   const closed = await cpuPercent(cluster, options.seconds);
   const tab = await Tab.open(browser, cluster);
   const hardware = `${cpus().length} cores of ${cpus()[0].model}`;
-  report(`\`scripts/measure.sh console\` with ${Number(options.keys).toLocaleString("en")} keys, on ${hardware}.\n`);
-  report("| Page | Calls | Response kB |\n|---|--:|--:|");
+  console.log(`${Number(options.keys).toLocaleString("en")} keys, on ${hardware}.\n`);
+  console.log("| Page | Calls | Response kB |\n|---|--:|--:|");
   for (const [route, text] of Object.entries(PAGES)) await measurePage(tab, route, text);
   await tab.visit("overview");
   const open = await cpuPercent(cluster, options.seconds);
-  report("\n| Member | CPU without a console | With the overview open |\n|---|--:|--:|");
+  console.log("\n| Member | CPU without a console | With the overview open |\n|---|--:|--:|");
   for (const [index, percent] of open.entries()) {
-    report(`| ${index === 0 ? "Serving the page" : "Other"} | ${closed[index].toFixed(2)}% | ${percent.toFixed(2)}% |`);
+    const member = index === 0 ? "Serving the page" : "Other";
+    console.log(`| ${member} | ${closed[index].toFixed(2)}% | ${percent.toFixed(2)}% |`);
   }
   assert(
     open.every((percent, index) => percent - closed[index] < MAX_CPU_PERCENT),
     "an idle console costs too much CPU time",
   );
   await tab.close();
-  if (options.publish) publish();
 } finally {
   await Promise.all([browser.close(), cluster.stop()]);
 }

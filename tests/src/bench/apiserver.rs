@@ -18,7 +18,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{cpu::seconds_of, results::Output};
+use super::{cpu::seconds_of, tables};
 use crate::{
     client,
     cluster::{Cluster, eventually},
@@ -69,8 +69,8 @@ type WriteStats = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
 /// Names and versions.
 type Mirror = Arc<Mutex<BTreeMap<String, String>>>;
 
-pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
-    out.report("apiserver", &run(plan).await?)
+pub(super) async fn report(plan: &Plan) -> Result<()> {
+    tables::print("apiserver", &run(plan).await?)
 }
 
 /// Runs both stores under each version. Returns the results as JSON.

@@ -24,9 +24,9 @@ use super::{
     background::{Generator, OPEN, fill, wait_one_period},
     changes::moves,
     rank,
-    results::Output,
     sample::{Target, measure},
     storms::Storm,
+    tables,
 };
 use crate::{
     client::Client,
@@ -68,10 +68,10 @@ struct Row {
     max: f64,
 }
 
-pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) fn report(plan: &Plan) -> Result<()> {
     ensure!(plan.times > 0, "--times must be at least 1");
     let result = run(plan)?;
-    out.report("availability", &result)?;
+    tables::print("availability", &result)?;
     for row in result["rows"].as_array().into_iter().flatten() {
         let (measured, max) = (row["measured"].as_f64(), row["most"].as_f64());
         ensure!(measured <= max, "{}: {}: {measured:?}, at most {max:?}", row["event"], row["measure"]);

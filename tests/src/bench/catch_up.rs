@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use super::{
     background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median},
-    results::Output,
     sample::{Target, measure},
+    tables,
 };
 use crate::{
     client::Client,
@@ -85,9 +85,9 @@ impl Case {
     }
 }
 
-pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) fn report(plan: &Plan) -> Result<()> {
     let result = run(plan)?;
-    out.report("catch-up", &result)?;
+    tables::print("catch-up", &result)?;
     for case in result["cases"].as_array().into_iter().flatten() {
         let ratio = case["p99_ratio_median"].as_f64().unwrap_or(f64::INFINITY);
         ensure!(ratio <= plan.most, "{}: p99 is {ratio:.2} times the baseline", case["case"]);

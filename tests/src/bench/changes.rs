@@ -24,8 +24,8 @@ use super::{
     LARGE_QUOTA,
     background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median, wait_one_period},
     cpu, rank,
-    results::Output,
     sample::{Load, Target, measure},
+    tables,
 };
 use crate::{
     cluster::Cluster,
@@ -94,14 +94,14 @@ impl Plan {
     }
 }
 
-pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) fn report(plan: &Plan) -> Result<()> {
     let result = run(plan)?;
     let name = match (plan.etcd, plan.mixed) {
         (true, _) => "changes-etcd",
         (_, true) => "changes-mixed",
         _ => "changes",
     };
-    out.report(name, &result)?;
+    tables::print(name, &result)?;
     if plan.etcd {
         return Ok(());
     }

@@ -40,6 +40,18 @@ pub fn seconds_of(pid: u32) -> Result<f64> {
     Ok(ticks / USER_HZ)
 }
 
+/// Returns the CPU time of the threads whose names start with `prefix`. It is more precise than [`seconds_of`].
+pub(super) fn threads_us(pid: u32, prefix: &str) -> Result<f64> {
+    let mut total = 0.0;
+    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let task = task?.path();
+        if fs::read_to_string(task.join("comm"))?.starts_with(prefix) {
+            total += read(&task.join("schedstat"))?;
+        }
+    }
+    Ok(total)
+}
+
 /// Blocks until a process has used at most a tenth of a core for one `period`.
 pub(super) fn wait_until_idle(pid: u32, period: Duration) -> Result<()> {
     const TIMEOUT: Duration = Duration::from_secs(600);
@@ -79,7 +91,7 @@ impl Ticks {
 }
 
 /// Returns the microseconds in a `schedstat` file.
-pub(super) fn read(path: &Path) -> Result<f64> {
+fn read(path: &Path) -> Result<f64> {
     let text = fs::read_to_string(path).context("read the scheduler's count")?;
     let ns: u64 = text.split_whitespace().next().context("an empty count")?.parse()?;
     Ok(ns as f64 / 1e3)

@@ -3,7 +3,6 @@
 use std::{
     fs,
     net::{Ipv4Addr, UdpSocket},
-    path::Path,
     process::Command,
     thread,
     time::{Duration, Instant},
@@ -20,7 +19,7 @@ use super::{
 use crate::{
     client::TIMEOUT,
     consul::{Connection, Ports, address_query},
-    process::{Kind, Options, Server},
+    process::{Kind, Options, Server, script},
 };
 
 const WRITERS: u32 = 64;
@@ -32,7 +31,7 @@ const IDLE_PERIOD: Duration = Duration::from_millis(500);
 
 // clap would use a doc comment as the program's description.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Size {
+pub(super) struct Size {
     /// Number of services.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     services: u32,
@@ -50,6 +49,11 @@ pub struct Size {
     rounds: u32,
 }
 
+impl Size {
+    /// A fifth of the default, which Consul takes minutes to register.
+    pub(super) const PUBLISHED: Self = Self { services: 200, instances: 100, watchers: 1000, seconds: 1, rounds: 1 };
+}
+
 struct System {
     is_consul: bool,
     ports: Ports,
@@ -57,19 +61,20 @@ struct System {
     size: Size,
 }
 
-/// Runs the comparison with the `consul` on the `PATH`.
+/// Runs the comparison.
 ///
 /// # Errors
 /// Fails if a server does not start, or if any response is an error or incomplete.
-pub fn run(size: Size) -> Result<Page> {
+pub(super) fn run(size: Size) -> Result<Page> {
     raise_file_limit()?;
-    let mut page = Page { versions: vec![first_line(Command::new("consul").arg("version"))?], ..Page::default() };
+    let program = script("scripts/applications.sh", &["consul"])?;
+    let mut page = Page { versions: vec![first_line(Command::new(&program).arg("version"))?], ..Page::default() };
     let (ours, theirs, dir) = (Ports::free()?, Ports::free()?, tempfile::tempdir()?);
     let conclave = Server::start(
         Kind::Conclave,
         &Options { flags: [ours.flags(), vec!["--dns-max-answers=8".to_owned()]].concat(), ..Options::default() },
     )?;
-    let consul = theirs.start_consul(Path::new("consul"), dir.path())?;
+    let consul = theirs.start_consul(&program, dir.path())?;
     ours.wait_until_writable()?;
     let systems = [
         System { is_consul: false, ports: ours, pid: conclave.pid(), size },

@@ -100,7 +100,7 @@ fn etcd_benchmark(server: &Server, args: &str) -> Result<String> {
     Ok(report)
 }
 
-fn number_after(text: &str, label: &str) -> Result<f64> {
+pub(super) fn number_after(text: &str, label: &str) -> Result<f64> {
     let word = text.split_once(label).and_then(|(_, rest)| rest.split_whitespace().next());
     Ok(word.with_context(|| format!("no {label:?} in {text}"))?.parse()?)
 }
@@ -147,14 +147,17 @@ fn watch_latency(run: &mut Run<'_>, name: &str) -> Result<()> {
     Ok(())
 }
 
+pub(super) fn snapshot_save_ms(server: &Server) -> Result<f64> {
+    let mut etcdctl = Command::new(peers()?.join("etcdctl"));
+    let dir = tempfile::tempdir()?;
+    let started = Instant::now();
+    output(etcdctl.args(["--endpoints", &server.url(), "snapshot", "save"]).arg(dir.path().join("db")))?;
+    Ok(started.elapsed().as_secs_f64() * 1e3)
+}
+
 fn snapshot_save(run: &mut Run<'_>, name: &str) -> Result<()> {
     let (keys, servers) = (200_000 / run.plan.shrink, [start(Kind::Conclave)?, start(Kind::Etcd)?]);
-    let save = |side: usize| {
-        let (mut etcdctl, dir) = (Command::new(peers()?.join("etcdctl")), tempfile::tempdir()?);
-        let started = Instant::now();
-        output(etcdctl.args(["--endpoints", &servers[side].url(), "snapshot", "save"]).arg(dir.path().join("db")))?;
-        Ok([started.elapsed().as_secs_f64() * 1e3])
-    };
+    let save = |side: usize| snapshot_save_ms(&servers[side]).map(|time| [time]);
     servers.iter().try_for_each(|server| run.fill(server, keys, 256).map(drop))?;
     run.rows(&format!("{name}, {keys} keys"), [("time, ms", Some(1.0))], &interleaved(run.plan.rounds, save)?);
     servers.iter().try_for_each(|server| run.runtime.block_on(background::forget(&server.url())))?;

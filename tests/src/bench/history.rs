@@ -1,37 +1,28 @@
 //! Measures requests on a store that has history and is five times the size of the block cache.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use conclave_wire::{
     authpb,
-    etcdserverpb::{self as pb, compare::CompareResult, range_request::SortOrder, request_op::Request},
+    etcdserverpb::{self as pb, range_request::SortOrder},
 };
-use futures::{StreamExt, TryStreamExt, stream};
-use rand::{RngExt, SeedableRng, seq::SliceRandom};
-use rand_chacha::ChaCha8Rng;
 use tokio::runtime::Runtime;
 
 use super::{
-    LARGE_QUOTA, Plan, cpu,
-    page::{Page, interleaved},
-    sample::{Target, load, measure},
+    LARGE_QUOTA, Plan,
+    collection::{Collection, concurrently, put},
+    cpu,
+    goals::snapshot_save_ms,
+    nearly_full,
+    page::{Goal, Page, interleaved},
+    sample::{Target, idle_cpu, load, measure},
 };
 use crate::{
     client::{Client, in_time},
-    cluster::Cluster,
     process::{Kind, Options, Server},
 };
-
-/// Keys of one kind, which are all written `versions` times in a random order.
-#[derive(Clone, Copy)]
-struct Collection {
-    name: &'static str,
-    keys: u32,
-    value_bytes: usize,
-    versions: u32,
-}
 
 // Together 590 MB. The default block cache has 117 MB.
 const LEASES: Collection = Collection { name: "leases", keys: 20_000, value_bytes: 500, versions: 7 };
@@ -62,29 +53,45 @@ const READS: [(&str, Work, usize, f64); 8] = [
 ];
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
 const PERMISSIONS: &str = "put by a user with 1,000 permissions";
-const UPDATES: &str = "conditional update over 200,000 keys, against Conclave's own put over 1,000";
+const IDLE: &str = "idle member";
+const SNAPSHOT: &str = "`etcdctl snapshot save`";
+const NEARLY_FULL: &str = "three compactions of a nearly full store";
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut page = Page::against_etcd()?;
-    if READS.iter().map(|(name, ..)| *name).chain([KUBERNETES, PERMISSIONS]).any(|name| plan.has(name)) {
-        beside_etcd(plan, &runtime, &mut page)?;
+    if READS.iter().map(|(name, ..)| *name).chain([IDLE, SNAPSHOT, KUBERNETES, PERMISSIONS]).any(|name| plan.has(name))
+    {
+        on_large_stores(plan, &runtime, &mut page)?;
     }
-    if plan.has(UPDATES) {
-        let costs = runtime.block_on(apply_costs(plan.shrink))?;
-        page.measurement_with_goal(&format!("{UPDATES}: apply thread's CPU, µs"), Some(1.5), costs);
+    if plan.has(NEARLY_FULL) {
+        let [ours, theirs] = [Kind::Conclave, Kind::Etcd].map(nearly_full::written_mb);
+        let (ours, theirs) = runtime.block_on(futures::future::try_join(ours, theirs))?;
+        page.measurement_with_goal(&format!("{NEARLY_FULL}: MB written"), Some(1.0), [vec![ours], vec![theirs]]);
     }
     Ok(page)
 }
 
-fn beside_etcd(plan: &Plan, runtime: &Runtime, page: &mut Page) -> Result<()> {
+fn on_large_stores(plan: &Plan, runtime: &Runtime, page: &mut Page) -> Result<()> {
     let fill = |kind| runtime.block_on(Store::fill(kind, plan.shrink));
     let mut stores = [fill(Kind::Conclave)?, fill(Kind::Etcd)?];
     stores.iter().try_for_each(Store::settle)?;
 
     for (name, work, collection, goal) in READS.into_iter().filter(|(name, ..)| plan.has(name)) {
-        let costs = interleaved(plan.rounds, |side| runtime.block_on(stores[side].read_ms(work, collection)))?;
+        let costs = interleaved(2 * plan.rounds, |side| runtime.block_on(stores[side].read_ms(work, collection)))?;
         page.measurement_with_goal(&format!("{name}: CPU, ms"), Some(goal), costs);
+    }
+
+    if plan.has(IDLE) {
+        stores.iter().try_for_each(Store::settle)?;
+        let targets = stores.each_ref().map(|store| Target::of(&store.server));
+        let costs = runtime.block_on(idle_cpu(&targets, plan.seconds))?;
+        page.measurement_with_goal(&format!("{IDLE}: CPU, ms/s"), Some(0.7), costs);
+    }
+
+    if plan.has(SNAPSHOT) {
+        let times = interleaved(plan.rounds, |side| snapshot_save_ms(&stores[side].server))?;
+        page.measurement_with_goal(&format!("{SNAPSHOT}: time, ms"), Some(1.0), times);
     }
 
     if plan.has(KUBERNETES) {
@@ -93,7 +100,9 @@ fn beside_etcd(plan: &Plan, runtime: &Runtime, page: &mut Page) -> Result<()> {
         // The first run creates the objects. Writing those out must not be charged to the updates.
         stores.iter().try_for_each(|store| sample(store, 1).and_then(|_| store.settle()))?;
         rustix::fs::sync();
-        page.row(KUBERNETES, &[], interleaved(plan.rounds, |side| sample(&stores[side], plan.seconds))?)?;
+        // A shorter sample could fall between two flushes.
+        let samples = interleaved(plan.rounds, |side| sample(&stores[side], 4 * plan.seconds))?;
+        page.row(KUBERNETES, &[Goal::CpuAtMost(0.5), Goal::WrittenAtMost(1.5)], samples)?;
     }
 
     if plan.has(PERMISSIONS) {
@@ -143,7 +152,7 @@ impl Store {
         let revision = self.first_revisions[index] + i64::from(self.reads % MAX_REVISION_OFFSET);
         let all = collection.range(0, keys + self.reads);
 
-        let before = threads_us(&self.server, "")?;
+        let before = cpu::threads_us(self.server.pid(), "")?;
         let mut requests = 1;
         match work {
             Work::OldList => self.list(pb::RangeRequest { revision, limit: 500, ..all }, keys).await?,
@@ -162,7 +171,7 @@ impl Store {
             }
             Work::ResumedWatch => self.watch_marker(self.first_revisions[index]).await?,
         }
-        Ok((threads_us(&self.server, "")? - before) / 1e3 / f64::from(requests))
+        Ok((cpu::threads_us(self.server.pid(), "")? - before) / 1e3 / f64::from(requests))
     }
 
     async fn count(&mut self, request: pb::RangeRequest, expected: u32) -> Result<()> {
@@ -215,117 +224,12 @@ impl Store {
 
     async fn put_us(&self) -> Result<f64> {
         let count = 5_000 / self.shrink;
-        let before = threads_us(&self.server, "")?;
+        let before = cpu::threads_us(self.server.pid(), "")?;
         let send = |_| async { self.client.kv.clone().put(put("/teams/0/key".into(), "v".into())).await };
         concurrently((0..count).map(send), 64).await?;
-        Ok((threads_us(&self.server, "")? - before) / f64::from(count))
+        Ok((cpu::threads_us(self.server.pid(), "")? - before) / f64::from(count))
     }
 }
 
 /// The most revisions by which an old read is newer than the first version of its keys.
 const MAX_REVISION_OFFSET: u32 = 32;
-
-impl Collection {
-    fn key(self, number: u32) -> Bytes {
-        format!("/{}/{number:07}", self.name).into()
-    }
-
-    fn range(self, from: u32, to: u32) -> pb::RangeRequest {
-        pb::RangeRequest { key: self.key(from), range_end: self.key(to), ..Default::default() }
-    }
-
-    /// Writes every key once, and returns the revision afterwards.
-    async fn write(self, client: &mut Client, shrink: u32, version: u32) -> Result<i64> {
-        let mut rng = ChaCha8Rng::seed_from_u64(version.into());
-        let text = json_like_text(&mut rng);
-        let mut numbers: Vec<_> = (0..self.keys / shrink).collect();
-        numbers.shuffle(&mut rng);
-
-        let txns = numbers.chunks(100).map(|numbers| {
-            let puts = numbers.iter().map(|number| {
-                let start = rng.random_range(0..text.len() - self.value_bytes);
-                put_op(self.key(*number), text.slice(start..start + self.value_bytes))
-            });
-            let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-            let mut kv = client.kv.clone();
-            async move { kv.txn(txn).await }
-        });
-        concurrently(txns, 4).await?;
-        Ok(client.kv.range(self.range(0, 1)).await?.into_inner().header.context("no header")?.revision)
-    }
-}
-
-/// Returns about 1 MB of text that compresses to half.
-fn json_like_text(rng: &mut ChaCha8Rng) -> Bytes {
-    let words: Vec<_> = (0..150).map(|_| format!("{:x}", rng.random::<u64>() >> rng.random_range(8..48))).collect();
-    let mut text = String::new();
-    for field in 0..40_000 {
-        let unique = format!("{:x}", rng.random::<u64>());
-        let [name, word] = [(); 2].map(|()| &words[rng.random_range(0..words.len())]);
-        text += &format!("{name:?}:{:?},", if field % 4 == 0 { &unique } else { word });
-    }
-    text.into()
-}
-
-fn put(key: Bytes, value: Bytes) -> pb::PutRequest {
-    pb::PutRequest { key, value, ..Default::default() }
-}
-
-fn put_op(key: Bytes, value: Bytes) -> pb::RequestOp {
-    pb::RequestOp { request: Some(Request::RequestPut(put(key, value))) }
-}
-
-async fn concurrently<T>(
-    calls: impl Iterator<Item = impl Future<Output = Result<T, tonic::Status>>>,
-    at_once: usize,
-) -> Result<()> {
-    Ok(stream::iter(calls).buffer_unordered(at_once).try_for_each(async |_| Ok(())).await?)
-}
-
-/// Returns the CPU time of the server's threads whose names start with `prefix`. The process's total is too coarse.
-fn threads_us(server: &Server, prefix: &str) -> Result<f64> {
-    let mut total = 0.0;
-    for task in fs::read_dir(format!("/proc/{}/task", server.pid()))? {
-        let task = task?.path();
-        if fs::read_to_string(task.join("comm"))?.starts_with(prefix) {
-            total += cpu::read(&task.join("schedstat"))?;
-        }
-    }
-    Ok(total)
-}
-
-/// Returns the CPU time of the leader's apply thread for a conditional update of a large collection, and for a put of
-/// a small one. A sole member would apply on its log thread.
-async fn apply_costs(shrink: u32) -> Result<[Vec<f64>; 2]> {
-    const NODES: Collection = Collection { name: "nodes", keys: 200_000, value_bytes: 500, versions: 1 };
-    let cluster = Cluster::unproxied(Kind::Conclave, 3, vec![LARGE_QUOTA.to_owned()])?;
-    let leader = cluster.members[cluster.leader().await?].server.as_ref().context("the leader runs")?;
-    let mut client = Client::connect(&leader.url()).await?;
-    NODES.write(&mut client, shrink, 0).await?;
-
-    let mut rng = ChaCha8Rng::seed_from_u64(0);
-    let text = json_like_text(&mut rng);
-    let count = 20_000 / shrink;
-    let mut costs = [Vec::new(), Vec::new()];
-    for side in [0, 1, 1, 0] {
-        let writes = (0..count).map(|number| {
-            let key = NODES.key(rng.random_range(0..[NODES.keys / shrink, 1_000][side]));
-            let value = text.slice(40 * number as usize..).slice(..[NODES.value_bytes, 256][side]);
-            let mut kv = client.kv.clone();
-            async move {
-                if side == 1 {
-                    return kv.put(put(key, value)).await.map(drop);
-                }
-                let exists =
-                    pb::Compare { key: key.clone(), result: CompareResult::Greater.into(), ..Default::default() };
-                let txn =
-                    pb::TxnRequest { compare: vec![exists], success: vec![put_op(key, value)], failure: Vec::new() };
-                kv.txn(txn).await.map(drop)
-            }
-        });
-        let before = threads_us(leader, "apply")?;
-        concurrently(writes, 1_000).await?;
-        costs[side].push((threads_us(leader, "apply")? - before) / f64::from(count));
-    }
-    Ok(costs)
-}

@@ -16,7 +16,7 @@ use conclave_wire::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::{background::median, cpu::Ticks, results::Output};
+use super::{background::median, cpu::Ticks, tables};
 use crate::{
     client::Client,
     process::{Kind, Options, Server, free_ports},
@@ -64,12 +64,12 @@ const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Limits for the duration of the expiry, and for the p99 of puts relative to the baseline.
 const LIMITS: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
 
-pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) async fn report(plan: &Plan) -> Result<()> {
     let Plan { scattered, rounds, etcd_rounds, .. } = *plan;
     let ours = run(Kind::Conclave, rounds, plan).await?;
-    out.report(if scattered { "leases-scattered" } else { "leases" }, &ours)?;
+    tables::print(if scattered { "leases-scattered" } else { "leases" }, &ours)?;
     if etcd_rounds > 0 && !scattered {
-        out.report("leases-etcd", &run(Kind::Etcd, etcd_rounds, plan).await?)?;
+        tables::print("leases-etcd", &run(Kind::Etcd, etcd_rounds, plan).await?)?;
     }
     ensure!(LIMITS.iter().all(|(field, max)| ours[field].as_f64().is_some_and(|is| is <= *max)), "above {LIMITS:?}");
     Ok(())

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 
 use super::{
     lock_costs, rank,
-    results::Output,
     sample::{Target, load, measure},
+    tables,
 };
 use crate::{
     holder::Holder,
@@ -43,9 +43,9 @@ pub(super) struct Plan {
 const QUEUE_LENGTHS: [u32; 2] = [100, 9_000];
 const LOCK: &str = "bench";
 
-pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) fn report(plan: &Plan) -> Result<()> {
     let result = run(plan)?;
-    out.report("locks", &result)?;
+    tables::print("locks", &result)?;
     for goal in result["goals"].as_array().into_iter().flatten() {
         ensure!(goal["value"].as_f64() <= goal["at_most"].as_f64(), "a goal was missed: {goal}");
     }

@@ -1,4 +1,4 @@
-//! Benchmarks single members with one million and ten million keys.
+//! Benchmarks single members with one to ten million keys.
 
 use std::{
     fs,
@@ -21,7 +21,8 @@ use crate::{
     process::{Kind, Options, Server, free_ports},
 };
 
-const SIZES: [(&str, u32); 2] = [("1 M", 1_000_000), ("10 M", 10_000_000)];
+const SIZES: [(&str, u32); 3] = [("1 M", 1_000_000), ("3 M", 3_000_000), ("10 M", 10_000_000)];
+const CATCH_UP: &str = "1,000 watchers catch up from 1 M revisions back";
 const VALUE: u32 = 256;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
@@ -34,6 +35,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     };
     let mut sides = [start(Kind::Conclave)?, start(Kind::Etcd)?];
     for (size, keys) in SIZES.into_iter().filter(|(size, _)| plan.has(size)) {
+        let keys = keys / plan.shrink;
         let sample = |side: usize, load| measure(&Target::of(&sides[side].0), load, None, plan.seconds);
         let once = |load| anyhow::Ok([vec![sample(0, load)?], vec![sample(1, load)?]]);
         page.row(&format!("growing to {size} keys"), &[], once(load("grow", 1_000, keys, VALUE))?)?;
@@ -44,12 +46,8 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         };
         page.measurement(&format!("{size} keys: peak memory, MB"), each(|server| Target::of(server).memory())?);
         page.measurement(&format!("{size} keys: on disk, MB"), each(|server| Ok(on_disk(&server.data_dir)? >> 20))?);
-        if keys == SIZES[0].1 {
-            page.row(
-                "1,000 watchers catch up from 1 M revisions back",
-                &[],
-                once(load("catch-up", 1_000, keys, VALUE))?,
-            )?;
+        if size == SIZES[0].0 && plan.has(CATCH_UP) {
+            page.row(CATCH_UP, &[], once(load("catch-up", 1_000, keys, VALUE))?)?;
         }
         let [ours, theirs] = sides.each_mut().map(|(server, options)| runtime.block_on(restart(server, options)));
         page.measurement(&format!("{size} keys: restart after SIGKILL, s"), [vec![ours?], vec![theirs?]]);

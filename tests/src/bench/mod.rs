@@ -3,17 +3,19 @@
 //! Both servers run throughout. Each load is measured in A B B A order, so that machine noise affects both equally, and
 //! the median is reported. CPU cost is the server processes' CPU time divided by the completed operations.
 //!
-//! [`program`] is the command line. Each of `PAGES` compares two servers and produces a [`Page`] of samples, which `report`
-//! renders. The other benchmarks are subcommands, each with its own options. [`results`] publishes a run in `docs/benchmarks.md`.
+//! [`program`] is the command line. Each of `PAGES` compares two servers and produces a `Page` of samples, which `report`
+//! renders. The other benchmarks are subcommands, each with its own options. [`results`] measures and renders the
+//! figures in the docs.
 
 mod apiserver;
 mod availability;
 mod background;
 mod catch_up;
 mod changes;
+mod collection;
 mod consul_keys;
 pub mod cpu;
-pub mod discovery;
+mod discovery;
 mod failover;
 mod fan_out;
 mod flame;
@@ -26,6 +28,7 @@ mod leases;
 pub mod lock_costs;
 mod locks;
 mod many;
+mod nearly_full;
 mod one;
 mod others;
 mod page;
@@ -40,7 +43,9 @@ mod size;
 mod slow_disk;
 mod stacks;
 mod storms;
+mod summary;
 mod tables;
+mod threads;
 mod three;
 mod zookeeper;
 
@@ -48,7 +53,7 @@ use std::{fs, process::Command};
 
 use anyhow::Result;
 
-pub use page::Page;
+use page::Page;
 
 use crate::process::root;
 
@@ -58,6 +63,7 @@ const PAGES: &[(&str, Measure)] = &[
     ("flood", flood::run),
     ("goals", goals::run),
     ("history", history::run),
+    ("threads", threads::run),
     ("slow-disk", slow_disk::run),
     ("one-member", one::run),
     ("three-members", three::run),
@@ -87,11 +93,15 @@ struct Plan {
     /// Divide data sizes by this, for a quick run.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     shrink: u32,
+    /// Only the loads with exactly these names, unless it is empty.
+    #[arg(skip)]
+    names: &'static [&'static str],
 }
 
 impl Plan {
     fn has(&self, row: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| row.contains(only.as_str()))
+        let is_named = self.names.is_empty() || self.names.contains(&row);
+        is_named && self.only.as_ref().is_none_or(|only| row.contains(only.as_str()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Raw samples of a comparison, stored as JSON and rendered by [`report`](super::report).
+//! Raw samples of a comparison, stored as JSON and rendered by [`report`](super::report). Goals are not stored.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use crate::process::Kind;
 
 /// The samples of one comparison. In each pair, Conclave's are first.
 #[derive(Debug, Default, Deserialize, Serialize)]
-pub struct Page {
+pub(super) struct Page {
     /// Versions of the compared systems.
     pub(super) versions: Vec<String>,
     pub(super) rows: Vec<Row>,
@@ -21,6 +21,7 @@ pub struct Page {
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Row {
     pub name: String,
+    #[serde(skip)]
     pub goals: Vec<Goal>,
     pub samples: [Vec<Sample>; 2],
 }
@@ -30,13 +31,13 @@ pub(super) struct Row {
 pub(super) struct Measurement {
     pub name: String,
     /// The highest ratio that meets the target.
+    #[serde(skip)]
     pub goal: Option<f64>,
     pub values: [Vec<f64>; 2],
 }
 
 /// A target for the ratio of the two sides.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Goal {
     CpuAtMost(f64),
     RateAtLeast(f64),

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -18,8 +18,8 @@ use super::{
     floors,
     one::{ECHO, FAN_OUT, GET, PUT},
     report::digits,
-    results::Output,
     sample::{Load, Sample, Target, load, measure},
+    tables,
 };
 use crate::{
     cluster::Cluster,
@@ -124,10 +124,13 @@ pub(super) struct Plan {
     /// Seconds of each load.
     #[arg(long, default_value_t = 4)]
     seconds: u32,
+    /// Write flame graphs of a put, a get and a watch event to this directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    flame_graphs: Option<PathBuf>,
 }
 
-pub(super) fn report(plan: &Plan, out: &Output) -> Result<()> {
-    out.report("profile", &run(plan.seconds, out.dir().as_deref())?)
+pub(super) fn report(plan: &Plan) -> Result<()> {
+    tables::print("profile", &run(plan.seconds, plan.flame_graphs.as_deref())?)
 }
 
 /// Returns the profile as JSON. Writes flame graphs to `graph_dir`, if it is set.
@@ -143,6 +146,7 @@ fn run(seconds: u32, graph_dir: Option<&Path>) -> Result<Value> {
         let (sample, script) = (measure(&target, load, None, seconds)?, record(&target, load, seconds)?);
         let (shares, flame) = fold(&script);
         if let Some((dir, name)) = graph_dir.zip(report) {
+            fs::create_dir_all(dir)?;
             fs::write(dir.join(format!("flame-{name}.svg")), flame.svg(head))?;
         }
         eprintln!("{head}: {} µs", digits(sample.server_cpu_us));

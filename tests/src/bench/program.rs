@@ -7,12 +7,12 @@ use clap::{Parser, builder::PossibleValuesParser};
 
 use super::{
     PAGES, Plan, apiserver, availability, catch_up, changes, discovery, fan_out, leases, locks, profile, queues,
-    results::Output, scale, size, stacks,
+    report, results, scale, size, stacks,
 };
 use crate::{holder, process::ETCD_STAND_IN};
 
-/// The pages that compare with another system, which Conclave cannot stand in for.
-const WITHOUT_ETCD: [&str; 3] = ["others", "zookeeper", "consul"];
+/// The pages in which there is no etcd for another build to stand in for.
+const WITHOUT_ETCD: [&str; 4] = ["threads", "others", "zookeeper", "consul"];
 
 #[derive(Debug, Parser)]
 #[command(about = "Benchmarks Conclave. CONCLAVE_BIN names the server", args_conflicts_with_subcommands = true)]
@@ -21,8 +21,6 @@ struct Args {
     command: Option<Command>,
     #[command(flatten)]
     comparison: Comparison,
-    #[command(flatten)]
-    out: Output,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -30,6 +28,8 @@ enum Command {
     /// The same loads on Conclave and on etcd, ZooKeeper, Consul or another build (the default)
     #[command(alias = "bench")]
     Compare(Comparison),
+    /// Measure all figures of docs/benchmarks.md, and update it
+    Publish(results::Selection),
     /// Conclave and etcd as the store of a real Kubernetes
     Apiserver(apiserver::Plan),
     /// Latency while members are killed, partitioned, slow or overloaded
@@ -71,10 +71,10 @@ struct Comparison {
     #[command(flatten)]
     plan: Plan,
     /// Run this build of Conclave in etcd's place.
-    #[arg(long, value_name = "PROGRAM", conflicts_with = "publish")]
+    #[arg(long, value_name = "PROGRAM")]
     against: Option<PathBuf>,
     /// Instead, print the CPU time per put and per get on both HTTP/2 stacks.
-    #[arg(long, conflicts_with_all = ["page", "against", "publish"])]
+    #[arg(long, conflicts_with_all = ["page", "against"])]
     stacks: bool,
 }
 
@@ -83,7 +83,7 @@ struct Comparison {
 /// # Errors
 /// Fails if the benchmark does, or misses one of its limits.
 pub fn main() -> Result<()> {
-    let Args { command, comparison, out } = Args::parse();
+    let Args { command, comparison } = Args::parse();
     let command = command.unwrap_or(Command::Compare(comparison));
 
     // Servers are built with this program's profile, unless one is named.
@@ -93,25 +93,26 @@ pub fn main() -> Result<()> {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     match command {
-        Command::Compare(comparison) => compare(comparison, &out),
-        Command::Apiserver(plan) => runtime.block_on(apiserver::report(&plan, &out)),
-        Command::Availability(plan) => availability::report(&plan, &out),
-        Command::CatchUp(plan) => catch_up::report(&plan, &out),
-        Command::Changes(plan) => changes::report(&plan, &out),
-        Command::Discovery(size) => out.report("discovery", &serde_json::to_value(discovery::run(size)?)?),
+        Command::Compare(comparison) => compare(comparison),
+        Command::Publish(selection) => results::publish(&selection),
+        Command::Apiserver(plan) => runtime.block_on(apiserver::report(&plan)),
+        Command::Availability(plan) => availability::report(&plan),
+        Command::CatchUp(plan) => catch_up::report(&plan),
+        Command::Changes(plan) => changes::report(&plan),
+        Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
         Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
-        Command::Leases(plan) => runtime.block_on(leases::report(&plan, &out)),
-        Command::Locks(plan) => locks::report(&plan, &out),
-        Command::Profile(plan) => profile::report(&plan, &out),
-        Command::Queues(plan) => runtime.block_on(queues::report(&plan, &out)),
+        Command::Leases(plan) => runtime.block_on(leases::report(&plan)),
+        Command::Locks(plan) => locks::report(&plan),
+        Command::Profile(plan) => profile::report(&plan),
+        Command::Queues(plan) => runtime.block_on(queues::report(&plan)),
         Command::Scale(plan) => runtime.block_on(scale::report(plan)),
-        Command::Size(plan) => runtime.block_on(size::report(&plan, &out)),
+        Command::Size(plan) => runtime.block_on(size::report(&plan)),
         Command::Hold { url, lock } => holder::hold(&url, &lock),
         Command::Work { url, batch } => runtime.block_on(queues::work(&url, batch)),
     }
 }
 
-fn compare(Comparison { page: chosen, plan, against, stacks }: Comparison, out: &Output) -> Result<()> {
+fn compare(Comparison { page: chosen, plan, against, stacks }: Comparison) -> Result<()> {
     if stacks {
         return stacks::run(&plan).map(|table| print!("{table}"));
     }
@@ -128,7 +129,7 @@ fn compare(Comparison { page: chosen, plan, against, stacks }: Comparison, out: 
             page.versions = vec![program.display().to_string()];
             page.expect_no_regression();
         }
-        out.report(name, &serde_json::to_value(page)?)?;
+        report::print(name, &page);
     }
     Ok(())
 }

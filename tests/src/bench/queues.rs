@@ -17,7 +17,7 @@ use conclave_client::{
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{background::wait_one_period, cpu::seconds_of, rank, results::Output};
+use super::{background::wait_one_period, cpu::seconds_of, rank, tables};
 use crate::process::{Kind, Options, Server};
 
 const WORKERS: usize = 4;
@@ -227,10 +227,10 @@ pub(super) struct Plan {
     batch: Option<usize>,
 }
 
-pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) async fn report(plan: &Plan) -> Result<()> {
     match plan.batch {
         Some(batch) => jobs(Kind::Conclave, plan.jobs, batch).await.map(|result| println!("{result}")),
-        None => out.report("queues", &run(plan.jobs).await?),
+        None => tables::print("queues", &run(plan.jobs).await?),
     }
 }
 

@@ -1,6 +1,4 @@
-//! Renders a [`Page`] as tables and a chart, using only its samples.
-
-use std::fmt::Write as _;
+//! Renders a [`Page`] as tables, using only its samples.
 
 use super::{
     middle,
@@ -9,24 +7,24 @@ use super::{
     tables::table,
 };
 
-type Field = fn(&Sample) -> f64;
+pub(super) type Field = fn(&Sample) -> f64;
 
 const RATE: Field = |sample| sample.ops_per_s;
-const CPU: Field = |sample| sample.server_cpu_us;
+pub(super) const CPU: Field = |sample| sample.server_cpu_us;
 const P50: Field = |sample| sample.p50_ms;
-const P99: Field = |sample| sample.p99_ms;
-const WRITTEN: Field = |sample| sample.written_per_op;
+pub(super) const P99: Field = |sample| sample.p99_ms;
+pub(super) const WRITTEN: Field = |sample| sample.written_per_op;
 
 /// Statistics over the ratios of paired samples.
 #[derive(Debug, PartialEq)]
-struct Ratio {
-    median: f64,
+pub(super) struct Ratio {
+    pub median: f64,
     min: f64,
     max: f64,
 }
 
 impl Ratio {
-    fn of([ours, theirs]: &[Vec<f64>; 2]) -> Self {
+    pub(super) fn of([ours, theirs]: &[Vec<f64>; 2]) -> Self {
         let mut ratios: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         let median = middle(&mut ratios);
         Self { median, min: ratios[0], max: ratios[ratios.len() - 1] }
@@ -35,13 +33,18 @@ impl Ratio {
 
 impl std::fmt::Display for Ratio {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "**{:.2}**", self.median)?;
-        if self.min < self.max { write!(out, " ({:.2}–{:.2})", self.min, self.max) } else { Ok(()) }
+        let [median, min, max] = [self.median, self.min, self.max].map(hundredths);
+        write!(out, "**{median}**")?;
+        if min == max { Ok(()) } else { write!(out, " ({min}–{max})") }
     }
 }
 
+pub(super) fn hundredths(ratio: f64) -> String {
+    if ratio < 0.005 { "under 0.01".to_owned() } else { format!("{ratio:.2}") }
+}
+
 impl Row {
-    fn values(&self, field: Field) -> [Vec<f64>; 2] {
+    pub(super) fn values(&self, field: Field) -> [Vec<f64>; 2] {
         self.samples.each_ref().map(|side| side.iter().map(field).collect())
     }
 
@@ -82,11 +85,14 @@ pub(super) fn progress(row: &Row) -> String {
 
 pub(super) fn markdown(page: &Page) -> String {
     let headers = ["Load", "ops/s", "Ratio", "CPU µs/op", "Ratio", "p50 ms", "p99 ms", "Disk bytes/op", "Missed goal"];
+    let has_goals = page.rows.iter().any(|row| !row.goals.is_empty());
+    let headers = &headers[..headers.len() - usize::from(!has_goals)];
     let loads = page.rows.iter().map(|row| {
         let [rate, cpu, p50, p99, written] = [RATE, CPU, P50, P99, WRITTEN].map(|field| row.pair(field));
         let [rate_ratio, cpu_ratio] = [RATE, CPU].map(|field| row.ratio(field).to_string());
         let missed: Vec<_> = row.goals.iter().filter_map(|goal| row.missed(*goal)).collect();
-        vec![row.name.clone(), rate, rate_ratio, cpu, cpu_ratio, p50, p99, written, missed.join(", ")]
+        [row.name.clone(), rate, rate_ratio, cpu, cpu_ratio, p50, p99, written, missed.join(", ")][..headers.len()]
+            .to_vec()
     });
     let columns = if page.figures.iter().any(|figure| figure.goal.is_some()) { 4 } else { 3 };
     let figures = page.figures.iter().map(|figure| {
@@ -97,49 +103,11 @@ pub(super) fn markdown(page: &Page) -> String {
             .to_vec()
     });
     let figures = table(&["Measure (lower is better)", "Median", "Ratio", "Goal"][..columns], figures);
-    format!("Compared with {}.\n{}{figures}", page.versions.join("; "), table(&headers, loads))
+    table(headers, loads) + &figures
 }
 
-/// Draws throughput and CPU efficiency ratios for each load, on a log2 scale.
-pub(super) fn draw_chart(page: &Page) -> String {
-    const LINE: usize = 26;
-    const DOUBLINGS: std::ops::RangeInclusive<i32> = -3..=5;
-    const BARS: [(&str, &str); 2] = [("operations per second", "#0072b2"), ("operations per CPU second", "#e69f00")];
-    let x = |times: f64| 600.0 + 52.0 * times.log2().clamp((*DOUBLINGS.start()).into(), (*DOUBLINGS.end()).into());
-    let (top, bottom) = (50, 50 + LINE * page.rows.len());
-    let mut out = format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' width='900' height='{}' font-family='sans-serif' font-size='12'>\n\
-         <rect width='100%' height='100%' fill='white'/><text x='10' y='20'>Relative to etcd:</text>\n",
-        bottom + 10,
-    );
-    for (left, (meaning, colour)) in [200, 380].into_iter().zip(BARS) {
-        let _ = writeln!(out, "<text x='{left}' y='20' fill='{colour}'>■ {meaning}</text>");
-    }
-    for times in DOUBLINGS.map(|doublings| 2_f64.powi(doublings)) {
-        let (x, colour) = (x(times), if times == 1.0 { "black" } else { "#ddd" });
-        let _ = writeln!(
-            out,
-            "<path d='M{x} {top}V{bottom}' stroke='{colour}'/><text x='{x}' y='44' text-anchor='middle'>{times}</text>"
-        );
-    }
-    for (y, row) in (top..).step_by(LINE).zip(&page.rows) {
-        let _ = writeln!(out, "<text x='420' y='{}' text-anchor='end'>{}</text>", y + 16, row.name);
-        let [ours, theirs] = row.values(CPU);
-        for ((y, ratio), (_, colour)) in
-            [(y + 8, row.ratio(RATE)), (y + 18, Ratio::of(&[theirs, ours]))].iter().zip(BARS)
-        {
-            let [one, median, min, max] = [1.0, ratio.median, ratio.min, ratio.max].map(x);
-            let _ = writeln!(
-                out,
-                "<path d='M{one} {y}H{median:.0}' stroke='{colour}' stroke-width='9'/><path d='M{min:.0} {y}H{max:.0}' stroke='black'/>\
-                 <text x='{:.0}' y='{}' font-size='10'>{:.1}</text>",
-                max.max(one) + 4.0,
-                y + 4,
-                ratio.median
-            );
-        }
-    }
-    out + "</svg>\n"
+pub(super) fn print(name: &str, page: &Page) {
+    println!("{name}\n{}\n{}", page.versions.join("; "), markdown(page));
 }
 
 #[cfg(test)]

@@ -1,85 +1,142 @@
-//! Stores the latest run of each benchmark in `docs/benchmarks/NAME.json`, and shows it in `docs/benchmarks.md`.
+//! Measures the figures in the docs, stores their samples in `docs/benchmarks/SECTION.json`, and renders them.
 //!
-//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated.
+//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. All figures are from one commit.
 
-use std::{fs, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf, time::Instant};
 
-use anyhow::{Context, Result};
-use serde::Deserialize;
-use serde_json::Value;
+use anyhow::{Context, Result, ensure};
+use clap::builder::PossibleValuesParser;
+use serde::{Deserialize, Serialize};
 
-use super::{Page, commit, machine, report, tables};
+use super::{
+    Measure, Page, Plan, commit, consul_keys, discovery, flood, history, machine, many, middle, one, report,
+    summary::Summary, tables::table, threads, three, zookeeper,
+};
 use crate::process::root;
 
 const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
-// The output option of every benchmark. clap would use a doc comment as the program's description.
+/// Each section's name, its comparison, and its loads if it does not show them all.
+const SECTIONS: [(&str, Measure, &[&str]); 9] = [
+    ("history", history::run, &[]),
+    ("threads", threads::run, &[]),
+    ("one-member", one::run, ONE_MEMBER),
+    ("three-members", three::run, THREE_MEMBERS),
+    ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &[]),
+    ("zookeeper", zookeeper::run, ZOOKEEPER),
+    ("consul-keys", consul_keys::run, &[]),
+    ("discovery", |_| discovery::run(discovery::Size::PUBLISHED), &[]),
+    ("many-keys", many::run, &["1 M", "3 M"]),
+];
+const ONE_MEMBER: &[&str] = &[
+    "put 256 B, 1 client",
+    "put 256 B, 64 clients",
+    "put 100 KiB, 64 clients",
+    "get, 64 clients",
+    "list of 500 × 1 KiB, 16 clients",
+    "events, 1,000 watchers of one prefix",
+    "Lock service, 16 clients on one lock",
+    "noise: put 256 B, 64 clients, Conclave on both sides",
+];
+const THREE_MEMBERS: &[&str] = &[
+    "put 256 B, 1 client, to the leader",
+    "put 256 B, 1,000 clients, to all members",
+    "get, 64 clients, to all members",
+    three::IDLE,
+    three::GAP,
+];
+const ZOOKEEPER: &[&str] = &[
+    "1 member: mixed: setData and getData in turn, 1 session",
+    "3 members: setData, 64 clients",
+    "3 members: getData, 64 clients",
+    "3 members: multi of 10, 64 clients",
+    "3 members: mixed: setData and getData in turn, 1 session",
+];
+
 #[derive(Debug, clap::Args)]
-pub struct Output {
-    /// Replace this benchmark's results in docs/benchmarks.md.
-    #[arg(long, global = true)]
-    publish: bool,
+pub(super) struct Selection {
+    /// Measure only these sections, to complete an interrupted run at the same commit.
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
+    section: Vec<String>,
 }
 
-impl Output {
-    /// Returns the directory for result files, if the run is to be published.
-    #[must_use]
-    pub fn dir(&self) -> Option<PathBuf> {
-        self.publish.then(|| root().join("docs/benchmarks"))
+#[derive(Deserialize, Serialize)]
+struct Run {
+    commit: String,
+    machine: String,
+    page: Page,
+}
+
+pub(super) fn publish(Selection { section: chosen }: &Selection) -> Result<()> {
+    let commit = commit();
+    let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
+    for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
+        let started = Instant::now();
+        // Otherwise the previous section's files would count as bytes written by this one.
+        rustix::fs::sync();
+        let page = measure(&Plan { seconds: 2, rounds: 1, only: None, shrink: 1, names }).context(name)?;
+        report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
+
+        let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
+        let one_sample_per_line = json.replace("},{\"", "},\n{\"");
+        fs::write(path_of(name), one_sample_per_line + "\n")?;
     }
-
-    /// Prints a run's tables, and publishes them if requested.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be read or written.
-    pub fn report(&self, name: &str, result: &Value) -> Result<()> {
-        println!("{name}\n{}", tables::render(name, result)?);
-        let Some(dir) = self.dir() else { return Ok(()) };
-        let mut result = result.clone();
-        result["command"] = command_line().into();
-        result["commit"] = commit().into();
-        result["machine"] = machine().into();
-        let one_sample_per_line = result.to_string().replace("},{\"", "},\n{\"");
-        fs::write(dir.join(format!("{name}.json")), one_sample_per_line + "\n")?;
-        generate()?.into_iter().try_for_each(|(path, text)| fs::write(root().join(path), text).context(path))
-    }
+    generate()?.into_iter().try_for_each(|(path, text)| fs::write(root().join(path), text).context(path))
 }
 
-fn command_line() -> String {
-    let args = std::env::args().skip(1).filter(|arg| arg != "--publish");
-    let program = "scripts/measure.sh".to_owned();
-    args.fold(program, |line, arg| if arg.contains(' ') { format!("{line} '{arg}'") } else { format!("{line} {arg}") })
+fn path_of(section: &str) -> PathBuf {
+    root().join(format!("docs/benchmarks/{section}.json"))
 }
 
-fn load(name: &str) -> Result<Option<Value>> {
-    let path = root().join(format!("docs/benchmarks/{name}.json"));
-    let read = || serde_json::from_slice(&fs::read(&path)?).with_context(|| path.display().to_string());
-    path.exists().then(read).transpose()
+fn load(section: &str) -> Result<Run> {
+    let path = path_of(section);
+    let read = || -> Result<Run> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
+    read().with_context(|| path.display().to_string())
 }
 
-fn section(name: &str) -> Result<String> {
-    let Some(result) = load(name)? else { return Ok("No run is published.\n".to_owned()) };
-    let [command, commit, machine] =
-        ["command", "commit", "machine"].map(|key| result[key].as_str().unwrap_or_default());
-    let tables = tables::render(name, &result)?;
-    Ok(format!("`{command}` at commit {commit} on {machine} ([data](benchmarks/{name}.json)).\n{tables}"))
-}
-
-/// Renders the page and its chart from the stored runs. Returns each file's path in the repository and its content.
+/// Renders the pages and the chart from the stored samples. Returns each file's path in the repository and its content.
 ///
 /// # Errors
-/// Fails if the page's markers or a stored run are invalid.
-pub fn generate() -> Result<[(&'static str, String); 2]> {
-    let path = "docs/benchmarks.md";
+/// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
+pub fn generate() -> Result<[(&'static str, String); 3]> {
+    let Run { commit, machine, .. } = load(SECTIONS[0].0)?;
+    let mut pages = BTreeMap::new();
+    for (name, ..) in SECTIONS {
+        let run = load(name)?;
+        ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
+        pages.insert(name, run.page);
+    }
+
+    let summary = Summary::of(&pages)?;
+    let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
+    texts.insert("summary", summary.table());
+    texts.insert("threads", thread_costs(&pages["threads"]));
+    texts.insert("source", format!("\nMeasured with `make bench` at commit {commit} on {machine}.\n"));
+    Ok([
+        fill_in("docs/benchmarks.md", &texts)?,
+        fill_in("docs/operations/sizing.md", &texts)?,
+        ("docs/benchmarks/summary.svg", summary.chart()),
+    ])
+}
+
+fn thread_costs(page: &Page) -> String {
+    let rows = page.figures.iter().map(|figure| {
+        let [update, put] = figure.values.clone().map(|mut side| format!("{:.1}", middle(&mut side)));
+        vec![figure.name.clone(), put, update]
+    });
+    table(&["Threads", "Put of 256 B over 1,000 keys", "Conditional update of 500 B over 200,000 keys"], rows)
+}
+
+fn fill_in(path: &'static str, texts: &BTreeMap<&str, String>) -> Result<(&'static str, String)> {
     let old = fs::read_to_string(root().join(path)).context(path)?;
     let mut parts = old.split(START);
     let mut page = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let name = part.split(' ').next().unwrap_or_default();
+        let text = texts.get(name).with_context(|| format!("{path}: there are no results named {name}"))?;
         let (_, prose) = part.split_once(END).with_context(|| format!("{path}: section {name} has no {END}"))?;
-        page += &format!("{START}{name} -->\n{}\n{END}{prose}", section(name)?);
+        page += &format!("{START}{name} -->\n{text}\n{END}{prose}");
     }
-    let charted = Page::deserialize(load("many-keys")?.context("many-keys.json is missing")?)?;
-    Ok([(path, page), ("docs/benchmarks/many-keys.svg", report::draw_chart(&charted))])
+    Ok((path, page))
 }

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::{background::wait_one_period, cpu};
 use crate::process::{Server, peak_memory_mb, peers};
 
 /// A workload of `tests/peers/loadgen`.
@@ -49,6 +50,22 @@ impl<'a> Target<'a> {
     pub(super) fn memory(&self) -> Result<u64> {
         self.servers.iter().map(|server| peak_memory_mb(server.pid())).sum()
     }
+}
+
+/// Takes three samples of the CPU time of both targets without load, in milliseconds per second.
+pub(super) async fn idle_cpu(targets: &[Target<'_>; 2], seconds: u32) -> Result<[Vec<f64>; 2]> {
+    let used_us = |side: usize| -> Result<f64> {
+        targets[side].servers.iter().map(|server| cpu::threads_us(server.pid(), "")).sum()
+    };
+    let mut costs = [Vec::new(), Vec::new()];
+    for _ in 0..3 {
+        let before = [used_us(0)?, used_us(1)?];
+        wait_one_period(seconds).await;
+        for (side, samples) in costs.iter_mut().enumerate() {
+            samples.push((used_us(side)? - before[side]) / 1e3 / f64::from(seconds));
+        }
+    }
+    Ok(costs)
 }
 
 /// Returns generator flags that load these endpoints and measure these processes and this directory's disk.

@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 use super::{
     background::{forget, value},
     changes::{add_member, remove_member},
-    cpu, rank,
-    results::Output,
+    cpu, rank, tables,
 };
 use crate::{
     client::Client,
@@ -137,9 +136,9 @@ pub(super) struct Plan {
 /// Limits for memory with the default caches, and for restart time.
 const LIMITS: [(&str, f64); 2] = [("memory_mb", 400.0), ("restart_s", 5.0)];
 
-pub(super) async fn report(plan: &Plan, out: &Output) -> Result<()> {
+pub(super) async fn report(plan: &Plan) -> Result<()> {
     let result = run(&plan.gib).await?;
-    out.report("size", &result)?;
+    tables::print("size", &result)?;
     for row in result["rows"].as_array().into_iter().flatten() {
         ensure!(LIMITS.iter().all(|(field, max)| row[field].as_f64() <= Some(*max)), "above {LIMITS:?}: {row}");
     }

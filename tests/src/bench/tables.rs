@@ -1,10 +1,9 @@
 //! Formats the JSON result of each benchmark as Markdown tables.
 
-use anyhow::Result;
-use serde::Deserialize;
+use anyhow::{Result, bail};
 use serde_json::Value;
 
-use super::{Page, middle, report};
+use super::{middle, report};
 
 /// A header and the path of its field. If the row has `rounds` with that field, the cell summarizes them.
 type Column = (&'static str, &'static str);
@@ -82,9 +81,10 @@ const QUEUES: &[Column] = &[
 ];
 const FLOORS: &[Column] = &[("Operation", "name"), ("CPU, µs", "cpu_us"), ("p50, ms", "p50_ms")];
 
-pub(super) fn render(name: &str, result: &Value) -> Result<String> {
+/// Prints the tables of the benchmark `name`.
+pub(super) fn print(name: &str, result: &Value) -> Result<()> {
     let of = |field: &str, columns| select(&result[field], columns);
-    Ok(match name {
+    let tables = match name {
         "apiserver" => of("rows", APISERVER),
         "availability" => of("rows", AVAILABILITY),
         "size" => of("rows", SIZE),
@@ -109,8 +109,10 @@ pub(super) fn render(name: &str, result: &Value) -> Result<String> {
             let row = |part: &Value| [&part["name"]].into_iter().chain(items(&part["cpu_us"])).map(text).collect();
             table(&headers, items(&result["parts"]).iter().map(row)) + &of("floors", FLOORS)
         }
-        _ => report::markdown(&Page::deserialize(result)?),
-    })
+        _ => bail!("the benchmark {name} has no tables"),
+    };
+    println!("{name}\n{tables}");
+    Ok(())
 }
 
 /// Formats a table, preceded by a blank line. A table without rows is omitted.

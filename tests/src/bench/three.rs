@@ -6,7 +6,7 @@ use super::{
     Plan, failover,
     one::{GET, PUT},
     page::{Goal, Page, interleaved},
-    sample::{Load, Target, measure},
+    sample::{Load, Target, idle_cpu, measure},
 };
 use crate::{cluster::Cluster, process::Kind};
 
@@ -21,7 +21,8 @@ const ROWS: [(&str, Load, bool, &[Goal]); 6] = [
     ("put 256 B, 1,000 clients, to all members", Load { clients: 1_000, ..PUT }, true, QUARTER),
     ("get, 64 clients, to all members", GET, true, &[]),
 ];
-const GAP: &str = "write gap after the leader is killed, ms";
+pub(super) const IDLE: &str = "CPU of all members while idle, ms/s";
+pub(super) const GAP: &str = "write gap after the leader is killed, ms";
 
 pub(super) async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
     let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
@@ -34,6 +35,10 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let start = |kind| Cluster::unproxied(kind, 3, Vec::new());
     let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
+    if plan.has(IDLE) {
+        let [ours, theirs] = clusters.each_ref().map(|cluster| runtime.block_on(target(cluster, false)));
+        page.measurement_with_goal(IDLE, Some(0.7), runtime.block_on(idle_cpu(&[ours?, theirs?], plan.seconds))?);
+    }
     for (name, load, all, goals) in ROWS.into_iter().filter(|(name, ..)| plan.has(name)) {
         let sample = |side: usize| measure(&runtime.block_on(target(&clusters[side], all))?, load, None, plan.seconds);
         page.row(name, goals, interleaved(plan.rounds, sample)?)?;

@@ -1,4 +1,4 @@
-//! Runs the benchmarks. See `docs/benchmarks.md`.
+//! Runs the benchmarks. See `docs/benchmarking.md`.
 
 fn main() -> anyhow::Result<()> {
     conclave_tests::bench::program::main()

@@ -1,0 +1,112 @@
+//! Renders the chart and the table that open `docs/benchmarks.md`.
+
+use std::{collections::BTreeMap, fmt::Write as _};
+
+use anyhow::{Context, Result};
+
+use super::{
+    Page, middle,
+    report::{CPU, Field, P99, Ratio, WRITTEN, digits, hundredths},
+    tables::table,
+    three,
+};
+
+/// A label, a unit, the section and name of the samples, and their field if they are of a load.
+type Source = (&'static str, &'static str, &'static str, &'static str, Option<Field>);
+
+const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
+const SOURCES: &[Source] = &[
+    ("CPU per put, 64 clients", "µs", "one-member", "put 256 B, 64 clients", Some(CPU)),
+    ("CPU per get, 64 clients", "µs", "one-member", "get, 64 clients", Some(CPU)),
+    ("CPU per watch event", "µs", "one-member", "events, 1,000 watchers of one prefix", Some(CPU)),
+    ("Modelled Kubernetes: CPU per write", "µs", "history", KUBERNETES, Some(CPU)),
+    ("Modelled Kubernetes: write latency, p99", "ms", "history", KUBERNETES, Some(P99)),
+    ("Modelled Kubernetes: disk writes per write", "B", "history", KUBERNETES, Some(WRITTEN)),
+    ("CPU per list at an old revision", "ms", "history", "paged list at an old revision, 2 KB: CPU, ms", None),
+    ("CPU per count at an old revision", "ms", "history", "count at an old revision, 2 KB: CPU, ms", None),
+    ("Time to save an etcd snapshot", "ms", "history", "`etcdctl snapshot save`: time, ms", None),
+    ("Write beside a flood of writes", "ms", "flood", "flood of writes: median write under the lock, ms", None),
+    ("Write gap after the leader is killed", "ms", "three-members", three::GAP, None),
+    ("Memory of three small members", "MB", "three-members", "peak memory of all members, MB", None),
+    ("3 million keys: memory", "MB", "many-keys", "3 M keys: peak memory, MB", None),
+    ("3 million keys: restart", "s", "many-keys", "3 M keys: restart after SIGKILL, s", None),
+    ("3 million keys: disk space before compaction", "MB", "many-keys", "3 M keys: on disk, MB", None),
+];
+
+struct Line {
+    label: &'static str,
+    section: &'static str,
+    /// Conclave's and etcd's, with the unit.
+    medians: [String; 2],
+    ratio: f64,
+}
+
+/// Conclave's costs relative to etcd's, from the lowest to the highest.
+pub(super) struct Summary(Vec<Line>);
+
+impl Summary {
+    pub(super) fn of(pages: &BTreeMap<&str, Page>) -> Result<Self> {
+        let mut lines = Vec::new();
+        for &(label, unit, section, name, field) in SOURCES {
+            let values = pages.get(section).and_then(|page| match field {
+                Some(field) => page.rows.iter().find(|row| row.name == name).map(|row| row.values(field)),
+                None => page.figures.iter().find(|figure| figure.name == name).map(|figure| figure.values.clone()),
+            });
+            let values = values.with_context(|| format!("{section} has no samples of {name:?}"))?;
+            let ratio = Ratio::of(&values).median;
+            let medians = values.map(|mut side| format!("{} {unit}", digits(middle(&mut side))));
+            lines.push(Line { label, section, medians, ratio });
+        }
+        lines.sort_by(|left, right| left.ratio.total_cmp(&right.ratio));
+        Ok(Self(lines))
+    }
+
+    pub(super) fn table(&self) -> String {
+        let rows = self.0.iter().map(|line| {
+            let [ours, theirs] = line.medians.clone();
+            vec![format!("[{}](#{})", line.label, line.section), ours, theirs, hundredths(line.ratio)]
+        });
+        table(&["Lower is better", "Conclave", "etcd", "Ratio"], rows)
+    }
+
+    /// Draws each ratio as a bar from 1, on a logarithmic scale.
+    pub(super) fn chart(&self) -> String {
+        const LINE_HEIGHT: usize = 24;
+        const TOP: usize = 56;
+        const TICKS: [f64; 7] = [0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
+        const BETTER: &str = "#0072b2";
+        const WORSE: &str = "#d55e00";
+        let x_of = |ratio: f64| (660.0 + 160.0 * ratio.clamp(0.01, 10.0).log10()).round();
+        let equal = x_of(1.0);
+        let bottom = TOP + LINE_HEIGHT * self.0.len();
+
+        let mut svg = format!(
+            "<svg xmlns='http://www.w3.org/2000/svg' width='850' height='{}' font-family='sans-serif' font-size='13'>\n\
+             <rect width='100%' height='100%' fill='white'/>\n\
+             <text x='325' y='22' text-anchor='end' font-weight='bold'>Conclave ÷ etcd, logarithmic</text>\n\
+             <text x='{equal}' dx='-10' y='22' text-anchor='end' fill='{BETTER}'>← Conclave is better</text>\n\
+             <text x='{equal}' dx='10' y='22' fill='{WORSE}'>etcd is better →</text>\n",
+            bottom + 10,
+        );
+        for tick in TICKS {
+            let x = x_of(tick);
+            let _ = writeln!(
+                svg,
+                "<path d='M{x} {TOP}V{bottom}' stroke='#ddd'/><text x='{x}' y='48' text-anchor='middle'>{tick}</text>"
+            );
+        }
+        for (y, line) in (TOP + LINE_HEIGHT / 2..).step_by(LINE_HEIGHT).zip(&self.0) {
+            let (colour, anchor, gap) = if line.ratio <= 1.0 { (BETTER, "start", 6) } else { (WORSE, "end", -6) };
+            let _ = writeln!(
+                svg,
+                "<text x='325' y='{y}' dy='4' text-anchor='end'>{}</text>\
+                 <path d='M{equal} {y}H{}' stroke='{colour}' stroke-width='15'/>\
+                 <text x='{equal}' dx='{gap}' y='{y}' dy='4' text-anchor='{anchor}'>{}</text>",
+                line.label,
+                x_of(line.ratio),
+                hundredths(line.ratio),
+            );
+        }
+        format!("{svg}<path d='M{equal} {TOP}V{bottom}' stroke='black'/>\n</svg>\n")
+    }
+}
