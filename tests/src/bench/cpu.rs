@@ -45,8 +45,9 @@ pub(super) fn threads_us(pid: u32, prefix: &str) -> Result<f64> {
     let mut total = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         let task = task?.path();
-        if fs::read_to_string(task.join("comm"))?.starts_with(prefix) {
-            total += read(&task.join("schedstat"))?;
+        // A thread may have ended since it was listed.
+        if fs::read_to_string(task.join("comm")).is_ok_and(|name| name.starts_with(prefix)) {
+            total += read(&task.join("schedstat")).or_else(|error| if task.exists() { Err(error) } else { Ok(0.0) })?;
         }
     }
     Ok(total)

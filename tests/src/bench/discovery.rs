@@ -51,7 +51,9 @@ pub(super) struct Size {
 
 impl Size {
     /// A fifth of the default, which Consul takes minutes to register.
-    pub(super) const PUBLISHED: Self = Self { services: 200, instances: 100, watchers: 1000, seconds: 1, rounds: 1 };
+    pub(super) fn published(shrink: u32) -> Self {
+        Self { services: 200 / shrink, instances: 100, watchers: 1000 / shrink, seconds: 1, rounds: 1 }
+    }
 }
 
 struct System {

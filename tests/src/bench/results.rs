@@ -2,15 +2,20 @@
 //!
 //! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. All figures are from one commit.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, time::Instant};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Instant,
+};
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, commit, consul_keys, discovery, flood, history, machine, many, middle, one, report,
-    summary::Summary, tables::table, threads, three, zookeeper,
+    Measure, Page, Plan, consul_keys, discovery, flood, history, machine, many, middle, one, report, summary::Summary,
+    tables::table, threads, three, zookeeper,
 };
 use crate::process::root;
 
@@ -26,7 +31,7 @@ const SECTIONS: [(&str, Measure, &[&str]); 9] = [
     ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &[]),
     ("zookeeper", zookeeper::run, ZOOKEEPER),
     ("consul-keys", consul_keys::run, &[]),
-    ("discovery", |_| discovery::run(discovery::Size::PUBLISHED), &[]),
+    ("discovery", |plan| discovery::run(discovery::Size::published(plan.shrink)), &[]),
     ("many-keys", many::run, &["1 M", "3 M"]),
 ];
 const ONE_MEMBER: &[&str] = &[
@@ -59,6 +64,12 @@ pub(super) struct Selection {
     /// Measure only these sections, to complete an interrupted run at the same commit.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
     section: Vec<String>,
+    /// The commit that the server was built from, if it is not the current one.
+    #[arg(long)]
+    commit: Option<String>,
+    /// Only try the benchmarks, with little data, and write the results to this directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    trial: Option<PathBuf>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -68,29 +79,39 @@ struct Run {
     page: Page,
 }
 
-pub(super) fn publish(Selection { section: chosen }: &Selection) -> Result<()> {
-    let commit = commit();
+pub(super) fn publish(Selection { section: chosen, commit, trial }: &Selection) -> Result<()> {
+    let commit = commit.clone().unwrap_or_else(super::commit);
+    let output_dir = trial.as_deref().unwrap_or(root());
+    let (seconds, shrink) = if trial.is_some() { (1, 50) } else { (2, 1) };
+
     let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
     for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
         let started = Instant::now();
         // Otherwise the previous section's files would count as bytes written by this one.
         rustix::fs::sync();
-        let page = measure(&Plan { seconds: 2, rounds: 1, only: None, shrink: 1, names }).context(name)?;
+        let page = measure(&Plan { seconds, rounds: 1, only: None, shrink, names }).context(name)?;
         report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
 
         let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
         let one_sample_per_line = json.replace("},{\"", "},\n{\"");
-        fs::write(path_of(name), one_sample_per_line + "\n")?;
+        write(&path_of(output_dir, name), &(one_sample_per_line + "\n"))?;
     }
-    generate()?.into_iter().try_for_each(|(path, text)| fs::write(root().join(path), text).context(path))
+
+    let files = generate_from(output_dir).context("the samples are stored, but the pages are not updated")?;
+    files.iter().try_for_each(|(path, text)| write(&output_dir.join(path), text))
 }
 
-fn path_of(section: &str) -> PathBuf {
-    root().join(format!("docs/benchmarks/{section}.json"))
+fn write(path: &Path, text: &str) -> Result<()> {
+    fs::create_dir_all(path.parent().context("a file has a directory")?)?;
+    fs::write(path, text).with_context(|| path.display().to_string())
 }
 
-fn load(section: &str) -> Result<Run> {
-    let path = path_of(section);
+fn path_of(dir: &Path, section: &str) -> PathBuf {
+    dir.join(format!("docs/benchmarks/{section}.json"))
+}
+
+fn load(dir: &Path, section: &str) -> Result<Run> {
+    let path = path_of(dir, section);
     let read = || -> Result<Run> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
     read().with_context(|| path.display().to_string())
 }
@@ -100,10 +121,14 @@ fn load(section: &str) -> Result<Run> {
 /// # Errors
 /// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
 pub fn generate() -> Result<[(&'static str, String); 3]> {
-    let Run { commit, machine, .. } = load(SECTIONS[0].0)?;
+    generate_from(root())
+}
+
+fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
+    let Run { commit, machine, .. } = load(dir, SECTIONS[0].0)?;
     let mut pages = BTreeMap::new();
     for (name, ..) in SECTIONS {
-        let run = load(name)?;
+        let run = load(dir, name)?;
         ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
         pages.insert(name, run.page);
     }
