@@ -31,6 +31,7 @@ use crate::{
     error::{failed, open_error},
     families::{Db, EmptyCursor, Families, Handle},
     garbage, heads, manifest, tuning,
+    usage::{PerFamily, Unflushed, Usage},
 };
 
 /// Maximum consecutive deleted or overwritten entries that a scan in `View::with_bounded_scans` skips. Skipping costs about as
@@ -50,9 +51,6 @@ const CHUNK_BYTES: u64 = 128 << 20;
 /// The usual size of the stamp of [`heads`].
 const STAMP_BYTES: usize = 256;
 
-const FILE_BYTES: &str = "rocksdb.live-sst-files-size";
-const MEMTABLE_BYTES: &str = "rocksdb.cur-size-all-mem-tables";
-
 type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, Db>;
 
 pub(crate) struct Rocks {
@@ -63,8 +61,7 @@ pub(crate) struct Rocks {
     floor: Arc<AtomicI64>,
     /// The floor at the last rewrite of history.
     rewritten: AtomicI64,
-    /// Bytes written since the last explicit flush.
-    unflushed: AtomicU64,
+    unflushed: Unflushed,
     /// Bytes of the large values that were deleted since `val` was last rewritten.
     released: AtomicU64,
     /// Whether [`Family::Heads`] is in use. If not, it reads as empty and gets no stamp.
@@ -146,16 +143,14 @@ impl Rocks {
         without_log.disable_wal(true);
         let mut only_flushed = ReadOptions::default();
         only_flushed.set_read_tier(ReadTier::Persisted);
-        let rewritten = AtomicI64::new(0);
-        let unflushed = AtomicU64::new(0);
         let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
         Ok(Self {
             families,
             without_log,
             only_flushed,
             floor,
-            rewritten,
-            unflushed,
+            rewritten: AtomicI64::new(0),
+            unflushed: Unflushed::default(),
             released: AtomicU64::new(0),
             has_heads: AtomicBool::new(false),
             dir,
@@ -231,8 +226,9 @@ impl Rocks {
         let mut writes =
             WriteBatch::with_capacity_bytes(batch.bytes() + head_bytes + STAMP_BYTES + 12 * (1 + batch.keys()));
         let needs_stamp = self.has_heads.fetch_or(head_bytes > 0, Ordering::Relaxed) || head_bytes > 0;
-        self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
+        let mut written = PerFamily::<u64>::default();
         for (family, key, value) in batch.into_writes() {
+            written[family as usize] += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
             if family == Family::Val
                 && value.is_none()
                 && let Ok(Key::Val(id)) = Key::decode(family, &key)
@@ -253,19 +249,17 @@ impl Rocks {
             }
         }
         self.db().write_opt(writes, &self.without_log).unwrap_or_else(|error| failed("write a batch", &error));
+        self.unflushed.add(&written);
     }
 
     pub(crate) fn flush(&self) {
-        // Concurrent writes may or may not be flushed, so count them as unflushed.
-        let before = self.unflushed.load(Ordering::Relaxed);
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let _frozen = self.families.freeze();
         let families: Vec<_> = Family::STORED.into_iter().filter_map(|family| self.families.get(family)).collect();
-        self.db().flush_cfs_opt(&families, &options).unwrap_or_else(|error| failed("flush", &error));
-        let less = |bytes: u64| Some(bytes.saturating_sub(before));
-        // Saturate, because concurrent flushes may subtract the same bytes.
-        let _ = self.unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        self.unflushed.flush_with(|| {
+            self.db().flush_cfs_opt(&families, &options).unwrap_or_else(|error| failed("flush", &error));
+        });
     }
 
     pub(crate) fn persisted(&self, key: MetaKey) -> Option<Bytes> {
@@ -407,37 +401,21 @@ impl Rocks {
             .unwrap_or(0)
     }
 
-    /// Sums a property over all families.
-    fn sum(&self, property: &str) -> u64 {
-        Family::STORED.into_iter().map(|family| self.property(family, property)).sum()
-    }
-
-    /// Returns the memtable size, capped at the unflushed bytes, because each memtable allocates at least one block.
-    fn memtables(&self) -> u64 {
-        self.sum(MEMTABLE_BYTES).min(self.unflushed.load(Ordering::Relaxed))
-    }
-
-    /// Returns the size of the live files, excluding those held only by old views.
-    fn files(&self) -> u64 {
-        self.sum(FILE_BYTES)
+    fn usage(&self) -> Usage {
+        Usage::measure(&self.unflushed, |family, property| self.property(family, property))
     }
 
     pub(crate) fn logical_bytes(&self) -> u64 {
-        let stored_once = |property| {
-            let families = Family::STORED.into_iter().filter(|family| family.is_stored_once());
-            families.map(|family| self.property(family, property)).sum::<u64>()
-        };
-        let once = stored_once(FILE_BYTES);
-        let memtables = self.memtables();
-        let versions = self.property(Family::Cur, FILE_BYTES).max(self.files().saturating_sub(once) / 2);
-        once + versions + memtables.midpoint(stored_once(MEMTABLE_BYTES).min(memtables))
+        self.usage().logical_bytes()
     }
 
     pub(crate) fn size(&self) -> Size {
-        let memtables = self.memtables();
-        let files = self.files();
+        let usage = self.usage();
+        let files = usage.file_bytes();
+        let memtables = usage.memtable_bytes();
+        let estimates = Family::STORED.map(|family| self.property(family, "rocksdb.estimate-live-data-size"));
         // RocksDB's estimate can exceed the files for a moment.
-        let live = self.sum("rocksdb.estimate-live-data-size").min(files);
+        let live = estimates.iter().sum::<u64>().min(files);
         // Memtables count towards both, so `in_use` never exceeds `on_disk`.
         Size { on_disk: files + memtables, in_use: live + memtables }
     }

@@ -12,6 +12,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 mod tuning;
+mod usage;
 
 use std::{path::Path, sync::Arc};
 

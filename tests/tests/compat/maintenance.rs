@@ -259,23 +259,23 @@ async fn free_space(client: &mut Client, each: &mut [Client]) -> Result<()> {
 async fn etcds_procedure_recovers_from_a_full_quota() -> Result<()> {
     const QUOTA: &str = "--quota-backend-bytes=25165824";
     let options = Options { flags: vec![QUOTA.to_owned()], ..Options::default() };
-    let mut in_etcd = None;
     for kind in [Kind::Etcd, Kind::Conclave] {
         let server = Server::start(kind, &options)?;
         let mut client = Client::connect(&server.url()).await?;
         let first = fill(&mut client, 0).await?;
-        // etcd notices its size only after a commit, so it may overshoot the 384 values that the quota holds.
-        ensure!(first >= *in_etcd.get_or_insert(first.min(376)), "{first} puts fit, and in etcd {in_etcd:?}");
+        // The quota equals 384 values without their keys.
+        ensure!(kind == Kind::Etcd || first >= 382, "only {first} puts fit");
         let status = client.maintenance.status(pb::StatusRequest {}).await?.into_inner();
         ensure!(status.db_size_quota == 25_165_824 && status.errors.len() == 1, "{}: {status:?}", kind.name());
         ensure!(status.db_size > 20 << 20, "{}: full at {} bytes", kind.name(), status.db_size);
-        // Unless space is freed, the alarm returns. A flush shrinks the store a little, so another put may still fit.
+        // Unless space is freed, the next put raises the alarm again.
         let disarm = pb::AlarmRequest { action: AlarmAction::Deactivate.into(), ..Default::default() };
         let member_id = status.header.context("missing header")?.member_id;
         let disarm = pb::AlarmRequest { member_id, alarm: NO_SPACE, ..disarm };
         ensure!(client.maintenance.alarm(disarm).await?.into_inner().alarms.len() == 1);
-        let more = fill(&mut client, first).await?;
-        ensure!(more == 0 || first + more < 384, "{}: a put exceeded the quota", kind.name());
+        // Merging files saves a few KiB, which can decide whether a 383rd value fits. A 384th never does.
+        let two_values = pb::PutRequest { key: "again".into(), value: noise(1, 128 << 10), ..Default::default() };
+        ensure!(client.kv.put(two_values).await.is_err(), "{}: a put exceeded the quota", kind.name());
         ensure!(client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms.len() == 1);
         let mut each = [Client::connect(&server.url()).await?];
         free_space(&mut client, &mut each).await?;

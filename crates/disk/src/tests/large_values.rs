@@ -3,7 +3,7 @@
 use std::{fs, ops::Range};
 
 use conclave_storage::{
-    engine::{Batch, Engine, Family, Key, Read, ValueId},
+    engine::{Batch, CompactionRange, Engine, Family, Key, Read, ValueId},
     types::{Revision, Sub},
 };
 
@@ -58,6 +58,26 @@ fn a_few_deleted_values_are_reclaimed_if_they_hold_many_bytes() {
     delete(&engine, 202..204, 400_000);
     engine.rewrite_history(Revision(205));
     assert!((790_000..850_000).contains(&engine.size().on_disk), "{:?}", engine.size());
+}
+
+#[test]
+fn unused_memtable_space_does_not_count_after_an_implicit_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = crate::open(dir.path(), &small()).unwrap();
+    let write = |revision: i64| {
+        let mut batch = Batch::new(engine.view());
+        batch.put(&value(revision, 400_000), noise(revision.unsigned_abs(), 400_000));
+        for key in [Key::Cur(b"key"), Key::Log { revision: Revision(revision), sub: Sub(0) }, Key::Count(b"key")] {
+            batch.put(&key, noise(1, 3_000));
+        }
+        engine.write(batch);
+    };
+
+    write(2);
+    engine.compact(&CompactionRange { family: Family::Val, from: None, to: None, bytes: 0 });
+    write(3);
+    let counted = engine.logical_bytes();
+    assert!((800_000..840_000).contains(&counted), "{counted}");
 }
 
 #[test]
