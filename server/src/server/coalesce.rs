@@ -59,6 +59,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedConnection<S> {
         !self.0.borrow().is_writing
     }
 
+    /// Frees the buffer if all of it was sent.
+    pub(super) fn release_buffer(&self) {
+        let waiting = &mut self.0.borrow_mut().waiting;
+        if waiting.is_empty() {
+            *waiting = Vec::new();
+        }
+    }
+
     /// Sends the data buffered by the last poll. If the stream blocks, the task is woken when it is writable.
     pub(super) fn send(&self, cx: &mut Context<'_>) {
         let buffer = &mut *self.0.borrow_mut();

@@ -180,7 +180,7 @@ impl Wire {
 
     /// Serves the connection until it closes. `call` handles each request, which has a [`tls::PresentedCertificate`] extension if TLS
     /// is used.
-    pub(super) async fn serve<F, R>(self, call: F, settings: Settings, shutdown: ShutdownSignal) -> Ended
+    pub(super) async fn serve<F, R>(self, call: F, settings: &Settings, shutdown: ShutdownSignal) -> Ended
     where
         F: Fn(Request<Incoming>) -> R + Unpin,
         R: Future<Output = Response<Body>> + 'static,
@@ -188,7 +188,7 @@ impl Wire {
         let call: Handler<'_> = &move |request| Box::pin(call(request));
         // Boxed, so that the memory of a TLS handshake is freed after it.
         let (stream, presented) = Box::pin(self.accept(settings.headers)).await?;
-        serve(stream, presented, call, &settings, shutdown).await
+        serve(stream, presented, call, settings, shutdown).await
     }
 
     /// Completes the TLS handshake, if there is one.

@@ -118,6 +118,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
     /// Serves requests until the last one is answered. Leaves the stream open.
     pub(super) fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         if self.hyper.is_none() {
+            self.stream.release_buffer();
             self.check_client(cx)?;
             let response = ready!(self.responder.query.poll_response(cx));
             self.responder.query.start(Box::pin(ready(response)));

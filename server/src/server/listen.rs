@@ -131,7 +131,7 @@ pub(super) async fn serve_on_this_thread<F, R>(
             };
             tokio::select! {
                 // Client connection errors need no action.
-                _ = wire.serve(call, settings, shutdown) => {}
+                _ = wire.serve(call, &settings, shutdown) => {}
                 () = stalled => {}
             }
         });

@@ -51,7 +51,7 @@ impl Protocol for Service {
         let call = move |request| Rc::clone(&self).call(request, in_flight_writes.clone());
         tokio::select! {
             biased;
-            ended = wire.serve(call, settings, shutdown) => ended,
+            ended = wire.serve(call, &settings, shutdown) => ended,
             Some(_) = stalled.join_next() => Ok(()),
         }
     }
