@@ -1,6 +1,6 @@
 //! Runs a transaction until its outcome is certain.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use conclave_api::{Principal, ReadMeter};
 use conclave_registry::consul_records::Table;
@@ -51,6 +51,7 @@ impl Consul {
 
     /// The first attempt uses this member's view, which saves a round to the leader: the batch's compares detect a stale one.
     pub(super) async fn commit(&self, txn: Transaction, principal: &Principal) -> Result<(Outcome, Charge), Error> {
+        let started = Instant::now();
         self.require_level().await?;
         let handle = self.access.handle();
         let txn = Arc::new(txn);
@@ -65,7 +66,12 @@ impl Consul {
                 None => return Ok((outcome, charge)),
             };
 
-            if !std::mem::replace(&mut is_rate_charged, true) {
+            // A late release would free the lock that its session has since taken again.
+            if attempt > 0 && handle.may_be_overtaken(started.elapsed()) {
+                return Err(StoreError::NoLeader.into());
+            }
+            if !is_rate_charged {
+                is_rate_charged = true;
                 let writes = txn.operations.iter().filter(|operation| operation.verb.access() == Access::Write);
                 self.access.charge_write_rates(writes.map(|operation| Table::Values.key(&operation.key)))?;
             }

@@ -350,6 +350,14 @@ impl Handle {
         self.shared.use_token(hash, index)
     }
 
+    /// Whether this member was cut off during a request of this age. Its client may then have given up unnoticed and written
+    /// through another member, so the request must not propose again. As in Raft's queues, a short delay does not count.
+    #[must_use]
+    pub fn may_be_overtaken(&self, age: Duration) -> bool {
+        let age_ms = age.as_millis() as u64;
+        age_ms > self.limits.election_ms / 2 && !self.shared.has_been_connected_for(age_ms)
+    }
+
     /// Returns a view that includes every write acknowledged before the call. See the module documentation.
     ///
     /// # Errors

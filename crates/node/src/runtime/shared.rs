@@ -321,6 +321,12 @@ impl Shared {
         self.connected_since_ms.store(since_ms.unwrap_or(NEVER), Relaxed);
     }
 
+    /// Whether the leader, or as leader a quorum, has been connected without a break for this long.
+    pub(crate) fn has_been_connected_for(&self, duration_ms: u64) -> bool {
+        let since_ms = self.connected_since_ms.load(Relaxed);
+        since_ms != NEVER && since_ms <= self.now_ms().saturating_sub(duration_ms)
+    }
+
     /// Returns the error for a proposal that began at `started_ms` and timed out.
     pub(crate) fn timeout_error(&self, started_ms: u64, election_ms: u64) -> Error {
         let time = |time: &AtomicU64| Some(time.load(Relaxed)).filter(|ms| *ms != NEVER);

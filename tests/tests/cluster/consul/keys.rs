@@ -1,6 +1,9 @@
 //! Keys, transactions and blocking queries.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use anyhow::{Context, Result};
+use conclave_tests::{cluster::Cluster, consul_keys::KeyClient, drop_in::retry_until_ok, process::Kind};
 use serde_json::{Value, json};
 
 use super::Member;
@@ -158,5 +161,28 @@ async fn a_blocked_connection_keeps_its_order_and_ends_with_either_side() -> Res
     let mut last = member.block(&consul, "kv/c?raw")?;
     member.cluster.stop(0).await?;
     assert_eq!(last.receive()?.body, "third");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: waits for a member to lose its leader"]
+async fn a_write_that_waited_on_a_cut_off_member_does_not_replace_a_later_one() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    let clients = (0..3).map(|n| KeyClient::plan(&mut cluster, n)).collect::<Result<Vec<_>>>()?;
+    cluster.start_members(&[0, 1, 2])?;
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    retry_until_ok(|| clients[follower].put("key", "old"))?;
+    let index = clients[follower].call("GET", "kv/key?stale", "")?.ok()?.index;
+
+    // The write changes nothing in the follower's view, so it waits for a current one. The query outlasts an election timeout.
+    cluster.members[follower].proxy.faults.black_hole.store(true, SeqCst);
+    let mut abandoned = clients[follower].send("PUT", "kv/key", "old")?;
+    clients[follower].call("GET", &format!("kv/key?stale&index={index}&wait=2s"), "")?.ok()?;
+    retry_until_ok(|| clients[leader].put("key", "new"))?;
+    cluster.members[follower].proxy.faults.heal();
+
+    let reply = abandoned.receive()?;
+    assert_eq!(retry_until_ok(|| clients[leader].call("GET", "kv/key?raw", "")?.ok())?.body, "new", "{reply:?}");
     Ok(())
 }
