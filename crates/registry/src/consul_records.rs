@@ -159,6 +159,9 @@ pub struct Session {
     pub ttl: String,
     /// The node under which the registry keeps the checks.
     pub check_node: String,
+    /// The checks from the field `Checks`, which older clients send and expect back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<String>,
     pub node_checks: Vec<String>,
     pub service_checks: Option<Vec<String>>,
 }

@@ -7,7 +7,7 @@ pub(super) const AGENT_CHECK: &str = "serfHealth";
 
 /// The IDs of the session's checks that can fail.
 pub(super) fn of(session: &Session) -> impl Iterator<Item = &str> {
-    let all = session.node_checks.iter().chain(session.service_checks.iter().flatten());
+    let all = session.checks.iter().chain(&session.node_checks).chain(session.service_checks.iter().flatten());
     all.map(String::as_str).filter(|id| *id != AGENT_CHECK)
 }
 

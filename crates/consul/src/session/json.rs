@@ -14,6 +14,8 @@ pub(crate) struct SessionJson<'a> {
     behavior: Behavior,
     #[serde(rename = "TTL")]
     ttl: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    checks: &'a [String],
     node_checks: &'a [String],
     service_checks: Option<Vec<ServiceCheck<'a>>>,
     create_index: i64,
@@ -38,6 +40,7 @@ impl<'a> SessionJson<'a> {
             lock_delay: session.lock_delay_ns,
             behavior: session.behavior,
             ttl: &session.ttl,
+            checks: &session.checks,
             node_checks: &session.node_checks,
             service_checks: service_checks.map(|ids| ids.iter().map(|id| ServiceCheck { id, namespace: "" }).collect()),
             create_index: session.create_index,

@@ -36,9 +36,12 @@ pub(crate) fn parse(body: &[u8], own_node: &str) -> Result<(Session, Duration), 
 /// Returns the session, and the name of its behavior.
 fn decode(body: &[u8], own_node: &str) -> Result<(Session, String), Error> {
     let mut fields = if matches!(body.trim_ascii(), b"" | b"null") { Fields::default() } else { Fields::parse(body)? };
-    let node_checks = match [fields.take::<Option<Vec<String>>>("NodeChecks")?, fields.take("Checks")?] {
-        [None, None] => vec![AGENT_CHECK.to_owned()],
-        given => given.into_iter().flatten().flatten().collect(),
+    let checks = fields.take::<Option<Vec<String>>>("Checks")?;
+    let node_checks = match fields.take::<Option<Vec<String>>>("NodeChecks")? {
+        Some(given) => given,
+        // An empty `Checks` also turns the default check off.
+        None if checks.as_ref().is_some_and(Vec::is_empty) => Vec::new(),
+        None => vec![AGENT_CHECK.to_owned()],
     };
     let service_checks = match fields.take::<Option<Vec<Fields>>>("ServiceChecks")? {
         Some(checks) => {
@@ -56,6 +59,7 @@ fn decode(body: &[u8], own_node: &str) -> Result<(Session, String), Error> {
         lock_delay_ns: parse_lock_delay(&fields.take("LockDelay")?)?.as_nanos().try_into().unwrap_or(u64::MAX),
         ttl: fields.take("TTL")?,
         check_node: String::new(),
+        checks: checks.unwrap_or_default(),
         node_checks,
         service_checks,
     };

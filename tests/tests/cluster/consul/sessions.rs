@@ -61,7 +61,12 @@ async fn a_session_ends_with_its_check_or_its_node() -> Result<()> {
         let body = if register == "check" { ttl } else { json!({ "Name": "web", "Check": ttl }) };
         consul.call("PUT", &format!("agent/{register}/register"), &body.to_string())?.ok()?;
         let settings = json!({ "Checks": ["serfHealth", check], "Behavior": "delete" }).to_string();
-        assert!(consul.acquire(register, &consul.create_session(&settings)?)?);
+        let session = consul.create_session(&settings)?;
+        assert!(consul.acquire(register, &session)?);
+        assert_eq!(
+            consul.json("GET", &format!("session/info/{session}"), "")?[0]["Checks"],
+            json!(["serfHealth", check])
+        );
 
         let mut key = member.block(consul, &format!("kv/{register}?raw"))?;
         consul.call("PUT", end, "")?.ok()?;
