@@ -446,9 +446,12 @@ impl Cluster {
             }
         }
         for n in which {
-            let member = &self.members[n];
-            let log = || member.server.as_ref().map(Server::log).unwrap_or_default();
-            wait_serving(&member.url()).await.with_context(|| format!("{} does not serve:\n{}", member.name, log()))?;
+            let member = &mut self.members[n];
+            if let Err(error) = wait_serving(&member.url()).await {
+                let server = member.server.as_mut().context("the member is not running")?;
+                let state = server.ended()?.map_or_else(|| "still running".to_owned(), |status| status.to_string());
+                return Err(error.context(format!("{} does not serve ({state}):\n{}", member.name, server.log())));
+            }
         }
         Ok(())
     }
