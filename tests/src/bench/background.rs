@@ -121,5 +121,5 @@ pub(super) async fn forget(url: &str) -> Result<()> {
 
 /// Sleeps for one measurement period.
 pub(super) async fn wait_one_period(seconds: u32) {
-    tokio::time::sleep_until((Instant::now() + Duration::from_secs(seconds.into())).into()).await;
+    delay(Duration::from_secs(seconds.into()), "the load is measured over a period").await;
 }
