@@ -13,7 +13,7 @@ use super::{
 use crate::error::Error;
 
 /// Increments the auth revision.
-fn bump(batch: &mut Batch) -> u64 {
+fn increment_revision(batch: &mut Batch) -> u64 {
     let mut status = status(batch);
     status.revision += 1;
     put_status(batch, status);
@@ -53,7 +53,7 @@ pub fn add_user(batch: &mut Batch, name: &str, no_password: bool, password_hash:
         return Err(Error::UserAlreadyExist);
     }
     let password_hash = if no_password { Bytes::new() } else { password_hash.clone() };
-    let since = bump(batch);
+    let since = increment_revision(batch);
     put_user(batch, name, &User { no_password, since, password_hash, roles: Vec::new() });
     Ok(())
 }
@@ -64,7 +64,7 @@ pub fn delete_user(batch: &mut Batch, name: &str) -> Result<(), Error> {
     }
     user(batch, name).ok_or(Error::UserNotFound)?;
     batch.delete(&Key::User(name.as_bytes()));
-    bump(batch);
+    increment_revision(batch);
     Ok(())
 }
 
@@ -72,7 +72,7 @@ pub fn set_password(batch: &mut Batch, name: &str, password_hash: &Bytes) -> Res
     let user = user(batch, name).ok_or(Error::UserNotFound)?;
     // A user without a password must not gain one, which would bypass the certificate.
     let password_hash = if user.no_password { Bytes::new() } else { password_hash.clone() };
-    let since = bump(batch);
+    let since = increment_revision(batch);
     put_user(batch, name, &User { password_hash, since, ..user });
     Ok(())
 }
@@ -86,7 +86,7 @@ pub fn grant_role(batch: &mut Batch, name: &str, granted: &str) -> Result<(), Er
     if let Err(index) = user.roles.binary_search_by(|role| role.as_str().cmp(granted)) {
         user.roles.insert(index, granted.to_owned());
         put_user(batch, name, &user);
-        bump(batch);
+        increment_revision(batch);
     }
     Ok(())
 }
@@ -96,18 +96,18 @@ pub fn revoke_role(batch: &mut Batch, name: &str, revoked: &str) -> Result<(), E
         return Err(Error::InvalidAuthMgmt);
     }
     let mut user = user(batch, name).ok_or(Error::UserNotFound)?;
-    if !take_role(&mut user, revoked) {
+    if !remove_role(&mut user, revoked) {
         return Err(Error::RoleNotGranted);
     }
     put_user(batch, name, &user);
-    bump(batch);
+    increment_revision(batch);
     Ok(())
 }
 
 /// Removes a role, and returns whether the user had it.
-fn take_role(user: &mut User, role: &str) -> bool {
+fn remove_role(user: &mut User, role: &str) -> bool {
     let before = user.roles.len();
-    user.roles.retain(|had| had != role);
+    user.roles.retain(|existing| existing != role);
     user.roles.len() < before
 }
 
@@ -119,7 +119,7 @@ pub fn add_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
         return Err(Error::RoleAlreadyExist);
     }
     put_role(batch, name, &[]);
-    bump(batch);
+    increment_revision(batch);
     Ok(())
 }
 
@@ -132,47 +132,48 @@ pub fn delete_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
     batch.delete(&Key::Role(name.as_bytes()));
     for holder in users(batch) {
         let mut user = user(batch, &holder).expect("it was just listed");
-        if take_role(&mut user, name) {
+        if remove_role(&mut user, name) {
             put_user(batch, &holder, &user);
         }
     }
-    bump(batch);
+    increment_revision(batch);
     Ok(())
 }
 
 /// Grants a permission, replacing any for the same range.
 pub fn grant_permission(batch: &mut Batch, name: &str, permission: Option<&Permission>) -> Result<(), Error> {
     let permission = permission.ok_or(Error::PermissionNotGiven)?;
-    if !is_range(&permission.key, &permission.range_end) || Type::try_from(permission.perm_type).is_err() {
+    if !is_valid_range(&permission.key, &permission.range_end) || Type::try_from(permission.perm_type).is_err() {
         return Err(Error::InvalidAuthMgmt);
     }
     let mut permissions = role(batch, name).ok_or(Error::RoleNotFound)?;
-    let same = |had: &&mut Permission| had.key == permission.key && had.range_end == permission.range_end;
-    if let Some(had) = permissions.iter_mut().find(same) {
-        had.perm_type = permission.perm_type;
+    let has_same_range =
+        |existing: &&mut Permission| existing.key == permission.key && existing.range_end == permission.range_end;
+    if let Some(existing) = permissions.iter_mut().find(has_same_range) {
+        existing.perm_type = permission.perm_type;
     } else {
-        let index = permissions.partition_point(|had| had.key <= permission.key);
+        let index = permissions.partition_point(|existing| existing.key <= permission.key);
         permissions.insert(index, permission.clone());
     }
     put_role(batch, name, &permissions);
-    bump(batch);
+    increment_revision(batch);
     Ok(())
 }
 
 pub fn revoke_permission(batch: &mut Batch, name: &str, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
     let mut permissions = role(batch, name).ok_or(Error::RoleNotFound)?;
     let before = permissions.len();
-    permissions.retain(|had| had.key != key || had.range_end != range_end);
+    permissions.retain(|existing| existing.key != key || existing.range_end != range_end);
     if permissions.len() == before {
         return Err(Error::PermissionNotGranted);
     }
     put_role(batch, name, &permissions);
-    bump(batch);
+    increment_revision(batch);
     Ok(())
 }
 
 /// Returns whether this is a valid permission range: a single key, a non-empty range, or an open-ended range.
-fn is_range(key: &[u8], range_end: &[u8]) -> bool {
+fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (matches!(range_end, [] | [0]) || key < range_end)
 }
 

@@ -67,14 +67,20 @@ impl Membership {
         let id = MemberId(change.member);
         let position = self.members.iter().position(|member| member.id == id);
         if change.kind == REMOVE {
-            self.removed.extend(position.map(|at| self.members.remove(at).id));
+            if let Some(at) = position {
+                self.members.remove(at);
+                self.removed.insert(id);
+            }
             return Ok(());
         }
 
         let schema::Member { name, peer_urls, .. } = serde_json::from_slice(&change.context)
             .map_err(|error| InvalidFile::Damaged(format!("a membership change cannot be read: {error}")))?;
+        if self.removed.contains(&id) || members::is_url_in_use(&self.members, id, &peer_urls) {
+            return Ok(());
+        }
+
         match (change.kind, position) {
-            _ if self.removed.contains(&id) || members::is_url_in_use(&self.members, id, &peer_urls) => {}
             (UPDATE, Some(at)) => self.members[at].peer_urls = peer_urls,
             (ADD_VOTER, Some(at)) if peer_urls.is_empty() => self.members[at].learner = false,
             (ADD_VOTER | ADD_LEARNER, None) if !peer_urls.is_empty() => {

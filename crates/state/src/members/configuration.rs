@@ -82,35 +82,39 @@ impl Configuration {
     /// missing, no voter would remain, or a joint configuration must be left first.
     #[must_use]
     pub fn after(&self, change: Change) -> Option<Self> {
-        let mut next = self.clone();
+        // A joint configuration can only be left, and only a joint one can.
         if self.is_joint() != (change == Change::Leave) {
             return None;
         }
-        match change {
+
+        let mut next = self.clone();
+        let is_valid = match change {
             Change::Voter(member) => {
                 next.learners.remove(&member);
-                next.voters.insert(member).then_some(())?;
+                next.voters.insert(member)
             }
-            Change::Learner(member) => {
-                (!next.voters.contains(&member) && next.learners.insert(member)).then_some(())?;
-            }
+            Change::Learner(member) => !next.voters.contains(&member) && next.learners.insert(member),
             Change::Remove(member) => {
-                (next.voters.remove(&member) | next.learners.remove(&member)).then_some(())?;
+                let was_voter = next.voters.remove(&member);
+                let was_learner = next.learners.remove(&member);
+                was_voter || was_learner
             }
             Change::Replace { old, new } => {
-                next.outgoing = std::mem::take(&mut next.voters);
-                next.voters.clone_from(&next.outgoing);
-                (next.voters.remove(&old) && next.learners.remove(&new)).then_some(())?;
+                next.outgoing.clone_from(&self.voters);
+                let old_was_voter = next.voters.remove(&old);
+                let new_was_learner = next.learners.remove(&new);
                 next.voters.insert(new);
                 next.auto_leave = true;
+                old_was_voter && new_was_learner
             }
             Change::Leave => {
                 next.outgoing.clear();
                 next.learners.append(&mut next.learners_next);
                 next.auto_leave = false;
+                true
             }
-        }
-        (!next.voters.is_empty()).then_some(next)
+        };
+        (is_valid && !next.voters.is_empty()).then_some(next)
     }
 
     #[must_use]
@@ -132,13 +136,15 @@ impl Configuration {
     /// Returns `None` if the bytes are not a valid `ConfState`.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let mut read = Self::default();
+        let mut decoded = Self::default();
         while bytes.has_remaining() {
             let (field, wire) = decode_key(&mut bytes).ok()?;
             if field > 5 {
                 skip_field(wire, field, &mut bytes, DecodeContext::default()).ok()?;
                 continue;
             }
+
+            // Protobuf allows a list to be packed or not.
             let mut numbers = Vec::new();
             match wire {
                 WireType::Varint => numbers.push(decode_varint(&mut bytes).ok()?),
@@ -152,18 +158,19 @@ impl Configuration {
                 }
                 _ => return None,
             }
+
             let list = match field {
-                1 => &mut read.voters,
-                2 => &mut read.learners,
-                3 => &mut read.outgoing,
-                4 => &mut read.learners_next,
+                1 => &mut decoded.voters,
+                2 => &mut decoded.learners,
+                3 => &mut decoded.outgoing,
+                4 => &mut decoded.learners_next,
                 _ => {
-                    read.auto_leave = numbers.last() == Some(&1);
+                    decoded.auto_leave = numbers.last() == Some(&1);
                     continue;
                 }
             };
             list.extend(numbers.into_iter().map(MemberId));
         }
-        Some(read)
+        Some(decoded)
     }
 }

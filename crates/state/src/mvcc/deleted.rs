@@ -16,6 +16,7 @@ pub fn deletion_of_key(read: &impl Read, at: Position, key: &[u8], until: Revisi
         return None;
     }
 
+    // If the key exists at `until`, the deletion precedes its creation.
     let mut absent_at = until;
     past::walk_one(read, key, until, &mut |_, stored| {
         absent_at = Revision(stored.create.0 - 1);

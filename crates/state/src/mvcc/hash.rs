@@ -158,9 +158,10 @@ fn append_versions(
         let mut smallest: BinaryHeap<Digest> = BinaryHeap::new();
         read_revision.walk(read, &all_keys(), &mut |key, stored| {
             let position = (stored.modified, stored.sub);
-            let wanted = position > last_hashed && stored.modified <= compacted;
+            let is_pending = position > last_hashed && stored.modified <= compacted;
             let is_full = smallest.len() == records_per_pass;
-            if wanted && (!is_full || smallest.peek().is_some_and(|(largest, ..)| position < *largest)) {
+            let fits_this_pass = !is_full || smallest.peek().is_some_and(|(largest, ..)| position < *largest);
+            if is_pending && fits_this_pass {
                 if is_full {
                     smallest.pop();
                 }
@@ -203,11 +204,11 @@ mod tag {
 impl RecordEncoder {
     fn append_change(&mut self, read: &impl Read, hash: u32, revision: Revision, sub: Sub, record: &Record<'_>) -> u32 {
         let value = match &record.new {
-            Some(new) => self.put(record.key, revision, sub, new).load(read),
+            Some(new) => self.encode_put(record.key, revision, sub, new).load(read),
             None => {
-                self.position(revision, sub);
+                self.begin_record(revision, sub);
                 self.head.push(b't');
-                self.key(record.key);
+                self.write_key(record.key);
                 Loaded::Borrowed(&[])
             }
         };
@@ -216,25 +217,25 @@ impl RecordEncoder {
 
     fn digest_version(&mut self, read: &impl Read, key: &[u8], stored: &Stored<'_>) -> (u32, u32) {
         let Stored { create, modified, sub, version, lease, value } = *stored;
-        let value = self.put(key, modified, sub, &NewVersion { create, version, lease, value }).load(read);
+        let value = self.encode_put(key, modified, sub, &NewVersion { create, version, lease, value }).load(read);
         let crc = [&self.head[..], &value, &self.tail].into_iter().fold(0, crc32c_append);
         let len = self.head.len() + value.len() + self.tail.len();
         (crc, u32::try_from(len).expect("a request is far smaller than 4 GiB"))
     }
 
     /// Returns the value, which lies between head and tail.
-    fn put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &NewVersion<'v>) -> Value<'v> {
-        self.position(revision, sub);
-        self.key(key);
-        number(&mut self.head, tag::CREATE_REVISION, new.create.0);
-        number(&mut self.head, tag::MOD_REVISION, revision.0);
-        number(&mut self.head, tag::VERSION, new.version);
-        length(&mut self.head, tag::VALUE, new.value.len());
-        number(&mut self.tail, tag::LEASE, new.lease.0);
+    fn encode_put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &NewVersion<'v>) -> Value<'v> {
+        self.begin_record(revision, sub);
+        self.write_key(key);
+        write_number(&mut self.head, tag::CREATE_REVISION, new.create.0);
+        write_number(&mut self.head, tag::MOD_REVISION, revision.0);
+        write_number(&mut self.head, tag::VERSION, new.version);
+        write_length(&mut self.head, tag::VALUE, new.value.len());
+        write_number(&mut self.tail, tag::LEASE, new.lease.0);
         new.value
     }
 
-    fn position(&mut self, revision: Revision, sub: Sub) {
+    fn begin_record(&mut self, revision: Revision, sub: Sub) {
         self.head.clear();
         self.tail.clear();
         self.head.extend_from_slice(&revision.0.to_be_bytes());
@@ -242,8 +243,8 @@ impl RecordEncoder {
         self.head.extend_from_slice(&u64::from(sub.0).to_be_bytes());
     }
 
-    fn key(&mut self, key: &[u8]) {
-        length(&mut self.head, tag::KEY, key.len());
+    fn write_key(&mut self, key: &[u8]) {
+        write_length(&mut self.head, tag::KEY, key.len());
         self.head.extend_from_slice(key);
     }
 }
@@ -253,14 +254,14 @@ fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Writes an integer field. Proto3 omits it if it is zero.
-fn number(out: &mut Vec<u8>, tag: u8, number: i64) {
+fn write_number(out: &mut Vec<u8>, tag: u8, number: i64) {
     if number != 0 {
         out.push(tag);
         super::value::put_varint(out, number as u64);
     }
 }
 
-fn length(out: &mut Vec<u8>, tag: u8, bytes: usize) {
+fn write_length(out: &mut Vec<u8>, tag: u8, bytes: usize) {
     if bytes > 0 {
         out.push(tag);
         super::value::put_varint(out, bytes as u64);

@@ -39,7 +39,10 @@ impl<'r> Totals<'r> {
         if known.revision == self.revision() {
             return Some(known.keys);
         }
-        self.corrected(view, range, known).inspect(|keys| self.insert(range, *keys))
+
+        let keys = self.corrected(view, range, known)?;
+        self.insert(range, keys);
+        Some(keys)
     }
 
     pub(super) fn insert(&self, range: &KeyRange, keys: u64) {
@@ -69,6 +72,10 @@ impl<'r> Totals<'r> {
         let mut growth = Growth::new(view, known.revision, self.at, known.keys.min(MAX_CORRECTION_UNITS))?;
         let mut effort = Effort::UNLIMITED;
         let GrowthStep::Done(gained) = growth.step(view, range, &mut effort) else { return None };
-        known.keys.checked_add_signed(gained).filter(|_| view.counts().has_history_after(known.revision))
+        // A compaction may have dropped changes while they were read.
+        if !view.counts().has_history_after(known.revision) {
+            return None;
+        }
+        known.keys.checked_add_signed(gained)
     }
 }

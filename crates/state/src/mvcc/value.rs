@@ -164,6 +164,7 @@ impl<'a> Record<'a> {
             + numbers.iter().flatten().copied().map(varint_len).sum::<usize>()
             + new.map_or(0, |new| new.value.encoded().len())
             + self.before.as_ref().map_or(0, Stored::len);
+
         let mut out = Vec::with_capacity(len);
         out.push(self.layout());
         out.push(match (new, &self.before) {
@@ -194,7 +195,7 @@ impl<'a> Record<'a> {
     pub(super) fn try_decode(bytes: &'a [u8]) -> Option<Self> {
         let (&layout, rest) = bytes.split_first()?;
         let mut reader = Reader { rest };
-        let large = layout.checked_sub(V1)?;
+        let large_flags = layout.checked_sub(V1)?;
         let kind = reader.byte()?;
         let key_len = usize::try_from(reader.varint()?).ok()?;
         let key = reader.take(key_len)?;
@@ -205,18 +206,17 @@ impl<'a> Record<'a> {
                 let version = reader.number()?;
                 let lease = reader.lease()?;
                 let len = usize::try_from(reader.varint()?).ok()?;
-                let value = Value::decode(reader.take(len)?, large & NEW_IS_LARGE != 0)?;
+                let value = Value::decode(reader.take(len)?, large_flags & NEW_IS_LARGE != 0)?;
                 Some(NewVersion { create, version, lease, value })
             }
             DELETED | DELETED_BARE => None,
             _ => return None,
         };
 
-        let bare = matches!(kind, CREATED | DELETED_BARE);
-        let before = if bare {
-            reader.rest.is_empty().then_some(None)?
-        } else {
-            Some(reader.stored(large & STORED_IS_LARGE != 0)?)
+        let before = match kind {
+            CREATED | DELETED_BARE if reader.rest.is_empty() => None,
+            CREATED | DELETED_BARE => return None,
+            _ => Some(reader.stored(large_flags & STORED_IS_LARGE != 0)?),
         };
         let record = Self { key, new, before };
         (record.layout() == layout).then_some(record)

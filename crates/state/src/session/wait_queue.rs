@@ -18,8 +18,9 @@ pub fn suffix(position: u64, rule: Rule) -> String {
 /// Returns the queue prefix of a key that has a [`suffix`].
 #[must_use]
 pub fn queue_prefix(key: &[u8]) -> Option<&[u8]> {
-    let waiter_id = key.strip_suffix(SHARED.as_bytes()).unwrap_or(key);
-    let mut slashes = waiter_id.iter().enumerate().rev().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
+    let without_mode = key.strip_suffix(SHARED.as_bytes()).unwrap_or(key);
+    // In `NAME/LEASE/PLACE` the name may contain slashes, so count them from the end.
+    let mut slashes = without_mode.iter().enumerate().rev().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
     slashes.nth(1).map(|at| &key[..=at])
 }
 
@@ -80,9 +81,9 @@ impl WaitQueue {
     /// Removes a key and returns its create revision, if it was queued.
     pub(super) fn leave(&mut self, key: &[u8]) -> Option<Revision> {
         let (key, created) = self.by_key.remove_entry(key)?;
-        let waiter_id = (created, key);
-        self.keys.remove(&waiter_id);
-        self.unshared.remove(&waiter_id);
+        let entry = (created, key);
+        self.keys.remove(&entry);
+        self.unshared.remove(&entry);
         Some(created)
     }
 

@@ -107,12 +107,13 @@ impl<W> Waiters<W> {
             }
         }
         self.seen = Some(at);
+
         let gone = self
             .waiting
             .iter()
             .filter(|(waiter_id, waiter)| self.is_deleted(**waiter_id, waiter))
-            .map(|(waiter_id, _)| *waiter_id);
-        let gone: Vec<_> = gone.collect();
+            .map(|(waiter_id, _)| *waiter_id)
+            .collect();
         let mut notifications = self.notify(gone, WaitOutcome::Never);
         self.grant_eligible(&mut notifications);
         notifications
@@ -146,10 +147,11 @@ impl<W> Waiters<W> {
         self.released.remove(key);
         let mut notifications = Vec::new();
         if let Some(created) = self.queue.leave(key) {
+            // IDs sort by rule and then by revision, so the key's waiters form one range per rule.
             let gone = self.rules().into_iter().flat_map(|rule| {
-                let of = |number| WaiterId { rule, created, number };
+                let id_with = |number| WaiterId { rule, created, number };
                 self.waiting
-                    .range(of(0)..=of(u64::MAX))
+                    .range(id_with(0)..=id_with(u64::MAX))
                     .filter(|(waiter_id, waiter)| self.is_deleted(**waiter_id, waiter))
             });
             let gone = gone.map(|(waiter_id, _)| *waiter_id).collect();
@@ -175,6 +177,7 @@ impl<W> Waiters<W> {
         if wait_mode == WaitMode::None {
             self.try_locks.insert(waiter_id);
         }
+
         let mut notifications = if gone { self.notify(vec![waiter_id], WaitOutcome::Never) } else { Vec::new() };
         self.grant_eligible(&mut notifications);
         (waiter_id, notifications)
@@ -197,8 +200,9 @@ impl<W> Waiters<W> {
             && !self.queue.has(&waiter.key, waiter_id.created)
     }
 
-    fn notify(&mut self, permits: Vec<WaiterId>, outcome: WaitOutcome) -> Vec<(W, WaitOutcome)> {
-        permits
+    /// Ends the wait of those that are still waiting, and returns their handles.
+    fn notify(&mut self, waiter_ids: Vec<WaiterId>, outcome: WaitOutcome) -> Vec<(W, WaitOutcome)> {
+        waiter_ids
             .into_iter()
             .filter_map(|waiter_id| self.waiting.remove(&waiter_id))
             .map(|waiter| (waiter.handle, outcome))
@@ -221,8 +225,7 @@ impl<W> Waiters<W> {
     fn grant_eligible(&mut self, notifications: &mut Vec<(W, WaitOutcome)>) {
         let Some(seen) = self.seen else { return };
         for rule in self.rules() {
-            let first = WaiterId { rule, created: Revision(i64::MIN), number: 0 };
-            let mut from = first;
+            let mut from = WaiterId { rule, created: Revision(i64::MIN), number: 0 };
             while let Some((&waiter_id, _)) = self.waiting.range(from..).next()
                 && waiter_id.rule == rule
                 && waiter_id.created <= seen
@@ -232,6 +235,8 @@ impl<W> Waiters<W> {
                 from = waiter_id;
             }
         }
+
+        // `notify` skips the try-locks that were just granted.
         let blocked = self.try_locks.extract_if(.., |waiter_id| waiter_id.created <= seen).collect();
         notifications.extend(self.notify(blocked, WaitOutcome::NotYet));
     }

@@ -60,7 +60,9 @@ pub struct Sender {
     snapshot: SnapshotWriter,
     /// The number of chunks that the receiver has. Reported before any chunk is sent.
     have: Option<u64>,
+    /// The number of the next chunk to send.
     next: u64,
+    /// The number of chunks, once the last one was produced.
     end: Option<u64>,
 }
 
@@ -84,9 +86,12 @@ impl Sender {
     /// Returns the next chunk, or `None` before the receiver's first response, while the window is full, and at the
     /// end.
     pub fn next_chunk(&mut self) -> Option<Chunk> {
-        if self.next >= self.have?.saturating_add(WINDOW_CHUNKS) || self.end.is_some_and(|end| self.next >= end) {
+        let window_end = self.have?.saturating_add(WINDOW_CHUNKS);
+        let is_all_sent = self.end.is_some_and(|end| self.next >= end);
+        if self.next >= window_end || is_all_sent {
             return None;
         }
+
         // `None` only if the receiver claims more chunks than exist, which its own checks will detect.
         let chunk = self.snapshot.chunk(self.next)?;
         self.next += 1;
@@ -171,17 +176,19 @@ impl Receiver {
         if chunk.number < self.next {
             return Ok(ChunkAction::Duplicate);
         }
-        let whole = chunk.bytes.len() == self.chunk_bytes;
-        let fits = if chunk.last { (1..=self.chunk_bytes).contains(&chunk.bytes.len()) } else { whole };
-        if chunk.number > self.next || !fits || self.checker.is_complete() {
+        let is_full = chunk.bytes.len() == self.chunk_bytes;
+        let has_valid_size = if chunk.last { (1..=self.chunk_bytes).contains(&chunk.bytes.len()) } else { is_full };
+        if chunk.number > self.next || !has_valid_size || self.checker.is_complete() {
             return Err(InvalidSnapshot::Short);
         }
+
         let offset = self.next * self.chunk_bytes as u64;
         self.checker.push(&chunk.bytes, each)?;
         if self.checker.meta().is_some_and(|meta| *meta != self.meta) {
             return Err(InvalidSnapshot::Another);
         }
         self.next += 1;
+
         match (chunk.last, self.checker.is_complete()) {
             (true, true) => Ok(ChunkAction::Last { offset }),
             (false, false) => Ok(ChunkAction::Write { offset }),

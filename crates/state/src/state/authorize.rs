@@ -102,32 +102,35 @@ impl<R: Read> Authorizer<'_, R> {
     fn authorize(&self, request: &Request<'_>) -> Decision {
         match *request {
             Request::Open | Request::AnyUser => Ok(()),
-            Request::Root | Request::MemberOrRoot => self.root(),
+            Request::Root | Request::MemberOrRoot => self.require_root(),
             Request::Range { key, range_end } => self.range(key, range_end, Access::Read),
-            Request::Put(r) => self.put(r),
-            Request::PutBelow(r) => self.put_below(r),
-            Request::DeleteRange(r) => self.delete_range(r),
-            Request::Txn(r) => self.txn(r),
+            Request::Put(request) => self.put(request),
+            Request::PutBelow(request) => self.put_below(request),
+            Request::DeleteRange(request) => self.delete_range(request),
+            Request::Txn(request) => self.txn(request),
             Request::WriteLease(id) => self.lease(id, Access::Write),
             Request::ReadLease(id) => self.lease(id, Access::Read),
             Request::ReadLeases => self.leases(),
-            Request::User(name) => self.root().or_else(|reason| self.allow(name == self.caller.user, reason)),
+            Request::User(name) => {
+                self.require_root().or_else(|reason| self.allow_own(name == self.caller.user, reason))
+            }
             Request::Role(name) => {
-                let has = self.account.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
-                self.root().or_else(|reason| self.allow(has, reason))
+                let has_role =
+                    self.account.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
+                self.require_root().or_else(|reason| self.allow_own(has_role, reason))
             }
         }
     }
 
     /// Allows access to the user's own data, unless the token predates a password change.
-    fn allow(&self, own: bool, otherwise: Error) -> Decision {
+    fn allow_own(&self, is_own: bool, otherwise: Error) -> Decision {
         let outdated = self.account.user.as_ref().is_some_and(|user| self.caller.auth_revision < user.since);
-        if own && !outdated { Ok(()) } else { Err(otherwise) }
+        if is_own && !outdated { Ok(()) } else { Err(otherwise) }
     }
 
     /// Requires the root role. As in etcd, an old auth revision is accepted because the role is looked up now. A token
     /// that predates the current password is rejected.
-    fn root(&self) -> Decision {
+    fn require_root(&self) -> Decision {
         match &self.account.user {
             None => Err(Error::UserNotFound),
             Some(user) if self.caller.auth_revision < user.since => Err(Error::AuthOldRevision),
@@ -141,7 +144,10 @@ impl<R: Read> Authorizer<'_, R> {
         if self.caller.auth_revision < self.account.status.revision {
             return Err(Error::AuthOldRevision);
         }
-        self.account.user.as_ref().map(|_| self.account.permitted(access)).ok_or(Error::PermissionDenied)
+        if self.account.user.is_none() {
+            return Err(Error::PermissionDenied);
+        }
+        Ok(self.account.permitted(access))
     }
 
     fn range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
@@ -153,36 +159,42 @@ impl<R: Read> Authorizer<'_, R> {
     }
 
     /// Attaching a key to a lease requires write access to the lease's other keys, as revoking it does.
-    fn put(&self, r: &pb::PutRequest) -> Decision {
-        self.range(&r.key, &[], Access::Write)?;
-        if r.lease != 0 && self.checked_leases.borrow_mut().insert(r.lease) {
-            self.lease(LeaseId(r.lease), Access::Write)?;
+    fn put(&self, request: &pb::PutRequest) -> Decision {
+        self.range(&request.key, &[], Access::Write)?;
+        if request.lease != 0 && self.checked_leases.borrow_mut().insert(request.lease) {
+            self.lease(LeaseId(request.lease), Access::Write)?;
         }
-        if r.prev_kv && !mutants::is(Mutant::PrevKvUnasked) { self.range(&r.key, &[], Access::Read) } else { Ok(()) }
+        if request.prev_kv && !mutants::is(Mutant::PrevKvUnasked) {
+            self.range(&request.key, &[], Access::Read)
+        } else {
+            Ok(())
+        }
     }
 
-    fn put_below(&self, r: &pb::PutRequest) -> Decision {
-        self.range(&r.key, &prefix_end(&r.key), Access::Write)?;
-        if r.lease == 0 { Ok(()) } else { self.lease(LeaseId(r.lease), Access::Write) }
+    fn put_below(&self, request: &pb::PutRequest) -> Decision {
+        self.range(&request.key, &prefix_end(&request.key), Access::Write)?;
+        if request.lease == 0 { Ok(()) } else { self.lease(LeaseId(request.lease), Access::Write) }
     }
 
-    fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Decision {
-        self.range(&r.key, &r.range_end, Access::Write)?;
-        if r.prev_kv { self.range(&r.key, &r.range_end, Access::Read) } else { Ok(()) }
+    fn delete_range(&self, request: &pb::DeleteRangeRequest) -> Decision {
+        self.range(&request.key, &request.range_end, Access::Write)?;
+        if request.prev_kv { self.range(&request.key, &request.range_end, Access::Read) } else { Ok(()) }
     }
 
     /// Checks both branches, because checking only the one taken would leak the comparison results.
-    fn txn(&self, r: &pb::TxnRequest) -> Decision {
-        for compare in &r.compare {
+    fn txn(&self, request: &pb::TxnRequest) -> Decision {
+        for compare in &request.compare {
             self.range(&compare.key, &compare.range_end, Access::Read)?;
         }
-        for op in r.success.iter().chain(&r.failure) {
+        for op in request.success.iter().chain(&request.failure) {
             match &op.request {
-                Some(request_op::Request::RequestRange(r)) => self.range(&r.key, &r.range_end, Access::Read)?,
-                Some(request_op::Request::RequestPut(r)) => self.put(r)?,
-                Some(request_op::Request::RequestDeleteRange(r)) => self.delete_range(r)?,
+                Some(request_op::Request::RequestRange(request)) => {
+                    self.range(&request.key, &request.range_end, Access::Read)?
+                }
+                Some(request_op::Request::RequestPut(request)) => self.put(request)?,
+                Some(request_op::Request::RequestDeleteRange(request)) => self.delete_range(request)?,
                 Some(request_op::Request::RequestTxn(_)) if mutants::is(Mutant::NestedUnasked) => {}
-                Some(request_op::Request::RequestTxn(r)) => self.txn(r)?,
+                Some(request_op::Request::RequestTxn(request)) => self.txn(request)?,
                 None => {}
             }
         }
@@ -190,11 +202,15 @@ impl<R: Read> Authorizer<'_, R> {
     }
 
     fn lease(&self, id: LeaseId, access: Access) -> Decision {
-        if self.root().is_ok() || self.holds_keys(id, access)? { Ok(()) } else { Err(Error::PermissionDenied) }
+        if self.require_root().is_ok() || self.may_access_lease_keys(id, access)? {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
+        }
     }
 
     /// Returns whether the user may access all keys of the lease. Seeks once per permitted range, not per key.
-    fn holds_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
+    fn may_access_lease_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
         let mut from = Vec::new();
         while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {
             match self.permissions(access)?.reach(&key) {
@@ -207,7 +223,7 @@ impl<R: Read> Authorizer<'_, R> {
     }
 
     fn leases(&self) -> Decision {
-        if self.root().is_ok() {
+        if self.require_root().is_ok() {
             return Ok(());
         }
         for (id, _) in lease::all(self.read) {

@@ -305,10 +305,12 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) 
     if work.begin_op() {
         let ids: Vec<_> = r.leases.iter().map(|end| LeaseId(end.id)).collect();
         let stored = lease::get_each_stored(work.read(), &ids);
-        let is_same_grant = |(end, lease): &(&entry::LeaseEnd, Option<lease::StoredLease>)| {
-            lease.is_some_and(|lease| lease.grant.index.0 == end.granted_index || mutants::is(ExpiryOfAnother))
-        };
-        ended.extend(r.leases.iter().zip(stored).filter(is_same_grant).map(|(end, _)| LeaseId(end.id)));
+        for (expired, lease) in r.leases.iter().zip(stored) {
+            let Some(lease) = lease else { continue };
+            if lease.grant.index.0 == expired.granted_index || mutants::is(ExpiryOfAnother) {
+                ended.push(LeaseId(expired.id));
+            }
+        }
         ended.sort_unstable();
         ended.dedup();
         end_leases(work, &ended);
@@ -325,7 +327,7 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
         let held = lease::held(work.read(), rest, &from, REVOKE_STEP);
         let is_last = held.len() < REVOKE_STEP;
         if let Some((id, key)) = held.last() {
-            rest = &rest[rest.partition_point(|one| one < id)..];
+            rest = &rest[rest.partition_point(|other| other < id)..];
             from = [&key[..], &[0]].concat();
         }
         work.delete_leased(&held);

@@ -36,22 +36,24 @@ pub(super) fn path(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> Vec<
     let mut path = Vec::with_capacity(1);
     let mut lookups = 0;
     let mut failed = None;
-    follow(txn, &mut path, &mut |compare| {
+    follow_branches(txn, &mut path, &mut |compare| {
         if compare.range_end.is_empty() && failed.is_none() && lookups < MAX_LOOKUPS {
             lookups += 1;
             return holds_for_key(read, at, compare);
         }
-        !failed.get_or_insert_with(|| failing(read, at, txn)).contains(&ptr::from_ref(compare))
+        // The first compare that gets here evaluates all of them.
+        let failed = failed.get_or_insert_with(|| failing_compares(read, at, txn));
+        !failed.contains(&ptr::from_ref(compare))
     });
     path
 }
 
-fn follow(txn: &pb::TxnRequest, path: &mut Vec<bool>, holds: &mut impl FnMut(&Compare) -> bool) {
+fn follow_branches(txn: &pb::TxnRequest, path: &mut Vec<bool>, holds: &mut impl FnMut(&Compare) -> bool) {
     let held = txn.compare.iter().all(&mut *holds);
     path.push(held);
     for op in branch(txn, held) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            follow(nested, path, holds);
+            follow_branches(nested, path, holds);
         }
     }
 }
@@ -98,7 +100,7 @@ fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
 }
 
 /// The compares that fail, in any branch. Their addresses serve only to identify them.
-fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*const Compare> {
+fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*const Compare> {
     let mut compares = Vec::new();
     collect(txn, &mut compares);
 
@@ -125,6 +127,8 @@ fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*co
         } else {
             sweep.end(*id);
         }
+
+        // The same compares cover all keys up to the next edge.
         let range = match edges.get(position + 1) {
             Some((to, ..)) if to.strip_suffix(&[0]) == Some(&from[..]) => KeyRange::One(from.clone()),
             Some((to, ..)) => KeyRange::Between { from: from.clone(), to: to.clone() },
@@ -185,6 +189,7 @@ impl Sweep<'_> {
     fn failed_by(&self, version: &VersionRef<'_>) -> Option<usize> {
         self.active.iter().find_map(|((target, order), compares)| {
             let field = field(*target, version);
+            // If any operand has this ordering against the field, then this one does.
             let (operand, id) = match order {
                 Ordering::Less => compares.last(),
                 Ordering::Equal => compares.range((field, 0)..).next(),

@@ -16,19 +16,19 @@ use crate::{
 };
 
 /// Attempts before giving up on concurrent compactions, which are normally minutes apart.
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// Reads the entire state and returns its hash and revision.
 ///
 /// # Errors
 /// Returns `Compacted` if a compaction interrupts every attempt.
 pub fn hash(published: &Published) -> Result<(u32, Revision), Error> {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         let view = published.load_full();
-        let number = hash_view(&view);
+        let checksum = hash_view(&view);
         // A concurrent compaction may have removed records from the view.
         if published.load().position.compacted == view.position.compacted {
-            return Ok((number, view.position.revision));
+            return Ok((checksum, view.position.revision));
         }
     }
     Err(Error::Compacted)
@@ -39,10 +39,10 @@ fn hash_view(view: &ReadView) -> u32 {
     for family in Family::ALL {
         let mut cursor = view.view.scan(family, &[], None);
         while cursor.valid() {
-            if belongs(family, cursor.key(), cursor.value(), view.position.compacted) {
+            if is_hashed(family, cursor.key(), cursor.value(), view.position.compacted) {
                 hash = append(hash, &[family as u8]);
-                hash = append(append(hash, &length(cursor.key())), cursor.key());
-                hash = append(append(hash, &length(cursor.value())), cursor.value());
+                hash = append(append(hash, &length_prefix(cursor.key())), cursor.key());
+                hash = append(append(hash, &length_prefix(cursor.value())), cursor.value());
             }
             cursor.next();
         }
@@ -54,12 +54,12 @@ fn append(hash: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(hash, bytes)
 }
 
-fn length(bytes: &[u8]) -> [u8; 8] {
+fn length_prefix(bytes: &[u8]) -> [u8; 8] {
     (bytes.len() as u64).to_le_bytes()
 }
 
 /// Excludes compacted history and the member-local resume point and applied index.
-fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
+fn is_hashed(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
     // A malformed key is a difference that the hash should show.
     let Ok(decoded) = Key::decode(family, key) else { return true };
     match Table::of(&decoded) {

@@ -30,21 +30,23 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
         if !work.is_conf_change() {
             return Err(Error::NotCapable);
         }
+
         let members = members::all(work.read());
         let change = match kind {
-            Kind::MemberAdd(r) => add(work, &members, r)?,
-            Kind::MemberRemove(r) => remove(&members, r)?,
-            Kind::MemberPromote(r) => promote(&members, r)?,
-            Kind::MemberReplace(r) => replace(&members, r)?,
+            Kind::MemberAdd(r) => check_add(work, &members, r)?,
+            Kind::MemberRemove(r) => check_remove(&members, r)?,
+            Kind::MemberPromote(r) => check_promote(&members, r)?,
+            Kind::MemberReplace(r) => check_replace(&members, r)?,
             Kind::MemberJoin(r) => {
-                if claim(&members, r)? == Claimed::Before {
+                if check_claim(&members, r)? == Claimed::Before {
                     work.end_op();
-                    return Ok(listed(work));
+                    return Ok(member_list(work));
                 }
                 Change::Voter(MemberId(r.id))
             }
             _ => unreachable!("only membership commands reach this function"),
         };
+
         let before = configuration(work);
         // The leader proposes one change at a time, and none during a joint configuration.
         let after = before.after(change).ok_or(Error::Unhealthy)?;
@@ -52,7 +54,7 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
         work.reconfigured = Some(Reconfigured { change: Some(change), conf_state: after.encode() });
     }
     work.end_op();
-    Ok(listed(work))
+    Ok(member_list(work))
 }
 
 fn configuration(work: &Work<'_>) -> Configuration {
@@ -65,7 +67,7 @@ fn find(members: &Members, id: u64) -> Result<&Member, Error> {
     members.get(MemberId(id)).ok_or(Error::MemberNotFound)
 }
 
-fn add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result<Change, Error> {
+fn check_add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result<Change, Error> {
     let id = MemberId(r.id);
     if r.strict && !r.learner && !members::may_add_voter(members) {
         return Err(Error::MemberNotEnoughStarted);
@@ -80,6 +82,8 @@ fn add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result<Chang
     if members::is_url_in_use(members.iter(), id, &r.peer_urls) {
         return Err(Error::PeerURLExist);
     }
+
+    // Learners and read replicas have separate limits.
     let learners = members.iter().filter(|member| member.learner && member.read_replica == r.read_replica).count();
     if r.learner && learners >= r.max_learners as usize {
         return Err(if r.read_replica { Error::TooManyReadReplicas } else { Error::TooManyLearners });
@@ -91,7 +95,7 @@ fn add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result<Chang
     Ok(Change::Learner(id))
 }
 
-fn remove(members: &Members, r: &entry::MemberRemove) -> Result<Change, Error> {
+fn check_remove(members: &Members, r: &entry::MemberRemove) -> Result<Change, Error> {
     let member = find(members, r.id)?;
     let is_last = !members.listed_voters().has_other_than(member.id);
     // Never remove the last voter: no member could be added afterwards.
@@ -101,7 +105,7 @@ fn remove(members: &Members, r: &entry::MemberRemove) -> Result<Change, Error> {
     Ok(Change::Remove(member.id))
 }
 
-fn promote(members: &Members, r: &entry::MemberPromote) -> Result<Change, Error> {
+fn check_promote(members: &Members, r: &entry::MemberPromote) -> Result<Change, Error> {
     let member = find(members, r.id)?;
     if member.read_replica {
         return Err(Error::ReadReplicaCannotVote);
@@ -118,7 +122,7 @@ fn promote(members: &Members, r: &entry::MemberPromote) -> Result<Change, Error>
     Ok(Change::Voter(member.id))
 }
 
-fn replace(members: &Members, r: &entry::MemberReplace) -> Result<Change, Error> {
+fn check_replace(members: &Members, r: &entry::MemberReplace) -> Result<Change, Error> {
     let old = find(members, r.old)?;
     let new = find(members, r.new)?;
     if new.read_replica {
@@ -148,7 +152,7 @@ fn apply_change(work: &mut Work<'_>, members: &Members, kind: &Kind, change: Cha
             };
             members::put(work.batch(), &member);
         }
-        (Kind::MemberJoin(r), _) => admit(work, members, r),
+        (Kind::MemberJoin(r), _) => record_join(work, members, r),
         (_, Change::Remove(id)) => members::remove(work.batch(), id),
         (_, Change::Voter(id) | Change::Replace { new: id, .. }) => {
             let member = members.iter().find(|member| member.id == id).expect("it was found");
@@ -181,7 +185,7 @@ pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Rep
         work.members_changed = true;
     }
     work.end_op();
-    Ok(listed(work))
+    Ok(member_list(work))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -191,7 +195,7 @@ enum Claimed {
 }
 
 /// Checks a data directory's claim to a member ID. The first claim wins, and repeating it is idempotent.
-fn claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
+fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
     let member = find(members, r.id)?;
     match member.joined {
         // The proposer saw an outdated member table.
@@ -202,7 +206,7 @@ fn claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
     }
 }
 
-fn admit(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
+fn record_join(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
     let member = members.iter().find(|member| member.id.0 == r.id).expect("it was found");
     members::put(work.batch(), &Member { joined: Joined::As(r.incarnation), ..member.clone() });
     work.members_changed = true;
@@ -212,12 +216,12 @@ fn admit(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
 pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, Error> {
     if work.begin_op() {
         let members = members::all(work.read());
-        if claim(&members, r)? == Claimed::Now {
-            admit(work, &members, r);
+        if check_claim(&members, r)? == Claimed::Now {
+            record_join(work, &members, r);
         }
     }
     work.end_op();
-    Ok(listed(work))
+    Ok(member_list(work))
 }
 
 pub(super) fn publish(work: &mut Work<'_>, r: &entry::MemberPublish) -> Result<Reply, Error> {
@@ -232,7 +236,7 @@ pub(super) fn publish(work: &mut Work<'_>, r: &entry::MemberPublish) -> Result<R
     Ok(Reply::Done)
 }
 
-fn listed(work: &Work<'_>) -> Reply {
+fn member_list(work: &Work<'_>) -> Reply {
     Reply::Members(members::all(work.read()).into_list())
 }
 

@@ -116,7 +116,8 @@ impl ReplyBudget {
         r: &pb::RangeRequest,
     ) -> Result<Option<pb::RangeResponse>, Error> {
         let now_ms = (self.now_ms)();
-        self.timed_out |= now_ms.saturating_sub(*self.first_range_ms.get_or_insert(now_ms)) > MAX_READ_MS;
+        let started_ms = *self.first_range_ms.get_or_insert(now_ms);
+        self.timed_out |= now_ms.saturating_sub(started_ms) > MAX_READ_MS;
         if self.timed_out || self.used > self.max_bytes {
             return Ok(None);
         }

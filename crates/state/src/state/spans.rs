@@ -36,6 +36,7 @@ impl Spans {
         }
     }
 
+    /// Joins the span with those that it overlaps or touches.
     fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
         loop {
             let below = match &to {
@@ -72,6 +73,8 @@ impl Spans {
     pub(super) fn remove(&mut self, key: &[u8]) {
         let Some((start, end)) = self.covering(key).map(|(start, end)| (start.clone(), end.clone())) else { return };
         self.0.remove(&start);
+
+        // Keep the parts before and after the key, unless they are empty.
         for (from, to) in [(start, End::Before(key.to_vec())), ([key, &[0]].concat(), end)] {
             if to.is_after(&from) {
                 self.0.insert(from, to);
@@ -87,12 +90,15 @@ impl Spans {
             KeyRange::From(from) => (Some(from.clone()), None),
         };
         std::iter::from_fn(move || {
+            // Spans never touch, so a gap begins where the span that covers `from` ends.
             let mut from = next.take()?;
             match self.covering(&from) {
                 Some((_, End::Open)) => return None,
                 Some((_, End::Before(end))) => from = Bytes::copy_from_slice(end),
                 None => {}
             }
+
+            // The gap ends at the next span within the range, or else with the range.
             let above = self.0.range::<[u8], _>((Bound::Excluded(&from[..]), Bound::Unbounded)).next();
             let inside = above.filter(|(start, _)| to.as_ref().is_none_or(|to| start[..] < to[..]));
             next = inside.map(|(start, _)| Bytes::copy_from_slice(start));

@@ -177,7 +177,7 @@ fn check<'a>(
 ) -> Result<Vec<&'a pb::PutRequest>, Error> {
     let mut validation =
         Validation { read, at, path: path.iter(), deletes: Vec::new(), deleted: Spans::default(), puts: Vec::new() };
-    validation.ops(txn)?;
+    validation.check_branch(txn)?;
     Ok(validation.puts)
 }
 
@@ -192,14 +192,14 @@ struct Validation<'a, R> {
 }
 
 impl<'a, R: Read> Validation<'a, R> {
-    fn ops(&mut self, txn: &'a pb::TxnRequest) -> Result<(), Error> {
+    fn check_branch(&mut self, txn: &'a pb::TxnRequest) -> Result<(), Error> {
         let succeeded = *self.path.next().expect("each nested transaction has a response");
         for op in branch(txn, succeeded) {
             match &op.request {
-                Some(Request::RequestRange(request)) => self.range(request)?,
-                Some(Request::RequestPut(request)) => self.put(request)?,
+                Some(Request::RequestRange(request)) => self.check_range(request)?,
+                Some(Request::RequestPut(request)) => self.check_put(request)?,
                 Some(Request::RequestDeleteRange(request)) => self.deletes.push(request),
-                Some(Request::RequestTxn(request)) => self.ops(request)?,
+                Some(Request::RequestTxn(request)) => self.check_branch(request)?,
                 None => {}
             }
         }
@@ -208,7 +208,7 @@ impl<'a, R: Read> Validation<'a, R> {
 
     /// Unlike in a standalone Range, etcd compares a negative revision with the compacted revision before treating it
     /// as the current one.
-    fn range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
+    fn check_range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
         query(request)?;
         if request.revision == 0 {
             Ok(())
@@ -221,7 +221,7 @@ impl<'a, R: Read> Validation<'a, R> {
         }
     }
 
-    fn put(&mut self, request: &'a pb::PutRequest) -> Result<(), Error> {
+    fn check_put(&mut self, request: &'a pb::PutRequest) -> Result<(), Error> {
         command::check_put(self.read, request)?;
         self.puts.push(request);
         if request.ignore_value || request.ignore_lease {

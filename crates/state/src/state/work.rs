@@ -230,6 +230,7 @@ impl<'w> Work<'w> {
         revision: Revision,
         outcome: Outcome,
     ) -> Self {
+        // A nonzero `sub` makes `at` report `revision`, and no operation is ever due.
         Self { revision, sub: Sub(1), first_due_op: u64::MAX, outcome, ..Self::begin(writer, last_applied, index) }
     }
 

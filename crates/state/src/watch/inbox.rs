@@ -59,6 +59,7 @@ struct Inner {
     idle: bool,
     /// The hub has input to process.
     pending: bool,
+    /// The hub's thread sleeps on `arrived`.
     waiting: bool,
     stopped: bool,
 }
@@ -121,8 +122,8 @@ impl Inbox {
     #[must_use]
     pub fn send(&self, input: Input) -> bool {
         let mut inner = self.lock();
-        let always = matches!(input, Input::Drained { .. } | Input::Close { .. });
-        if !always {
+        let is_always_accepted = matches!(input, Input::Drained { .. } | Input::Close { .. });
+        if !is_always_accepted {
             if inner.inputs >= self.max_inputs {
                 return false;
             }

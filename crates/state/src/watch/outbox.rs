@@ -333,11 +333,14 @@ pub(super) struct Offered {
 
 impl Inner {
     /// Counts frames that the caller then queues. An empty outbox admits anything, because only a take ends a hold.
-    fn admit(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, within_budget: bool) -> bool {
+    fn admit(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, must_fit_budget: bool) -> bool {
         if self.hold != Hold::Free || self.closed {
             return false;
         }
-        let mut over_budget = || within_budget && self.account.as_mut().is_some_and(|account| !account.fits(sizes.own));
+
+        // A closure, because the check takes memory from the budget.
+        let mut over_budget =
+            || must_fit_budget && self.account.as_mut().is_some_and(|account| !account.fits(sizes.own));
         if !self.frames.is_empty() && (self.bytes + cost > max_bytes || over_budget()) {
             self.hold = Hold::Held;
             return false;

@@ -30,9 +30,12 @@ impl Hub {
         if events.is_empty() {
             return Response::default();
         }
+
         let bytes: usize = events.iter().map(|change| encode::field_len(change, options.shape)).sum();
         let memory = &self.options.memory;
-        let Ok(charge) = (bytes >= SHARED_BYTES).then(|| memory.charge(Pool::Watches, bytes)).transpose() else {
+        let shared_charge =
+            if bytes >= SHARED_BYTES { memory.charge(Pool::Watches, bytes).map(Some) } else { Ok(None) };
+        let Ok(charge) = shared_charge else {
             let mut stored = StoredEvents::new(options.clone(), self.options.max_fragment_bytes, memory);
             events.iter().for_each(|change| stored.push(change));
             return self.stored_response(Arc::new(stored));

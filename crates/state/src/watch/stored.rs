@@ -47,8 +47,11 @@ impl Eq for StoredEvents {}
 /// How far a reader of [`StoredEvents`] has come.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EventCursor {
+    /// The index of the span that is read next.
     span: usize,
+    /// The next change of that span, or `None` at its start.
     sub: Option<Sub>,
+    /// The encoded length of the events so far.
     bytes: usize,
 }
 
@@ -69,14 +72,14 @@ impl StoredEvents {
         self.count += 1;
         self.bytes += encode::field_len(change, self.options.shape);
 
-        let grown = (self.spans.len() + 1).next_power_of_two() * size_of::<Span>();
+        let grown_bytes = (self.spans.len() + 1).next_power_of_two() * size_of::<Span>();
         // Without memory for another span the last one grows, and the reader skips more.
         if let Some(span) = self.spans.last_mut().filter(|span| span.revision == revision)
-            && (change.sub.0 - span.last.0 <= MAX_GAP || self.charge.grow_to(grown).is_err())
+            && (change.sub.0 - span.last.0 <= MAX_GAP || self.charge.grow_to(grown_bytes).is_err())
         {
             span.last = change.sub;
         } else {
-            self.charge.set(grown);
+            self.charge.set(grown_bytes);
             self.spans.push(Span { revision, first: change.sub, last: change.sub });
         }
     }
@@ -104,17 +107,17 @@ impl StoredEvents {
     pub fn read(
         &self,
         published: &Published,
-        mut at: EventCursor,
+        mut cursor: EventCursor,
         max_bytes: usize,
     ) -> Result<(Bytes, Option<EventCursor>), Error> {
         let view = published.load_full();
         let shape = self.options.shape;
         let interest = |key: &[u8]| if self.options.covers(key) { self.options.needs() } else { Needs::Nothing };
 
-        let mut out = BytesMut::with_capacity(max_bytes.min(self.bytes - at.bytes) + encode::MORE_FRAGMENTS.len());
-        while let Some(span) = self.spans.get(at.span) {
+        let mut out = BytesMut::with_capacity(max_bytes.min(self.bytes - cursor.bytes) + encode::MORE_FRAGMENTS.len());
+        while let Some(span) = self.spans.get(cursor.span) {
             let next =
-                mvcc::changes_of(&view, span.revision, at.sub.unwrap_or(span.first), &interest, &mut |change| {
+                mvcc::changes_of(&view, span.revision, cursor.sub.unwrap_or(span.first), &interest, &mut |change| {
                     if change.sub > span.last {
                         return ControlFlow::Break(());
                     }
@@ -128,22 +131,22 @@ impl StoredEvents {
                     }
                     ControlFlow::Continue(())
                 })?;
-            at.sub = next.filter(|sub| *sub <= span.last);
-            if at.sub.is_some() {
+            cursor.sub = next.filter(|sub| *sub <= span.last);
+            if cursor.sub.is_some() {
                 break;
             }
-            at.span += 1;
+            cursor.span += 1;
         }
 
-        at.bytes += out.len();
-        let more = at.span < self.spans.len();
-        let as_measured = if more { at.bytes < self.bytes } else { at.bytes == self.bytes };
+        cursor.bytes += out.len();
+        let more = cursor.span < self.spans.len();
+        let as_measured = if more { cursor.bytes < self.bytes } else { cursor.bytes == self.bytes };
         if published.load().position.compacted > self.max_compacted || !as_measured {
             return Err(Error::Compacted);
         }
         if more && self.is_fragmented() {
             out.extend_from_slice(&encode::MORE_FRAGMENTS);
         }
-        Ok((out.freeze(), more.then_some(at)))
+        Ok((out.freeze(), more.then_some(cursor)))
     }
 }

@@ -90,7 +90,7 @@ impl Hub {
             let hits = &group.hits;
             let shape = group.options.shape;
             let matches_all = hits.len() == changes.len();
-            if let Some((_, response)) = shared_responses.iter().find(|(other, _)| matches_all && *other == shape) {
+            if matches_all && let Some((_, response)) = shared_responses.iter().find(|(other, _)| *other == shape) {
                 self.deliver_to_group(id, response);
                 continue;
             }

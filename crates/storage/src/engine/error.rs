@@ -86,7 +86,8 @@ pub fn fatal(context: &str, error: impl fmt::Display) -> ! {
 /// Sets the directory in which [`exit_on_corruption`] writes its report, and removes any old report. Only the first call sets the
 /// directory.
 pub fn set_report_dir(store: &Path) {
-    let _ = (fs::remove_file(store.join(REPORT_FILE)), REPORT_PATH.set(store.join(REPORT_FILE)));
+    let _ = fs::remove_file(store.join(REPORT_FILE));
+    let _ = REPORT_PATH.set(store.join(REPORT_FILE));
 }
 
 /// Returns the corruption report that the previous process left in `store`, if any.
@@ -99,11 +100,12 @@ pub fn corruption_report(store: &Path) -> Option<String> {
 /// be local: a bug would affect all members, and all would discard their state.
 #[cold]
 pub fn exit_on_corruption(found: &str) -> ! {
-    let leave = |path: &PathBuf| {
+    let write_report = |path: &PathBuf| {
         fs::File::create(path)?.write_all(found.as_bytes())?;
+        // Syncing the directory makes the file's existence durable.
         fs::File::open(path.with_file_name(""))?.sync_all()
     };
-    let is_recorded = REPORT_PATH.get().is_some_and(|path| leave(path).is_ok());
+    let is_recorded = REPORT_PATH.get().is_some_and(|path| write_report(path).is_ok());
     stop("data-damaged", format!("store: {found}. {}", if is_recorded { ADVICE_RECOVERY } else { ADVICE_CORRUPT }))
 }
 

@@ -93,13 +93,14 @@ impl MemoryEngine {
     #[must_use]
     pub fn crash(&self, rng: &mut impl Rng) -> Self {
         let state = self.lock();
-        let survives = rng.random_range(state.flushed..=state.sequence);
+        let last_surviving = rng.random_range(state.flushed..=state.sequence);
         let mut after = MemoryState::new(ChaCha8Rng::seed_from_u64(rng.random()));
         for (family, entries) in after.families.iter_mut().zip(&state.families) {
-            let visible = entries.iter().filter_map(|(key, versions)| Some((key, at(versions, survives)?)));
+            let visible = entries.iter().filter_map(|(key, versions)| Some((key, value_at(versions, last_surviving)?)));
             *family = visible.map(|(key, value)| (key.clone(), vec![(0, Some(value.clone()))])).collect();
         }
-        let lost = state.sequence - survives;
+
+        let lost = state.sequence - last_surviving;
         after.counts = state.counts;
         after.counts.rollbacks += u64::from(lost > 0);
         after.counts.batches_lost += lost;
@@ -145,19 +146,19 @@ impl Backend for MemoryEngine {
                 state.drop_history(Part::Some);
             }
         }
-        state.forget();
+        state.prune_versions();
     }
 
     fn flush(&self) {
         let mut state = self.lock();
         state.flushed = state.sequence;
-        state.forget();
+        state.prune_versions();
     }
 
     fn persisted(&self, key: MetaKey) -> Option<Bytes> {
         let state = self.lock();
         let versions = state.families[Family::Meta as usize].get(Key::Meta(key).bytes().as_ref())?;
-        at(versions, state.flushed).cloned()
+        value_at(versions, state.flushed).cloned()
     }
 
     fn drop_history(&self, floor: Revision) {
@@ -185,7 +186,7 @@ impl Backend for MemoryEngine {
         // RocksDB flushes before a manual compaction.
         state.flushed = state.sequence;
         state.drop_history(Part::All);
-        state.forget();
+        state.prune_versions();
     }
 
     fn scrub(&self) -> Option<Box<dyn Scrub>> {
@@ -199,14 +200,16 @@ impl Backend for MemoryEngine {
     fn logical_bytes(&self) -> u64 {
         let all = self.size().on_disk;
         let state = self.lock();
-        let large = state.families[Family::Val as usize].values().filter_map(|versions| at(versions, state.sequence));
+        let large =
+            state.families[Family::Val as usize].values().filter_map(|versions| value_at(versions, state.sequence));
+        // The mean counts large values in full, and half of the rest.
         all.midpoint(large.map(|value| value.len() as u64).sum())
     }
 
     fn size(&self) -> Size {
         let state = self.lock();
         let live = |(key, versions): (&Vec<u8>, &Versions)| {
-            at(versions, state.sequence).map_or(0, |value| (key.len() + value.len()) as u64)
+            value_at(versions, state.sequence).map_or(0, |value| (key.len() + value.len()) as u64)
         };
         let in_use = state.families.iter().flatten().map(live).sum();
         Size { on_disk: in_use, in_use }
@@ -235,7 +238,7 @@ impl RawReplacement for MemoryReplacement {
             state.set(family, key, Some(value));
         }
         state.flushed = state.sequence;
-        state.forget();
+        state.prune_versions();
     }
 }
 
@@ -275,7 +278,7 @@ impl MemoryState {
     }
 
     fn read<'a>(&self, key: &[u8], versions: Option<&'a Versions>, sequence: u64) -> Option<&'a Bytes> {
-        let value = versions.and_then(|versions| at(versions, sequence));
+        let value = versions.and_then(|versions| value_at(versions, sequence));
         self.bytes_read.set(self.bytes_read.get() + key.len() + value.map_or(0, Bytes::len));
         self.tombstones_skipped.set(self.tombstones_skipped.get() + u64::from(versions.is_some() && value.is_none()));
         value
@@ -283,14 +286,15 @@ impl MemoryState {
 
     fn hide_all(&mut self) {
         for family in Family::STORED {
-            let visible = |(key, versions): (&Vec<u8>, &Versions)| at(versions, self.sequence).map(|_| key.clone());
+            let visible =
+                |(key, versions): (&Vec<u8>, &Versions)| value_at(versions, self.sequence).map(|_| key.clone());
             let keys: Vec<Vec<u8>> = self.families[family as usize].iter().filter_map(visible).collect();
             keys.into_iter().for_each(|key| self.set(family, key, None));
         }
     }
 
     /// Removes the versions that neither a view nor a crash can reach any more.
-    fn forget(&mut self) {
+    fn prune_versions(&mut self) {
         let oldest_view = self.views.keys().next().copied().unwrap_or(u64::MAX);
         let reachable = self.flushed.min(oldest_view);
         while self.hidden.front().is_some_and(|(since, ..)| *since <= reachable) {
@@ -316,16 +320,16 @@ impl MemoryState {
         let first_file_kept: u64 = rng.random_range(0..=u64::try_from(floor.0).unwrap_or(0));
         for family in [Family::Log, Family::Idx, Family::Gone] {
             families[family as usize].retain(|key, versions| {
-                let Some(value) = at(versions, *flushed) else { return true };
+                let Some(value) = value_at(versions, *flushed) else { return true };
                 if !droppable(family, key, value, *floor) {
                     return true;
                 }
-                let goes = all
+                let is_dropped = all
                     || match family {
                         Family::Log => key[..] < first_file_kept.to_be_bytes()[..],
                         _ => rng.random(),
                     };
-                if goes {
+                if is_dropped {
                     versions.retain(|(sequence, _)| *sequence > *flushed);
                     counts.dropped += 1;
                 }
@@ -336,7 +340,7 @@ impl MemoryState {
 }
 
 /// Returns the value visible at `sequence`.
-fn at(versions: &Versions, sequence: u64) -> Option<&Bytes> {
+fn value_at(versions: &Versions, sequence: u64) -> Option<&Bytes> {
     versions.iter().rev().find(|(written, _)| *written <= sequence)?.1.as_ref()
 }
 
@@ -353,7 +357,7 @@ impl Drop for MemoryView {
         *views -= 1;
         if *views == 0 {
             state.views.remove(&self.sequence);
-            state.forget();
+            state.prune_versions();
         }
     }
 }
@@ -388,7 +392,7 @@ impl RawView for MemoryView {
         let state = self.engine.lock();
         let upper = if open { Excluded(bound) } else { Included(bound) };
         let below = state.families[family as usize].range::<[u8], _>((Unbounded, upper));
-        let mut visible = below.rev().filter_map(|(key, versions)| Some((key, at(versions, self.sequence)?)));
+        let mut visible = below.rev().filter_map(|(key, versions)| Some((key, value_at(versions, self.sequence)?)));
         visible.next().map(|(key, value)| (key.clone(), value.clone()))
     }
 }

@@ -45,31 +45,31 @@ impl SeekCache {
 
     /// Returns the first entry at or above `at`, or `None` on a cache miss.
     pub(super) fn get(&self, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
-        let (key, first) = self.entries.range::<[u8], _>((Included(at), Unbounded)).next()?;
-        (first.from.as_slice() <= at).then(|| (key.clone(), first.value.clone()))
+        let (key, entry) = self.entries.range::<[u8], _>((Included(at), Unbounded)).next()?;
+        (entry.from.as_slice() <= at).then(|| (key.clone(), entry.value.clone()))
     }
 
     /// Records that `key` is the first entry at or above `from`.
     pub(super) fn found(&mut self, from: Vec<u8>, key: Vec<u8>, value: Bytes) {
         self.forget(&key);
-        let first = SeekEntry { from, value };
-        self.bytes += first.bytes(&key);
-        self.entries.insert(key, first);
-        self.keep_bound();
+        let entry = SeekEntry { from, value };
+        self.bytes += entry.bytes(&key);
+        self.entries.insert(key, entry);
+        self.clear_if_full();
     }
 
     /// Updates the cache for a put or delete.
     pub(super) fn written(&mut self, key: &[u8], value: Option<&Bytes>) {
         let Some(value) = value else { return self.forget(key) };
-        let Some((next, first)) = self.entries.range_mut::<[u8], _>((Included(key), Unbounded)).next() else { return };
+        let Some((next, entry)) = self.entries.range_mut::<[u8], _>((Included(key), Unbounded)).next() else { return };
         if next == key {
-            self.bytes = self.bytes + value.len() - first.value.len();
-            first.value = value.clone();
-            self.keep_bound();
-        } else if first.from.as_slice() <= key {
+            self.bytes = self.bytes + value.len() - entry.value.len();
+            entry.value = value.clone();
+            self.clear_if_full();
+        } else if entry.from.as_slice() <= key {
             // The new key splits the empty range.
-            let from = std::mem::replace(&mut first.from, [key, &[0]].concat());
-            self.bytes = self.bytes + first.from.len() - from.len();
+            let from = std::mem::replace(&mut entry.from, [key, &[0]].concat());
+            self.bytes = self.bytes + entry.from.len() - from.len();
             self.found(from, key.to_vec(), value.clone());
         }
     }
@@ -80,14 +80,14 @@ impl SeekCache {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.entries.iter().map(|(key, first)| first.bytes(key)).sum()
+        self.entries.iter().map(|(key, entry)| entry.bytes(key)).sum()
     }
 
     fn forget(&mut self, key: &[u8]) {
-        self.bytes -= self.entries.remove(key).map_or(0, |first| first.bytes(key));
+        self.bytes -= self.entries.remove(key).map_or(0, |entry| entry.bytes(key));
     }
 
-    fn keep_bound(&mut self) {
+    fn clear_if_full(&mut self) {
         if self.bytes > self.max_bytes {
             self.clear();
         }

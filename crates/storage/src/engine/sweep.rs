@@ -24,6 +24,7 @@ self_cell!(
 pub struct Sweep {
     held: Held,
     family: Family,
+    /// The bytes that this cursor has stepped over.
     passed: usize,
 }
 
