@@ -5,6 +5,9 @@
 //!
 //! A clock advances by the share that a continuously busy client is due. A client that was idle starts from that clock,
 //! so it cannot save up time, and a stream of new clients cannot starve an old one.
+//!
+//! Charges alone do not bound a light job's wait: heavy clients may be owed time, or may all return from idleness at
+//! once. So every second turn goes to the client whose last job was cheapest, among those within their share.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -22,6 +25,9 @@ pub(super) struct FairQueue<C, J> {
     capacity: usize,
     waiting: usize,
     arrivals: u64,
+    /// The cost of each client's last job. Unlike its account, this is kept while the client is idle.
+    known_costs: HashMap<C, Duration>,
+    is_cheapest_turn: bool,
 }
 
 struct Account<J> {
@@ -44,7 +50,15 @@ impl<J> Account<J> {
 
 impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
     pub(super) fn new(capacity: usize) -> Self {
-        Self { accounts: HashMap::new(), clock: Duration::ZERO, capacity, waiting: 0, arrivals: 0 }
+        Self {
+            accounts: HashMap::new(),
+            clock: Duration::ZERO,
+            capacity,
+            waiting: 0,
+            arrivals: 0,
+            known_costs: HashMap::new(),
+            is_cheapest_turn: false,
+        }
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -73,18 +87,37 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
     /// Takes the next job. The caller must report its end with [`FairQueue::finish`].
     pub(super) fn pop(&mut self) -> Option<(C, J)> {
         // The clock falls behind while light clients leave their shares unused.
-        let waiting = self.accounts.values().filter(|account| !account.jobs.is_empty());
-        let least_charged = waiting.map(|account| account.charged).min()?;
+        let least_charged = self.waiting_accounts().map(|(_, account)| account.charged).min()?;
         self.clock = self.clock.max(least_charged.saturating_sub(MAX_HEAD_START));
 
-        // Running jobs are not charged yet, so their number comes first.
-        let ready = self.accounts.iter_mut().filter(|(_, account)| !account.jobs.is_empty());
-        let (client, account) =
-            ready.min_by_key(|(_, account)| (account.running, account.expected_charge(), account.jobs[0].0))?;
+        self.is_cheapest_turn = !self.is_cheapest_turn;
+        let cheapest = if self.is_cheapest_turn { self.cheapest_client() } else { None };
+        let client = cheapest.or_else(|| self.least_charged_client())?;
+
+        let account = self.accounts.get_mut(&client)?;
         let (_, job) = account.jobs.pop_front()?;
         account.running += 1;
         self.waiting -= 1;
-        Some((*client, job))
+        Some((client, job))
+    }
+
+    fn waiting_accounts(&self) -> impl Iterator<Item = (&C, &Account<J>)> {
+        self.accounts.iter().filter(|(_, account)| !account.jobs.is_empty())
+    }
+
+    /// An unknown client counts as the cheapest.
+    fn cheapest_client(&self) -> Option<C> {
+        self.waiting_accounts()
+            .filter(|(_, account)| account.running == 0 && account.charged <= self.clock)
+            .min_by_key(|&(client, account)| (self.known_costs.get(client).copied(), account.jobs[0].0))
+            .map(|(client, _)| *client)
+    }
+
+    /// Running jobs are not charged yet, so their number comes first.
+    fn least_charged_client(&self) -> Option<C> {
+        self.waiting_accounts()
+            .min_by_key(|(_, account)| (account.running, account.expected_charge(), account.jobs[0].0))
+            .map(|(client, _)| *client)
     }
 
     pub(super) fn finish(&mut self, client: C, cost: Duration) {
@@ -94,6 +127,11 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
         account.charged += cost;
         account.last_cost = cost;
         self.clock += cost / u32::try_from(busy_clients).unwrap_or(u32::MAX);
+
+        self.known_costs.insert(client, cost);
+        if self.known_costs.len() > 4 * self.capacity {
+            self.known_costs.retain(|client, _| self.accounts.contains_key(client));
+        }
 
         // A client that sends one job at a time stays in debt between them, while others wait.
         let keeps_debts = self.waiting > 0 && self.accounts.len() <= 2 * self.capacity;
@@ -165,6 +203,34 @@ mod tests {
             }
             assert!(waited <= Some(2), "turn {turn}");
         }
+    }
+
+    #[test]
+    fn a_light_job_overtakes_a_flood_that_is_owed_time() {
+        let mut queue = Queue::new(100);
+        queue.push(1, 500);
+        for _ in 0..60 {
+            queue.push(0, 2);
+        }
+        assert_eq!(run_next(&mut queue), (1, 500));
+
+        queue.push(LIGHT, 1);
+        assert!((0..2).any(|_| run_next(&mut queue).0 == LIGHT));
+    }
+
+    #[test]
+    fn a_light_job_overtakes_heavy_clients_that_return_together() {
+        let mut queue = Queue::new(100);
+        let jobs = (0..60).map(|client| (client, 100)).chain([(LIGHT, 1)]);
+        for (client, cost) in jobs.clone() {
+            queue.push(client, cost);
+            run_next(&mut queue);
+        }
+
+        for (client, cost) in jobs {
+            queue.push(client, cost);
+        }
+        assert!((0..2).any(|_| run_next(&mut queue).0 == LIGHT));
     }
 
     #[test]
