@@ -132,6 +132,7 @@ fn log(request: &Completed<'_>, elapsed: Duration, is_slow: bool) {
                 remote = sender.origin.map(|origin| origin.to_string()).unwrap_or_default(),
                 user = sender.user,
                 work = format!("{:?}", cost.work),
+                "jobs ahead" = cost.jobs_ahead,
                 "request size" = cost.received_bytes,
                 "response size" = cost.sent_bytes,
                 "request stats"

@@ -82,6 +82,8 @@ pub struct Cost {
     pub work: Duration,
     pub received_bytes: usize,
     pub sent_bytes: usize,
+    /// The jobs of a thread pool that ended while the request waited in its queue.
+    pub jobs_ahead: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,6 +13,7 @@ use super::{
     member::Admission,
     request::{Cost, Protocol, Sender},
 };
+use crate::policy::readers::take_jobs_ahead;
 
 #[derive(Debug, Default)]
 pub(crate) struct Ticket {
@@ -63,10 +64,15 @@ impl Ticket {
         let started = admission.is_reporting().then(Instant::now);
         // Work that is left over belongs to a background task.
         work::take();
+        take_jobs_ahead();
         let output = step();
 
         let work = work::take() + started.map_or(Duration::ZERO, |started| started.elapsed());
-        self.cost.update(|cost| Cost { work: cost.work + work, ..cost });
+        self.cost.update(|cost| Cost {
+            work: cost.work + work,
+            jobs_ahead: cost.jobs_ahead + take_jobs_ahead(),
+            ..cost
+        });
         output
     }
 

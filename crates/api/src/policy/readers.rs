@@ -4,6 +4,7 @@
 //! calling task identifies the connection, whatever its protocol.
 
 use std::{
+    cell::Cell,
     io,
     sync::{Arc, Mutex},
     thread,
@@ -20,9 +21,24 @@ use super::fair_queue::FairQueue;
 /// which is etcd's request timeout.
 const QUEUE: usize = 1024;
 
+thread_local! {
+    static JOBS_AHEAD: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns how many jobs were ahead of those whose results this thread has received since the last call.
+#[inline]
+pub(crate) fn take_jobs_ahead() -> u64 {
+    JOBS_AHEAD.take()
+}
+
+/// Its argument is the number of jobs that ended while it was queued.
+type Run = Box<dyn FnOnce(u64) + Send>;
+
 struct Job {
     queued: Instant,
-    run: Box<dyn FnOnce() + Send>,
+    /// [`State::ended_jobs`] when it was queued.
+    ended_before: u64,
+    run: Run,
 }
 
 /// A pool's figures, for metrics.
@@ -41,6 +57,7 @@ pub struct PoolLoad {
 struct State {
     queue: FairQueue<Option<task::Id>, Job>,
     load: PoolLoad,
+    ended_jobs: u64,
     /// The thread that worked last is woken first, because each thread in use keeps some memory to itself.
     idle: Vec<thread::Thread>,
     is_closed: bool,
@@ -60,7 +77,8 @@ impl Readers {
 
     pub(crate) fn start_named(name: &'static str, threads: usize) -> io::Result<Self> {
         let load = PoolLoad { name, threads, ..PoolLoad::default() };
-        let state = Mutex::new(State { queue: FairQueue::new(QUEUE), load, idle: Vec::new(), is_closed: false });
+        let state =
+            Mutex::new(State { queue: FairQueue::new(QUEUE), load, ended_jobs: 0, idle: Vec::new(), is_closed: false });
         let pool = Self(Arc::new(Shared { state }));
         for number in 0..threads {
             let shared = Arc::clone(&pool.0);
@@ -75,19 +93,20 @@ impl Readers {
     /// Fails if the queue is full, and no connection has more jobs in it than the caller's.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let (response, response_rx) = oneshot::channel();
-        let run = Box::new(move || {
+        let run = Box::new(move |jobs_ahead: u64| {
             if !response.is_closed() {
                 let started = Instant::now();
                 let output = work();
                 // The caller may be cancelled while the work runs.
-                let _ = response.send((output, started.elapsed()));
+                let _ = response.send((output, started.elapsed(), jobs_ahead));
             }
         });
         // Dropping a rejected job fails its caller.
-        drop(self.0.push(Job { queued: Instant::now(), run }));
+        drop(self.0.push(run));
 
-        let (output, cost) = response_rx.await.map_err(|_| Error::RequestTooManyRequests)?;
+        let (output, cost, jobs_ahead) = response_rx.await.map_err(|_| Error::RequestTooManyRequests)?;
         conclave_node::metrics::work::add(cost);
+        JOBS_AHEAD.set(JOBS_AHEAD.get() + jobs_ahead);
         Ok(output)
     }
 
@@ -108,8 +127,9 @@ impl Drop for Readers {
 
 impl Shared {
     /// Queues a job for the calling task. Returns the job that a full queue rejects.
-    fn push(&self, job: Job) -> Option<Job> {
+    fn push(&self, run: Run) -> Option<Job> {
         let mut state = lock(&self.state);
+        let job = Job { queued: Instant::now(), ended_before: state.ended_jobs, run };
         let rejected = state.queue.push(task::try_id(), job).inspect(|_| state.load.rejected += 1);
         let idle = state.idle.pop();
         drop(state);
@@ -136,13 +156,15 @@ impl Shared {
             };
             let started = Instant::now();
             state.load.waited += started - job.queued;
+            let jobs_ahead = state.ended_jobs - job.ended_before;
             drop(state);
 
-            (job.run)();
+            (job.run)(jobs_ahead);
 
             let cost = started.elapsed();
             state = lock(&self.state);
             state.load.busy += cost;
+            state.ended_jobs += 1;
             state.queue.finish(client, cost);
         }
     }

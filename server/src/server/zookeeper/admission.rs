@@ -65,8 +65,12 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
     }
 
     fn record(&self, record: &Record<'_, '_>) {
-        let cost =
-            Cost { work: self.work(record), received_bytes: record.request_bytes, sent_bytes: record.reply_bytes };
+        let cost = Cost {
+            work: self.work(record),
+            received_bytes: record.request_bytes,
+            sent_bytes: record.reply_bytes,
+            jobs_ahead: 0,
+        };
         let (outcome, error) = match record.result {
             Some(Ok(())) => (Outcome::Ok, None),
             Some(Err(code)) if record.is_denied() => (Outcome::Denied, Some(format!("{code:?}"))),
