@@ -4,6 +4,7 @@
 mod h2spec;
 mod random;
 mod shutdown;
+mod turns;
 
 use std::{
     cell::Cell,

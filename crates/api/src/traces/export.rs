@@ -24,7 +24,7 @@ use crate::traces::TracesConfig;
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 /// Maximum batch size and delay (`OTEL_BSP_MAX_EXPORT_BATCH_SIZE`, `OTEL_BSP_SCHEDULE_DELAY`).
-const MAX_BATCH_SPANS: usize = 512;
+pub(super) const MAX_BATCH_SPANS: usize = 512;
 const BATCH_DELAY: Duration = Duration::from_secs(5);
 
 /// Timeouts for a call (`OTEL_EXPORTER_OTLP_TIMEOUT`) and for connecting.

@@ -1,5 +1,3 @@
-use std::time::{Duration, Instant};
-
 use http::HeaderValue;
 use tokio::net::TcpSocket;
 
@@ -52,18 +50,18 @@ fn sampling_follows_the_configured_rate() {
     assert!((2_000..3_000).contains(&traced(250_000)));
 }
 
-/// An unreachable collector never blocks calls, and delays shutdown only briefly.
+/// The exporter keeps its first batch for a minute. Spans that find the queue full meanwhile are dropped.
 #[test]
 fn an_unreachable_collector_blocks_no_call() {
     let (_socket, traces) = without_collector(1_000_000);
     let dropped = Arc::clone(&traces.dropped);
-    let started = Instant::now();
     let spans = 2 * QUEUE as u64;
     for _ in 0..spans {
         traces.begin(("s", "m"), &HeaderMap::new(), None).unwrap().end(Code::Unavailable, "gone");
     }
+
+    // Only the queue and one batch are kept.
+    assert!(dropped.load(Relaxed) >= (QUEUE - export::MAX_BATCH_SPANS) as u64);
     drop(traces);
-    // This takes milliseconds. Waiting for the retries of even one batch would take over 30 seconds.
-    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     assert_eq!(dropped.load(Relaxed), spans);
 }

@@ -1,6 +1,6 @@
 //! One small read in each protocol.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, UdpSocket};
 use tonic::{Code, Streaming, client::Grpc, transport::Endpoint};
 
 use super::{Login, Member};
@@ -50,7 +50,7 @@ impl Member {
     pub(super) async fn read(&self, protocol: Protocol, login: &Login) -> Result<Answer> {
         let client = self.server.client;
         let http = async |address, method: &'static str, path: &'static str, body: &'static str| {
-            Http::connect(address).await?.send(method, path, body, login).await
+            Http::connect(Ipv4Addr::LOCALHOST, address).await?.send(method, path, body, login).await
         };
         let read = async {
             match protocol {
@@ -100,6 +100,18 @@ impl Member {
     }
 }
 
+/// The name that the logs give to [`Member::read`].
+pub(super) fn call_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Grpc | Protocol::Json | Protocol::Console => "etcdserverpb.KV/Range",
+        Protocol::ZooKeeper => "zookeeper/getData",
+        Protocol::Consul => "consul/health/service",
+        Protocol::Dns => "dns/query",
+        Protocol::Xds => "xds/StreamAggregatedResources",
+        Protocol::Prometheus => "prometheus/targets",
+    }
+}
+
 pub(super) fn get(key: &'static str) -> RangeRequest {
     RangeRequest { key: key.into(), ..Default::default() }
 }
@@ -145,8 +157,10 @@ pub(super) async fn grpc(
 pub(super) struct Http(SendRequest<Full<Bytes>>);
 
 impl Http {
-    pub(super) async fn connect(address: SocketAddr) -> Result<Self> {
-        let (sender, connection) = handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
+    pub(super) async fn connect(source: Ipv4Addr, address: SocketAddr) -> Result<Self> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((source, 0).into())?;
+        let (sender, connection) = handshake(TokioIo::new(socket.connect(address).await?)).await?;
         tokio::spawn(connection);
         Ok(Self(sender))
     }

@@ -1,11 +1,19 @@
 //! Crosses each heavy client with a light one of each protocol.
 //!
-//! A heavy client keeps [`IN_FLIGHT`] requests open. A light request that queued behind them would see about as many
-//! complete. DNS and xDS have no heavy request: their answers are bounded or shared.
+//! A heavy client keeps [`IN_FLIGHT`] requests open. A light request that queued behind them would have about as many
+//! jobs ahead. The counts come from the member's log: a client would also count the requests that end while the system
+//! runs neither it nor the thread that serves it.
+//!
+//! DNS and xDS have no heavy request: their answers are bounded or shared. The order of writes is tested in
+//! `cluster::write_turns`, and that of HTTP/2 connections on one thread in the `http2` crate.
 
-use std::{cell::Cell, convert::Infallible, net::SocketAddr};
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    net::{Ipv4Addr, SocketAddr},
+};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_api::Protocol;
 use conclave_tests::{cluster::eventually, zookeeper::request};
 use conclave_wire::etcdserverpb::{
@@ -18,22 +26,21 @@ use futures::future::select_all;
 
 use super::{
     Login, Member,
-    clients::{Answer, Http},
+    clients::{Answer, Http, RANGE, call_name, grpc},
+    json_lines,
 };
 
 const IN_FLIGHT: usize = 60;
-/// A light client needs several round trips, from its connection to its answer.
-const MAX_PASSING: usize = IN_FLIGHT / 4;
-/// The median of these ignores a request during which the system paused a thread.
-const SAMPLES: usize = 5;
-/// The bound for one request on an open connection.
-const MAX_AHEAD: usize = 2;
-/// Pauses of the system only add to a count, so one run of [`SAMPLES`] among this many must keep that bound.
-const MAX_SAMPLES: usize = 200;
+const MAX_AHEAD: u64 = 2;
+/// Tells heavy HTTP requests from light ones in the log.
+const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// [`newest_key`] in JSON.
 const NEWEST_KEY: &str =
     r#"{"key":"L2JpZy8=","range_end":"L2JpZzA=","limit":1,"sort_order":"DESCEND","sort_target":"MOD"}"#;
+/// The same below `/small/`.
+const NEWEST_SMALL_KEY: &str =
+    r#"{"key":"L3NtYWxsLw==","range_end":"L3NtYWxsMA==","limit":1,"sort_order":"DESCEND","sort_target":"MOD"}"#;
 
 #[derive(Clone, Copy, Debug)]
 enum Heavy {
@@ -62,7 +69,8 @@ fn newest_key() -> pb::RangeRequest {
 
 struct Flood<'a> {
     member: &'a Member,
-    completed: Cell<usize>,
+    /// The connections that have had no response yet. The member does not know that they are heavy.
+    new_connections: Cell<usize>,
 }
 
 impl Flood<'_> {
@@ -97,7 +105,7 @@ impl Flood<'_> {
         in_parallel(async || {
             loop {
                 match client.kv.clone().txn(txn.clone()).await {
-                    Ok(_) => self.completed.update(|count| count + 1),
+                    Ok(_) => self.new_connections.set(0),
                     Err(status) => ensure!(status.message().contains("too many requests"), "{status}"),
                 }
             }
@@ -108,10 +116,11 @@ impl Flood<'_> {
     /// HTTP/1.1 needs a connection for each open request.
     async fn http(&self, address: SocketAddr, method: &str, path: &str, body: &'static str) -> Result<Infallible> {
         in_parallel(async || {
-            let mut connection = Http::connect(address).await?;
+            let mut connection = Http::connect(FLOOD_SOURCE, address).await?;
+            ensure!(connection.send(method, path, body, &Login::default()).await? == Answer::Served);
+            self.new_connections.update(|count| count - 1);
             loop {
                 ensure!(connection.send(method, path, body, &Login::default()).await? == Answer::Served);
-                self.completed.update(|count| count + 1);
             }
         })
         .await
@@ -124,48 +133,90 @@ impl Flood<'_> {
         session.send(&batches).await?;
         while let Some(reply) = session.receive().await? {
             ensure!(reply.code == 0);
-            self.completed.update(|count| count + 1);
+            self.new_connections.set(0);
             session.send(&batches[..1]).await?;
         }
         bail!("the heavy session was disconnected")
     }
 
     async fn check_light_clients(&self, heavy: Heavy) -> Result<()> {
-        // The cost of a connection is known once it has completed a request.
-        for count in 1..=IN_FLIGHT {
-            eventually("the flood", async || {
-                ensure!(self.completed.get() >= count);
-                Ok(())
-            })
-            .await?;
+        eventually("flood", async || {
+            ensure!(self.new_connections.get() == 0);
+            Ok(())
+        })
+        .await?;
+
+        let login = Login::default();
+        for protocol in Protocol::ALL {
+            self.check_jobs_ahead(protocol, self.member.read(protocol, &login)).await?;
         }
 
-        for protocol in Protocol::ALL {
-            let mut passing = [0; SAMPLES];
-            for count in &mut passing {
-                let before = self.completed.get();
-                ensure!(self.member.read(protocol, &Login::default()).await? == Answer::Served);
-                *count = self.completed.get() - before;
-            }
-            passing.sort_unstable();
-            println!("{heavy:?} that completed during a read over {protocol:?}: {passing:?}");
-            ensure!(passing[SAMPLES / 2] <= MAX_PASSING, "{protocol:?} waited for {passing:?} of {heavy:?}");
+        // Unlike a get, a short scan always needs the pool of readers.
+        let client = self.member.server.client;
+        let scan = pb::RangeRequest { key: "/small/".into(), range_end: "/small0".into(), ..newest_key() };
+        let mut counts = vec![self.check_jobs_ahead(Protocol::Grpc, grpc(client, RANGE, &scan, &login)).await?];
+        for (protocol, path) in [(Protocol::Json, "/v3/kv/range"), (Protocol::Console, "/ui/api/Range")] {
+            let mut connection = Http::connect(Ipv4Addr::LOCALHOST, client).await?;
+            let scan = connection.send("POST", path, NEWEST_SMALL_KEY, &login);
+            counts.push(self.check_jobs_ahead(protocol, scan).await?);
         }
-        self.check_light_scan(heavy).await
+        println!("jobs of {heavy:?} ahead of short scans: {counts:?}");
+
+        match heavy {
+            Heavy::GrpcReads => self.check_that_the_flood_queued().await,
+            Heavy::ZooKeeperReads => self.check_zookeeper_thread().await,
+            _ => Ok(()),
+        }
     }
 
-    /// Unlike a get, this read shares the pool of readers with the flood.
-    async fn check_light_scan(&self, heavy: Heavy) -> Result<()> {
-        let mut client = self.member.grpc().await?;
-        let scan = pb::RangeRequest { key: "/small/".into(), range_end: "/small0".into(), ..newest_key() };
-        let mut passing = Vec::new();
-        while !passing.last_chunk().is_some_and(|run: &[usize; SAMPLES]| run.iter().all(|count| *count <= MAX_AHEAD)) {
-            ensure!(passing.len() < MAX_SAMPLES, "a short scan waited for {passing:?} of {heavy:?}");
-            let before = self.completed.get();
-            client.kv.range(scan.clone()).await?;
-            passing.push(self.completed.get() - before);
+    /// Runs a light request, and returns the number of jobs that it waited for.
+    async fn check_jobs_ahead(&self, protocol: Protocol, light: impl Future<Output = Result<Answer>>) -> Result<u64> {
+        let start = self.member.log()?.len();
+        ensure!(light.await? == Answer::Served, "{protocol:?}");
+        // A stream is not logged.
+        if protocol == Protocol::Xds {
+            return Ok(0);
         }
-        println!("{heavy:?} that completed during a short scan: {passing:?}");
+
+        let flood_source = format!("\"{FLOOD_SOURCE}:");
+        let ahead = eventually("light request in the log", async || {
+            let log = self.member.log()?;
+            let light =
+                log[start..].lines().filter(|line| line.contains(call_name(protocol)) && !line.contains(&flood_source));
+            let line = light.flat_map(json_lines).find(|line| line["protocol"] == protocol.name());
+            line.and_then(|line| line["jobs ahead"].as_u64()).context(protocol.name())
+        })
+        .await?;
+        ensure!(ahead <= MAX_AHEAD, "{protocol:?} waited for {ahead} jobs");
+        Ok(ahead)
+    }
+
+    /// The jobs of one connection run in order of arrival, so they show the count that a light request has avoided.
+    async fn check_that_the_flood_queued(&self) -> Result<()> {
+        eventually("heavy request that waited", async || {
+            let log = self.member.log()?;
+            ensure!(json_lines(&log).any(|line| line["jobs ahead"].as_u64() >= Some(IN_FLIGHT as u64)));
+            Ok(())
+        })
+        .await
+    }
+
+    /// One thread serves and logs the reads of both sessions. The count starts once the light request is in the socket,
+    /// so a pause of the test can only lower it.
+    async fn check_zookeeper_thread(&self) -> Result<()> {
+        let mut session = self.member.session(&Login::default()).await?;
+        session.send(&[request::read(Opcode::Exists, "/app", false)]).await?;
+        let sent = self.member.log()?.len();
+        ensure!(session.receive().await?.is_some_and(|reply| reply.code == 0));
+
+        let ahead = eventually("light request in the log", async || {
+            let log = self.member.log()?;
+            let served = log.find("zookeeper/exists").context("missing")?;
+            Ok(log[sent.min(served)..served].matches("zookeeper/multiRead").count() as u64)
+        })
+        .await?;
+        println!("batches ahead of a ZooKeeper read: {ahead}");
+        ensure!(ahead <= MAX_AHEAD, "a ZooKeeper read waited for {ahead} batches");
         Ok(())
     }
 }
@@ -175,15 +226,21 @@ async fn in_parallel(send: impl AsyncFn() -> Result<Infallible>) -> Result<Infal
 }
 
 async fn cross(heavy_clients: &[Heavy]) -> Result<()> {
-    let member = Member::start(&["--reader-threads=1", "--api-threads=1", "--max-txn-ops=20000"]).await?;
-    member.put_endpoints("/big", 20_000).await?;
+    let member = Member::start(&[
+        "--reader-threads=1",
+        "--api-threads=1",
+        "--max-txn-ops=5000",
+        "--warning-unary-request-duration=1ns",
+    ])
+    .await?;
+    member.put_endpoints("/big", 5_000).await?;
     member.put_endpoints("/small", 200).await?;
     member.put_endpoints("many", 3_000).await?;
     for &heavy in heavy_clients {
-        let flood = Flood { member: &member, completed: Cell::new(0) };
+        let flood = Flood { member: &member, new_connections: Cell::new(IN_FLIGHT) };
         tokio::select! {
             Err(error) = flood.run(heavy) => return Err(error.context(format!("{heavy:?}"))),
-            checked = flood.check_light_clients(heavy) => checked?,
+            checked = flood.check_light_clients(heavy) => checked.with_context(|| format!("{heavy:?}"))?,
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ use conclave_tests::{
     zookeeper::{Session, request, start_member},
 };
 use conclave_wire::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// A member with every front end.
@@ -35,6 +35,10 @@ struct Login {
     pair: String,
 }
 
+fn json_lines(text: &str) -> impl Iterator<Item = Value> {
+    text.lines().filter_map(|line| serde_json::from_str(line).ok())
+}
+
 impl Member {
     /// Creates the key `app/key`, the znode `/app` and the service `web`.
     async fn start(extra: &[&str]) -> Result<Self> {
@@ -46,6 +50,7 @@ impl Member {
         flags.push(format!("--listen-xds-urls=http://{xds}"));
         flags.push(format!("--zookeeper-sasl-users-file={}/users", dir.path().display()));
         flags.push(format!("--audit-log={}/audit", dir.path().display()));
+        flags.push(format!("--log-outputs=stderr,{}/log", dir.path().display()));
         let fixed = ["--enable-http-sd", "--registry-anonymous-user=app"];
         let flags = Vec::from_iter(flags.iter().map(String::as_str).chain(fixed).chain(extra.iter().copied()));
         let (server, zookeeper) = start_member(&flags).await?;
@@ -58,6 +63,11 @@ impl Member {
             json!({ "Name": "web", "Address": "127.0.0.2", "Port": 80, "Check": { "TTL": "1h", "Status": "passing" } });
         ports.put("agent/service/register", &web.to_string())?;
         Ok(member)
+    }
+
+    /// Unlike [`Server::log`], this has every line that the member has written.
+    fn log(&self) -> Result<String> {
+        Ok(String::from_utf8_lossy(&std::fs::read(self.dir.path().join("log"))?).into_owned())
     }
 
     async fn grpc(&self) -> Result<Client> {

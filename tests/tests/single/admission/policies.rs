@@ -14,28 +14,13 @@ use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{
     Login, Member,
-    clients::{Answer, RANGE, get, grpc, start_grpc},
+    clients::{Answer, RANGE, call_name, get, grpc, start_grpc},
+    json_lines,
 };
 
 /// More than the limit for all responses.
 const STALLED_BYTES: usize = 1_400_000;
 const LIST_INSTANCES: &str = "/conclave.v1.Registry/ListInstances";
-
-/// The name that the logs give to [`Member::read`].
-fn call_name(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Grpc | Protocol::Json | Protocol::Console => "etcdserverpb.KV/Range",
-        Protocol::ZooKeeper => "zookeeper/getData",
-        Protocol::Consul => "consul/health/service",
-        Protocol::Dns => "dns/query",
-        Protocol::Xds => "xds/StreamAggregatedResources",
-        Protocol::Prometheus => "prometheus/targets",
-    }
-}
-
-fn json_lines(text: &str) -> impl Iterator<Item = Value> {
-    text.lines().filter_map(|line| serde_json::from_str(line).ok())
-}
 
 fn is_local(address: &Value) -> bool {
     address.as_str().is_some_and(|address| address.starts_with("127."))
@@ -87,7 +72,7 @@ impl Member {
 
     async fn expect_in_slow_log(&self, protocol: Protocol) -> Result<()> {
         eventually(protocol.name(), async || {
-            let log = self.server.log();
+            let log = self.log()?;
             let names_the_read = |line: Value| {
                 line["response type"] == format!("/{}", call_name(protocol))
                     && line["protocol"] == protocol.name()
