@@ -1,5 +1,7 @@
 //! The write buffer and send windows.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use http::{HeaderMap, StatusCode};
 
 use crate::{
@@ -15,6 +17,14 @@ const BUFFER_BYTES: usize = 128 << 10;
 const BACKPRESSURE_BYTES: usize = BUFFER_BYTES + (64 << 10);
 /// Buffer capacity kept between turns. Small, because idle connections are numerous.
 const RETAINED_BYTES: usize = 4 << 10;
+
+const MAX_SPARE_BUFFERS: usize = 16;
+
+/// Empty buffers of [`BACKPRESSURE_BYTES`]. Threads share them, because an allocator keeps freed memory for each thread.
+fn spare_buffers() -> MutexGuard<'static, Vec<Vec<u8>>> {
+    static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 pub(crate) struct Output {
     bytes: Vec<u8>,
@@ -75,8 +85,8 @@ impl Output {
     pub(crate) fn data(&mut self, stream: u32, data: &[u8], ends: bool) {
         self.window -= data.len() as i64;
         let mut chunks = data.chunks(MAX_PAYLOAD);
-        if chunks.len() > 1 {
-            self.bytes.reserve(BACKPRESSURE_BYTES.saturating_sub(self.bytes.len()));
+        if self.bytes.len() + data.len() > 2 * RETAINED_BYTES && self.bytes.capacity() < BACKPRESSURE_BYTES {
+            self.enlarge();
         }
         while let Some(chunk) = chunks.next() {
             self.frame(kind::DATA, flag_if(ends && chunks.len() == 0, flag::END_STREAM), stream, chunk);
@@ -103,7 +113,25 @@ impl Output {
             self.written = 0;
             self.bytes.clear();
             if self.bytes.capacity() > RETAINED_BYTES {
-                self.bytes = Vec::with_capacity(RETAINED_BYTES);
+                self.shrink();
+            }
+        }
+    }
+
+    fn enlarge(&mut self) {
+        let mut large = spare_buffers().pop().unwrap_or_default();
+        large.reserve_exact(BACKPRESSURE_BYTES);
+        large.extend_from_slice(&self.bytes);
+        self.bytes = large;
+    }
+
+    /// The buffer must be empty.
+    fn shrink(&mut self) {
+        let large = std::mem::replace(&mut self.bytes, Vec::with_capacity(RETAINED_BYTES));
+        if large.capacity() == BACKPRESSURE_BYTES {
+            let mut spare = spare_buffers();
+            if spare.len() < MAX_SPARE_BUFFERS {
+                spare.push(large);
             }
         }
     }

@@ -7,6 +7,7 @@
 pub(crate) mod admin;
 pub(crate) mod alarm;
 pub(crate) mod auth;
+mod chunk_pool;
 pub(crate) mod cluster;
 pub(crate) mod downgrade;
 pub(crate) mod election;

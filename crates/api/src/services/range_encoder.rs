@@ -13,14 +13,15 @@ use prost::{
     encoding::{encode_varint, encoded_len_varint},
 };
 
+use super::chunk_pool::{self, CHUNK_BYTES};
 use crate::pipeline::{
     codec::{self, Encoded},
     status::Status,
 };
 
-/// Approximate chunk size in bytes: small enough to allocate and grow cheaply, large enough to fill several DATA
-/// frames.
-const CHUNK_BYTES: usize = 64 * 1024;
+/// The largest size that mimalloc takes from its small pages. A response starts with such chunks, so that a short one
+/// does not hold a whole chunk of the pool.
+const SMALL_CHUNK_BYTES: usize = 10 << 10;
 
 /// Bytes for the header's four integers, one key's integers, `count` and `more`.
 const NUMBERS: usize = 128;
@@ -129,20 +130,24 @@ impl RangeReply {
         if needed <= capacity {
             return ControlFlow::Continue(());
         }
-        if needed <= CHUNK_BYTES || self.keys == 0 {
+
+        let doubled = needed.max(2 * capacity);
+        if doubled <= SMALL_CHUNK_BYTES || self.keys == 0 {
             // Most replies are short, so the first chunk starts small and doubles.
-            self.charge_for(needed.max(2 * capacity))?;
+            self.charge_for(doubled)?;
             self.buffer.reserve(needed - self.buffer.len());
             return ControlFlow::Continue(());
         }
-        let next = bytes.max(CHUNK_BYTES) + NUMBERS;
+
+        let is_short = self.len() < CHUNK_BYTES / 2 && bytes + NUMBERS <= SMALL_CHUNK_BYTES;
+        let next = if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES.max(bytes + NUMBERS) };
         self.charge_for(capacity + next)?;
-        let full = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(next));
+        let full = std::mem::replace(&mut self.buffer, chunk_pool::take(next));
         self.full_bytes += full.len();
         self.full_capacity += capacity;
         match self.first {
             None => self.first = Some(full),
-            Some(_) => self.full.push(full.freeze()),
+            Some(_) => self.full.push(chunk_pool::freeze(full)),
         }
         ControlFlow::Continue(())
     }
@@ -206,7 +211,7 @@ impl RangeReply {
         let chunks = match self.first {
             None => Encoded::from(self.buffer.freeze()),
             Some(first) => {
-                self.full.push(self.buffer.freeze());
+                self.full.push(chunk_pool::freeze(self.buffer));
                 Encoded::new(first.freeze(), self.full)
             }
         };
