@@ -337,7 +337,7 @@ flags! {
              streamed, wait or fail.";
         "max-incomplete-bytes" Number, "1073741824", Works,
             "Memory for requests being received or served, within --max-client-memory-bytes. Beyond it, requests above 4 KiB \
-             are rejected.";
+             wait or are rejected.";
         "max-writes" Number, "5000", Works,
             "Maximum number of client writes in flight on this member. Further writes are rejected.";
         "max-requests-per-user" Number, "0", Works,

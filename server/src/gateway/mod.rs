@@ -141,6 +141,9 @@ impl Gateway {
             route.request_type.clone(),
             readers,
         );
+        if route.method.shape() != Shape::BidiStream {
+            request_body.reserve(&self.api, parts).await?;
+        }
         let first = request_body.next().await?;
         // For a single-message request, keep the rest of the body until the response is ready. Dropping a partly read
         // body closes its connection.

@@ -8,11 +8,12 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use conclave_api::{Readers, RequestCharge, Status};
+use conclave_api::{Api, Readers, RequestCharge, Status};
 use conclave_state::{
     error::Code,
     memory::{Backlog, Budget},
 };
+use http::{Version, header::CONTENT_LENGTH, request::Parts};
 use http_body::Frame;
 use prost_reflect::MessageDescriptor;
 
@@ -57,6 +58,17 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
             max_bytes,
             message_type,
             readers,
+        }
+    }
+
+    /// Waits for the memory of a body that is one value, if the request gives its length.
+    pub(super) async fn reserve(&mut self, api: &Api, parts: &Parts) -> Result<(), Status> {
+        let length = parts.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+        let bytes = length.unwrap_or(0).min(self.max_bytes);
+        if parts.version < Version::HTTP_2 {
+            self.charge.reserve(api, bytes).await
+        } else {
+            self.charge.reserve_in_window(api, bytes).await
         }
     }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use conclave_api::{Api, Origin};
+use conclave_api::{Api, CONNECTION_WINDOW, Origin, STREAM_WINDOW};
 use conclave_http2::{AnyAuthority, PREFACE};
 use conclave_net::tls;
 use conclave_state::{memory::Budget, watch::WatcherCount};
@@ -40,11 +40,6 @@ use crate::{
     listener::Stream,
     transport::{self, Body, Incoming},
 };
-
-/// Flow control windows. A stream gets half of the largest request, so that large requests do not stall, and a
-/// connection gets two such requests.
-const STREAM_WINDOW: u32 = 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 
 /// Bytes that hyper may buffer per stream beyond the flow control window. Chunks are up to 64 KiB.
 const SEND_BUFFER: usize = 128 * 1024;

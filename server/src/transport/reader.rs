@@ -14,6 +14,7 @@ use conclave_state::{
     error::Code,
     memory::{self, Pending, UNCHARGED_BYTES},
 };
+use futures::future::LocalBoxFuture;
 use http::HeaderMap;
 use http_body::Body;
 
@@ -44,6 +45,8 @@ enum State {
     Prefix {
         received: usize,
     },
+    /// The prefix was read, and the message waits for memory.
+    Waiting(LocalBoxFuture<'static, Result<RequestCharge, Status>>),
     Payload {
         remaining: usize,
     },
@@ -77,12 +80,14 @@ impl Reader {
         self.account = Some((Rc::clone(api), connection.clone()));
     }
 
-    /// Returns the message, without a copy, if the first DATA frame is exactly one message. Otherwise consumes nothing.
+    /// Returns the message, without a copy, if the first DATA frame is exactly one message that fits the budget.
+    /// Otherwise consumes nothing.
     pub(super) async fn take_whole(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_chunk(cx)).await?;
         let Some((prefix, payload)) = self.chunk.split_first_chunk() else { return Ok(None) };
         self.prefix = *prefix;
-        if self.last_length() != payload.len() || payload.len() > self.max_bytes {
+        let length = payload.len();
+        if self.last_length() != length || length > self.max_bytes || !self.try_grow_charge(length) {
             return Ok(None);
         }
 
@@ -98,7 +103,7 @@ impl Reader {
     /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call [`Self::complete`].
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
-            if !matches!(self.state, State::Draining { .. }) && !ready!(self.poll_chunk(cx))? {
+            if matches!(self.state, State::Prefix { .. } | State::Payload { .. }) && !ready!(self.poll_chunk(cx))? {
                 return Poll::Ready(self.check_end().map(|()| None));
             }
             match self.state {
@@ -106,10 +111,18 @@ impl Reader {
                 State::Prefix { received } => {
                     let bytes = self.take(PREFIX_BYTES - received);
                     self.prefix[received..][..bytes.len()].copy_from_slice(&bytes);
-                    if received + bytes.len() == PREFIX_BYTES {
-                        return Poll::Ready(self.start().map(Some));
+                    if received + bytes.len() < PREFIX_BYTES {
+                        self.state = State::Prefix { received: received + bytes.len() };
+                    } else if self.admit()? {
+                        return Poll::Ready(Ok(Some(self.start_payload())));
                     }
-                    self.state = State::Prefix { received: received + bytes.len() };
+                }
+                State::Waiting(ref mut reservation) => {
+                    let charge = ready!(reservation.as_mut().poll(cx));
+                    // A completed future must not be polled again, even after an error.
+                    self.state = State::Draining { message_bytes: 0, pending: None };
+                    self.charge = Some(charge?);
+                    return Poll::Ready(Ok(Some(self.start_payload())));
                 }
                 State::Payload { remaining } => {
                     let bytes = self.take(remaining);
@@ -125,17 +138,33 @@ impl Reader {
         }
     }
 
-    /// Admits a message and charges it in full, because tonic allocates its buffer at once. Returns the prefix without
-    /// the compression flag, which [`Self::complete`] handles.
-    fn start(&mut self) -> Result<Bytes, Status> {
+    /// Charges a message in full, because tonic allocates its buffer at once. Returns false if it has to wait.
+    fn admit(&mut self) -> Result<bool, Status> {
         let length = self.last_length();
         if length > self.max_bytes {
             let text = format!("grpc: received message larger than max ({length} vs. {})", self.max_bytes);
             return Err(Status::with(Code::ResourceExhausted, text));
         }
-        self.grow_charge(length)?;
-        self.state = State::Payload { remaining: length };
-        Ok(with_prefix(length, &[]))
+
+        // A message that waited in a stream would delay the heartbeats behind it.
+        if self.shape == Shape::BidiStream {
+            self.grow_charge(length)?;
+        } else if !self.try_grow_charge(length)
+            && let Some((api, connection)) = self.account.clone()
+        {
+            self.state = State::Waiting(Box::pin(async move {
+                let mut charge = RequestCharge::new(api.memory(), connection.backlog());
+                charge.reserve_in_window(&api, length).await.map(|()| charge)
+            }));
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Returns the prefix without the compression flag, which [`Self::complete`] handles.
+    fn start_payload(&mut self) -> Bytes {
+        self.state = State::Payload { remaining: self.last_length() };
+        with_prefix(self.last_length(), &[])
     }
 
     /// Decompresses an assembled message and attaches its charge.
@@ -201,12 +230,17 @@ impl Reader {
     }
 
     fn grow_charge(&mut self, bytes: usize) -> Result<(), Status> {
-        if bytes > UNCHARGED_BYTES
-            && let Some((api, connection)) = &self.account
-        {
-            self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())).grow_to(bytes)?;
-        }
-        Ok(())
+        self.charge_for(bytes).map_or(Ok(()), |charge| charge.grow_to(bytes))
+    }
+
+    fn try_grow_charge(&mut self, bytes: usize) -> bool {
+        self.charge_for(bytes).is_none_or(|charge| charge.try_grow_to(bytes).is_ok())
+    }
+
+    /// Returns `None` if a message of `bytes` needs no charge.
+    fn charge_for(&mut self, bytes: usize) -> Option<&mut RequestCharge> {
+        let (api, connection) = self.account.as_ref().filter(|_| bytes > UNCHARGED_BYTES)?;
+        Some(self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())))
     }
 
     fn decompress(&self, flag: u8, message: Bytes) -> Result<Bytes, Status> {

@@ -535,19 +535,23 @@ async fn incomplete_requests_have_a_memory_limit() -> Result<()> {
     let large = || pb::PutRequest { key: "a".into(), value: vec![0; 1_000_000].into(), ..Default::default() };
     client.kv.put(large()).await?;
     let mut silent = Connection::open(fixture.server.client)?;
-    for id in [1, 3, 5] {
-        call(&mut silent, id, "/etcdserverpb.KV/Put", 1_200_000, b"begun")?;
+    // Two calls fit, three wait, and the last would fill the connection's window.
+    let mut frames = Vec::new();
+    for id in [1, 3, 5, 7, 9, 11] {
+        frames.extend(http2::frame(http2::HEADERS, END_HEADERS, id, &http2::headers("/etcdserverpb.KV/Put")));
+        frames.extend(http2::frame(http2::DATA, 0, id, &prefixed(1_200_000, b"begun")?));
     }
-    // The ping acknowledgement shows that the frames arrived.
-    silent.ping()?;
-    let rejected = async || client.clone().kv.put(large()).await.err().context("the request was accepted");
-    let rejected = eventually("refusal", rejected).await?;
-    ensure!(rejected.message() == "etcdserver: too many requests", "{rejected:?}");
-    let limit = rejected.metadata().get("conclave-limit").context("no limit is named")?;
-    assert_eq!(limit.to_str()?, "--max-incomplete-bytes=3000000");
+    silent.write(&frames)?;
+
+    let rejection = silent.until(http2::HEADERS)?;
+    assert_eq!(rejection.stream, 11);
+    let fields = String::from_utf8_lossy(&rejection.payload).replace("%20", " ");
+    for expected in ["etcdserver: too many requests", "conclave-limit", "--max-incomplete-bytes=3000000"] {
+        ensure!(fields.contains(expected), "{fields}");
+    }
     regular.assert_progress()?;
     drop(silent);
-    eventually("room", async || Ok(client.clone().kv.put(large()).await?)).await?;
+    client.kv.put(large()).await?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -24,6 +24,8 @@ pub struct Admission {
     audit: Option<Arc<Audit>>,
     counts: Box<Counts>,
     memory_waiters: AtomicU64,
+    /// The bytes that requests which wait for memory may have in the buffers of HTTP/2.
+    pub(crate) unread: AtomicUsize,
     pub(crate) activity: Activity,
 }
 
@@ -53,6 +55,7 @@ impl Admission {
             audit,
             counts: Box::default(),
             memory_waiters: AtomicU64::new(0),
+            unread: AtomicUsize::new(0),
             activity: Activity::default(),
         }
     }
@@ -112,7 +115,7 @@ impl Admission {
 
     pub fn write_metrics(&self, text: &mut Text) {
         self.counts.write(text);
-        let help = "Reads that wait for client memory.";
+        let help = "Requests that wait for client memory.";
         text.single("conclave_admission_memory_waiters", Kind::Gauge, help, self.memory_waiters.load(Relaxed));
     }
 }

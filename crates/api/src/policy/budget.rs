@@ -1,16 +1,10 @@
-//! Applies the memory budget to calls: reads wait for memory, and requests that do not fit are rejected.
+//! Applies the memory budget to calls: reads wait for the memory of their responses.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use conclave_state::{
     error::{Code, Error},
-    memory::{Backlog, Budget, Charge, Exhausted, Pending, Pool, UNCHARGED_BYTES},
+    memory::{Backlog, Budget, Exhausted, Pool, UNCHARGED_BYTES},
 };
 
 use crate::{
@@ -75,7 +69,7 @@ impl<'a> MemoryWait<'a> {
     }
 
     /// Returns `failure` once the read has waited for too long.
-    async fn pause(&mut self, failure: Status) -> Result<(), Status> {
+    pub(super) async fn pause(&mut self, failure: Status) -> Result<(), Status> {
         if self.waited >= MAX_WAIT {
             return Err(failure);
         }
@@ -174,57 +168,4 @@ fn applied_without_reply(Exhausted { flag, limit, .. }: Exhausted) -> Status {
         "conclave: the request was applied, but {flag}={limit} leaves no memory for its response; do not repeat it"
     );
     Status::with(Code::ResourceExhausted, text)
-}
-
-/// The memory of the request that a call is receiving.
-pub struct RequestCharge {
-    charge: Charge,
-    pending: Pending,
-}
-
-impl RequestCharge {
-    #[must_use]
-    pub fn new(memory: &Budget, backlog: &Backlog) -> Self {
-        Self { charge: memory.empty(Pool::Requests), pending: backlog.add(0) }
-    }
-
-    /// Grows to `bytes`.
-    ///
-    /// # Errors
-    /// `RequestTooManyRequests`. Clients match its exact text to know that a retry is safe, so metadata names the flag.
-    pub fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
-        static REJECTED: AtomicU64 = AtomicU64::new(0);
-        if bytes <= UNCHARGED_BYTES {
-            return Ok(());
-        }
-        if let Err(Exhausted { flag, limit, .. }) = self.charge.grow_to(bytes) {
-            let rejected = REJECTED.fetch_add(1, Relaxed) + 1;
-            if rejected.is_power_of_two() {
-                tracing::warn!(flag, limit, rejected, "memory for requests is exhausted; rejecting large requests");
-            }
-            return Err(Status::from(Error::RequestTooManyRequests).with_limit(flag, limit));
-        }
-        self.pending.set(self.charge.bytes());
-        Ok(())
-    }
-
-    /// Waits until a body of `bytes` fits. It must hold nothing yet, or waiting requests could block each other.
-    pub(crate) async fn reserve(&mut self, api: &Api, bytes: usize) -> Result<(), Status> {
-        if bytes <= UNCHARGED_BYTES {
-            return Ok(());
-        }
-
-        let mut wait = MemoryWait::new(api);
-        while let Err(exhausted) = self.charge.grow_to(bytes) {
-            wait.pause(exhausted.into()).await?;
-        }
-        self.pending.set(bytes);
-        Ok(())
-    }
-
-    /// The request is complete, and no longer waits for the client.
-    #[must_use]
-    pub fn complete(self) -> Charge {
-        self.charge
-    }
 }

@@ -18,6 +18,7 @@ pub struct Backlog(Arc<Counts>);
 struct Counts {
     pending: AtomicUsize,
     transferred: AtomicUsize,
+    unread: AtomicUsize,
     monitor: AtomicWaker,
 }
 
@@ -43,6 +44,12 @@ impl Backlog {
     #[inline]
     pub fn bytes(&self) -> usize {
         self.0.pending.load(Relaxed)
+    }
+
+    /// The bytes of requests that wait for memory. They are no part of the backlog, because the client cannot free them.
+    #[must_use]
+    pub fn unread(&self) -> &AtomicUsize {
+        &self.0.unread
     }
 
     /// Records that the client sent or received bytes.

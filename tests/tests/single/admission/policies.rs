@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use conclave_api::Protocol;
-use conclave_tests::{cluster::eventually, process::metric, zookeeper::request};
+use conclave_tests::{cluster::eventually, json::post, process::metric, zookeeper::request};
 use conclave_wire::{
     conclave::v1::{DeregisterRequest, Health, ListInstancesRequest, SetCheckRequest},
     etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest},
@@ -10,7 +10,7 @@ use conclave_wire::{
 use conclave_zookeeper::codec::Opcode;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use tokio::{io::AsyncWriteExt, net::TcpStream, task::spawn_blocking};
 
 use super::{
     Login, Member,
@@ -240,7 +240,7 @@ async fn a_range_that_contains_a_special_prefix_grants_only_its_own_services() -
 }
 
 #[tokio::test]
-async fn a_consul_write_waits_until_a_stalled_upload_is_closed() -> Result<()> {
+async fn large_writes_wait_until_a_stalled_upload_is_closed() -> Result<()> {
     let member = Member::start(&["--max-incomplete-bytes=600000"]).await?;
     let mut stalled = TcpStream::connect(member.ports.http).await?;
     stalled.write_all(b"PUT /v1/kv/stalled HTTP/1.1\r\nHost: localhost\r\nContent-Length: 500001\r\n\r\n").await?;
@@ -251,7 +251,16 @@ async fn a_consul_write_waits_until_a_stalled_upload_is_closed() -> Result<()> {
     })
     .await?;
 
-    member.ports.put("kv/healthy", &"x".repeat(100_000))?;
+    let ports = member.ports;
+    let client = member.server.client;
+    let body = json!({ "key": "anNvbg==", "value": "x".repeat(100_000) }).to_string();
+    let consul = spawn_blocking(move || ports.put("kv/healthy", &"x".repeat(100_000)).map(drop));
+    let gateway = spawn_blocking(move || post(client, "/v3/kv/put", &[], &body)?.value());
+    // The first can arrive in one piece, and the second exceeds its stream's window.
+    tokio::try_join!(member.put("medium", 30_000), member.put("large", 1_400_000))?;
+    consul.await??;
+    ensure!(gateway.await??["header"].is_object());
+
     member.server.wait_for_log("closing a stalled client").await?;
     let culprit = stalled.local_addr()?.to_string();
     ensure!(json_lines(&member.server.log()).any(|line| line["remote"] == culprit && line["held-bytes"].is_number()));

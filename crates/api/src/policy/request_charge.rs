@@ -1,0 +1,118 @@
+//! Applies the memory budget to requests. One whose size is known waits for memory before it is read.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+
+use conclave_state::{
+    error::Error,
+    memory::{Backlog, Budget, Charge, Exhausted, Pending, Pool, UNCHARGED_BYTES},
+};
+
+use super::budget::MemoryWait;
+use crate::{Api, Status};
+
+/// HTTP/2's receive window for a stream: half of the largest request, so that large requests do not stall.
+pub const STREAM_WINDOW: u32 = 1 << 20;
+/// The same for a connection.
+pub const CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
+
+/// Waiting requests must leave part of the window to renewals, and to the requests whose memory they wait for.
+const MAX_CONNECTION_UNREAD_BYTES: usize = (CONNECTION_WINDOW - STREAM_WINDOW) as usize;
+const MAX_MEMBER_UNREAD_BYTES: usize = 32 << 20;
+
+/// The memory of the request that a call is receiving.
+pub struct RequestCharge {
+    charge: Charge,
+    pending: Pending,
+}
+
+impl RequestCharge {
+    #[must_use]
+    pub fn new(memory: &Budget, backlog: &Backlog) -> Self {
+        Self { charge: memory.empty(Pool::Requests), pending: backlog.add(0) }
+    }
+
+    /// Grows to `bytes` without waiting.
+    ///
+    /// # Errors
+    /// `RequestTooManyRequests` if that does not fit.
+    pub fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
+        self.try_grow_to(bytes).map_err(reject)
+    }
+
+    /// Like [`Self::grow_to`], for a caller that will not reject the request.
+    ///
+    /// # Errors
+    /// Fails if `bytes` do not fit.
+    pub fn try_grow_to(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        if bytes > UNCHARGED_BYTES {
+            self.charge.grow_to(bytes)?;
+            self.pending.set(self.charge.bytes());
+        }
+        Ok(())
+    }
+
+    /// Waits until a body of `bytes` fits. It must hold nothing yet, or waiting requests could block each other.
+    ///
+    /// # Errors
+    /// `RequestTooManyRequests` if it does not fit in time.
+    pub async fn reserve(&mut self, api: &Api, bytes: usize) -> Result<(), Status> {
+        let mut wait = MemoryWait::new(api);
+        while let Err(exhausted) = self.try_grow_to(bytes) {
+            wait.pause(exhausted.into()).await.map_err(|_| reject(exhausted))?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::reserve`], for HTTP/2. There the body keeps arriving, outside the budget, until its window is full.
+    ///
+    /// # Errors
+    /// Also fails if too many bytes wait on its connection or on the member.
+    pub async fn reserve_in_window(&mut self, api: &Api, bytes: usize) -> Result<(), Status> {
+        let Err(exhausted) = self.try_grow_to(bytes) else { return Ok(()) };
+
+        let backlog = self.pending.backlog().clone();
+        let unread_bytes = bytes.min(STREAM_WINDOW as usize);
+        let on_connection = Unread::add(backlog.unread(), unread_bytes, MAX_CONNECTION_UNREAD_BYTES);
+        let on_member = Unread::add(&api.admission.unread, unread_bytes, MAX_MEMBER_UNREAD_BYTES);
+        if on_connection.is_none() || on_member.is_none() {
+            return Err(reject(exhausted));
+        }
+        self.reserve(api, bytes).await
+    }
+
+    /// The request is complete, and no longer waits for the client.
+    #[must_use]
+    pub fn complete(self) -> Charge {
+        self.charge
+    }
+}
+
+/// Clients match the error's exact text to know that a retry is safe, so metadata names the flag.
+fn reject(Exhausted { flag, limit, .. }: Exhausted) -> Status {
+    static REJECTED: AtomicU64 = AtomicU64::new(0);
+    let rejected = REJECTED.fetch_add(1, Relaxed) + 1;
+    if rejected.is_power_of_two() {
+        tracing::warn!(flag, limit, rejected, "memory for requests is exhausted; rejecting large requests");
+    }
+    Status::from(Error::RequestTooManyRequests).with_limit(flag, limit)
+}
+
+/// Counts the bytes of a waiting request in a total, until dropped.
+struct Unread<'a> {
+    total: &'a AtomicUsize,
+    bytes: usize,
+}
+
+impl<'a> Unread<'a> {
+    fn add(total: &'a AtomicUsize, bytes: usize, max_bytes: usize) -> Option<Self> {
+        let before = total.fetch_add(bytes, Relaxed);
+        let unread = Self { total, bytes };
+        (before + bytes <= max_bytes).then_some(unread)
+    }
+}
+
+impl Drop for Unread<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Relaxed);
+    }
+}
