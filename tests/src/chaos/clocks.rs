@@ -3,13 +3,10 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use chrono::{DateTime, TimeDelta, Utc};
-
-use crate::process::root;
 
 /// Maximum clock offset in either direction: about fifty years.
 pub const MAX_DAYS: i32 = 18_000;
@@ -33,13 +30,8 @@ impl Clock {
     /// Creates a clock with zero offset, stored in `file`.
     ///
     /// # Errors
-    /// Fails if the file cannot be written, or there is no C compiler.
+    /// Fails if the file cannot be written.
     pub fn make(file: &Path) -> Result<Self> {
-        let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-o"]).arg(file.with_extension("so"));
-        compiler.arg(root().join("tests/src/chaos/monotonic.c"));
-        ensure!(compiler.status().context("run cc")?.success(), "{compiler:?} failed");
-
         let clock = Self(file.to_owned());
         clock.set(0)?;
         Ok(clock)
@@ -54,10 +46,8 @@ impl Clock {
         let own_memory = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs none /dev/shm && exec \"$@\"", "sh", "env"];
         let settings =
             "FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0 FAKETIME_CACHE_DURATION=0 NO_FAKE_STAT=1";
-        let files = [
-            format!("LD_PRELOAD={}:{}", self.0.with_extension("so").display(), library()?.display()),
-            format!("FAKETIME_TIMESTAMP_FILE={}", self.0.display()),
-        ];
+        let files =
+            [format!("LD_PRELOAD={}", library()?.display()), format!("FAKETIME_TIMESTAMP_FILE={}", self.0.display())];
         Ok(own_memory.into_iter().chain(settings.split(' ')).map(str::to_owned).chain(files).collect())
     }
 
