@@ -10,5 +10,6 @@ use mimalloc::MiMalloc;
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
+    conclave_server::server::allocator::set_release(|| mimalloc::collect(false));
     conclave_server::server::main()
 }

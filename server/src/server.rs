@@ -27,6 +27,7 @@
 //!
 //! The services themselves are in `api` and `http`; `node` runs its own threads.
 
+pub mod allocator;
 mod causes;
 mod coalesce;
 mod connection;

@@ -118,6 +118,7 @@ impl Workers {
             let shutdown = ShutdownSignal { stopping: stopping.clone(), draining: handle.draining() };
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
+                    tokio::task::spawn_local(super::allocator::release_periodically());
                     let service = Rc::new(make(handle));
                     serve_connections(handed_over, service, settings, shutdown, open).await;
                 });

@@ -1,6 +1,6 @@
 //! Shares the chunks of large responses between threads.
 //!
-//! mimalloc keeps a page of 512 KiB for each size above 10 KiB that a thread has allocated, even while the thread is idle.
+//! mimalloc keeps a page of 512 KiB for each size above 10 KiB that a thread has recently allocated.
 //! Reusing chunks makes memory follow the number of responses in progress instead of the number of threads.
 
 use std::sync::Mutex;
