@@ -63,7 +63,7 @@ struct CachedData {
     bytes: usize,
     revision: i64,
     /// Rises whenever a key changes, even if a restore has lowered the revision.
-    changed: i64,
+    generation: i64,
     /// The error that stopped the cache.
     failed: Option<Error>,
 }
@@ -74,11 +74,11 @@ impl CachedData {
         self.bytes = listing.kvs.iter().map(size).sum();
         self.kvs = listing.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         self.revision = listing.revision;
-        self.changed = listing.revision.max(self.changed + 1);
+        self.generation = listing.revision.max(self.generation + 1);
     }
 
     fn apply(&mut self, changes: Changes) {
-        let changed = changes.revision.max(self.changed + 1);
+        let generation = changes.revision.max(self.generation + 1);
         for event in changes.events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv else { continue };
@@ -86,7 +86,7 @@ impl CachedData {
             let added = if is_put { size(&kv) } else { 0 };
             let former = if is_put { self.kvs.insert(key, kv) } else { self.kvs.remove(&key) };
             self.bytes = self.bytes + added - former.as_ref().map_or(0, size);
-            self.changed = changed;
+            self.generation = generation;
         }
         self.revision = self.revision.max(changes.revision);
     }
@@ -137,7 +137,7 @@ impl Cache {
     }
 
     /// Returns false once the cache has failed and stopped updating.
-    pub(crate) fn follows(&self) -> bool {
+    pub(crate) fn is_updating(&self) -> bool {
         locked(&self.shared.data).failed.is_none()
     }
 
@@ -207,7 +207,7 @@ impl Cache {
     pub fn subscribe(&self) -> ChangeListener {
         let mut changed = self.shared.changed.subscribe();
         changed.mark_unchanged();
-        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.data).changed }
+        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.data).generation }
     }
 }
 
@@ -215,6 +215,7 @@ impl Cache {
 pub struct ChangeListener {
     cache: Cache,
     changed: watch::Receiver<()>,
+    /// The generation that was last reported.
     seen: i64,
 }
 
@@ -227,8 +228,8 @@ impl ChangeListener {
         loop {
             {
                 let data = locked(&self.cache.shared.data);
-                if data.changed > self.seen {
-                    self.seen = data.changed;
+                if data.generation > self.seen {
+                    self.seen = data.generation;
                     return Ok(());
                 }
                 if let Some(error) = &data.failed {

@@ -53,7 +53,7 @@ pub(crate) enum Repeat {
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) channel: Channel,
-    pub(crate) at: usize,
+    pub(crate) index: usize,
 }
 
 impl Client {
@@ -77,11 +77,11 @@ impl Client {
         T: Message + Clone + 'static,
         R: Message + Default + 'static,
     {
-        self.call_counted(path, repeat, message, until, &mut false).await
+        self.call_noting_retry(path, repeat, message, until, &mut false).await
     }
 
     /// Sets `retried` if an attempt was abandoned, which may still reach a member.
-    pub(crate) async fn call_counted<T, R>(
+    pub(crate) async fn call_noting_retry<T, R>(
         &self,
         path: &'static str,
         repeat: Repeat,
@@ -126,7 +126,7 @@ impl Client {
                 }
             };
 
-            tracing::debug!(path, endpoint = self.endpoint(link.at), %status, "an attempt failed");
+            tracing::debug!(path, endpoint = self.endpoint(link.index), %status, "an attempt failed");
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
                 AttemptOutcome::Unauthenticated if has_renewed_token => return Err(Error::rejected(&status)),
@@ -153,7 +153,7 @@ impl Client {
     async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
         match repeat {
             Repeat::Yes | Repeat::Deduplicated => true,
-            Repeat::IfRemembered => self.remembers(until).await || is_mutant(),
+            Repeat::IfRemembered => self.deduplicates(until).await || is_mutant(),
             Repeat::No => false,
         }
     }
@@ -173,8 +173,8 @@ impl Client {
     }
 
     /// Returns whether the servers deduplicate writes. Queried lazily, when a write may need a retry.
-    async fn remembers(&self, until: Instant) -> bool {
-        if let Some(known) = self.shared.remembers.get() {
+    async fn deduplicates(&self, until: Instant) -> bool {
+        if let Some(known) = self.shared.deduplicates.get() {
             return *known;
         }
 
@@ -194,7 +194,7 @@ impl Client {
                 Ok(response) => {
                     // Even a permission error shows that the server implements the method.
                     let is_conclave = !matches!(&response, Err(status) if status.code() == Code::Unimplemented);
-                    return *self.shared.remembers.get_or_init(|| is_conclave);
+                    return *self.shared.deduplicates.get_or_init(|| is_conclave);
                 }
             }
             tokio::time::sleep(pause).await;
@@ -450,7 +450,7 @@ mod tests {
             }
         });
         let client = Options::new([endpoint]).deadline(Duration::from_secs(1)).connect().await.expect("a connection");
-        client.shared.remembers.set(false).expect("this is the first request");
+        client.shared.deduplicates.set(false).expect("this is the first request");
         let pay = pb::TxnRequest { success: vec![txn::put("money", "10")], ..Default::default() };
         let response = client.txn(pay).await;
         assert!(matches!(response, Err(Error::Unknown(_))), "{response:?}");

@@ -39,12 +39,15 @@ impl Endpoint {
         if let Some((path, tls)) = unix {
             return Ok(Self { text: text.to_owned(), place: Address::Unix(path.into()), tls });
         }
+
         let (rest, tls) = match text.split_once("://") {
             Some(("https", rest)) => (rest, Encryption::Always),
             Some(("http", rest)) => (rest, Encryption::Never),
             Some((scheme, _)) => return Err(format!("endpoint {text:?} has the unknown scheme {scheme:?}")),
             None => (text, Encryption::IfConfigured),
         };
+
+        // The last colon of an IPv6 address such as `::1` starts no port.
         let authority = rest.split(['/', '?']).next().unwrap_or_default();
         let Some((host, port)) = authority.rsplit_once(':').filter(|(host, _)| !host.ends_with(':')) else {
             return Err(format!("endpoint {text:?} has no port"));

@@ -35,15 +35,16 @@ impl Flag {
     #[must_use]
     pub fn percent_at(&self, time_ms: u64) -> f64 {
         let Some(ramp) = self.ramp.filter(|ramp| time_ms < ramp.ends_ms) else { return self.percent };
-        let part =
-            time_ms.saturating_sub(ramp.begins_ms) as f64 / ramp.ends_ms.saturating_sub(ramp.begins_ms).max(1) as f64;
-        ramp.from_percent + (self.percent - ramp.from_percent) * part
+        let elapsed_ms = time_ms.saturating_sub(ramp.begins_ms);
+        let duration_ms = ramp.ends_ms.saturating_sub(ramp.begins_ms).max(1);
+        let progress = elapsed_ms as f64 / duration_ms as f64;
+        ramp.from_percent + (self.percent - ramp.from_percent) * progress
     }
 
     fn is_on(&self, name: &str, subject: &str, time_ms: u64) -> bool {
         // Hash the flag name too, so that the same subjects are not first for every flag.
-        let index = 100.0 * fraction(xxh64(subject.as_bytes(), xxh64(name.as_bytes(), 0)));
-        !self.never.contains(subject) && (self.always.contains(subject) || index <= self.percent_at(time_ms))
+        let percentile = 100.0 * fraction(xxh64(subject.as_bytes(), xxh64(name.as_bytes(), 0)));
+        !self.never.contains(subject) && (self.always.contains(subject) || percentile <= self.percent_at(time_ms))
     }
 }
 

@@ -147,10 +147,10 @@ pub(crate) struct Shared {
     endpoints: Vec<Endpoint>,
     channels: Vec<StdMutex<Option<transport::Channel>>>,
     /// The endpoint in use.
-    at: AtomicUsize,
+    current_index: AtomicUsize,
     token: StdMutex<Option<AsciiMetadataValue>>,
     /// Whether the servers deduplicate writes.
-    pub(crate) remembers: std::sync::OnceLock<bool>,
+    pub(crate) deduplicates: std::sync::OnceLock<bool>,
     /// Serializes dialing, because all calls reconnect at once when a member fails.
     dialing: tokio::sync::Mutex<()>,
     /// Recipe names, including their namespace, that have passed the check for nesting.
@@ -159,7 +159,9 @@ pub(crate) struct Shared {
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Client").field("endpoint", &self.endpoint(self.shared.at.load(Relaxed))).finish_non_exhaustive()
+        f.debug_struct("Client")
+            .field("endpoint", &self.endpoint(self.shared.current_index.load(Relaxed)))
+            .finish_non_exhaustive()
     }
 }
 
@@ -176,9 +178,9 @@ impl Client {
                 options,
                 channels: endpoints.iter().map(|_| StdMutex::new(None)).collect(),
                 endpoints,
-                at: AtomicUsize::new(0),
+                current_index: AtomicUsize::new(0),
                 token: StdMutex::new(None),
-                remembers: std::sync::OnceLock::new(),
+                deduplicates: std::sync::OnceLock::new(),
                 dialing: tokio::sync::Mutex::new(()),
             }),
         }
@@ -188,8 +190,8 @@ impl Client {
         &self.shared.options
     }
 
-    pub(crate) fn endpoint(&self, at: usize) -> &str {
-        &self.shared.endpoints[at].text
+    pub(crate) fn endpoint(&self, index: usize) -> &str {
+        &self.shared.endpoints[index].text
     }
 
     pub(crate) fn token(&self) -> Option<AsciiMetadataValue> {
@@ -215,18 +217,18 @@ impl Client {
             return Err(Error::Deadline);
         };
         let mut pause = call::FIRST_PAUSE;
-        let mut last = None;
+        let mut last_error = None;
         loop {
             if let Some(link) = self.current() {
                 return Ok(link);
             }
             match tokio::time::timeout_at(until, Box::pin(self.dial())).await {
-                Ok(Err(error @ Error::Unreachable { .. })) => last = Some(error),
+                Ok(Err(error @ Error::Unreachable { .. })) => last_error = Some(error),
                 Ok(dialed) => return dialed,
-                Err(_) => return Err(last.unwrap_or(Error::Deadline)),
+                Err(_) => return Err(last_error.unwrap_or(Error::Deadline)),
             }
             if tokio::time::timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
-                return Err(last.unwrap_or(Error::Deadline));
+                return Err(last_error.unwrap_or(Error::Deadline));
             }
             // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
             pause = (pause * 3 / 2).min(call::MAX_PAUSE);
@@ -234,45 +236,46 @@ impl Client {
     }
 
     fn current(&self) -> Option<Link> {
-        let at = self.shared.at.load(Relaxed);
-        locked(&self.shared.channels[at]).clone().map(|channel| Link { channel, at })
+        let index = self.shared.current_index.load(Relaxed);
+        locked(&self.shared.channels[index]).clone().map(|channel| Link { channel, index })
     }
 
     async fn dial(&self) -> Result<Link, Error> {
-        let (at, channel) = self.options().links.dial_any(&self.shared.endpoints, self.shared.at.load(Relaxed)).await?;
-        self.shared.at.store(at, Relaxed);
-        let link = Link { channel, at };
+        let (index, channel) =
+            self.options().links.dial_any(&self.shared.endpoints, self.shared.current_index.load(Relaxed)).await?;
+        self.shared.current_index.store(index, Relaxed);
+        let link = Link { channel, index };
         let why = match store::before(self.failover(&link), self.log_in(&link.channel)).await {
             Some(Ok(())) => {
-                *locked(&self.shared.channels[at]) = Some(link.channel.clone());
+                *locked(&self.shared.channels[index]) = Some(link.channel.clone());
                 return Ok(link);
             }
             Some(Err(Error::Unreachable { why, .. })) => why,
             Some(Err(error)) => return Err(error),
             None => "no response to the login".to_owned(),
         };
-        self.move_on(at);
-        Err(Error::Unreachable { endpoint: self.endpoint(at).to_owned(), why })
+        self.move_on(index);
+        Err(Error::Unreachable { endpoint: self.endpoint(index).to_owned(), why })
     }
 
     /// Completes when the link's member has failed and the client has switched to a healthy one.
     pub(crate) async fn failover(&self, link: &Link) {
-        let next = self.options().links.failover(&self.shared.endpoints, link.at, &link.channel).await;
-        *locked(&self.shared.channels[link.at]) = None;
-        let _ = self.shared.at.compare_exchange(link.at, next, Relaxed, Relaxed);
+        let next = self.options().links.failover(&self.shared.endpoints, link.index, &link.channel).await;
+        *locked(&self.shared.channels[link.index]) = None;
+        let _ = self.shared.current_index.compare_exchange(link.index, next, Relaxed, Relaxed);
     }
 
     /// Switches to the next member, and drops the connection if it is `broken`.
     pub(crate) fn leave(&self, link: &Link, broken: bool) {
         if broken {
-            *locked(&self.shared.channels[link.at]) = None;
+            *locked(&self.shared.channels[link.index]) = None;
         }
-        self.move_on(link.at);
+        self.move_on(link.index);
     }
 
     /// Advances past endpoint `from` once, even if many calls fail on it concurrently.
     fn move_on(&self, from: usize) {
         let next = (from + 1) % self.shared.endpoints.len();
-        let _ = self.shared.at.compare_exchange(from, next, Relaxed, Relaxed);
+        let _ = self.shared.current_index.compare_exchange(from, next, Relaxed, Relaxed);
     }
 }

@@ -119,7 +119,7 @@ impl Session {
         let queue = WaitQueue { session: self.clone(), name: name.into() };
         let guard = queue.acquire(AcquireLock { value: value.into(), etcd_key: true, ..Default::default() }).await?;
         // Such programs fence their writes without the guard.
-        guard.unresolved.fetch_add(1, Relaxed);
+        guard.unresolved_writes.fetch_add(1, Relaxed);
         Ok(guard)
     }
 }
@@ -131,7 +131,8 @@ impl WaitQueue {
                 self.session.locks().acquire(AcquireLock { name: self.name.clone(), ..request.clone() })?;
             // Create the guard first, so that a cancellation releases the key.
             let session = self.session.clone();
-            let mut guard = Guard { session, id, events, grant: LockEvent::default(), unresolved: AtomicUsize::new(0) };
+            let mut guard =
+                Guard { session, id, events, grant: LockEvent::default(), unresolved_writes: AtomicUsize::new(0) };
 
             let decided = guard.events.wait_for(|event| !matches!(event.state(), State::Unspecified | State::Waiting));
             let event = decided.await.map_err(|_| Error::SessionLost)?.clone();
@@ -165,7 +166,7 @@ pub struct Guard {
     grant: LockEvent,
     /// Fenced writes with an unknown outcome. If any exist, they may precede the release in the log, so the lock passes
     /// on only after the release commits.
-    unresolved: AtomicUsize,
+    unresolved_writes: AtomicUsize,
 }
 
 impl std::fmt::Debug for Guard {
@@ -197,7 +198,7 @@ impl Guard {
     /// the next handoff is slightly slower.
     #[must_use]
     pub fn fence(&self) -> Compare {
-        self.unresolved.fetch_add(1, Relaxed);
+        self.unresolved_writes.fetch_add(1, Relaxed);
         self.still_held()
     }
 
@@ -216,10 +217,10 @@ impl Guard {
     pub(crate) async fn put_request(&self, put: PutRequest) -> Result<i64, Error> {
         let put = RequestOp { request: Some(Request::RequestPut(put)) };
         let txn = TxnRequest { compare: vec![self.still_held()], success: vec![put], failure: Vec::new() };
-        self.unresolved.fetch_add(1, Relaxed);
+        self.unresolved_writes.fetch_add(1, Relaxed);
         let response = self.session.client().txn(txn).await;
         if matches!(response, Ok(_) | Err(Error::Refused { .. })) {
-            self.unresolved.fetch_sub(1, Relaxed);
+            self.unresolved_writes.fetch_sub(1, Relaxed);
         }
         let response = response?;
         if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::SessionLost) }
@@ -258,7 +259,7 @@ impl Guard {
     }
 
     fn send_release(&self) {
-        self.session.locks().release(self.id, self.unresolved.load(Relaxed) == 0);
+        self.session.locks().release(self.id, self.unresolved_writes.load(Relaxed) == 0);
     }
 
     /// Releases the lock.

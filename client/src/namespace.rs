@@ -64,6 +64,7 @@ impl Namespace {
         }
         match end[..] {
             [] => {}
+            // This end means all later keys, which must not reach beyond the namespace.
             [0] => *end = Keys::prefix(self.name("")).end,
             _ => self.add_to_key(end),
         }

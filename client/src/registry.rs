@@ -190,7 +190,10 @@ impl ManagedInstance {
     async fn remove(&self, path: &'static str, request: impl Message + Clone + 'static) -> Result<(), Error> {
         let until = Instant::now() + self.client.options().deadline;
         let mut retried = false;
-        match self.client.call_counted::<_, pb::RegistryResponse>(path, Repeat::Yes, request, until, &mut retried).await
+        match self
+            .client
+            .call_noting_retry::<_, pb::RegistryResponse>(path, Repeat::Yes, request, until, &mut retried)
+            .await
         {
             // An earlier attempt may have removed it.
             Err(Error::Refused { code: Code::NotFound, .. }) if retried => Ok(()),

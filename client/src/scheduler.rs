@@ -34,7 +34,10 @@ impl FromStr for Schedule {
         let parsed = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text);
         let invalid = |reason: String| Error::BadArgument(format!("invalid schedule {text:?}: {reason}"));
         let schedule = Self(parsed.map_err(|error| invalid(error.to_string()))?.into());
-        schedule.after(0).map(|_| schedule).ok_or_else(|| invalid("it matches no date".to_owned()))
+        if schedule.after(0).is_none() {
+            return Err(invalid("it matches no date".to_owned()));
+        }
+        Ok(schedule)
     }
 }
 

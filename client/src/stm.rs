@@ -93,7 +93,9 @@ impl Stm {
             let read = self.prefix.read([txn::read_at(key.clone(), self.revision)]).await;
             self.is_compacted |= matches!(read, Err(Error::Compacted));
             let ([mut found], revision) = read?;
-            self.revision = if self.revision == 0 { revision } else { self.revision };
+            if self.revision == 0 {
+                self.revision = revision;
+            }
             self.reads.insert(key.clone(), found.kvs.pop());
         }
         Ok(self.reads[&key].as_ref().map(|kv| kv.value.clone()))

@@ -145,7 +145,7 @@ impl Watcher {
             let mut response = match stream.responses.message().await {
                 Ok(Some(response)) => response,
                 ended => {
-                    let endpoint = self.client.endpoint(stream.link.at).to_owned();
+                    let endpoint = self.client.endpoint(stream.link.index).to_owned();
                     match ended {
                         Err(status) => self.prepare_reconnect(&status)?,
                         Ok(_) => self.stream = None,
@@ -175,7 +175,9 @@ impl Watcher {
                 self.prepare_reconnect(&Status::new(code_of(&response.cancel_reason), response.cancel_reason))?;
             } else if response.created {
                 // Pin the start revision, so that a reconnect resumes from it.
-                self.next = if self.next == 0 { revision + 1 } else { self.next };
+                if self.next == 0 {
+                    self.next = revision + 1;
+                }
             } else if response.events.is_empty() {
                 self.next = self.next.max(revision + 1);
                 return Ok(Changes { events: Vec::new(), revision });

@@ -75,11 +75,12 @@ impl Admin {
     pub async fn move_leader(&self, target_id: u64) -> Result<(), Error> {
         let client = &self.client;
         let request = pb::MoveLeaderRequest { target_id };
-        let mut others = 1..client.shared.endpoints.len();
+        let mut untried = client.shared.endpoints.len() - 1;
         loop {
             match client.call("/etcdserverpb.Maintenance/MoveLeader", Repeat::No, request).await {
-                Err(Error::Refused { text, .. }) if text == "etcdserver: not leader" && others.next().is_some() => {
-                    client.move_on(client.shared.at.load(Relaxed));
+                Err(Error::Refused { text, .. }) if text == "etcdserver: not leader" && untried > 0 => {
+                    untried -= 1;
+                    client.move_on(client.shared.current_index.load(Relaxed));
                 }
                 outcome => return outcome,
             }

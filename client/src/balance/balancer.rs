@@ -6,7 +6,7 @@ use super::{
     error::Error,
     instance::{Calls, Instance, Member, Pick, find},
     method::{Candidates, Chooser, Method},
-    zone::near_share,
+    zone::local_share,
 };
 use crate::hash::{fraction, xxh64};
 
@@ -18,11 +18,11 @@ pub const MAX_INSTANCES: usize = 16_384;
 /// Set the instances with [`update`](Self::update) and choose one with [`pick`](Self::pick). The balancer uses no lock
 /// or clock. To share it, wrap it in a mutex; most methods take well under a microsecond.
 pub struct Balancer {
-    /// The local zone. If `None`, all instances count as near.
+    /// The local zone. If `None`, all instances count as local.
     zone: Option<String>,
     local: Group,
     remote: Group,
-    /// Fraction of calls sent to near instances while far ones are also available.
+    /// Fraction of calls sent to local instances while remote ones are also available.
     local_share: f64,
     rng: SmallRng,
 }
@@ -67,9 +67,9 @@ impl Balancer {
         for Instance { id, weight, zone, healthy } in instances {
             let group = if self.zone.as_ref().is_none_or(|own| *own == zone) { &mut local } else { &mut remote };
             let known = [&self.local, &self.remote].into_iter().find_map(|group| group.calls(&id));
-            group.push(Member { calls: known.unwrap_or_else(|| Calls::none(id)), weight, healthy });
+            group.push(Member { calls: known.unwrap_or_else(|| Calls::new(id)), weight, healthy });
         }
-        self.local_share = near_share(&local, &remote);
+        self.local_share = local_share(&local, &remote);
         self.local.update(local, &mut self.rng);
         self.remote.update(remote, &mut self.rng);
         Ok(())
@@ -100,7 +100,7 @@ impl Balancer {
             Error::NoInstances
         } else if healthy == 0 {
             Error::NoneHealthy { instances }
-        } else if members().all(|member| member.open_weight() == 0) {
+        } else if members().all(|member| member.effective_weight() == 0) {
             Error::NoWeight { healthy }
         } else {
             Error::NoOther { tried }

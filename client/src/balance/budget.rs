@@ -7,7 +7,7 @@ use super::error::{Error, check};
 /// The window slides in tenths, as in Finagle.
 const SLOTS: usize = 10;
 /// Cost of one retry, scaled so that a ratio of 0.001 is representable.
-const RETRY: i64 = 1_000;
+const RETRY_COST: i64 = 1_000;
 
 /// Limits a client's retries to a fraction of its calls, so that they do not worsen an overload.
 ///
@@ -36,8 +36,8 @@ impl RetryBudget {
         check("ratio", ratio, 0.0..=10.0)?;
         check("min_per_second", f64::from(min_per_second), 0.0..=1e6)?;
         check("window in seconds", window.as_secs_f64(), 1.0..=3_600.0)?;
-        let deposit = (ratio * RETRY as f64).round() as i64;
-        let reserve = (f64::from(min_per_second) * window.as_secs_f64() * RETRY as f64) as i64;
+        let deposit = (ratio * RETRY_COST as f64).round() as i64;
+        let reserve = (f64::from(min_per_second) * window.as_secs_f64() * RETRY_COST as f64) as i64;
         Ok(Self { deposit, reserve, slot: window / SLOTS as u32, slots: [0; SLOTS], current: 0, since: now })
     }
 
@@ -52,10 +52,10 @@ impl RetryBudget {
     pub fn withdraw(&mut self, now: Instant) -> bool {
         self.advance(now);
         let balance = self.slots.iter().fold(self.reserve, |sum, slot| sum.saturating_add(*slot));
-        if balance < RETRY {
+        if balance < RETRY_COST {
             return false;
         }
-        self.slots[self.current] -= RETRY;
+        self.slots[self.current] -= RETRY_COST;
         true
     }
 

@@ -58,7 +58,7 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn none(id: String) -> Arc<Self> {
+    pub(super) fn new(id: String) -> Arc<Self> {
         Arc::new(Self { id, in_flight: AtomicU32::new(0) })
     }
 }
@@ -76,7 +76,7 @@ impl Member {
     }
 
     /// Returns the effective weight, which is 0 while unhealthy.
-    pub(super) fn open_weight(&self) -> u64 {
+    pub(super) fn effective_weight(&self) -> u64 {
         if self.healthy { u64::from(self.weight) } else { 0 }
     }
 

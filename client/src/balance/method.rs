@@ -83,11 +83,11 @@ pub(super) struct Candidates<'a> {
 
 impl Candidates<'_> {
     /// Returns the eligible instances with their indices.
-    pub(super) fn free(&self) -> impl Iterator<Item = (usize, &Member)> {
-        self.members.iter().enumerate().filter(|(index, _)| self.is_free(*index))
+    pub(super) fn eligible(&self) -> impl Iterator<Item = (usize, &Member)> {
+        self.members.iter().enumerate().filter(|(index, _)| self.is_eligible(*index))
     }
 
-    pub(super) fn is_free(&self, index: usize) -> bool {
-        self.members[index].open_weight() > 0 && !self.tried.contains(&index)
+    pub(super) fn is_eligible(&self, index: usize) -> bool {
+        self.members[index].effective_weight() > 0 && !self.tried.contains(&index)
     }
 }

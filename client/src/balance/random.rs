@@ -54,11 +54,11 @@ pub(super) struct Random {
 
 impl Random {
     pub(super) fn equal() -> Self {
-        Self { weight: |member| member.open_weight().min(1), weights: CumulativeWeights::default() }
+        Self { weight: |member| member.effective_weight().min(1), weights: CumulativeWeights::default() }
     }
 
     pub(super) fn weighted() -> Self {
-        Self { weight: Member::open_weight, weights: CumulativeWeights::default() }
+        Self { weight: Member::effective_weight, weights: CumulativeWeights::default() }
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) struct TwoChoices {
 
 impl Chooser for TwoChoices {
     fn update(&mut self, _former: &[Member], members: &[Member], _rng: &mut SmallRng) {
-        self.weights = CumulativeWeights::new(members.iter().map(Member::open_weight));
+        self.weights = CumulativeWeights::new(members.iter().map(Member::effective_weight));
     }
 
     fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, rng: &mut SmallRng) -> Option<usize> {
@@ -89,7 +89,7 @@ impl Chooser for TwoChoices {
         let Some(second) = self.weights.draw(&without, rng) else { return Some(first) };
         let [a, b] = [first, second].map(|index| &candidates.members[index]);
         // Compare calls per weight without dividing. Ties go to the first, so an idle service is used by weight.
-        let second_has_fewer = b.in_flight() * a.open_weight() < a.in_flight() * b.open_weight();
+        let second_has_fewer = b.in_flight() * a.effective_weight() < a.in_flight() * b.effective_weight();
         Some(if second_has_fewer { second } else { first })
     }
 }

@@ -25,7 +25,7 @@ impl Chooser for Rendezvous {
     fn pick(&mut self, candidates: &Candidates<'_>, position: u64, _rng: &mut SmallRng) -> Option<usize> {
         let key = position.to_le_bytes();
         let score = |seed: u64, weight: u32| -f64::from(weight) / ln(fraction(xxh64(&key, seed)));
-        let scores = candidates.free().map(|(position, member)| (position, score(self.seeds[position], member.weight)));
-        scores.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(position, _)| position)
+        let scores = candidates.eligible().map(|(index, member)| (index, score(self.seeds[index], member.weight)));
+        scores.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(index, _)| index)
     }
 }

@@ -35,12 +35,12 @@ impl Ring {
     /// always qualifies, because the limits sum to more than the total.
     fn has_capacity(&self, members: &[Member]) -> impl Fn(&Member) -> bool + use<> {
         let counted = if self.epsilon.is_some() { members } else { &[] };
-        let open = counted.iter().filter(|member| member.open_weight() > 0);
-        let (calls, weight) =
-            open.fold((1, 0), |(calls, weight), member| (calls + member.in_flight(), weight + member.open_weight()));
+        let open = counted.iter().filter(|member| member.effective_weight() > 0);
+        let (calls, weight) = open
+            .fold((1, 0), |(calls, weight), member| (calls + member.in_flight(), weight + member.effective_weight()));
         let max = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
         // Cross-multiply, because rounding a quotient up would admit one call too many.
-        move |member| ((member.in_flight() * weight) as f64) < max * member.open_weight() as f64
+        move |member| ((member.in_flight() * weight) as f64) < max * member.effective_weight() as f64
     }
 }
 
@@ -67,9 +67,9 @@ impl Chooser for Ring {
     fn pick(&mut self, candidates: &Candidates<'_>, position: u64, _rng: &mut SmallRng) -> Option<usize> {
         let has_capacity = self.has_capacity(candidates.members);
         // Avoid a full walk of the ring when no instance is eligible.
-        candidates.free().find(|(_, member)| has_capacity(member))?;
+        candidates.eligible().find(|(_, member)| has_capacity(member))?;
         let start = self.points.partition_point(|(point, _)| *point < position);
         let mut onwards = self.points[start..].iter().chain(&self.points[..start]).map(|(_, owner)| *owner as usize);
-        onwards.find(|owner| candidates.is_free(*owner) && has_capacity(&candidates.members[*owner]))
+        onwards.find(|owner| candidates.is_eligible(*owner) && has_capacity(&candidates.members[*owner]))
     }
 }

@@ -27,7 +27,7 @@ impl Chooser for RoundRobin {
 
     fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, _rng: &mut SmallRng) -> Option<usize> {
         let count = candidates.members.len();
-        let picked = (self.next..count).chain(0..self.next).find(|index| candidates.is_free(*index))?;
+        let picked = (self.next..count).chain(0..self.next).find(|index| candidates.is_eligible(*index))?;
         self.next = (picked + 1) % count;
         Some(picked)
     }

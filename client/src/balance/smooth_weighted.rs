@@ -20,7 +20,7 @@ pub(super) struct SmoothWeighted {
 
 impl Chooser for SmoothWeighted {
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng) {
-        let total = |members: &[Member]| members.iter().map(Member::open_weight).sum::<u64>();
+        let total = |members: &[Member]| members.iter().map(Member::effective_weight).sum::<u64>();
         let old_total = total(former);
         let new_total = total(members);
 
@@ -28,14 +28,15 @@ impl Chooser for SmoothWeighted {
         // calls as it used to get.
         let scaled = |credit: i64| (i128::from(credit) * i128::from(new_total) / i128::from(old_total.max(1))) as i64;
         let kept = |member: &Member| {
-            let index = find(former, member.id()).filter(|index| former[*index].open_weight() > 0)?;
+            let index = find(former, member.id()).filter(|index| former[*index].effective_weight() > 0)?;
             Some(scaled(self.credits[index]))
         };
         let mut credits = members.iter().map(|member| kept(member).unwrap_or(0)).collect::<Vec<_>>();
 
         // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
-        let open = members.iter().filter(|member| member.open_weight() > 0).count() as i64;
-        let sum = credits.iter().zip(members).filter(|(_, member)| member.open_weight() > 0).map(|(credit, _)| credit);
+        let open = members.iter().filter(|member| member.effective_weight() > 0).count() as i64;
+        let sum =
+            credits.iter().zip(members).filter(|(_, member)| member.effective_weight() > 0).map(|(credit, _)| credit);
         let surplus = sum.sum::<i64>() / open.max(1);
         credits.iter_mut().for_each(|credit| *credit -= surplus);
         self.credits = credits;
@@ -58,7 +59,7 @@ impl SmoothWeighted {
     fn next_index(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
         let mut total = 0;
         let mut best = None;
-        for (index, member) in candidates.free() {
+        for (index, member) in candidates.eligible() {
             let weight = i64::from(member.weight);
             self.credits[index] += weight;
             total += weight;

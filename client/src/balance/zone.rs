@@ -10,7 +10,7 @@ const OVERPROVISIONING: f64 = 1.4;
 ///
 /// Each side's capacity is its healthy fraction times [`OVERPROVISIONING`]. The local zone fills first. If the combined
 /// capacity is too low, calls are split in proportion to it. Source: Envoy, "priority levels".
-pub(super) fn near_share(local: &[Member], remote: &[Member]) -> f64 {
+pub(super) fn local_share(local: &[Member], remote: &[Member]) -> f64 {
     let local = capacity(local);
     let spilled = capacity(remote).min(1.0 - local);
     if spilled > 0.0 { local / (local + spilled) } else { 1.0 }
@@ -19,6 +19,6 @@ pub(super) fn near_share(local: &[Member], remote: &[Member]) -> f64 {
 /// Returns the fraction of all calls that `members` can take. Draining instances have no weight and do not count.
 fn capacity(members: &[Member]) -> f64 {
     let whole = members.iter().map(|member| u64::from(member.weight)).sum::<u64>().max(1);
-    let healthy = members.iter().map(Member::open_weight).sum::<u64>();
+    let healthy = members.iter().map(Member::effective_weight).sum::<u64>();
     (OVERPROVISIONING * healthy as f64 / whole as f64).min(1.0)
 }

@@ -68,7 +68,10 @@ pub async fn resolve_in_doubt(id: &str, reachable: &[&dyn Participant]) -> Resul
     let commits = stages.contains(&Stage::Committed)
         || (stages.contains(&Stage::Precommitted) && !stages.contains(&Stage::Aborted));
     let outcome = if commits { Stage::Committed } else { Stage::Aborted };
-    for goal in commits.then_some(Stage::Precommitted).into_iter().chain([outcome]) {
+
+    // All precommit before any commits, so that an interrupted call reaches the same outcome again.
+    let rounds: &[Stage] = if commits { &[Stage::Precommitted, Stage::Committed] } else { &[Stage::Aborted] };
+    for &goal in rounds {
         for participant in reachable {
             let stage = participant.advance(id, goal).await?;
             if stage != goal && stage != outcome {

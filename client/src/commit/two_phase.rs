@@ -210,8 +210,12 @@ impl TwoPhase {
                 Err(unknown) => Err(unknown.to_string()),
             };
             match response {
-                Ok(stage) => stages.extend([(name.clone(), stage)]),
-                Err(reason) => state.waiting.extend([(name.clone(), reason)]),
+                Ok(stage) => {
+                    stages.insert(name.clone(), stage);
+                }
+                Err(reason) => {
+                    state.waiting.insert(name.clone(), reason);
+                }
             }
         }
         stages

@@ -83,10 +83,14 @@ impl PartitionedCache {
     /// # Errors
     /// Same as [`Client::put`].
     pub async fn set(&self, key: &[u8], value: Option<Bytes>) -> Result<(), Error> {
-        let success = vec![crate::txn::set(self.locate(key).0, value)];
+        let (stored_key, _) = self.locate(key);
+        let success = vec![crate::txn::set(stored_key, value)];
         let response =
             self.client.txn(conclave_proto::etcdserverpb::TxnRequest { success, ..Default::default() }).await?;
-        match self.locate(key).1 {
+
+        // The slot may have moved during the write.
+        let (_, cache) = self.locate(key);
+        match cache {
             Some(cache) => cache.wait_for_revision(response.header.unwrap_or_default().revision).await,
             None => Ok(()),
         }
@@ -103,6 +107,6 @@ impl PartitionedCache {
     }
 
     fn local_cache(&self, slot: u32) -> Option<Cache> {
-        locked(&self.slots).get(&slot).filter(|cache| cache.follows()).cloned()
+        locked(&self.slots).get(&slot).filter(|cache| cache.is_updating()).cloned()
     }
 }

@@ -38,8 +38,11 @@ impl Table {
         let index = |name| nodes.binary_search_by_key(&name, |(name, _)| name.as_str()).ok();
         let mut kept: Vec<_> = (0..slots).map(|slot| index(current_owner(slot)?)).collect();
         let mut capacity = shares(&nodes, &kept);
-        for node in &mut kept {
-            *node = node.filter(|node| capacity[*node] > 0).inspect(|node| capacity[*node] -= 1);
+        for owner in &mut kept {
+            match *owner {
+                Some(node) if capacity[node] > 0 => capacity[node] -= 1,
+                _ => *owner = None,
+            }
         }
 
         // The other slots go to nodes that still have capacity.

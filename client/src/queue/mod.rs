@@ -170,7 +170,8 @@ impl Queue {
         }
         let mut keys = BTreeSet::new();
         for key in jobs.iter().filter_map(|job| job.key.as_deref()) {
-            check_name("a key", key).and(require(keys.insert(key), "two jobs in the batch have the same key"))?;
+            check_name("a key", key)?;
+            require(keys.insert(key), "two jobs in the batch have the same key")?;
         }
 
         let mut attempts = Attempts::default();
@@ -201,7 +202,9 @@ impl Queue {
         let mut writes = Vec::new();
         for (index, job) in jobs.iter().enumerate() {
             // The remaining responses belong to the jobs that have a key, in order.
-            if let Some(known) = job.key.as_ref().and_then(|_| responses.next()?.kvs.pop()) {
+            if job.key.is_some()
+                && let Some(known) = responses.next().and_then(|mut response| response.kvs.pop())
+            {
                 ids.push(String::from_utf8_lossy(&known.value).into_owned());
                 continue;
             }

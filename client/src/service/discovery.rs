@@ -10,8 +10,7 @@ use super::{BadRecord, Record};
 #[derive(Clone)]
 pub struct Discovery {
     cache: Cache,
-    /// Length of the key prefix.
-    prefix: usize,
+    prefix_len: usize,
 }
 
 /// A discovered instance.
@@ -37,8 +36,8 @@ impl Discovery {
     /// Fails if the request fails.
     pub async fn begin(client: &Client, service: &str) -> Result<Self, Error> {
         let prefix = format!("{service}/");
-        let length = prefix.len();
-        Ok(Self { cache: Cache::fill(client, Keys::prefix(prefix), CacheOptions::default()).await?, prefix: length })
+        let prefix_len = prefix.len();
+        Ok(Self { cache: Cache::fill(client, Keys::prefix(prefix), CacheOptions::default()).await?, prefix_len })
     }
 
     /// Returns all instances, including unhealthy and draining ones, in ID order, and any invalid records.
@@ -47,7 +46,7 @@ impl Discovery {
         let mut found = Vec::new();
         let mut rejected = Vec::new();
         for kv in self.cache.list().kvs {
-            let id = String::from_utf8_lossy(&kv.key[self.prefix..]).into_owned();
+            let id = String::from_utf8_lossy(&kv.key[self.prefix_len..]).into_owned();
             match Record::decode(&kv.value) {
                 // A slash that is not part of the address marks the key of a nested service.
                 record if id.contains('/') && !record.as_ref().is_ok_and(|record| record.address == id) => {}

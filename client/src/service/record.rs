@@ -95,6 +95,7 @@ impl Record {
 
         // Each field is read on its own, because other clients may store any JSON.
         let json = update.metadata;
+        // Parsing the number's text accepts 3.0, and rejects a fraction or a value out of range.
         let weight = json["weight"].as_f64().and_then(|weight| weight.to_string().parse().ok());
         let labels = json["labels"].as_object().into_iter().flatten();
         Ok(Self {

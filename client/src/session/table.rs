@@ -94,10 +94,11 @@ impl LockTable {
         for (id, _) in self.entries.iter().filter(|(_, entry)| entry.request.is_none()) {
             self.send(Request::Release(ReleaseLock { id: *id, writes_completed: false }));
         }
-        Requests { sender, receiver, follows_locks: self.last_id > 0 }
+        Requests { sender, receiver, may_have_stale_keys: self.last_id > 0 }
     }
 
     pub(super) fn apply(&mut self, response: LockSessionResponse) {
+        // A response carries both of these settings or neither.
         if response.max_request_bytes > 0 {
             self.max_request_bytes = Some(response.max_request_bytes);
             self.key_prefix = Some(response.key_prefix);
@@ -127,5 +128,5 @@ pub(super) struct Requests {
     pub(super) sender: mpsc::UnboundedSender<Request>,
     pub(super) receiver: mpsc::UnboundedReceiver<Request>,
     /// An earlier stream may have left lock keys behind.
-    pub(super) follows_locks: bool,
+    pub(super) may_have_stale_keys: bool,
 }

@@ -37,8 +37,8 @@ impl Topic {
     /// # Errors
     /// [`Error::BadArgument`].
     pub fn group(&self, group: &str) -> Result<Assigner, Error> {
-        check_name("the name of a group", group)
-            .and(require(!group.contains('/'), "a group name must not contain a slash"))?;
+        check_name("the name of a group", group)?;
+        require(!group.contains('/'), "a group name must not contain a slash")?;
         Ok(Assigner { prefix: self.prefix.below(format_args!("group/{group}")), shards: self.options.partitions })
     }
 
@@ -84,6 +84,7 @@ impl Topic {
     /// # Errors
     /// [`Error::NoSuch`] if the offset is neither a retained record nor the end.
     pub async fn seek(&self, group: &str, partition: u32, offset: u64) -> Result<(), Error> {
+        // This validates the name.
         self.group(group)?;
         let kept = self.prefix.get::<Extent>(&self.extent_key(partition)?).await?.0.unwrap_or_default().offsets();
         if !(kept.start..=kept.end).contains(&offset) {

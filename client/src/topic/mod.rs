@@ -162,7 +162,9 @@ impl Topic {
             let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
             writes.push(txn::put(prefix.key(&key), encode(&extent)));
             let dropped = before.start..extent.offsets().start;
-            writes.extend((!dropped.is_empty()).then(|| txn::delete(self.records(partition, dropped))));
+            if !dropped.is_empty() {
+                writes.push(txn::delete(self.records(partition, dropped)));
+            }
             if prefix.write(vec![txn::written_at(prefix.key(&key), mod_revision)], writes).await?.is_some() {
                 return Ok(before.end);
             }
@@ -196,10 +198,10 @@ impl Topic {
     }
 
     fn extent_key(&self, partition: u32) -> Result<String, Error> {
-        let is_present = partition < self.options.partitions;
-        is_present
-            .then(|| format!("extent/{partition:04}"))
-            .ok_or_else(|| Error::NoSuch(format!("partition {partition}")))
+        if partition >= self.options.partitions {
+            return Err(Error::NoSuch(format!("partition {partition}")));
+        }
+        Ok(format!("extent/{partition:04}"))
     }
 
     fn record_key(&self, partition: u32, offset: u64) -> Bytes {

@@ -17,14 +17,14 @@ use crate::{
 
 pub(super) enum Heartbeats {
     Session {
-        out: mpsc::Sender<HoldRequest>,
+        requests: mpsc::Sender<HoldRequest>,
         responses: Streaming<HoldResponse>,
     },
     /// Responses are unnumbered and matched by order.
     Lease {
-        out: mpsc::Sender<LeaseKeepAliveRequest>,
+        requests: mpsc::Sender<LeaseKeepAliveRequest>,
         responses: Streaming<LeaseKeepAliveResponse>,
-        requested: VecDeque<u64>,
+        unanswered: VecDeque<u64>,
         id: i64,
     },
 }
@@ -33,24 +33,24 @@ impl Heartbeats {
     /// The first response acknowledges heartbeat 0.
     pub(super) async fn open(client: &Client, link: &Link, open: Open, is_lease: bool) -> Result<Self, Status> {
         if is_lease {
-            let (messages, out) = messages(LeaseKeepAliveRequest { id: open.session });
+            let (messages, requests) = messages(LeaseKeepAliveRequest { id: open.session });
             let responses = client.stream_at(link, KEEP_ALIVE, messages).await?;
-            return Ok(Self::Lease { out, responses, requested: VecDeque::from([0]), id: open.session });
+            return Ok(Self::Lease { requests, responses, unanswered: VecDeque::from([0]), id: open.session });
         }
-        let (messages, out) = messages(HoldRequest { request: Some(Request::Open(open)) });
+        let (messages, requests) = messages(HoldRequest { request: Some(Request::Open(open)) });
         let responses = client.stream_at(link, "/conclave.v1.Session/Hold", messages).await?;
-        Ok(Self::Session { out, responses })
+        Ok(Self::Session { requests, responses })
     }
 
     /// Sends a heartbeat if possible. The next one makes up for a dropped one.
     pub(super) fn send(&mut self, beat: Beat) {
         match self {
-            Self::Session { out, .. } => {
-                let _ = out.try_send(HoldRequest { request: Some(Request::Beat(beat)) });
+            Self::Session { requests, .. } => {
+                let _ = requests.try_send(HoldRequest { request: Some(Request::Beat(beat)) });
             }
-            Self::Lease { out, requested, id, .. } => {
-                if out.try_send(LeaseKeepAliveRequest { id: *id }).is_ok() {
-                    requested.push_back(beat.number);
+            Self::Lease { requests, unanswered, id, .. } => {
+                if requests.try_send(LeaseKeepAliveRequest { id: *id }).is_ok() {
+                    unanswered.push_back(beat.number);
                 }
             }
         }
@@ -58,17 +58,17 @@ impl Heartbeats {
 
     /// Asks the server to end a session. The caller revokes the lease if no confirmation follows.
     pub(super) fn close(&self) {
-        if let Self::Session { out, .. } = self {
-            let _ = out.try_send(HoldRequest { request: Some(Request::Close(Close {})) });
+        if let Self::Session { requests, .. } = self {
+            let _ = requests.try_send(HoldRequest { request: Some(Request::Close(Close {})) });
         }
     }
 
     pub(super) async fn next_status(&mut self) -> Result<HoldResponse, Status> {
         match self {
             Self::Session { responses, .. } => responses.message().await?.ok_or_else(ended),
-            Self::Lease { responses, requested, .. } => {
+            Self::Lease { responses, unanswered, .. } => {
                 let LeaseKeepAliveResponse { header, id, ttl } = responses.message().await?.ok_or_else(ended)?;
-                let beat = requested.pop_front().unwrap_or(0);
+                let beat = unanswered.pop_front().unwrap_or(0);
                 Ok(HoldResponse { header, session: id, beat, safe_ms: ttl.saturating_mul(1_000), ended: ttl <= 0 })
             }
         }

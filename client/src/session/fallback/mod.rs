@@ -69,7 +69,7 @@ pub(super) struct Fallback {
 
 impl Fallback {
     pub(super) async fn open(client: &Client, link: &Link, requests: Requests, is_lease: bool) -> Result<Self, Status> {
-        let Requests { receiver: mut requests, follows_locks, .. } = requests;
+        let Requests { receiver: mut requests, may_have_stale_keys, .. } = requests;
         let Ok(Request::Start(StartSession { open: Some(open), resumed, .. })) = requests.try_recv() else {
             unreachable!("the table starts each stream");
         };
@@ -106,7 +106,7 @@ impl Fallback {
         let events = audit::lost_keys(&context).await.map_err(failure)?;
         events.iter().for_each(|lost| fallback.stop(lost.id));
         fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
-        if follows_locks {
+        if may_have_stale_keys {
             audit::expect_late_writes(&context);
         }
         fallback.tasks.spawn(audit::run(context, Duration::from_millis(open.ttl_ms.unsigned_abs()), sweeping));
@@ -149,6 +149,7 @@ impl Fallback {
             Request::Acquire(request) => self.acquire(request)?,
             Request::Release(release) if self.acquisitions.contains_key(&release.id) => self.stop(release.id),
             Request::Release(release) => {
+                // The key is from an earlier stream, so the first sweep deletes it.
                 let mut first_sweep = self.first_sweep.clone();
                 self.tasks.spawn(async move {
                     let _ = first_sweep.changed().await;
@@ -172,6 +173,7 @@ impl Fallback {
         }
         locked(&self.context.keys).insert(key.clone(), request.last.clone().unwrap_or_default());
 
+        // A request that does not wait must not find the lock busy with a key that this session has released.
         let mut earlier_releases = Vec::new();
         if request.no_wait {
             let released = self.acquisitions.values().filter(|acquisition| acquisition.wanted.is_none());

@@ -72,7 +72,7 @@ async fn enter(context: &Context, request: &AcquireLock, key: &Bytes) -> Result<
 
 async fn commit(context: &Context, txn: TxnRequest, retried: &mut bool) -> Result<TxnResponse, Error> {
     let until = Instant::now() + context.client.options().deadline;
-    context.client.call_counted("/etcdserverpb.KV/Txn", Repeat::Yes, txn, until, retried).await
+    context.client.call_noting_retry("/etcdserverpb.KV/Txn", Repeat::Yes, txn, until, retried).await
 }
 
 /// Returns only if the lock cannot be granted.
