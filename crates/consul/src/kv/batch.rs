@@ -97,6 +97,7 @@ impl Batch {
         let delete =
             |key, range_end| Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false });
         let mut requests = Vec::with_capacity(self.writes.len());
+        // A transaction must not put a key that it also deletes, so each range is split around the written keys.
         for mut from in self.deleted_prefixes {
             let end = prefix_end(&from);
             for (written, _) in self.writes.range(from.clone()..end.clone()) {
@@ -107,6 +108,7 @@ impl Batch {
             }
             requests.push(delete(from, end));
         }
+
         requests.extend(self.writes.into_iter().map(|(key, put)| match put {
             Some(put) => Request::RequestPut(PutRequest { key, ..put }),
             None => delete(key, Bytes::new()),

@@ -62,6 +62,7 @@ impl Consul {
             let (Plan { mut outcome, write }, charge) = self.evaluate(&view, &txn, principal).await?;
             let (request, quotas) = match write {
                 Some((batch, quotas)) => (batch.into_request(), quotas),
+                // Without a batch, nothing would detect a stale view.
                 None if attempt == 0 => continue,
                 None => return Ok((outcome, charge)),
             };

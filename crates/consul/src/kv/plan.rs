@@ -177,6 +177,7 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Returns the key's slot, which is read on first use, and raises its dependence.
     fn slot(&mut self, key: &'a str, dependence: Dependence) -> &mut Slot {
         let was_deleted = self.is_in_deleted_tree(key.as_bytes());
         let slot = self.slots.entry(key).or_insert_with(|| {
@@ -202,6 +203,7 @@ impl<'a> Planner<'a> {
         self.slot(key, Dependence::Everything).current.clone()
     }
 
+    /// The wide type holds both [`COMMIT_INDEX`] and any index that a client can send.
     fn modify_index(&mut self, key: &'a str) -> Option<i128> {
         self.read(key).map(|entry| entry.modify_index.into())
     }
@@ -214,6 +216,7 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Also makes the batch depend on the answer.
     fn is_alive(&mut self, session: &str) -> bool {
         let revision = Table::Alive.get(self.view, session).map_or(0, |alive| alive.mod_revision);
         self.batch.require_modified_at(&Table::Alive.key(session), revision);
@@ -274,6 +277,7 @@ impl<'a> Planner<'a> {
         let slot = self.slot(key, Dependence::Nothing);
         let is_identical = |entry: &Entry| entry.meta == meta && entry.session == session && entry.value == *value;
         if slot.current.as_ref().is_some_and(is_identical) {
+            // Skipping the write keeps `ModifyIndex`, and is right only while the key stays as it is.
             slot.dependence = Dependence::Everything;
         } else {
             slot.is_written = true;
@@ -335,6 +339,7 @@ impl<'a> Planner<'a> {
             self.batch.require_no_put_since(self.view, &rows);
         }
 
+        // The slots, which have this transaction's changes, replace the stored entries.
         let mut entries = read_tree(self.view, prefix.as_bytes(), self.permissions, self.meter);
         let has_slot = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| self.slots.contains_key(key));
         entries.retain(|entry| !has_slot(&entry.key) && !self.is_in_deleted_tree(&entry.key));

@@ -32,6 +32,7 @@ struct Query<'a> {
 impl Consul {
     pub(crate) async fn query_store(&self, selection: Arc<Selection>, params: &Params, principal: &Principal) -> Reply {
         let handle = self.access.handle();
+        // A member that cannot catch up does not know whether a higher index is foreign or merely newer.
         let mut may_lag = false;
         if !self.may_be_stale(params) {
             handle.linearizable().await?;
@@ -93,6 +94,7 @@ impl Query<'_> {
         // The jitter spreads out the next requests of clients that woke up together.
         let mut deadline = Instant::now() + params.wait + (params.wait / 16).mul_f64(rand::random());
         loop {
+            // Subscribe before reading, so that no change falls in between.
             let subscription = consul.changes.subscribe(&consul.access, self.selection.subject());
             let index = self.index().await?;
             if index > params.index {

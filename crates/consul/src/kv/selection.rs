@@ -129,6 +129,7 @@ fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) ->
     browse(view, &[range], meter, |row, _| {
         let shared = row.key.iter().zip(longest.iter()).take_while(|(a, b)| a == b).count();
         if shared < row.key.len() {
+            // This row is no prefix of the key, nor is any other that differs from it in the same byte.
             return Browse::SkipPrefix(shared + 1);
         }
         last = row.modified.0.max(last);
