@@ -27,12 +27,14 @@ struct Lists {
 impl ChildrenCache {
     /// Writes the names of the children of `node`, which `tree` has at `path`.
     pub(crate) fn write(&self, out: &mut Writer<'_>, tree: &Tree, path: &str, node: &Node) {
-        let (stat, start) = (node.stat(), out.0.len());
+        let stat = node.stat();
         let cached = lock(&self.0).lists.get(path).filter(|(cached, _)| *cached == stat).cloned();
         if let Some((_, list)) = cached {
             out.raw(&list);
             return;
         }
+
+        let start = out.0.len();
         out.i32(stat.num_children);
         tree.children(path, node, |name| {
             out.string(name);

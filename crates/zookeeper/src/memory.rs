@@ -48,6 +48,7 @@ impl MemoryQueue {
         let mut ticket: Option<Ticket<'_>> = None;
         let mut attempts = 0_u32;
         poll_fn(|cx| {
+            // It is this caller's turn if it has the first ticket, or if nobody waits.
             let first = lock(&self.waiting).keys().next().copied();
             if first == ticket.as_ref().map(|ticket| ticket.number) {
                 if let Ok(charge) = self.budget.charge(self.pool, bytes) {

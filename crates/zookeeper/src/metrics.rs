@@ -117,20 +117,24 @@ impl Metrics {
     pub(crate) fn write(&self, text: &mut Text, counts: Counts) {
         let threads = lock(&self.threads);
         let sum = |read: &dyn Fn(&Counters) -> u64| threads.iter().map(|thread| read(thread)).sum::<u64>();
+
         let help = "ZooKeeper sessions connected to this member.";
         text.single("conclave_zookeeper_connections", Kind::Gauge, help, counts.connections);
         text.single("conclave_zookeeper_watches", Kind::Gauge, "ZooKeeper watches on this member.", counts.watches);
         let help = "Watch events sent to ZooKeeper clients.";
         text.single("conclave_zookeeper_events_total", Kind::Counter, help, sum(&|thread| thread.events.get()));
+
         text.family("conclave_zookeeper_requests_total", Kind::Counter, "ZooKeeper requests answered, by operation.");
         for opcode in Opcode::ALL {
             text.sample(&[("operation", opcode.name())], sum(&|thread| thread.requests[*opcode as usize].get()));
         }
+
         let help = "ZooKeeper connections closed, by reason.";
         text.family("conclave_zookeeper_connections_closed_total", Kind::Counter, help);
         for (index, reason) in Category::LABELS.into_iter().enumerate() {
             text.sample(&[("reason", reason)], sum(&|thread| thread.closed[index].get()));
         }
+
         text.family("conclave_zookeeper_write_duration_seconds", Kind::Histogram, "Latency of ZooKeeper writes.");
         Durations::write(text, &[], threads.iter().map(|thread| &thread.write_durations));
     }

@@ -32,6 +32,7 @@ pub(super) fn apply(
     let step = request.step.as_ref().filter(|_| request.id != 0).ok_or(Error::ZnodeImportInvalid)?;
     match (step, summary.importing) {
         (Step::Abort(_) | Step::BeginSubtree(_), _) => return Err(Error::ZnodeImportInvalid),
+        // A repeated step of the latest import.
         (Step::Begin(_), _) | (Step::Finish(_) | Step::FinishSubtree(_), None) if request.id == summary.import => {}
         (Step::Begin(begin), None) if !begin.replace && summary.holds_znodes() => {
             return Err(Error::ZnodesExist);
@@ -40,6 +41,7 @@ pub(super) fn apply(
         (Step::Begin(_), None) if no_space => return Err(Error::NoSpace),
         (Step::Begin(_), _) => begin(writer, request.id, table::SUMMARY, changes),
         _ if request.id != summary.import => return Err(Error::ZnodeImportSuperseded),
+        // A repeated batch.
         (Step::Batch(batch), Some(received)) if batch.offset < received => {}
         (Step::Batch(ZnodeImportBatch { offset, nodes }), Some(received)) if *offset == received => {
             append(writer.batch(), nodes)?;

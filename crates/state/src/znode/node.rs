@@ -151,13 +151,16 @@ impl Node {
 
     /// Replaces the data. Large data moves to its own record when the znode is stored.
     pub(super) fn set_data(&mut self, data: Option<Bytes>) {
-        (self.fields.inline, self.fields.external_bytes) = (data, 0);
+        self.fields.inline = data;
+        self.fields.external_bytes = 0;
     }
 
     /// Returns the time after which the znode is reaped, unless it changes.
     pub(super) fn reap_after_ms(&self) -> Option<i64> {
+        if self.fields.children > 0 {
+            return None;
+        }
         match self.kind() {
-            _ if self.fields.children > 0 => None,
             NodeKind::Container if self.fields.children_created != 0 => Some(0),
             NodeKind::Ttl(ttl_ms) => Some(self.fields.mtime.saturating_add(ttl_ms).max(0)),
             _ => None,

@@ -90,6 +90,8 @@ pub(super) fn check(edit: &mut Edit<'_>, path: &str, change: Usage, changes: &mu
     let Some(quota) = find(edit, path) else { return Ok(()) };
     let Some(after) = Usage::read(edit, quota).map(|used| used.plus(change)) else { return Ok(()) };
     let limits = edit.data(&[QUOTAS, quota, LIMITS].concat()).unwrap_or_default();
+
+    // The same rule applies to the count and to the bytes. A negative limit means none.
     for (change, after, hard, soft) in
         [(change.count, after.count, "countHardLimit", "count"), (change.bytes, after.bytes, "byteHardLimit", "bytes")]
     {
@@ -110,6 +112,7 @@ pub(super) fn measure(batch: &mut Batch, path: &str, changes: &mut Changes) {
     let top = table::node(batch, quota).map(|node| Usage::of(&node)).unwrap_or_default();
     let below = table::descendants(batch, quota, |key, value| Usage::of(&table::decode_node(key, value)));
     let used = below.fold(top, Usage::plus);
+
     let mut edit = Edit::amend(batch);
     used.write(&mut edit, quota);
     edit.commit(changes);

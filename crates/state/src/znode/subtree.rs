@@ -51,11 +51,17 @@ pub(super) fn begin(batch: &mut Batch, source_zxid: Zxid, changes: &mut Changes)
 /// Adds the source's next znodes. The caller measures the quotas afterwards.
 pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes: &mut Changes) {
     let mut edit = Edit::amend(batch);
-    for record in records.into_iter().filter(|record| record.path == ROOT || !BUILT_IN.contains(&record.path.as_str()))
-    {
+    for record in records {
+        if record.path != ROOT && BUILT_IN.contains(&record.path.as_str()) {
+            continue;
+        }
+
+        // `/a` moves to `CHROOT/a`, and its quota from `/zookeeper/quota/a` to `/zookeeper/quota/CHROOT/a`.
         let limited_path = record.path.strip_prefix(QUOTAS).filter(|rest| rest.starts_with('/'));
-        let path =
-            limited_path.map_or_else(|| [chroot, stem(&record.path)].concat(), |rest| [QUOTAS, chroot, rest].concat());
+        let path = match limited_path {
+            Some(limited) => [QUOTAS, chroot, limited].concat(),
+            None => [chroot, stem(&record.path)].concat(),
+        };
         let may_have_old_parent = limited_path.is_some() || record.path == ROOT;
         // Only a quota can meet an existing znode. The cluster's own quota stays.
         if edit.node(&path).is_some() || !create_ancestors(&mut edit, &path) {

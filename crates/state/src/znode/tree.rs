@@ -76,6 +76,7 @@ impl Tree {
             return self.stored_children(path, node, visit);
         }
 
+        // Merges two sorted lists: the stored children that have not changed, and the changed ones that still exist.
         let as_child = |(below, node)| Some((path::split_path(below).filter(|(parent, _)| *parent == path)?.1, node));
         let changed: BTreeMap<&str, Option<&Node>> = self.recent_below(path).into_iter().filter_map(as_child).collect();
         let mut present = changed.iter().filter(|(_, node)| node.is_some()).map(|(name, _)| *name).peekable();

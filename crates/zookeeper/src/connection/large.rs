@@ -66,6 +66,7 @@ pub(super) async fn multi(
         view.encode_multi(&mut Writer(&mut results), &reads, max_bytes).map(|bytes| (bytes, results))
     });
 
+    // The first pass gives the size, and the reply too if it is small. A large one is encoded again once it has memory.
     let (bytes, results) = if is_short {
         encode(Vec::new(), LARGE_BYTES)?
     } else {

@@ -95,7 +95,6 @@ impl Connection {
     /// `random` supplies a new session's password and the SASL nonce, so it must be unpredictable.
     #[must_use]
     pub fn new(worker: Rc<Worker>, peer: Peer, random: [u8; 32], now_ms: u64) -> Self {
-        let (input, output) = Default::default();
         Self {
             worker,
             peer,
@@ -103,10 +102,10 @@ impl Connection {
             random,
             accepted_ms: now_ms,
             phase: Phase::New,
-            input,
+            input: Buffer::default(),
             input_ended: false,
             frame_memory: FrameMemory::NotNeeded,
-            output,
+            output: Output::default(),
             deferred: None,
         }
     }
@@ -200,14 +199,16 @@ impl Connection {
             tracing::warn!(target: "conclave", %from, %reason, "closed a ZooKeeper connection");
         }
 
-        let owed = self.session().and_then(Session::owed_renewal).filter(|_| reason == Close::Finished);
+        let owed = self.session().and_then(Session::owed_renewal);
         let unverified = self.session().and_then(Session::unverified);
         drop(self);
         if let Some(session) = unverified {
             if category != Category::Unavailable && !matches!(reason, Close::SessionEnded | Close::SessionMoved) {
                 eviction::release(&worker, session).await;
             }
-        } else if let Some(session) = owed {
+        } else if let Some(session) = owed
+            && reason == Close::Finished
+        {
             // The previous renewal already covers every reply that the client has seen.
             let _ = worker.handle.zk_renew(session).await;
         }
@@ -229,8 +230,9 @@ impl Connection {
             self.check_admission()?;
         }
         if let Phase::Attaching { started_ms, credentials, attach } = &mut self.phase
-            && let (started_ms, Poll::Ready((connect, session))) = (*started_ms, attach.as_mut().poll(cx)?)
+            && let Poll::Ready((connect, session)) = attach.as_mut().poll(cx)?
         {
+            let started_ms = *started_ms;
             let credentials = credentials.take().map(|credentials| *credentials);
             self.establish(connect, session, credentials, started_ms)?;
         }
@@ -271,6 +273,7 @@ impl Connection {
         let Some(verified) = session.finished_login() else { return false };
         let Some(connect) = self.deferred.take() else { return false };
 
+        // The session is about to be dropped, so it gets a placeholder for its credentials.
         let unused = Credentials::new(self.worker.options(), &self.peer, &[]);
         let credentials = Some(Box::new(std::mem::replace(verified, unused)));
         let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect, false));
@@ -344,6 +347,7 @@ impl Connection {
         verified: Option<Credentials>,
         started_ms: u64,
     ) -> Result<(), Close> {
+        // A client that has logged in already has the response to its handshake.
         let handshake = verified.is_none().then_some(connect);
         let Some(session) = session else {
             if let Some(connect) = &handshake {

@@ -113,12 +113,14 @@ impl Responder<'_> {
     }
 
     fn count(&mut self, call: Call, zxid: Zxid) {
-        let (activity, latency_ms) = (&mut *self.activity, self.now_ms - call.received_ms);
+        let latency_ms = self.now_ms - call.received_ms;
+        let activity = &mut *self.activity;
         activity.traffic.add_reply(latency_ms);
         activity.last_opcode = Some(call.opcode);
         activity.last_xid = activity.last_xid.max(call.xid);
         activity.last_zxid = activity.last_zxid.max(zxid);
-        (activity.last_reply_ms, activity.last_latency_ms) = (self.now_ms, latency_ms);
+        activity.last_reply_ms = self.now_ms;
+        activity.last_latency_ms = latency_ms;
         self.worker.counters.requests[call.opcode as usize].add(1);
     }
 }

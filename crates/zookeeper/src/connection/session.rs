@@ -193,7 +193,9 @@ impl Session {
     ) -> Result<(), Close> {
         self.now_ms = now_ms;
         self.has_yielded = false;
-        self.paused_since_ms = self.paused_since_ms.or(Some(now_ms)).filter(|_| is_input_paused && !output.is_full());
+        // With a full output, the client causes the pause, and gets no heartbeats.
+        let is_paused_by_member = is_input_paused && !output.is_full();
+        self.paused_since_ms = if is_paused_by_member { self.paused_since_ms.or(Some(now_ms)) } else { None };
 
         let result = self.run(cx, input, output);
         lock(&self.registration.client.statistics).take_from(&mut self.activity);
@@ -257,7 +259,10 @@ impl Session {
     /// Returns when a ping stops waiting for the requests before it, if there may be one.
     fn ping_due_ms(&self) -> Option<u64> {
         let next = self.next_request.as_ref().map(|(call, _)| *call);
-        let oldest = self.oldest_started().or(next).filter(|_| next.is_some() || self.queue.has_ping())?;
+        if next.is_none() && !self.queue.has_ping() {
+            return None;
+        }
+        let oldest = self.oldest_started().or(next)?;
         Some(oldest.received_ms + self.liveness.interval_ms())
     }
 
@@ -278,6 +283,7 @@ impl Session {
             return Ok(false);
         }
 
+        // The ping is in the queue, next in line, or still in the input. A heartbeat needs none.
         if !self.queue.remove_ping() && self.next_request.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
             // A ping consists of an xid and its opcode.
             let opcode = Opcode::Ping.number().to_be_bytes();

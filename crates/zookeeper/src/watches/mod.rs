@@ -183,7 +183,8 @@ impl Registry {
 
     /// Lists every watch by its session and path.
     pub(crate) fn watches(&self) -> Vec<(SessionId, Arc<str>)> {
-        let (state, mut watches) = (lock(&self.state), Vec::new());
+        let state = lock(&self.state);
+        let mut watches = Vec::new();
         for (id, client) in &state.clients {
             watches.extend(state.table.paths(*id).map(|path| (client.session.session, path)));
         }
@@ -300,13 +301,14 @@ impl Registration {
     ) -> Result<(Arc<Tree>, T), Close> {
         // The first attempt may wait for the disk, so it holds no lock. A second one finds the node in the cache.
         let first_tree = self.tree();
-        let first = read(&first_tree);
-        if first.1 == Modes::NONE {
-            return Ok((first_tree, first.0));
+        let (result, modes) = read(&first_tree);
+        if modes == Modes::NONE {
+            return Ok((first_tree, result));
         }
+
         let state = &mut *lock(&self.registry.state);
         let tree = self.tree();
-        let (result, modes) = if Arc::ptr_eq(&tree, &first_tree) { first } else { read(&tree) };
+        let (result, modes) = if Arc::ptr_eq(&tree, &first_tree) { (result, modes) } else { read(&tree) };
         if modes != Modes::NONE {
             state.table.add(self.id, path, modes);
             self.registry.check_limits(state, self.id)?;

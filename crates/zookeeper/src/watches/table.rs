@@ -65,7 +65,9 @@ impl Table {
         if modes.intersects(Modes::RECURSIVE) {
             self.recursive.entry(Arc::clone(&path)).or_default().insert(client);
         }
-        let (watched, bytes) = (self.by_client.entry(client).or_default(), WATCH_BYTES + path.len());
+
+        let watched = self.by_client.entry(client).or_default();
+        let bytes = WATCH_BYTES + path.len();
         if watched.paths.insert(path) {
             watched.bytes += bytes;
             self.bytes += bytes;
@@ -91,12 +93,15 @@ impl Table {
         {
             self.recursive.remove(path);
         }
+
         let Some(clients) = self.by_path.get_mut(path) else { return };
         let Some(set) = clients.get_mut(&client) else { return };
         set.0 &= !modes.0;
         if *set != Modes::NONE {
             return;
         }
+
+        // That was the connection's last watch on this path.
         clients.remove(&client);
         if clients.is_empty() {
             self.by_path.remove(path);
@@ -128,6 +133,7 @@ impl Table {
         for &client in &clients {
             self.remove(client, path, Modes(fired.0 & Modes::ONE_SHOT.0));
         }
+
         if fired.intersects(Modes::RECURSIVE) && !self.recursive.is_empty() {
             let ancestors = path.match_indices('/').map(|(end, _)| &path[..end.max(1)]);
             clients.extend(ancestors.filter_map(|ancestor| self.recursive.get(ancestor)).flatten());
