@@ -28,11 +28,14 @@ impl Config {
     /// Returns whether the peer port serves `/members/status`. Each peer listener must require a certificate, or be on an address
     /// where anyone can read `/metrics`.
     pub(crate) fn shares_status(&self) -> bool {
-        let http = if self.listen_client_http.is_empty() { &self.listen_client } else { &self.listen_client_http };
+        let http_listeners =
+            if self.listen_client_http.is_empty() { &self.listen_client } else { &self.listen_client_http };
         let needs_certificate = self.tls.client.requires_client_cert() && !self.tls.client.client_cert_optional;
         let may_share = |peer: &Endpoint| {
-            let mut open = http.iter().chain(&self.listen_metrics).filter(|url| !(url.tls() && needs_certificate));
-            (peer.tls() && self.tls.peer.requires_client_cert()) || open.any(|metrics| is_as_reachable(metrics, peer))
+            let mut open_metrics =
+                http_listeners.iter().chain(&self.listen_metrics).filter(|url| !(url.tls() && needs_certificate));
+            (peer.tls() && self.tls.peer.requires_client_cert())
+                || open_metrics.any(|metrics| is_as_reachable(metrics, peer))
         };
         self.http.console != ConsoleMode::Off && self.listen_peer.iter().all(may_share)
     }

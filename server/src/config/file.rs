@@ -83,6 +83,7 @@ fn contents(path: &Path) -> std::io::Result<String> {
     if fs::File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
         return Err(std::io::Error::other("a configuration file must not be larger than 1 MiB"));
     }
+
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
         (units, []) => char::decode_utf16(units.iter().copied().map(unit)).collect::<Result<String, _>>().ok(),
         _ => None,
@@ -92,6 +93,7 @@ fn contents(path: &Path) -> std::io::Result<String> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         _ => String::from_utf8(bytes).ok(),
     };
+
     // The YAML parser would take a NUL for the end of the file.
     text.filter(|text| !text.contains('\0'))
         .ok_or_else(|| std::io::Error::other("the file is not UTF-8 or UTF-16 text"))
@@ -125,17 +127,23 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
         }
         return provided.set(flag, &text).map_err(|reason| format!("invalid value {text:?}: {reason}"));
     }
+
+    // The key names no flag. It may be a section with a value, or part of a flag that was written as a section.
     if SECTIONS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
         return Err("expected a section of keys and values".to_owned());
     }
     if let Some(flag) = path.rsplit_once('.').and_then(|(parent, _)| find(parent)).filter(|flag| flag.group != OWN) {
         return Err(format!("{} takes a value, not a section", flag.name));
     }
+
     // etcd 3.7 ignores old keys whatever their values, so an invalid one is not an error.
-    let apply = |legacy: Legacy| legacy.apply(provided, path, &text_of(path, legacy.kind(), value).ok()??).ok();
-    if Legacy::find(path).and_then(apply).is_none() {
-        provided.warn(&format!("ignoring the key in line {line}{}", hint(path)), "config-file", path.to_owned());
+    if let Some(legacy) = Legacy::find(path)
+        && let Ok(Some(text)) = text_of(path, legacy.kind(), value)
+        && legacy.apply(provided, path, &text).is_ok()
+    {
+        return Ok(());
     }
+    provided.warn(&format!("ignoring the key in line {line}{}", hint(path)), "config-file", path.to_owned());
     Ok(())
 }
 

@@ -24,6 +24,7 @@ pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<
     if !conclave_dns::is_label(&datacenter) || ["service", "addr"].contains(&&*datacenter) {
         return Err(format!("--datacenter: {datacenter:?} must be one DNS label other than \"service\" and \"addr\""));
     }
+
     let listen_consul = values.endpoints("listen-consul-urls")?;
     listen_consul.iter().filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
     let is_reachable = |url: &&Url| !url.is_loopback() && !url.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
@@ -36,6 +37,7 @@ pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<
             .find(is_reachable)
             .map(|url| url.host.clone()),
     };
+
     Ok(FrontEndConfig {
         listen_dns: list(values, "listen-dns", listen_address)?,
         dns: dns(values, datacenter)?,
@@ -55,6 +57,7 @@ fn dns(values: &Values<'_>, datacenter: String) -> Result<conclave_dns::Options,
     }
     let max_udp_bytes =
         u16::try_from(values.size("dns-max-udp-bytes")?).ok().filter(|bytes| (512..=65_000).contains(bytes));
+
     Ok(conclave_dns::Options {
         max_udp_bytes: max_udp_bytes.ok_or("--dns-max-udp-bytes must be from 512 to 65000")?,
         resolves_hosts: values.boolean("dns-resolve-hosts"),

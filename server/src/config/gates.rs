@@ -35,10 +35,10 @@ pub(super) fn check(
 
     let routable_address =
         |url: &Url| url.host.parse().ok().filter(|host: &IpAddr| !host.is_loopback() && !host.is_unspecified());
-    let local_address = gates
-        .on("SetMemberLocalAddr")
-        .then(|| advertised.iter().filter_map(Endpoint::network).find_map(routable_address));
-    if local_address == Some(None) {
+    let wants_address = gates.on("SetMemberLocalAddr");
+    let local_address =
+        if wants_address { advertised.iter().filter_map(Endpoint::network).find_map(routable_address) } else { None };
+    if wants_address && local_address.is_none() {
         messages.push(DeferredLog {
             warning: true,
             message: "no source address for peer connections: --initial-advertise-peer-urls has only host names and \
@@ -49,11 +49,7 @@ pub(super) fn check(
     }
 
     let all = GATES.map(|gate| (gate.name, if gate.on { "BETA" } else { "ALPHA" }, gates.on(gate.name))).into();
-    Ok(GateConfig {
-        all,
-        stop_on_defragment: gates.on("StopGRPCServiceOnDefrag"),
-        local_address: local_address.flatten(),
-    })
+    Ok(GateConfig { all, stop_on_defragment: gates.on("StopGRPCServiceOnDefrag"), local_address })
 }
 
 /// An etcd 3.7 feature gate and Conclave's support for it.

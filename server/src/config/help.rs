@@ -8,7 +8,7 @@ use super::{
 };
 
 /// The common flags, shown in the short help.
-const FIRST: &[&str] = &[
+const COMMON_FLAGS: &[&str] = &[
     "name",
     "data-dir",
     "listen-client-urls",
@@ -37,12 +37,12 @@ pub fn usage() -> String {
     )
 }
 
-/// Returns the help for `description`: `all` lists every flag, and any other word searches the flags. An empty `description` gives
+/// Returns the help for `topic`: `all` lists every flag, and any other word searches the flags. An empty `topic` gives
 /// the short help, or the full help if the program is invoked as `etcd`.
 #[must_use]
-pub fn help(description: &str) -> String {
+pub fn help(topic: &str) -> String {
     let program = program();
-    match description {
+    match topic {
         "" if program != "etcd" => first_screen(&program),
         "" | "all" => first_screen(&program) + &details(|_| true),
         word => {
@@ -75,7 +75,8 @@ fn first_screen(program: &str) -> String {
 Common flags:
 "
     );
-    for name in FIRST {
+
+    for name in COMMON_FLAGS {
         let flag = FLAGS.iter().find(|flag| flag.name == *name).expect("common flags are in the flag table");
         // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
@@ -87,6 +88,7 @@ Common flags:
         let placeholder = Some(placeholder(flag)).filter(|text| text.len() <= 12).unwrap_or_else(|| "WORD".to_owned());
         line(&mut text, format_args!("  {:<36} {short}{default}", format!("--{name} {placeholder}")));
     }
+
     let mut groups: Vec<(&str, usize)> = Vec::new();
     for flag in FLAGS {
         match groups.last_mut().filter(|(group, _)| *group == flag.group) {
@@ -95,8 +97,8 @@ Common flags:
         }
     }
     let groups: Vec<_> = groups.iter().map(|(group, count)| format!("{} ({count})", group.to_lowercase())).collect();
-    wrapped(&mut text, "\nFlag groups: ", &groups.join(", "), "  ");
-    wrapped(
+    push_wrapped(&mut text, "\nFlag groups: ", &groups.join(", "), "  ");
+    push_wrapped(
         &mut text,
         "\n",
         "Write flags as --name=value or --name value. Each has an environment variable, such as ETCD_DATA_DIR; the conclave \
@@ -112,18 +114,18 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
     for flag in FLAGS.iter().filter(|flag| wanted(flag)) {
         if flag.group != group {
             group = flag.group;
-            let owner_of = if group == OWN { ", not in etcd" } else { "" };
-            line(&mut text, format_args!("\n{group}{owner_of}:"));
+            let remark = if group == OWN { ", not in etcd" } else { "" };
+            line(&mut text, format_args!("\n{group}{remark}:"));
         }
         let default = match display_default(flag) {
             default if default.is_empty() => String::new(),
             default => format!("   [{default}]"),
         };
         line(&mut text, format_args!("  --{} {}{default}", flag.name, placeholder(flag)));
-        wrapped(&mut text, "      ", flag.help, "      ");
+        push_wrapped(&mut text, "      ", flag.help, "      ");
         match flag.support {
             Support::Works => {}
-            Support::NoEffect(reason) => wrapped(&mut text, "      No effect here, because ", reason, "      "),
+            Support::NoEffect(reason) => push_wrapped(&mut text, "      No effect here, because ", reason, "      "),
         }
     }
     text
@@ -160,22 +162,22 @@ fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
 }
 
 /// Wraps `words` at [`WIDTH`], prefixing the first line with `first` and the others with `next`.
-fn wrapped(text: &mut String, first: &str, words: &str, next: &str) {
-    let mut now = first.to_owned();
-    let mut started = false;
+fn push_wrapped(text: &mut String, first: &str, words: &str, next: &str) {
+    let mut current = first.to_owned();
+    let mut has_words = false;
     for word in words.split(' ') {
-        if started && now.trim_start_matches('\n').chars().count() + 1 + word.chars().count() > WIDTH {
-            line(text, format_args!("{now}"));
-            next.clone_into(&mut now);
-            started = false;
+        if has_words && current.trim_start_matches('\n').chars().count() + 1 + word.chars().count() > WIDTH {
+            line(text, format_args!("{current}"));
+            next.clone_into(&mut current);
+            has_words = false;
         }
-        if started {
-            now.push(' ');
+        if has_words {
+            current.push(' ');
         }
-        now.push_str(word);
-        started = true;
+        current.push_str(word);
+        has_words = true;
     }
-    line(text, format_args!("{now}"));
+    line(text, format_args!("{current}"));
 }
 
 /// Returns etcd's four version lines, which tools parse. Adds Conclave's version unless invoked as `etcd`.

@@ -91,28 +91,28 @@ pub enum Http2 {
     Hyper,
 }
 
-/// The member as it is to be.
+/// A member's validated settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// Where the raft log of a new member is to stand, if not there.
+    /// The directory of a new member's Raft log, if it is not in `data_dir`.
     pub log_dir: Option<PathBuf>,
     pub forced: ForcedConfig,
     pub listen_client: Vec<Endpoint>,
     pub listen_peer: Vec<Endpoint>,
     pub listen_metrics: Vec<Endpoint>,
-    /// For HTTP alone; if there are any, those for clients are for gRPC alone.
+    /// Listeners for HTTP only. If there are any, `listen_client` serves only gRPC.
     pub listen_client_http: Vec<Endpoint>,
     pub advertise_client: Vec<Endpoint>,
     pub advertise_peer: Vec<Endpoint>,
-    /// Members of a new cluster and where they are reached, by name; this member is among them. What is wrong with it
-    /// matters only when there is a member to be made of it: etcd looks at it only then.
+    /// The peer URLs of a new cluster's members by name, including this one. As in etcd, an error here matters only
+    /// at the first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError>,
     pub initial_cluster_token: String,
     /// The discovery service that supplies the initial members instead.
     pub discovery: Option<Discovery>,
-    /// Whom the leader may ask whether it is well.
+    /// The addresses that health checks may probe.
     pub health_checks: Vec<Targets>,
     pub registry: RegistryConfig,
     pub zookeeper: ZooKeeperConfig,
@@ -131,7 +131,7 @@ pub struct Config {
     pub election_timeout: Duration,
     /// The first election comes nearly a timeout sooner.
     pub early_election: bool,
-    /// A member asks before it stands for election.
+    /// Enables Raft's pre-vote phase.
     pub pre_vote: bool,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
@@ -141,11 +141,11 @@ pub struct Config {
     pub keepalive_interval: Option<Duration>,
     pub keepalive_timeout: Duration,
     pub reuse_port: bool,
-    /// As clients see it: etcd's default where none was given, negative where there is none.
+    /// The storage quota that clients are shown. Negative means no limit.
     pub quota_bytes: i64,
     pub compaction: Compaction,
     pub throttle: ThrottleConfig,
-    /// How often a leader looks whether a downgrade is done; zero for never.
+    /// How often the leader checks whether a downgrade has finished. Zero disables the check.
     pub downgrade_check: Duration,
     pub checks: Checks,
     pub watch_progress_interval: Duration,
@@ -154,18 +154,18 @@ pub struct Config {
     pub raft_log: RaftLogConfig,
     pub block_cache_bytes: usize,
     pub memtable_bytes: usize,
-    /// None: all.
+    /// `None` keeps all files of the store open.
     pub max_open_files: Option<u32>,
     pub api_threads: usize,
     pub reader_threads: usize,
     pub limits: LimitsConfig,
     pub watch_outbox_bytes: usize,
-    /// Changes of members that would leave a quorum without enough started ones are refused.
+    /// Rejects membership changes that would leave fewer started members than a quorum.
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
     /// None: simple tokens.
     pub jwt: Option<JwtConfig>,
-    /// How long a simple token is good after its last use.
+    /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
     pub bcrypt_cost: u32,
     /// Messages to log once logging is initialized.
@@ -175,7 +175,7 @@ pub struct Config {
 /// Unsafe operations that must be requested explicitly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ForcedConfig {
-    /// It leaves its cluster behind and is a new one's only member.
+    /// Makes this member the only one of a new cluster.
     pub new_cluster: bool,
     /// Acknowledged writes do not survive a power cut.
     pub no_sync: bool,
@@ -188,45 +188,46 @@ pub struct ForcedConfig {
 /// Plain HTTP beside gRPC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// Origins of pages that may read answers, and host names that this member may be asked under; empty: all.
+    /// The origins that CORS allows. Empty allows all.
     pub origins: BTreeSet<String>,
+    /// The accepted values of the Host header. Empty allows all.
     pub hosts: BTreeSet<String>,
     /// The JSON gateway is served.
     pub gateway: bool,
     pub console: ConsoleMode,
     /// Serves profiles on the client port.
     pub profiles: bool,
-    /// How long calls take is counted for `/metrics`.
+    /// Adds histograms of call durations to `/metrics`.
     pub extensive_metrics: bool,
 }
 
 /// The expected contents of the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// etcd's way: a member, or nothing, which becomes a member of a new cluster.
+    /// etcd's default: resumes a stored member, or else creates a member of a new cluster.
     New,
-    /// etcd's `--initial-cluster-state=existing`: a member, or nothing, which joins the cluster that is named.
+    /// etcd's `--initial-cluster-state=existing`: resumes a stored member, or else joins the initial cluster.
     Existing,
-    /// The member that the initial cluster names, or nothing, which becomes it.
+    /// Like `New`, but a stored member must be the one that the initial cluster names.
     Bootstrap,
-    /// A member, or nothing, which joins the cluster whose members are reached at these peer URLs.
+    /// Resumes a stored member, or else joins the cluster at these peer URLs.
     Join(Vec<Endpoint>),
-    /// A member, and of these ids where one is given.
+    /// Requires a stored member, with these IDs if they are given.
     Resume { cluster: Option<u64>, member: Option<u64> },
 }
 
-/// When members are compared, and when one looks at itself.
+/// The schedule of the corruption checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checks {
-    /// Before this member serves.
+    /// Compares this member with the others before it serves clients.
     pub initial: bool,
-    /// By the leader, so often; zero for never.
+    /// How often the leader compares the members. Zero disables that.
     pub periodic: Duration,
-    /// At the last compaction, by the leader, so often.
+    /// How often the leader compares them at the last compacted revision.
     pub compacted: Option<Duration>,
-    /// All files are read so often; zero for never.
+    /// How often this member verifies all its files. Zero disables that.
     pub scrub: Duration,
-    /// A state that is found damaged or different is given up for that of the others.
+    /// Replaces a corrupt or diverged store with a snapshot from the other members.
     pub heals: bool,
 }
 
@@ -234,9 +235,9 @@ pub struct Checks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftLogConfig {
     pub segment_bytes: u64,
-    /// For members that lag, whatever it is worth to them.
+    /// The size of the log that is kept for lagging members.
     pub keep_bytes: u64,
-    /// None: by the measures of the log itself.
+    /// `None` uses the log's default.
     pub keep_entries: Option<u64>,
     /// Flush after so many entries too.
     pub flush_entries: Option<u64>,
@@ -251,7 +252,7 @@ pub enum Invocation {
     Version,
 }
 
-/// Why there is nothing to start.
+/// An invalid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartError {
     pub text: String,
@@ -487,17 +488,24 @@ fn mode(values: &Values<'_>) -> Result<Mode, String> {
             "--bootstrap creates a new cluster and cannot be combined with --initial-cluster-state=existing".to_owned()
         );
     }
-    let expected = (values.id("expect-cluster-id")?, values.id("expect-member-id")?);
-    if !resume && expected != (None, None) {
+
+    let cluster = values.id("expect-cluster-id")?;
+    let member = values.id("expect-member-id")?;
+    if !resume && (cluster.is_some() || member.is_some()) {
         return Err("--expect-cluster-id and --expect-member-id require --resume".to_owned());
     }
+
     join.iter().try_for_each(Endpoint::check_reachable)?;
-    Ok(match (bootstrap, resume, existing) {
-        (true, ..) => Mode::Bootstrap,
-        (_, true, _) => Mode::Resume { cluster: expected.0, member: expected.1 },
-        _ if !join.is_empty() => Mode::Join(join),
-        (.., true) => Mode::Existing,
-        _ => Mode::New,
+    Ok(if bootstrap {
+        Mode::Bootstrap
+    } else if resume {
+        Mode::Resume { cluster, member }
+    } else if !join.is_empty() {
+        Mode::Join(join)
+    } else if existing {
+        Mode::Existing
+    } else {
+        Mode::New
     })
 }
 

@@ -10,10 +10,12 @@ pub(super) fn check(values: &Values<'_>) -> Result<RaftLogConfig, String> {
     // The minimum is a three-page header plus one page of records. Larger segments than the maximum would exceed any
     // useful log retention.
     const SEGMENT: std::ops::RangeInclusive<u64> = 16 << 10..=1 << 30;
-    let chosen = |name: &str| {
+
+    let unless_default = |name: &str| {
         let default = parse::find(name).and_then(|flag| value::number(flag.default));
         Some(values.number(name)).filter(|number| Some(*number) != default)
     };
+
     let segment_bytes = values.number("log-segment-bytes");
     // Records are written in pages of this size.
     const PAGE: u64 = 4096;
@@ -22,10 +24,11 @@ pub(super) fn check(values: &Values<'_>) -> Result<RaftLogConfig, String> {
         let max = SEGMENT.end();
         return Err(format!("--log-segment-bytes[{segment_bytes}] must be a multiple of {PAGE} from {min} to {max}"));
     }
+
     Ok(RaftLogConfig {
         segment_bytes,
         keep_bytes: values.number("log-keep-bytes"),
-        keep_entries: chosen("snapshot-catchup-entries"),
-        flush_entries: chosen("snapshot-count"),
+        keep_entries: unless_default("snapshot-catchup-entries"),
+        flush_entries: unless_default("snapshot-count"),
     })
 }

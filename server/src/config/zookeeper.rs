@@ -36,6 +36,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
     let urls =
         urls.iter().map(|text| url(values, text).map_err(|reason| format!("--listen-zookeeper-urls={text}: {reason}")));
     let urls = urls.collect::<Result<BTreeSet<_>, _>>()?;
+
     let port = |tls| urls.iter().find(|url| url.tls == tls).map(|url| url.port);
     let (commands, unknown_commands) = commands(values);
     let options = Options {
@@ -61,6 +62,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
     if options.min_session_timeout_ms > options.max_session_timeout_ms {
         return Err("--zookeeper-min-session-timeout must not exceed --zookeeper-max-session-timeout".to_owned());
     }
+
     Ok(ZooKeeperConfig {
         listen: urls.into_iter().map(Endpoint::from).collect(),
         options,
@@ -75,9 +77,11 @@ fn list(values: &Values<'_>, name: &str) -> BTreeSet<String> {
 }
 
 fn url(values: &Values<'_>, text: &str) -> Result<Url, &'static str> {
+    // `zk` and `zks` are parsed as `http` and `https`.
     let url = text.to_ascii_lowercase().strip_prefix("zk").and_then(|rest| Url::parse(&format!("http{rest}")).ok());
     let url = url.ok_or("expected zk://HOST:PORT or zks://HOST:PORT")?;
     url.check_bindable().map_err(|_| "the host must be an IP address or localhost")?;
+
     let has_certificate = ["cert-file", "zookeeper-cert-file"].iter().any(|flag| !values.text(flag).is_empty());
     if url.tls && !has_certificate && !values.boolean("auto-tls") {
         return Err("TLS needs --cert-file and --key-file, or --zookeeper-cert-file and --zookeeper-key-file");
@@ -101,7 +105,8 @@ fn milliseconds(values: &Values<'_>, name: &str) -> Result<u32, String> {
 
 fn request_bytes(values: &Values<'_>) -> Result<usize, String> {
     const FLAG: &str = "zookeeper-max-request-bytes";
-    let (bytes, limit) = (positive(values, FLAG)?, values.size("max-request-bytes")?);
+    let bytes = positive(values, FLAG)?;
+    let limit = values.size("max-request-bytes")?;
     if values.0.is_set(FLAG) && bytes > limit {
         return Err(format!("--{FLAG}[{bytes}] must not exceed --max-request-bytes[{limit}]"));
     }
@@ -110,8 +115,10 @@ fn request_bytes(values: &Values<'_>) -> Result<usize, String> {
 
 fn super_digest(values: &Values<'_>) -> Result<Option<String>, String> {
     let text = values.text("zookeeper-super-digest");
+    if text.is_empty() {
+        return Ok(None);
+    }
     match text.split_once(':').and_then(|(_, hash)| STANDARD.decode(hash).ok()) {
-        _ if text.is_empty() => Ok(None),
         Some(hash) if hash.len() == SHA1_BYTES => Ok(Some(text)),
         _ => {
             Err("--zookeeper-super-digest must be USER:HASH, where HASH is the base64 SHA-1 of USER:PASSWORD"

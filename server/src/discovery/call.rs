@@ -38,7 +38,11 @@ impl<'a> Service<'a> {
 
     async fn connect(&self, secure: bool, address: &str) -> io::Result<Box<dyn Wire>> {
         let stream = TcpStream::connect(address).await?;
-        let Some(tls) = self.tls.as_ref().filter(|_| secure) else { return Ok(Box::new(stream)) };
+        let tls = match &self.tls {
+            Some(tls) if secure => tls,
+            _ => return Ok(Box::new(stream)),
+        };
+
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
         Ok(Box::new(tls.connect(name, stream).await?))

@@ -23,7 +23,7 @@ pub(super) const RESULT_BEGIN: &str = "{\"result\":";
 pub(super) const RESULT_END: &str = "}\n";
 
 /// Converts a JSON value to a framed message.
-pub(super) fn read(value: &[u8], of: &MessageDescriptor) -> Result<Bytes, Status> {
+pub(super) fn read(value: &[u8], message_type: &MessageDescriptor) -> Result<Bytes, Status> {
     let max_values = MAX_VALUES.max(value.len() / 8);
     if value.iter().filter(|byte| matches!(byte, b',' | b'{')).count() > max_values {
         return Err(Status::with(
@@ -31,21 +31,22 @@ pub(super) fn read(value: &[u8], of: &MessageDescriptor) -> Result<Bytes, Status
             format!("conclave: the JSON body has more than {max_values} values"),
         ));
     }
+
     let mut value = serde_json::Deserializer::from_slice(value);
-    let message = DynamicMessage::deserialize_with_options(of.clone(), &mut value, &READ);
-    let message =
-        message.map_err(|error| Status::with(Code::InvalidArgument, format!("{}: {error}", of.full_name())))?;
+    let message = DynamicMessage::deserialize_with_options(message_type.clone(), &mut value, &READ);
+    let message = message
+        .map_err(|error| Status::with(Code::InvalidArgument, format!("{}: {error}", message_type.full_name())))?;
     Ok(framed(&message))
 }
 
 /// Converts a message to JSON. In a stream, it is wrapped in `result` and ends with a newline.
-pub(super) fn write(message: Bytes, of: &MessageDescriptor, streamed: bool) -> Result<Bytes, Status> {
+pub(super) fn write(message: Bytes, message_type: &MessageDescriptor, streamed: bool) -> Result<Bytes, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::with(Code::Internal, format!("conclave: {error}"));
     let (before, after) = if streamed { (RESULT_BEGIN, RESULT_END) } else { ("", "") };
     // Base64 adds a third; names and numbers add more.
     let mut json = Vec::with_capacity(message.len() + message.len() / 2 + 128);
     json.extend_from_slice(before.as_bytes());
-    let message = DynamicMessage::decode(of.clone(), message).map_err(|error| failed(&error))?;
+    let message = DynamicMessage::decode(message_type.clone(), message).map_err(|error| failed(&error))?;
     let written = message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &WRITE);
     written.map_err(|error| failed(&error))?;
     json.extend_from_slice(after.as_bytes());

@@ -97,7 +97,8 @@ impl Transcoder {
         // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value.
         let field_json = json::write(input.split_to(length).freeze(), &object.message_type, false)?;
         let brackets = usize::from(field.is_list());
-        if let Some(values) = field_json.get(field.name().len() + 4 + brackets..field_json.len() - 1 - brackets) {
+        let values_start = r#"{"":"#.len() + field.name().len() + brackets;
+        if let Some(values) = field_json.get(values_start..field_json.len() - 1 - brackets) {
             object.begin_value(&field, out);
             out.extend_from_slice(values);
         }

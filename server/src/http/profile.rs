@@ -48,12 +48,15 @@ pub(super) async fn profile(path: &str, query: &str) -> Response<Bytes> {
             let Some(seconds) = seconds else {
                 return plain(StatusCode::BAD_REQUEST, format!("seconds must be from 1 to {MAX_SECONDS}\n"));
             };
+
             let before = cpu_by_thread();
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             let spent = cpu_by_thread()
                 .into_iter()
-                .map(|(name, total)| (total.saturating_sub(before.get(&name).copied().unwrap_or_default()), name))
-                .map(|(spent, name)| (name, spent))
+                .map(|(name, total)| {
+                    let earlier = before.get(&name).copied().unwrap_or_default();
+                    (name, total.saturating_sub(earlier))
+                })
                 .collect();
             reply(StatusCode::OK, "application/octet-stream", encode(&spent, Duration::from_secs(seconds)))
         }
@@ -159,6 +162,7 @@ fn encode(spent: &BTreeMap<String, Duration>, over: Duration) -> Vec<u8> {
         profile.location.push(proto::Location { id, line: vec![proto::Line { function_id: id }] });
         profile.sample.push(proto::Sample { location_id: vec![id], value: vec![nanoseconds(*spent)] });
     }
+
     let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
     gzip.write_all(&profile.encode_to_vec()).and_then(|()| gzip.finish()).expect("writing to a Vec cannot fail")
 }

@@ -177,7 +177,7 @@ async fn connect_and_send(
 
     outbox.open(lane);
     let open = OpenLane { context, peer, outbox, lane };
-    let last_ping = Cell::new((0, Instant::now()));
+    let last_ping = Cell::new(SentPing { number: 0, at: Instant::now() });
     tokio::select! {
         outcome = write_all(&open, &mut write, &last_ping) => outcome?,
         outcome = read_pongs(&open, &mut reader, &last_ping) => outcome?,
@@ -197,6 +197,13 @@ pub(super) async fn open(
     let admission = handshake(context, target, purpose, &mut reader, &mut write);
     let peer = tokio::time::timeout(HELLO_TIMEOUT, admission).await.map_err(|_| WireError::TimedOut)??;
     Ok((peer, reader, write))
+}
+
+/// The latest ping on a connection. Its pong gives the round-trip time.
+#[derive(Clone, Copy)]
+struct SentPing {
+    number: u64,
+    at: Instant,
 }
 
 /// A guard that closes an open lane on drop.
@@ -292,11 +299,7 @@ async fn handshake(
 }
 
 /// Writes the lane's messages and pings until a write fails or the handshake must be repeated.
-async fn write_all(
-    open: &OpenLane<'_>,
-    write: &mut WriteEnd,
-    last_ping: &Cell<(u64, Instant)>,
-) -> Result<(), WireError> {
+async fn write_all(open: &OpenLane<'_>, write: &mut WriteEnd, last_ping: &Cell<SentPing>) -> Result<(), WireError> {
     let mut ticker = poll_ticker();
     let mut messages = Vec::new();
     let mut out = BytesMut::with_capacity(BATCH_BYTES);
@@ -305,13 +308,13 @@ async fn write_all(
             () = open.outbox.arrived(open.lane) => {}
             _ = ticker.tick() => {}
         }
-        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || last_ping.get().1.elapsed() >= POLL_INTERVAL {
+        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || last_ping.get().at.elapsed() >= POLL_INTERVAL {
             if !open.context.gate.is_current(open.peer) {
                 return Ok(());
             }
-            if last_ping.get().1.elapsed() >= POLL_INTERVAL {
-                let number = last_ping.get().0 + 1;
-                last_ping.set((number, Instant::now()));
+            if last_ping.get().at.elapsed() >= POLL_INTERVAL {
+                let number = last_ping.get().number + 1;
+                last_ping.set(SentPing { number, at: Instant::now() });
                 wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
             }
             wire::put_messages(&mut out, &mut messages);
@@ -330,7 +333,7 @@ async fn write_all(
 async fn read_pongs(
     open: &OpenLane<'_>,
     reader: &mut Reader<ReadEnd>,
-    last_ping: &Cell<(u64, Instant)>,
+    last_ping: &Cell<SentPing>,
 ) -> Result<(), WireError> {
     let idle_timeout = open.context.timing.send_idle_timeout(open.lane);
     let mut ticker = poll_ticker();
@@ -339,7 +342,7 @@ async fn read_pongs(
         tokio::select! {
             frame = reader.frame() => match frame? {
                 frame::Kind::Pong(pong) => {
-                    let (number, at) = last_ping.get();
+                    let SentPing { number, at } = last_ping.get();
                     if pong.number == number {
                         open.outbox.traffic.round_trip(at.elapsed());
                     }

@@ -1,6 +1,6 @@
 //! A short-lived cache for serializable reads.
 //!
-//! A serializable read may be stale, and a response reused within [`FRESH`] lags no more than a follower might. A
+//! A serializable read may be stale, and a response reused within [`MAX_AGE`] lags no more than a follower might. A
 //! cached response is not used if it is older than the connection's [`HighestRevision`], or than an overlapping write
 //! through this proxy.
 
@@ -16,13 +16,13 @@ use quick_cache::{Weighter, unsync::Cache};
 use super::{caller::CallerKey, calls::HighestRevision};
 
 /// Cache lifetime: as long as a follower may lag unnoticed.
-const FRESH: Duration = Duration::from_millis(500);
+const MAX_AGE: Duration = Duration::from_millis(500);
 /// The cache size of etcd's proxy.
-const ENTRIES: usize = 2_048;
-const BYTES: u64 = 64 << 20;
+const EXPECTED_ENTRIES: usize = 2_048;
+const MAX_BYTES: u64 = 64 << 20;
 
 /// Maximum writes tracked within the cache lifetime. Beyond this, all keys count as written.
-const WRITES: usize = 1_024;
+const MAX_WRITES: usize = 1_024;
 
 /// The caller, and the request with `serializable` set.
 type Key = (CallerKey, Bytes);
@@ -33,10 +33,11 @@ pub(super) struct Range(pub(super) Bytes, pub(super) Bytes);
 
 impl Range {
     fn contains(&self, key: &Bytes) -> bool {
-        match &self.1[..] {
-            b"" => self.0 == key,
-            b"\0" => self.0 <= key,
-            end => self.0 <= key && key < end,
+        let Self(start, end) = self;
+        match &end[..] {
+            b"" => start == key,
+            b"\0" => start <= key,
+            end => start <= key && key < end,
         }
     }
 
@@ -79,7 +80,7 @@ pub(super) struct ResponseCache {
 
 impl Default for ResponseCache {
     fn default() -> Self {
-        let cache = RefCell::new(Cache::with_weighter(ENTRIES, BYTES, Size));
+        let cache = RefCell::new(Cache::with_weighter(EXPECTED_ENTRIES, MAX_BYTES, Size));
         Self { cache, writes: RefCell::default(), hits: Cell::new(0), misses: Cell::new(0) }
     }
 }
@@ -88,7 +89,7 @@ impl ResponseCache {
     pub(super) fn get(&self, key: &Key, seen: &HighestRevision) -> Option<Bytes> {
         let cached = self.cache.borrow().get(key).cloned();
         let is_fresh =
-            |response: &CachedResponse| response.at.elapsed() < FRESH && response.revision >= seen.revision();
+            |response: &CachedResponse| response.at.elapsed() < MAX_AGE && response.revision >= seen.revision();
         let hit = cached.filter(|response| is_fresh(response) && !self.is_overwritten(response));
         let count = if hit.is_some() { &self.hits } else { &self.misses };
         count.set(count.get() + 1);
@@ -115,10 +116,11 @@ impl ResponseCache {
         let mut writes = self.writes.borrow_mut();
         let at = Instant::now();
         let revision = revision.unwrap_or(i64::MAX);
-        while writes.front().is_some_and(|write| write.at.elapsed() >= FRESH) {
+        while writes.front().is_some_and(|write| write.at.elapsed() >= MAX_AGE) {
             writes.pop_front();
         }
-        if writes.len() + ranges.len() > WRITES {
+
+        if writes.len() + ranges.len() > MAX_WRITES {
             let revision = writes.drain(..).map(|write| write.revision).fold(revision, i64::max);
             writes.push_back(Write { range: Range(Bytes::new(), Bytes::from_static(b"\0")), revision, at });
         } else {

@@ -135,15 +135,15 @@ impl RenewalStream {
 pub(super) struct KeepAliveBody {
     messages: Messages,
     stream: Rc<RenewalStream>,
-    waits: FuturesUnordered<oneshot::Receiver<Bytes>>,
-    listening: bool,
+    responses: FuturesUnordered<oneshot::Receiver<Bytes>>,
+    reads_requests: bool,
     finished: bool,
 }
 
 impl KeepAliveBody {
     pub(super) fn new(body: Incoming, encoding: Option<String>, stream: Rc<RenewalStream>) -> Self {
         let messages = Messages::new(body, MAX_BYTES, encoding, true);
-        Self { messages, stream, waits: FuturesUnordered::new(), listening: true, finished: false }
+        Self { messages, stream, responses: FuturesUnordered::new(), reads_requests: true, finished: false }
     }
 
     fn end(&mut self, outcome: Result<(), Status>) -> Frame<Bytes> {
@@ -152,13 +152,13 @@ impl KeepAliveBody {
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        while self.listening && self.waits.len() < MAX_PER_CLIENT_STREAM {
+        while self.reads_requests && self.responses.len() < MAX_PER_CLIENT_STREAM {
             match self.messages.poll_next(cx)? {
                 Poll::Ready(Some(message)) => {
                     let request = conclave_api::decode_streamed::<pb::LeaseKeepAliveRequest>(message)?;
-                    self.waits.push(self.stream.renew(request.id).ok_or_else(stream_closed)?);
+                    self.responses.push(self.stream.renew(request.id).ok_or_else(stream_closed)?);
                 }
-                Poll::Ready(None) => self.listening = false,
+                Poll::Ready(None) => self.reads_requests = false,
                 Poll::Pending => break,
             }
         }
@@ -181,11 +181,11 @@ impl Body for KeepAliveBody {
         if let Err(status) = self.poll_requests(cx) {
             return Poll::Ready(Some(Ok(self.end(Err(status)))));
         }
-        match self.waits.poll_next_unpin(cx) {
+        match self.responses.poll_next_unpin(cx) {
             Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(Ok(Frame::data(transport::in_frame(&message))))),
             Poll::Ready(Some(Err(_))) => Poll::Ready(Some(Ok(self.end(Err(stream_closed()))))),
             // Nothing is pending, and the client has closed its side.
-            Poll::Ready(None) if !self.listening => Poll::Ready(Some(Ok(self.end(Ok(()))))),
+            Poll::Ready(None) if !self.reads_requests => Poll::Ready(Some(Ok(self.end(Ok(()))))),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }
     }

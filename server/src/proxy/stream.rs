@@ -37,22 +37,22 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// An attempt may fail without waiting, so the retry must give the other tasks their turn.
 const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// etcd's watch ID for responses that belong to no watcher.
-const NONE: i64 = -1;
-const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+const NO_WATCH_ID: i64 = -1;
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// A client's watchers and queued responses.
 pub(super) struct Stream {
     outbox: Arc<Outbox>,
     watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     /// Watchers paused until the outbox has space.
-    held: RefCell<Vec<Rc<Watcher>>>,
+    paused: RefCell<Vec<Rc<Watcher>>>,
     /// How often a watcher was paused.
     pauses: Cell<u64>,
     /// Responses waiting for outbox space. Bounded by the requests read before it filled.
     pending: RefCell<VecDeque<Frame>>,
     failed: RefCell<Option<Status>>,
     /// A progress request is in flight.
-    progress_request: Cell<bool>,
+    awaits_progress: Cell<bool>,
 }
 
 impl Stream {
@@ -60,11 +60,11 @@ impl Stream {
         Self {
             outbox: Outbox::new(OUTBOX_BYTES),
             watchers: RefCell::default(),
-            held: RefCell::default(),
+            paused: RefCell::default(),
             pauses: Cell::new(0),
             pending: RefCell::default(),
             failed: RefCell::default(),
-            progress_request: Cell::new(false),
+            awaits_progress: Cell::new(false),
         }
     }
 
@@ -82,7 +82,7 @@ impl Stream {
     }
 
     pub(super) fn hold(&self, watcher: Rc<Watcher>) {
-        self.held.borrow_mut().push(watcher);
+        self.paused.borrow_mut().push(watcher);
         self.pauses.set(self.pauses.get() + 1);
     }
 
@@ -100,7 +100,7 @@ impl Stream {
     fn resume(&self, feeds: &Rc<Feeds>) {
         self.outbox.release();
         if self.flush_pending() {
-            self.held
+            self.paused
                 .take()
                 .into_iter()
                 .filter(|watcher| !watcher.closed.get())
@@ -119,7 +119,7 @@ impl Stream {
 
     /// Sends the client the revision that all its watchers have reached. As in etcd, it gets none if a watcher lags.
     async fn send_progress(self: Rc<Self>) {
-        while !self.watchers.borrow().is_empty() && self.held.borrow().is_empty() {
+        while !self.watchers.borrow().is_empty() && self.paused.borrow().is_empty() {
             let pauses_before = self.pauses.get();
             let reported = timeout(PROGRESS_TIMEOUT, self.delivered_up_to()).await.ok().flatten();
 
@@ -128,12 +128,12 @@ impl Stream {
                 && self.pauses.get() == pauses_before
             {
                 let header = Some(pb::ResponseHeader { revision, ..Default::default() });
-                self.queue_response(NONE, &pb::WatchResponse { header, ..Default::default() });
+                self.queue_response(NO_WATCH_ID, &pb::WatchResponse { header, ..Default::default() });
                 break;
             }
             sleep(PROGRESS_RETRY_DELAY).await;
         }
-        self.progress_request.set(false);
+        self.awaits_progress.set(false);
     }
 
     /// Returns the lowest progress of the watchers' feeds, or `None` if one of them has ended or was merged.
@@ -164,7 +164,7 @@ pub(super) struct WatchBody {
     frames: Vec<Frame>,
     /// The next automatically assigned watch ID.
     next_id: i64,
-    listening: bool,
+    reads_requests: bool,
     finished: bool,
 }
 
@@ -186,7 +186,7 @@ impl WatchBody {
             messages,
             frames: Vec::new(),
             next_id: 0,
-            listening: true,
+            reads_requests: true,
             finished: false,
         }
     }
@@ -204,7 +204,7 @@ impl WatchBody {
                 }
             }
             // Concurrent progress requests share one response.
-            Some(RequestUnion::ProgressRequest(_)) if !self.stream.progress_request.replace(true) => {
+            Some(RequestUnion::ProgressRequest(_)) if !self.stream.awaits_progress.replace(true) => {
                 tokio::task::spawn_local(Rc::clone(&self.stream).send_progress());
             }
             Some(RequestUnion::ProgressRequest(_)) | None => {}
@@ -228,7 +228,7 @@ impl WatchBody {
             self.next_id += 1;
         }
         if self.stream.watchers.borrow().contains_key(&id) {
-            return self.reject(DUPLICATE);
+            return self.reject(DUPLICATE_ID);
         }
 
         let watcher = Rc::new(Watcher {
@@ -257,7 +257,7 @@ impl WatchBody {
     fn reject(&self, reason: &str) {
         let cancel_reason = reason.to_owned();
         let response = pb::WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
-        self.stream.queue_response(NONE, &response);
+        self.stream.queue_response(NO_WATCH_ID, &response);
     }
 
     fn end(&mut self, status: &Status) -> http_body::Frame<Bytes> {
@@ -286,11 +286,11 @@ impl http_body::Body for WatchBody {
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, Infallible>>> {
         while !self.finished {
             // Stop reading requests while the client is not reading, because their responses could not be queued.
-            if self.listening && !self.stream.outbox.is_held() {
+            if self.reads_requests && !self.stream.outbox.is_held() {
                 let received = match self.messages.poll_next(cx) {
                     Poll::Ready(Ok(Some(message))) => Some(self.request(message)),
                     Poll::Ready(Ok(None)) => {
-                        self.listening = false;
+                        self.reads_requests = false;
                         continue;
                     }
                     Poll::Ready(Err(status)) => Some(Err(status)),
@@ -324,7 +324,7 @@ impl http_body::Body for WatchBody {
 
 impl Drop for WatchBody {
     fn drop(&mut self) {
-        self.stream.held.take();
+        self.stream.paused.take();
         self.stream.watchers.take().values().for_each(|watcher| self.feeds.end(watcher));
     }
 }
@@ -359,13 +359,13 @@ mod tests {
         stream.watchers.borrow_mut().insert(1, Rc::clone(&watcher));
         stream.hold(watcher);
 
-        stream.progress_request.set(true);
+        stream.awaits_progress.set(true);
         Rc::clone(&stream).send_progress().await;
-        assert!(!stream.progress_request.get());
+        assert!(!stream.awaits_progress.get());
         assert!(stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut Vec::new()).is_pending());
 
         // The stream and its watcher refer to each other.
-        stream.held.take();
+        stream.paused.take();
         stream.watchers.take();
     }
 

@@ -125,7 +125,11 @@ impl Upstream {
     async fn connect(&self, url: &Url, protocol: &str) -> io::Result<Box<dyn Duplex>> {
         let stream = TcpStream::connect((url.host.as_str(), url.port)).await?;
         stream.set_nodelay(true)?;
-        let Some(tls) = self.tls.as_ref().filter(|_| url.tls) else { return Ok(Box::new(stream)) };
+        let tls = match &self.tls {
+            Some(tls) if url.tls => tls,
+            _ => return Ok(Box::new(stream)),
+        };
+
         let name = ServerName::try_from(url.host.clone()).map_err(io::Error::other)?;
         let mut config = tls.clone();
         config.alpn_protocols = vec![protocol.into()];

@@ -138,7 +138,12 @@ fn resume(config: &mut Config, paths: &EtcdPaths) -> Result<(), Box<dyn Error>> 
         config.log_dir = config.log_dir.as_deref().map(|wal_dir| conversion.log_dir(wal_dir));
     }
 
-    let is_empty = |member: StoppedMember| member.log().is_ok_and(|log| log.last.0.0 == 0);
+    let is_empty = |member: StoppedMember| {
+        member.log().is_ok_and(|log| {
+            let (last_index, _) = log.last;
+            last_index.0 == 0
+        })
+    };
     if config.forced.new_cluster && StoppedMember::open(&paths.data_dir).is_ok_and(is_empty) {
         let flags = paths.flags();
         return Err(format!(
@@ -202,10 +207,11 @@ async fn in_background<T: Send + 'static>(
 
 /// Uses the peer URLs that etcd stored. As in etcd, the bootstrap flags no longer matter and may be out of date.
 fn join(config: &mut Config, etcd: &EtcdDir) -> Result<(), Box<dyn Error>> {
+    let (_, own_id) = etcd.wal.ids();
     let mut own = Vec::new();
     let mut others = Vec::new();
     for member in &etcd.membership.members {
-        let list = if member.id == etcd.wal.ids().1 { &mut own } else { &mut others };
+        let list = if member.id == own_id { &mut own } else { &mut others };
         for url in &member.peer_urls {
             list.push(Endpoint::parse(url)?);
         }

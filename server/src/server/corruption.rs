@@ -29,7 +29,7 @@ use decision::Decision;
 /// Timeout for a hash request. Hashing ten million keys takes about as long as etcd's 7 s request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the start-up check (etcd's request timeout). Slower members are skipped.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(7);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Compares this member with the voters before it serves clients.
 ///
@@ -39,7 +39,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     if !config.checks.initial {
         return Ok(());
     }
-    let Some(comparison) = Comparison::with_voters(handle, tls, Revision(0), FIRST_TIMEOUT).await else {
+    let Some(comparison) = Comparison::with_voters(handle, tls, Revision(0), STARTUP_TIMEOUT).await else {
         return Ok(());
     };
     let revision = comparison.revision;
@@ -134,8 +134,11 @@ async fn compare_members(
         // There is no majority. ID 0 raises the alarm for the entire cluster.
         Decision::NoMajority => vec![MemberId(0)],
     };
-    for member in corrupt.into_iter().filter(|&member| !earlier_alarms.contains(&Alarm { kind: Kind::CORRUPT, member }))
-    {
+
+    for member in corrupt {
+        if earlier_alarms.contains(&Alarm { kind: Kind::CORRUPT, member }) {
+            continue;
+        }
         let id = format_args!("{:x}", member.0);
         tracing::error!(member = %id, revision = revision.0, "a member's data differs from the other members'");
         if let Err(error) = handle.report_corrupt(member).await {

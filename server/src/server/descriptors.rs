@@ -11,14 +11,14 @@ use crate::config::Config;
 
 /// Descriptors reserved in addition to the store's: for peers (at most 256 connections each way), files being removed
 /// (256), probes and the log.
-const OTHERS: u64 = 1024;
+const RESERVED: u64 = 1024;
 
 /// Returns the configured client connection limits, capped by the available descriptors.
 ///
 /// First raises the soft limit to the hard limit. Go does this automatically, so etcd operators never had to, and the
 /// usual 1,024 is too few for a thousand clients.
 pub(super) fn client_limits(config: &Config) -> Arc<ConnectionLimits> {
-    let all = take_all();
+    let all = raise_file_limit();
     let wanted = config.limits.connections;
     let remaining = usize::try_from(available(all, config.max_open_files)).unwrap_or(usize::MAX);
     if remaining < wanted && config.limits.connections_explicit {
@@ -39,12 +39,12 @@ pub(super) fn client_limits(config: &Config) -> Arc<ConnectionLimits> {
 
 /// Returns limits for proxied connections, which need two descriptors each.
 pub(super) fn proxy_limits() -> Arc<ConnectionLimits> {
-    let max = usize::try_from(available(take_all(), Some(0)) / 2).unwrap_or(usize::MAX);
+    let max = usize::try_from(available(raise_file_limit(), Some(0)) / 2).unwrap_or(usize::MAX);
     ConnectionLimits::new(max, max)
 }
 
 /// Raises the descriptor limit as far as allowed and returns it.
-fn take_all() -> u64 {
+fn raise_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // Keep the current limit if this fails.
     let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
@@ -53,8 +53,9 @@ fn take_all() -> u64 {
 
 /// Returns the descriptors available to clients: at least a quarter, so that some can always be served.
 fn available(all: u64, store: Option<u32>) -> u64 {
+    // A store without a limit of its own gets half.
     let store = store.map_or(all / 2, u64::from);
-    all.saturating_sub(store.saturating_add(OTHERS)).max(all / 4)
+    all.saturating_sub(store.saturating_add(RESERVED)).max(all / 4)
 }
 
 #[cfg(test)]

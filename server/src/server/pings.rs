@@ -153,25 +153,27 @@ enum State {
 struct HeaderDeadline {
     timeout: Duration,
     /// The last frame was HEADERS or CONTINUATION.
-    last: bool,
+    in_headers: bool,
     /// A CONTINUATION frame must follow.
-    unfinished: bool,
+    needs_continuation: bool,
     until: Option<Pin<Box<Sleep>>>,
 }
 
 impl HeaderDeadline {
     /// Records a new frame, which implies that the previous one is complete.
     fn next(&mut self, head: &FrameHeader) {
-        if !self.unfinished {
+        if !self.needs_continuation {
             self.until = None;
         }
-        self.last = matches!(head.kind, HEADERS | CONTINUATION);
-        self.unfinished = self.last && head.flags & END_HEADERS == 0;
+        self.in_headers = matches!(head.kind, HEADERS | CONTINUATION);
+        self.needs_continuation = self.in_headers && head.flags & END_HEADERS == 0;
     }
 
     /// Called when no input is available. Fails once incomplete headers time out.
     fn poll(&mut self, incoming: &FrameTracker, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if incoming.head_len == 0 && !self.unfinished && !(self.last && incoming.remaining > 0) {
+        let is_incomplete =
+            incoming.head_len > 0 || self.needs_continuation || (self.in_headers && incoming.remaining > 0);
+        if !is_incomplete {
             self.until = None;
             return Poll::Pending;
         }
@@ -198,7 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
     /// header timeout.
     pub(super) fn new(stream: S, min_time: Duration, timeout: Duration, calls: ActiveCalls) -> Self {
         let policy = Policy { min_time, calls, last: None, strikes: 0, excused: false };
-        let headers = HeaderDeadline { timeout, last: false, unfinished: false, until: None };
+        let headers = HeaderDeadline { timeout, in_headers: false, needs_continuation: false, until: None };
         let incoming = FrameTracker::after(PREFACE);
         let outgoing = FrameTracker::after(0);
         Self { stream, incoming, outgoing, newest_call: 0, policy, headers, state: State::Open }
@@ -258,6 +260,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
 }
 
 fn goaway(newest_call: u32) -> Vec<u8> {
+    // The payload is a stream ID, an error code and the text. The header has no flags, and stream 0.
     let length = 8 + GOAWAY_TEXT.len();
     let mut frame = vec![0, 0, u8::try_from(length).expect("the length is small"), GOAWAY, 0, 0, 0, 0, 0];
     frame.extend(newest_call.to_be_bytes());

@@ -173,8 +173,10 @@ fn start_audit(config: &AuditConfig, counts: &Arc<AuditCounters>) -> Result<Arc<
 }
 
 fn start_admission(config: &Config, audited: Option<&Arc<AuditCounters>>) -> Result<Arc<Admission>, String> {
-    let audit =
-        config.log.audit.as_ref().zip(audited).map(|(config, counts)| start_audit(config, counts)).transpose()?;
+    let audit = match (&config.log.audit, audited) {
+        (Some(audit), Some(counts)) => Some(start_audit(audit, counts)?),
+        _ => None,
+    };
     Ok(Arc::new(Admission::new(config.limits.requests_per_user, config.log.slow_call, audit)))
 }
 
@@ -183,7 +185,7 @@ pub(super) struct Services {
     common: Common,
     calls: Vec<Arc<Calls>>,
     /// Call metrics of the gateway on a separate HTTP port.
-    separate_metrics: Arc<Calls>,
+    http_port_calls: Arc<Calls>,
     /// Call metrics of each front-end thread.
     front_end_calls: Vec<Arc<Calls>>,
     /// `None` with `--enable-grpc-gateway=false`.
@@ -205,7 +207,7 @@ impl Services {
     ) -> Result<Self, String> {
         let counts = || Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics);
         let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
-        let separate_metrics = Arc::new(counts());
+        let http_port_calls = Arc::new(counts());
         let front_end_calls: Vec<_> = (0..front_ends::thread_count(config)).map(|_| Arc::new(counts())).collect();
         let labels = |method: &Method| MethodLabels {
             service: method.service(),
@@ -220,7 +222,7 @@ impl Services {
             data_dir: config.data_dir.clone(),
             memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
-            calls: calls.iter().chain([&separate_metrics]).chain(&front_end_calls).cloned().collect(),
+            calls: calls.iter().chain([&http_port_calls]).chain(&front_end_calls).cloned().collect(),
             quota_bytes: config.quota_bytes,
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
             feature_gates: config.gates.all.clone(),
@@ -264,7 +266,7 @@ impl Services {
         };
         let endpoint_set = if config.listen_client_http.is_empty() { EndpointSet::Client } else { EndpointSet::Grpc };
         let routes = config.http.gateway.then(|| Arc::new(Routes::load()));
-        Ok(Self { common, calls, separate_metrics, front_end_calls, routes, console, http, endpoint_set })
+        Ok(Self { common, calls, http_port_calls, front_end_calls, routes, console, http, endpoint_set })
     }
 
     /// Returns the health check counters, if checks are enabled.
@@ -298,7 +300,7 @@ impl Services {
 
     /// Returns the service for the separate HTTP port.
     pub(super) fn for_http(&self) -> Vec<MakeService> {
-        vec![self.api_service(&self.separate_metrics, EndpointSet::Client, false)]
+        vec![self.api_service(&self.http_port_calls, EndpointSet::Client, false)]
     }
 
     /// Serves the JSON gateway if `endpoint_set` includes it, and gRPC if `grpc` is set.
@@ -306,8 +308,10 @@ impl Services {
         let common = self.common.clone();
         let calls = Arc::clone(calls);
         let http = Arc::clone(&self.http);
-        let routes = self.routes.clone().filter(|_| endpoint_set == EndpointSet::Client);
-        let console = self.console.clone().filter(|_| endpoint_set == EndpointSet::Client);
+        let serves_http = endpoint_set == EndpointSet::Client;
+        let routes = if serves_http { self.routes.clone() } else { None };
+        let console = if serves_http { self.console.clone() } else { None };
+
         Box::new(move |handle| {
             let readers = Arc::clone(&common.readers);
             let api = Rc::new(Api::new(handle.clone(), common, calls));

@@ -61,15 +61,17 @@ pub fn serve(
         Ok(admitted) => admitted,
         Err((http, status)) => return boxed(async move { reject(http, &status) }),
     };
-    let is_hot = matches!(body, Incoming::Own(_))
+
+    let may_skip_tonic = matches!(body, Incoming::Own(_))
         && matches!(method, Method::Range | Method::Put | Method::Txn | Method::DeleteRange);
     let mut reader = Reader::new(body, api.max_message_bytes(), encoding(&parts.headers), method.shape());
     reader.charge_to(&api, &connection);
+
     match Call::start(api, method, &parts, connection) {
         Ok(mut call) if method.shape() == Shape::Unary => Either::Left(async move {
             let outcome = {
                 let work = pin!(async {
-                    if is_hot && let Some(message) = reader.take_whole().await? {
+                    if may_skip_tonic && let Some(message) = reader.take_whole().await? {
                         return Ok(stream(Body::direct(call.unary(message).await?)));
                     }
                     Box::pin(services::unary(&mut call, reader)).await

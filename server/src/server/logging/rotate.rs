@@ -39,6 +39,7 @@ impl RotatingFile {
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         let size = file.metadata()?.len();
         let max_bytes = u64::from(if rotation.maxsize == 0 { DEFAULT_SIZE } else { rotation.maxsize }) << 20;
+
         // One pending wakeup is enough, because the thread scans all files.
         let (cleanup, wakes) = sync_channel(1);
         let old = RotatedFiles { path: path.to_owned(), rotation };
@@ -48,6 +49,7 @@ impl RotatingFile {
                 let _ = old.clean_up();
             }
         })?;
+
         let rotating = Self { path: path.to_owned(), rotation, max_bytes, file, size, cleanup };
         rotating.wake();
         Ok(rotating)
@@ -106,7 +108,9 @@ impl RotatedFiles {
         let now = if localtime { Local::now().naive_local() } else { Utc::now().naive_utc() };
         let oldest = now - TimeDelta::days(i64::from(maxage));
         for (kept, (when, path)) in self.newest_first()?.into_iter().enumerate() {
-            if maxbackups > 0 && kept >= maxbackups as usize || maxage > 0 && when < oldest {
+            let is_surplus = maxbackups > 0 && kept >= maxbackups as usize;
+            let is_expired = maxage > 0 && when < oldest;
+            if is_surplus || is_expired {
                 fs::remove_file(path)?;
             } else if compress && path.extension().is_none_or(|extension| extension != "gz") {
                 gzip_file(&path)?;
