@@ -13,6 +13,7 @@ Every command accepts the options of the first section. A switch can be turned o
 /// Formats help text as one line of Markdown.
 fn inline(help: Option<&StyledStr>) -> String {
     let line = help.map(ToString::to_string).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
+    // After a split at backticks, the odd parts are code and need no escapes.
     let escape = |(n, part): (usize, &str)| match n % 2 {
         0 => part.replace('<', "\\<").replace('*', "\\*"),
         _ => format!("`{part}`"),

@@ -20,10 +20,11 @@ pub(crate) fn int64(text: &str) -> Result<i64, String> {
         [b'0', _, ..] => (8, &lower[1..]),
         _ => (10, &lower[..]),
     };
+
     let prefixed = digits.len() != lower.len();
-    let underscores = digits.contains("__") || digits.ends_with('_') || (!prefixed && digits.starts_with('_'));
+    let has_stray_underscore = digits.contains("__") || digits.ends_with('_') || (!prefixed && digits.starts_with('_'));
     let plain = digits.replace('_', "");
-    if plain.is_empty() || underscores || !plain.chars().all(|c| c.is_digit(radix)) {
+    if plain.is_empty() || has_stray_underscore || !plain.chars().all(|c| c.is_digit(radix)) {
         return Err(parse_error("invalid syntax"));
     }
     let signed = if negative { format!("-{plain}") } else { plain };

@@ -129,7 +129,7 @@ impl Fault {
 
     fn is_retryable(&self) -> bool {
         // etcd's lock services report every error with the code `Unknown`.
-        const TEXTS: [&str; 8] = [
+        const TRANSIENT_ERRORS: [&str; 8] = [
             "etcdserver: request timed out",
             "etcdserver: no leader",
             "etcdserver: leader changed",
@@ -142,7 +142,7 @@ impl Fault {
         match self {
             Self::Deadline { .. } => true,
             Self::Status(status) => {
-                self.is_unavailable() || TEXTS.iter().any(|text| status.message().starts_with(text))
+                self.is_unavailable() || TRANSIENT_ERRORS.iter().any(|text| status.message().starts_with(text))
             }
             Self::Login(_) | Self::Rejected(_) => false,
         }
@@ -228,6 +228,7 @@ impl Client {
             if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
                 return Err(Fault::Deadline { connect_error: None });
             }
+            // Log in again, but not twice in a row.
             if !has_renewed_token && self.can_reauthenticate(status.message()) {
                 self.token = None;
                 self.channel = None;
@@ -293,6 +294,7 @@ impl Client {
                 return Ok(channel.clone());
             }
             let Some((endpoint, reason)) = Box::pin(self.dial(deadline)).await? else { continue };
+
             self.debug(|| format!("{endpoint}: {reason}"));
             if self.connect_error.is_none() && deadline.remaining().is_none() {
                 eprintln!("Waiting for {endpoint}: {}", escaped(&reason));
@@ -318,7 +320,9 @@ impl Client {
         let config = self.config.clone();
         let login = tokio::select! {
             login = self.authenticate(&channel, deadline) => login,
-            _ = config.links.failover(&config.targets, current, &channel) => Err(Fault::Login(Status::unavailable("no response to the login"))),
+            _ = config.links.failover(&config.targets, current, &channel) => {
+                Err(Fault::Login(Status::unavailable("no response to the login")))
+            }
         };
         match login {
             Err(Fault::Login(status)) if is_broken(&status) || status.code() == Code::Unavailable => {

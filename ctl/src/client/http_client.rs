@@ -79,9 +79,11 @@ impl HttpClient {
     pub(crate) async fn get(&self, path: &str) -> Result<HttpResponse, String> {
         let started = unix_seconds();
         let mut response = self.http.get(format!("{}{path}", self.base)).send().await.map_err(|e| innermost(&e))?;
-        let ahead =
+
+        let offset =
             response.headers().get(reqwest::header::DATE).and_then(|date| clock_offset(date.to_str().ok()?, started));
-        let certificate = response.extensions().get::<TlsInfo>().and_then(|seen| validity(seen.peer_certificate()?));
+        let certificate =
+            response.extensions().get::<TlsInfo>().and_then(|tls_info| validity(tls_info.peer_certificate()?));
         if !response.status().is_success() && path == METRICS {
             return Err(format!("{path} returned {}", response.status()));
         }
@@ -93,7 +95,7 @@ impl HttpClient {
             }
             body.extend_from_slice(&part);
         }
-        Ok(HttpResponse { text: String::from_utf8_lossy(&body).into_owned(), clock_offset: ahead, certificate })
+        Ok(HttpResponse { text: String::from_utf8_lossy(&body).into_owned(), clock_offset: offset, certificate })
     }
 }
 

@@ -10,17 +10,20 @@ use crate::{cli::Globals, failure::Failure};
 
 /// Returns `None` if no flag or endpoint requires TLS.
 pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Failure> {
-    let named = [&globals.cacert, &globals.cert, &globals.key].iter().any(|file| !file.is_empty());
-    let wanted = named || !globals.insecure_transport || globals.insecure_skip_tls_verify;
-    let https = globals.endpoints.iter().filter_map(|text| Endpoint::parse(text.trim()).ok());
-    if !wanted && !https.into_iter().any(|target| target.tls == Encryption::Always) {
+    let has_files = [&globals.cacert, &globals.cert, &globals.key].iter().any(|file| !file.is_empty());
+    let flags_need_tls = has_files || !globals.insecure_transport || globals.insecure_skip_tls_verify;
+    let mut endpoints = globals.endpoints.iter().filter_map(|text| Endpoint::parse(text.trim()).ok());
+    if !flags_need_tls && !endpoints.any(|target| target.tls == Encryption::Always) {
         return Ok(None);
     }
+
     let file = |flag: &str, path: &str| File::new(flag, Path::new(path));
-    let trust_policy = match &globals.cacert {
-        _ if globals.insecure_skip_tls_verify => TrustPolicy::Any,
-        none if none.is_empty() => TrustPolicy::System,
-        cacert => TrustPolicy::File(file("--cacert", cacert)),
+    let trust_policy = if globals.insecure_skip_tls_verify {
+        TrustPolicy::Any
+    } else if globals.cacert.is_empty() {
+        TrustPolicy::System
+    } else {
+        TrustPolicy::File(file("--cacert", &globals.cacert))
     };
     let presented = match (globals.cert.is_empty(), globals.key.is_empty()) {
         (true, true) => None,
@@ -33,6 +36,7 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
             .hint("Set both --cert and --key."));
         }
     };
+
     let mut config =
         tls::client_config(&TlsFlags::default(), &trust_policy, presented.as_ref()).map_err(Failure::bad_args)?;
     config.alpn_protocols = vec![b"h2".to_vec()];

@@ -132,7 +132,7 @@ fn evaluate(load: &Load, rate: f64) -> (String, bool) {
     let mut text = errors(load);
     let per_second = load.per_second();
     let mut passed = text.is_empty();
-    let mut checker = |good: bool, pass: String, fail: String| {
+    let mut report_check = |good: bool, pass: String, fail: String| {
         passed &= good;
         text += if good { &pass } else { &fail };
     };
@@ -140,17 +140,17 @@ fn evaluate(load: &Load, rate: f64) -> (String, bool) {
     let rounded_up = per_second as u64 + 1;
     let slowest = load.service.max();
     let deviation = load.service.deviation();
-    checker(
+    report_check(
         per_second / rate > MIN_THROUGHPUT,
         format!("PASS: Throughput is {rounded_up} writes/s\n"),
         format!("FAIL: Throughput too low: {rounded_up} writes/s\n"),
     );
-    checker(
+    report_check(
         slowest <= MAX_LATENCY_S,
         format!("PASS: Slowest request took {slowest:.6}s\n"),
         format!("Slowest request took too long: {slowest:.6}s\n"),
     );
-    checker(
+    report_check(
         deviation <= MAX_DEVIATION_S,
         format!("PASS: Stddev is {deviation:.6}s\n"),
         format!("Stddev too high: {deviation:.6}s\n"),
@@ -161,8 +161,8 @@ fn evaluate(load: &Load, rate: f64) -> (String, bool) {
 /// Formats the errors, if any.
 fn errors(load: &Load) -> String {
     let head = if load.errors.is_empty() { "" } else { "FAIL: too many errors\n" };
-    let each = load.errors.iter().map(|(error, count)| format!("FAIL: ERROR({error}) -> {count}\n"));
-    head.to_owned() + &each.collect::<String>()
+    let lines = load.errors.iter().map(|(error, count)| format!("FAIL: ERROR({error}) -> {count}\n"));
+    head.to_owned() + &lines.collect::<String>()
 }
 
 /// Applies `--auto-compact` and `--auto-defrag`.
@@ -193,21 +193,21 @@ async fn datascale(
     prefix: &str,
     metrics_endpoints: &[Endpoint],
 ) -> Result<(), Failure> {
-    let (keys, clients) = find_load(DATASCALE, &run.load)?;
+    let (keys, client_count) = find_load(DATASCALE, &run.load)?;
     let mut stop = Stop::new()?;
     // Measure one member: the first metrics URL, or else the first endpoint.
     let endpoint = metrics_endpoints.first().unwrap_or(&session.config.targets[0]).clone();
-    let all = load::clients(session, clients, clients.min(MAX_CONNECTIONS)).await?;
-    let mut client = all[0].clone();
+    let clients = load::clients(session, client_count, client_count.min(MAX_CONNECTIONS)).await?;
+    let mut client = clients[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
 
     let before = memory(session, &endpoint, "before").await?;
     let text = format!(
-        "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
+        "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {client_count} concurrent \
          clients].\n"
     );
     emit(text.as_bytes())?;
-    let load = load::run(Pacer::new(None, None, Some(keys)), Writer::all(all, prefix, 512, 512), &mut stop).await;
+    let load = load::run(Pacer::new(None, None, Some(keys)), Writer::all(clients, prefix, 512, 512), &mut stop).await;
     let after = memory(session, &endpoint, "after").await;
     let revision = load::clean(&mut client, prefix.as_bytes()).await?;
     if load.stopped {

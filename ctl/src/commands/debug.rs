@@ -68,11 +68,14 @@ fn identity(stopped: &StoppedMember) -> Result<(), Failure> {
 fn hard_state(stopped: &StoppedMember) -> Result<(), Failure> {
     let log = stopped.log().map_err(failed)?;
     let state = log.hard_state;
+    let (base_index, _) = log.base;
+    let (last_index, last_term) = log.last;
     let vote = state.vote.map_or("none".to_owned(), |member| format!("{:x}", member.0));
     let torn = log.torn.map_or("none".to_owned(), |torn| {
         format!("in {} at byte {}, to be truncated at the next start", torn.file, torn.offset)
     });
     let copies = if log.damaged_copy { "one of two, the other is damaged" } else { "both" };
+
     emit(
         format!(
             "term: {}\nvote: {vote}\ncommit: {} (the log speaks of {})\ncopies: {copies}\nopened: {} times\n\
@@ -81,9 +84,9 @@ fn hard_state(stopped: &StoppedMember) -> Result<(), Failure> {
             state.commit.0,
             log.commit.0,
             log.epoch,
-            log.base.0.next().0,
-            log.last.0.0,
-            log.last.1.0,
+            base_index.next().0,
+            last_index.0,
+            last_term.0,
             log.marked.0,
         )
         .as_bytes(),
@@ -102,14 +105,13 @@ fn log(stopped: &StoppedMember, from: u64, to: u64) -> Result<(), Failure> {
     displayed
 }
 
-fn store(stopped: &StoppedMember, only: &str, limit: u64, values: bool) -> Result<(), Failure> {
-    let wanted = |family: &&Family| only.is_empty() || family.name() == only;
+fn store(stopped: &StoppedMember, family_name: &str, limit: u64, values: bool) -> Result<(), Failure> {
+    let wanted = |family: &&Family| family_name.is_empty() || family.name() == family_name;
     let families: Vec<Family> = Family::ALL.iter().filter(wanted).copied().collect();
     if families.is_empty() {
         let names: Vec<_> = Family::ALL.iter().map(|family| family.name()).collect();
-        return Err(
-            Failure::bad_args(format!("unknown family {only:?}")).hint(format!("Use one of {}.", names.join(", ")))
-        );
+        return Err(Failure::bad_args(format!("unknown family {family_name:?}"))
+            .hint(format!("Use one of {}.", names.join(", "))));
     }
     with_state(stopped, |state| families.into_iter().try_for_each(|family| records(state, family, limit, values)))
 }

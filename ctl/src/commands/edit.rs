@@ -143,8 +143,9 @@ impl Form {
                 written.retain(|byte| !byte.is_ascii_whitespace());
                 let byte = |pair: &[u8]| {
                     let text = String::from_utf8_lossy(pair);
-                    let digits = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
-                    u8::from_str_radix(&text, 16).ok().filter(|_| digits).ok_or_else(|| format!("{text:?}"))
+                    // `from_str_radix` alone would also accept a sign or a single digit.
+                    let is_hex_pair = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
+                    u8::from_str_radix(&text, 16).ok().filter(|_| is_hex_pair).ok_or_else(|| format!("{text:?}"))
                 };
                 written.chunks(2).map(byte).collect()
             }

@@ -190,10 +190,13 @@ impl HistoryReader {
                     compacted => Ok(Some(compacted)),
                 };
             }
+
+            // A progress notification shows that all events up to its revision have arrived.
             let reached = response.header.unwrap_or_default().revision;
             if response.events.is_empty() && !response.created && reached >= until {
                 return Ok(None);
             }
+
             for event in response.events {
                 let is_put = event.r#type == EventType::Put as i32;
                 let kv = event.kv.unwrap_or_default();

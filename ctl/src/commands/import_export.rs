@@ -17,6 +17,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
         command;
     RestoreDir::may_begin(&data_dir).map_err(|error| restore::failure(&error.into()))?;
     let source = restore::check(&file, skip_hash_check)?;
+    // A snapshot in etcd's format has no cluster ID.
     if source.held.meta.cluster.0 != 0 {
         return Err(Failure::new(code::ERROR, format!("{} is a snapshot in Conclave's format", file.display()))
             .hint("Restore it with `conclavectl snapshot restore FILE --data-dir=NEW_DIR`."));
@@ -25,23 +26,23 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
     // A member that never started has no name.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
     let named = voters.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
-    let all = initial_cluster.unwrap_or_else(|| named.collect::<Vec<_>>().join(","));
-    let (name, initial) = members(&all, name)?;
-    let work = Restore { file, data_dir, name, initial, token: initial_cluster_token, ..Restore::default() };
-    restore::make(globals, &work, Some(source))
+    let member_list = initial_cluster.unwrap_or_else(|| named.collect::<Vec<_>>().join(","));
+    let (name, initial) = members(&member_list, name)?;
+    let options = Restore { file, data_dir, name, initial, token: initial_cluster_token, ..Restore::default() };
+    restore::make(globals, &options, Some(source))
 }
 
 /// Returns this member's name, which is optional for a single member, and the member list.
-fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember>), Failure> {
-    let pairs: Vec<_> = all.split(',').filter_map(|pair| pair.split_once('=')).collect();
+fn members(member_list: &str, name: Option<String>) -> Result<(String, Vec<InitialMember>), Failure> {
+    let pairs: Vec<_> = member_list.split(',').filter_map(|pair| pair.split_once('=')).collect();
     let sole_member = pairs.first().filter(|first| pairs.iter().all(|pair| pair.0 == first.0));
     let name = name.or(sole_member.map(|pair| pair.0.to_owned())).unwrap_or_default();
     let own_urls: Vec<_> = pairs.iter().filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
     if own_urls.is_empty() {
-        return Err(Failure::bad_args(format!("--name must be one of these members: {all}"))
+        return Err(Failure::bad_args(format!("--name must be one of these members: {member_list}"))
             .hint("To use different members than those in the file, set --initial-cluster."));
     }
-    let initial = restore::initial(&name, all, &own_urls.join(","))?;
+    let initial = restore::initial(&name, member_list, &own_urls.join(","))?;
     Ok((name, initial))
 }
 
@@ -49,9 +50,9 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, error.to_string());
     let stopped = StoppedMember::open(data_dir)
         .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save FILE`."))?;
-    let last = stopped.log().map_err(|error| failed(&error))?.last.0;
+    let last_index = stopped.log().map_err(|error| failed(&error))?.last.0;
     let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
-    let point = state.point().filter(|point| point.index == last).ok_or_else(|| {
+    let point = state.point().filter(|point| point.index == last_index).ok_or_else(|| {
         failed(&"the member's log has unapplied entries that may have been acknowledged")
             .hint("Start it, and use `conclavectl snapshot save FILE`.")
     })?;

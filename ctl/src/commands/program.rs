@@ -70,7 +70,7 @@ async fn run(
     let mut tree = Tree::spawn(words, prepare).map_err(to_failure)?;
 
     let mut at_risk = pin!(holder.term.at_risk(holding, TERM_FRACTION));
-    let mut signalled = None::<Instant>;
+    let mut signalled_at = None::<Instant>;
     let mut polls_since_exit = 0_u64;
     loop {
         let has_started = tree.has_started();
@@ -80,16 +80,18 @@ async fn run(
             () = &mut at_risk => break,
             signal = holder.stop.next(), if has_started => {
                 tree.signal(signal);
-                signalled.get_or_insert_with(Instant::now);
+                signalled_at.get_or_insert_with(Instant::now);
             }
             () = sleep(POLL_INTERVAL) => {}
         }
 
-        if !kill_after.is_zero() && signalled.is_some_and(|at| at.elapsed() >= kill_after) {
+        if !kill_after.is_zero() && signalled_at.is_some_and(|at| at.elapsed() >= kill_after) {
             let ended = tree.kill().await;
             warn(format_args!("{name} did not stop within --kill-after and was killed"));
             return ended.map_err(to_failure);
         }
+
+        // Warn once, and not about background processes that end right after the program.
         polls_since_exit += u64::from(tree.program_has_exited());
         if polls_since_exit == 10 {
             warn(format_args!("{name} has exited; waiting for its background processes"));

@@ -54,7 +54,7 @@ impl Term {
 
     /// Completes when `holding` is lost, or can expire within this fraction of the TTL.
     pub(super) async fn at_risk(&self, holding: &Holding<'_>, fraction: u32) {
-        let taken = async {
+        let holding_lost = async {
             match holding {
                 Holding::Lock(guard) => guard.lost().await,
                 Holding::Job(claim, visibility) => claim.unprotected_within(*visibility / fraction).await,
@@ -63,12 +63,13 @@ impl Term {
         };
         tokio::select! {
             () = self.session.unprotected_within(self.ttl / fraction) => {}
-            () = taken => {}
+            () = holding_lost => {}
         }
     }
 
     /// Waits until a program would not be stopped at once, as it would just after an outage.
     async fn recovered(&self) {
+        // A timeout of zero tests the condition without waiting for it.
         while timeout(Duration::ZERO, self.session.unprotected_within(self.ttl / TERM_FRACTION)).await.is_ok() {
             sleep(POLL_INTERVAL).await;
         }

@@ -27,17 +27,22 @@ pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
 
     let findings = findings(&report);
     emit(screen(&report, &releases, &findings).as_bytes())?;
-    let wrong = findings.iter().any(|finding| finding.weight == Severity::Wrong);
-    if wrong { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
+    let has_errors = findings.iter().any(|finding| finding.weight == Severity::Wrong);
+    if has_errors { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
 fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[Finding]) -> String {
     let mut out = report.headline() + "\n";
-    let rows: Vec<_> = report.members.iter().map(|seen| row(report, seen, releases.get(&seen.member.id))).collect();
+    let rows: Vec<_> = report
+        .members
+        .iter()
+        .map(|member_report| row(report, member_report, releases.get(&member_report.member.id)))
+        .collect();
     let header = ["NAME", "ID", "ROLE", "VERSION", "TERM", "APPLIED", "LAG", "SIZE", "IN USE", "CLIENT URLS"];
     out += &draw(&header, &rows);
-    for (weight, title) in [(Severity::Wrong, "Errors"), (Severity::Soon, "Warnings"), (Severity::Note, "Notes")] {
-        let mut findings = findings.iter().filter(|finding| finding.weight == weight).peekable();
+
+    for (severity, title) in [(Severity::Wrong, "Errors"), (Severity::Soon, "Warnings"), (Severity::Note, "Notes")] {
+        let mut findings = findings.iter().filter(|finding| finding.weight == severity).peekable();
         if findings.peek().is_some() {
             out += &format!("\n{title}:\n");
         }
@@ -51,10 +56,10 @@ fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[
     out
 }
 
-fn row(report: &ClusterReport, seen: &MemberReport, release: Option<&String>) -> Vec<String> {
-    let member = &seen.member;
+fn row(report: &ClusterReport, member_report: &MemberReport, release: Option<&String>) -> Vec<String> {
+    let member = &member_report.member;
     let size = |bytes: i64| humanize(u64::try_from(bytes).unwrap_or_default());
-    let figures = match &seen.status {
+    let figures = match &member_report.status {
         Ok(status) => [
             release.cloned().unwrap_or_else(|| format!("etcd API {}", status.version)),
             status.raft_term.to_string(),

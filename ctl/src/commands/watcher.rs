@@ -189,11 +189,11 @@ impl WatchSession<'_> {
             .collect();
         // Iterate in reverse, because a cancellation shifts later indices.
         for index in affected.into_iter().rev() {
-            let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
-            let progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
+            let last_revision = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+            let is_progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
             let watch = &mut self.watches[index];
-            watch.next_revision = watch.next_revision.max(last.map_or(0, |last| last + 1));
-            if progress {
+            watch.next_revision = watch.next_revision.max(last_revision.map_or(0, |last_revision| last_revision + 1));
+            if is_progress {
                 watch.next_revision = watch.next_revision.max(header.revision + 1);
                 emit(format!("progress notify: {}\n", header.revision).as_bytes())?;
             }

@@ -10,7 +10,8 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
     let mut words = Vec::new();
     let mut rest = line;
     while let Some(first) = rest.first() {
-        let word = match first {
+        // The word's length in the line, and its content unless an escape is invalid.
+        let scanned = match first {
             b'"' => quoted_length(rest, true).map(|length| (length, unquote(&rest[..length]))),
             b'\'' => quoted_length(rest, false).map(|length| (length, Some(rest[1..length - 1].to_vec()))),
             byte if byte.is_ascii_whitespace() => None,
@@ -19,7 +20,7 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
                 Some((length, Some(rest[..length].to_vec())))
             }
         };
-        let Some((length, word)) = word else {
+        let Some((length, word)) = scanned else {
             // Skip whitespace and unmatched quotes.
             rest = &rest[1..];
             continue;

@@ -100,9 +100,11 @@ impl Rules {
         bounds.iter().zip(bounds.iter().skip(1)).filter_map(permission).collect()
     }
 
+    /// Returns the permissions on services and nodes, and adds the rules that they cannot express to `left_out`.
     fn catalog_permissions(&mut self) -> Vec<Permission> {
         let on_all_services = common_policy(&self.services, &self.service_prefixes);
         let on_all_nodes = common_policy(&self.nodes, &self.node_prefixes);
+
         for (resource, rules, common, reason) in [
             ("service_prefix", &self.service_prefixes, on_all_services, "a permission covers one service or all"),
             ("node_prefix", &self.node_prefixes, on_all_nodes, "a permission covers all nodes"),
@@ -111,6 +113,7 @@ impl Rules {
             let unmet = rules.iter().filter(|(_, policy)| ![Policy::Deny, common].contains(*policy));
             self.left_out.extend(unmet.map(|(name, _)| format!("{resource} {name:?}: {reason}")));
         }
+
         let mut node_rules = self.nodes.values().chain(self.node_prefixes.values());
         let is_exceeded = |policy: &Policy| ![Policy::Write, on_all_services].contains(policy);
         if on_all_services != Policy::Deny && node_rules.any(is_exceeded) {

@@ -60,6 +60,7 @@ fn body(input: &mut &str, depth: usize) -> ModalResult<Value> {
         if !input.starts_with('{') {
             require(input, if labels.is_empty() { '=' } else { '{' }, "`NAME =` or `NAME {`")?;
         }
+        // `service "web" { … }` means `service = { web = { … } }`.
         let given = labels.into_iter().rfold(value(input, depth + 1)?, |inner, label| json!({ label: inner }));
         add_field(&mut fields, field, given);
         skip(input, ',')?;

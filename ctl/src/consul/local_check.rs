@@ -51,10 +51,12 @@ pub(crate) struct LocalCheck {
 impl LocalCheck {
     /// Takes the probe out of a check's definition, and leaves a TTL check. Returns `None` for other kinds of check.
     pub(crate) fn extract(check: &mut Value, allows_scripts: bool) -> Result<Option<Self>, String> {
+        // These fields select a check that cannot run here.
         let is_set = |field: &&str| !text(check, field).is_empty() || check[*field] == true;
         if ["ttl", "tlsservername", "tcpusetls", "dockercontainerid"].iter().any(is_set) {
             return Ok(None);
         }
+
         let words: Vec<String> = take(check, "args")?;
         let (probe, default_timeout) = if !words.is_empty() {
             if !allows_scripts {
@@ -170,12 +172,13 @@ struct Thresholds {
 impl Thresholds {
     fn record(&self, result: &'static str) -> Option<&'static str> {
         let has_failed = result == CRITICAL;
-        let (growing, ended) =
+        let (streak, broken_streak) =
             if has_failed { (&self.failures, &self.successes) } else { (&self.successes, &self.failures) };
-        ended.set(0);
-        growing.set(growing.get().saturating_add(1));
+        broken_streak.set(0);
+        streak.set(streak.get().saturating_add(1));
 
-        if growing.get() >= if has_failed { self.critical } else { self.passing } {
+        let needed = if has_failed { self.critical } else { self.passing };
+        if streak.get() >= needed {
             self.status.set(Some(result));
         } else if self.failures.get() >= self.warning.max(1) && self.status.get() == Some(PASSING) {
             self.status.set(Some(WARNING));

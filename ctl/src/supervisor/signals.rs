@@ -27,9 +27,11 @@ pub(crate) struct Stop(Vec<(Signal, unix::Signal)>);
 impl Stop {
     pub(crate) fn new() -> Result<Self, Failure> {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored =
+        // Bit N - 1 of the mask is set if signal N is ignored.
+        let ignored_mask =
             status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let others = OTHERS.into_iter().filter(|signal| ignored.unwrap_or(0) & (1 << (signal.as_raw() - 1)) == 0);
+        let others = OTHERS.into_iter().filter(|signal| ignored_mask.unwrap_or(0) & (1 << (signal.as_raw() - 1)) == 0);
+
         let listen =
             |signal: Signal| unix::signal(SignalKind::from_raw(signal.as_raw())).map(|stream| (signal, stream));
         let streams = [Signal::INT, Signal::TERM].into_iter().chain(others).map(listen).collect::<Result<_, _>>();

@@ -38,6 +38,7 @@ pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree
     };
 
     if let Some(log_dir) = log_dir {
+        // The logs must reach every change that a snapshot holds, including the newer snapshots that could not be read.
         let needed = replay.last_zxid().max(snapshots.last().map_or(1, |(zxid, _)| *zxid));
         let mut unreadable: Listing = snapshots.iter().filter(|(zxid, _)| *zxid > tree.zxid).cloned().collect();
         replay_logs(log_dir, &mut replay, &mut tree, &mut unreadable)?;
@@ -80,6 +81,8 @@ fn replay_logs(
     if logs.is_empty() {
         return Err(SourceError::NoLog(dir.to_owned()));
     }
+
+    // Start with the last log that begins at or before the snapshot.
     let first = logs.partition_point(|(start, _)| *start <= tree.zxid).saturating_sub(1);
     for (_, path) in &logs[first..] {
         let file = in_file(path, fs::read(path))?;
@@ -105,7 +108,8 @@ fn replay_logs(
 
 /// Lists the files named `PREFIX` `ZXID`, with or without the extension of a compression method.
 fn list(dir: &Path, prefix: &str) -> Result<Listing, SourceError> {
-    let dir = Some(dir.join(VERSION_DIR)).filter(|inner| inner.is_dir()).unwrap_or_else(|| dir.to_owned());
+    let inner = dir.join(VERSION_DIR);
+    let dir = if inner.is_dir() { inner } else { dir.to_owned() };
     let zxid = |name: &str| {
         let digits = name.strip_prefix(prefix)?.trim_end_matches(".gz").trim_end_matches(".snappy");
         Zxid::from_str_radix(digits, 16).ok()

@@ -29,6 +29,7 @@ pub(crate) fn read(servers: &str, credentials: &[String]) -> Result<SourceTree, 
         session.send(Opcode::Auth, |out| out.i32(0).string("digest").string(credential));
         session.receive("/")?;
     }
+
     let tree = read_twice(&mut session);
     session.send(Opcode::CloseSession, |out| out);
     // If this fails, the session expires.
@@ -39,12 +40,14 @@ pub(crate) fn read(servers: &str, credentials: &[String]) -> Result<SourceTree, 
 fn read_twice(session: &mut Session) -> Result<SourceTree, SourceError> {
     let mut tree = SourceTree::default();
     session.walk(|record, is_ephemeral| tree.add(record, is_ephemeral))?;
+
     // Every change moves one of these fields, of the znode or of its parent.
     let versions = |record: &Record| (record.mzxid, record.pzxid, record.aversion);
     session.walk(|record, is_ephemeral| {
         let is_same = is_ephemeral || tree.nodes.get(&record.path).map(versions) == Some(versions(&record));
         if is_same { Ok(()) } else { Err(SourceError::Changed(record.path)) }
     })?;
+
     let warning = "containers and TTL nodes become persistent, because only the data directory records their kind";
     Ok(SourceTree { zxid: session.zxid, warnings: vec![warning.to_owned()], ..tree })
 }
@@ -106,6 +109,7 @@ impl Session {
     fn walk(&mut self, mut visit: impl FnMut(Record, bool) -> Result<(), SourceError>) -> Result<(), SourceError> {
         self.send(Opcode::Sync, |out| out.string("/"));
         self.receive("/")?;
+
         let mut unread = vec!["/".to_owned()];
         while !unread.is_empty() {
             let window = unread.split_off(unread.len().saturating_sub(WINDOW));
@@ -151,7 +155,9 @@ fn connect(server: &str) -> io::Result<TcpStream> {
     for address in addresses? {
         stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
     }
-    let (stream, timeout) = (stream?, Some(Duration::from_millis(TIMEOUT_MS.into())));
+
+    let stream = stream?;
+    let timeout = Some(Duration::from_millis(TIMEOUT_MS.into()));
     stream.set_nodelay(true)?;
     stream.set_read_timeout(timeout)?;
     stream.set_write_timeout(timeout)?;

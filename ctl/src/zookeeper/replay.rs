@@ -92,12 +92,15 @@ impl Replay {
             Opcode::SetData | Opcode::Reconfig => {
                 if let Some(Node { record, .. }) = self.nodes.get_mut(&fields.string()?) {
                     record.data = fields.buffer()?.map(Bytes::copy_from_slice);
-                    (record.version, record.mzxid, record.mtime) = (fields.i32()?, zxid, time_ms);
+                    record.version = fields.i32()?;
+                    record.mzxid = zxid;
+                    record.mtime = time_ms;
                 }
             }
             Opcode::SetAcl => {
                 if let Some(node) = self.nodes.get_mut(&fields.string()?) {
-                    (node.acl, node.record.aversion) = (Some(fields.acls()?), fields.i32()?);
+                    node.acl = Some(fields.acls()?);
+                    node.record.aversion = fields.i32()?;
                 }
             }
             Opcode::CloseSession => {
@@ -115,12 +118,16 @@ impl Replay {
     fn create(&mut self, opcode: Opcode, transaction: Transaction<'_>) -> Result<(), Malformed> {
         let Transaction { session, zxid, time_ms, body, .. } = transaction;
         let mut fields = Reader::new(body);
-        let (path, data, acl) = (fields.string()?, fields.buffer()?.map(Bytes::copy_from_slice), fields.acls()?);
+        let path = fields.string()?;
+        let data = fields.buffer()?.map(Bytes::copy_from_slice);
+        let acl = fields.acls()?;
         let is_ephemeral = matches!(opcode, Opcode::Create | Opcode::Create2) && fields.bool()?;
         let siblings_created = fields.i32()?;
         let ttl_ms = if opcode == Opcode::CreateTtl { fields.i64()? } else { 0 };
+
         if let Some(parent) = self.parent(&path) {
-            (parent.children_created, parent.pzxid) = (siblings_created, zxid);
+            parent.children_created = siblings_created;
+            parent.pzxid = zxid;
         }
         let stat =
             Record { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time_ms, mtime: time_ms, ..Record::default() };

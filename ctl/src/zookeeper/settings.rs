@@ -146,6 +146,7 @@ impl Translator {
         let mut own_address = None;
         for (key, value) in &servers {
             let id = &key["server.".len()..];
+            // The value is `HOST:PORT:PORT[:ROLE][;[HOST:]CLIENT_PORT]`. An IPv6 host is in brackets.
             let (quorum, client) = value.split_once(';').unwrap_or((value, ""));
             let host_end = quorum.find(']').filter(|_| quorum.starts_with('[')).map(|at| at + 1).or(quorum.find(':'));
             let host = &quorum[..host_end.ok_or_else(|| invalid(key, value, "HOST:PORT:PORT"))?];

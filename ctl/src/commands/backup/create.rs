@@ -82,10 +82,10 @@ pub(super) async fn create(
     chain: Option<String>,
     stop: &mut Stop,
 ) -> Result<CompletedBackup, Failure> {
-    let stale = serializable(&snapshot_args.consistency)?;
+    let allow_stale = serializable(&snapshot_args.consistency)?;
     let started = Instant::now();
     let mut stream = tokio::select! {
-        stream = open_snapshot_stream(session, stale) => stream?,
+        stream = open_snapshot_stream(session, allow_stale) => stream?,
         () = stop.requested() => return Err(interrupted()),
     };
 
@@ -147,11 +147,11 @@ async fn upload_stream(
 }
 
 /// Opens a snapshot stream on the best available member.
-async fn open_snapshot_stream(session: &Session, stale: bool) -> Result<SnapshotStream, Failure> {
+async fn open_snapshot_stream(session: &Session, allow_stale: bool) -> Result<SnapshotStream, Failure> {
     let targets = ranked_endpoints(session).await;
     let mut failure = None;
     for target in targets {
-        match open_stream(session, target, stale).await {
+        match open_stream(session, target, allow_stale).await {
             Ok(stream) => return Ok(stream),
             Err(error) => failure = Some(error),
         }
@@ -159,7 +159,7 @@ async fn open_snapshot_stream(session: &Session, stale: bool) -> Result<Snapshot
     let failure = failure.unwrap_or_else(|| Failure::new(code::BAD_CONNECTION, "etcdclient: no available endpoints"));
     Err(if failure.text().contains("code = Unimplemented") {
         failure.hint("Backups need a Conclave member. For etcd, use `conclavectl snapshot save FILE`.")
-    } else if stale {
+    } else if allow_stale {
         failure
     } else {
         failure.hint("If the cluster has no quorum, --consistency=s backs up one member's possibly stale state.")
@@ -187,6 +187,7 @@ async fn ranked_endpoints(session: &Session) -> Vec<Endpoint> {
     let mut ranked = Vec::new();
     for task in tasks {
         let (target, status) = task.await.expect("the task neither panics nor is aborted");
+        // The rank is the position in that order, and then the inverted index, so that the highest sorts first.
         let rank = status.map_or((3, 0), |status| {
             let is_leader = status.header.unwrap_or_default().member_id == status.leader;
             let class = if status.is_learner { 2 } else { u8::from(is_leader) };
@@ -198,19 +199,19 @@ async fn ranked_endpoints(session: &Session) -> Vec<Endpoint> {
     ranked.into_iter().map(|(_, target)| target).collect()
 }
 
-async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result<SnapshotStream, Failure> {
+async fn open_stream(session: &Session, target: Endpoint, allow_stale: bool) -> Result<SnapshotStream, Failure> {
     let mut client = endpoint::member_client(session, target);
     let endpoint = client.endpoint().to_owned();
     let deadline = client.deadline();
     let failed = |failure: Failure| failure.within(code::INTERRUPTED, |text| format!("{endpoint}: {text}"));
     client.connected(deadline).await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
 
-    let mut acknowledged = 0;
-    if !stale {
+    let mut acknowledged_revision = 0;
+    if !allow_stale {
         // After a linearizable read, this member has every previously acknowledged write.
         let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
         match rpc!(client, by deadline, Repeat::Yes, KvClient.range, request) {
-            Ok(reply) => acknowledged = reply.header.unwrap_or_default().revision,
+            Ok(reply) => acknowledged_revision = reply.header.unwrap_or_default().revision,
             Err(fault) if fault.text() == "etcdserver: permission denied" => {}
             Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
         }
@@ -233,8 +234,11 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
         None => return Err(rejected("timed out waiting for the snapshot".to_owned())),
     };
     let header = first.header.unwrap_or_default();
-    if header.revision < acknowledged {
-        return Err(rejected(format!("it has revision {}, but {acknowledged} was acknowledged", header.revision)));
+    if header.revision < acknowledged_revision {
+        return Err(rejected(format!(
+            "it has revision {}, but {acknowledged_revision} was acknowledged",
+            header.revision
+        )));
     }
 
     let source = Source {
@@ -245,7 +249,7 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
         estimate: first.remaining_bytes.saturating_add(first.blob.len() as u64),
         chain: None,
         lineage,
-        serializable: stale,
+        serializable: allow_stale,
     };
     Ok(SnapshotStream { endpoint, source, first: Some(first), rest, _client: client })
 }

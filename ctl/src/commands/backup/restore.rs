@@ -42,12 +42,12 @@ pub(super) async fn run(
     member: &NewMember,
     once: bool,
 ) -> Result<(), Failure> {
-    let mut work = restore::work(member)?;
+    let mut options = restore::work(member)?;
     let format = restore::report_format(globals)?;
-    match RestoreDir::may_begin(&work.data_dir) {
+    match RestoreDir::may_begin(&options.data_dir) {
         Err(DataDirError::Occupied(_)) if once => {
             return emit(
-                format!("{} already holds a member; nothing was restored\n", work.data_dir.display()).as_bytes(),
+                format!("{} already holds a member; nothing was restored\n", options.data_dir.display()).as_bytes(),
             );
         }
         Err(error) => return Err(restore::failure(&error.into())),
@@ -55,11 +55,12 @@ pub(super) async fn run(
     }
 
     if let Some(snapshot) = &target.snapshot {
-        let building = prepare(&mut work, location, Input::SnapshotFile(snapshot)).await?;
-        let restored = restore::with_progress(|show| work.run_in(building, show))?;
-        return restore::report(format, snapshot, &work, &restored);
+        let restore_dir = prepare(&mut options, location, Input::SnapshotFile(snapshot)).await?;
+        let restored = restore::with_progress(|show| options.run_in(restore_dir, show))?;
+        return restore::report(format, snapshot, &options, &restored);
     }
 
+    // A named backup is restored without increments, unless a point is given too.
     let until = requested_point(target).or(name.is_none().then_some(Until::End));
     let Choice { backup, furthest } = match name {
         Some(name) => choose_by_name(location, name, until).await?,
@@ -70,12 +71,12 @@ pub(super) async fn run(
         return Err(Failure::new(code::ERROR, text));
     }
 
-    let building = prepare(&mut work, location, Input::Backup(&backup, until)).await?;
-    let restored = restore::with_progress(|show| work.run_in(building, show))?;
+    let restore_dir = prepare(&mut options, location, Input::Backup(&backup, until)).await?;
+    let restored = restore::with_progress(|show| options.run_in(restore_dir, show))?;
     if let Some((revision, furthest)) = target.to_revision.zip(furthest) {
         warn_of_later_writes(revision, restored.origin.index.0, &furthest);
     }
-    restore::report(format, &backup.name, &work, &restored)
+    restore::report(format, &backup.name, &options, &restored)
 }
 
 fn requested_point(target: &RestoreTarget) -> Option<Until> {
@@ -113,6 +114,7 @@ async fn choose_by_name(location: &Location, name: &str, until: Option<Until>) -
 /// A revision can span any number of other writes, which its user may expect to get.
 fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
     let end = furthest.end();
+    // The later entries, less one for each later revision.
     let without_revision = end.index.saturating_sub(index).saturating_sub(end.revision.abs_diff(revision));
     if without_revision > 0 {
         warn(format_args!(
@@ -123,51 +125,53 @@ fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
     }
 }
 
-/// Claims the data directory, downloads the input into it, and points `work` at those files.
-async fn prepare(work: &mut Restore, location: &Location, input: Input<'_>) -> Result<RestoreDir, Failure> {
-    let building = RestoreDir::begin(&work.data_dir).map_err(|error| restore::failure(&error.into()))?;
-    match download(work, &building, location, input).await {
-        Ok(()) => Ok(building),
+/// Claims the data directory, downloads the input into it, and points `options` at those files.
+async fn prepare(options: &mut Restore, location: &Location, input: Input<'_>) -> Result<RestoreDir, Failure> {
+    let restore_dir = RestoreDir::begin(&options.data_dir).map_err(|error| restore::failure(&error.into()))?;
+    match download(options, &restore_dir, location, input).await {
+        Ok(()) => Ok(restore_dir),
         Err(failure) => {
-            building.abandon();
+            restore_dir.abandon();
             Err(failure)
         }
     }
 }
 
 async fn download(
-    work: &mut Restore,
-    building: &RestoreDir,
+    options: &mut Restore,
+    restore_dir: &RestoreDir,
     location: &Location,
     input: Input<'_>,
 ) -> Result<(), Failure> {
-    let dir = building.create_download_dir().map_err(|error| restore::failure(&error.into()))?;
-    work.file = dir.join("snapshot");
+    let dir = restore_dir.create_download_dir().map_err(|error| restore::failure(&error.into()))?;
+    options.file = dir.join("snapshot");
     match input {
-        Input::SnapshotFile(name) => location.download_snapshot(name, &work.file).await?,
+        Input::SnapshotFile(name) => location.download_snapshot(name, &options.file).await?,
         Input::Backup(backup, until) => {
             location.may_read(backup)?;
+            // A backup without a chain is its own end.
             if let Some(until) = until.filter(|until| *until != Until::End || backup.chain.is_some()) {
-                let increments = work.increments.insert(Increments { file: dir.join("increments"), until });
+                let increments = options.increments.insert(Increments { file: dir.join("increments"), until });
                 download_increments(location, backup, increments).await?;
             }
-            fetch(location, backup, &work.file).await?;
+            fetch(location, backup, &options.file).await?;
         }
     }
     Ok(())
 }
 
-async fn download_increments(location: &Location, backup: &Manifest, to: &Increments) -> Result<(), Failure> {
+async fn download_increments(location: &Location, backup: &Manifest, destination: &Increments) -> Result<(), Failure> {
     let chains = Chains::list(location).await?;
-    let wanted = chains.leading(backup, to.until)?;
-    let cannot_write = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", to.file.display()));
-    let mut file = File::create_new(&to.file).map_err(cannot_write)?;
+    let increments = chains.leading(backup, destination.until)?;
+    let cannot_write =
+        |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", destination.file.display()));
+    let mut file = File::create_new(&destination.file).map_err(cannot_write)?;
 
     let mut progress = Progress::new();
     let mut done = 0;
-    let outcome = read_increments(location, backup, wanted, |bytes| {
+    let outcome = read_increments(location, backup, increments, |bytes| {
         done += 1;
-        progress.report(|| format!("{done} of {} increments", wanted.len()));
+        progress.report(|| format!("{done} of {} increments", increments.len()));
         file.write_all(bytes).map_err(cannot_write)
     })
     .await;
@@ -180,20 +184,20 @@ pub(super) async fn test_restore(location: &Location, backup: &Manifest, within:
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
     let dir = tempfile::tempdir_in(within).map_err(|error| failed(&error))?;
     let name = "trial".to_owned();
-    let mut work = Restore {
+    let mut options = Restore {
         data_dir: dir.path().join("data"),
         initial: vec![InitialMember { name: name.clone(), peer_urls: vec!["http://localhost:2380".to_owned()] }],
         name,
         ..Restore::default()
     };
-    let building = prepare(&mut work, location, Input::Backup(backup, Some(Until::End))).await?;
+    let restore_dir = prepare(&mut options, location, Input::Backup(backup, Some(Until::End))).await?;
 
     // Use a blocking thread, so that increments are still stored meanwhile.
     let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
-        let origin = work.run_in(building, &mut |_, _, _| {})?.origin;
-        let stopped = StoppedMember::open(&work.data_dir)?;
+        let origin = options.run_in(restore_dir, &mut |_, _, _| {})?.origin;
+        let stopped = StoppedMember::open(&options.data_dir)?;
         stopped.log()?;
-        let census = stopped.state(&work.data_dir)?.census();
+        let census = stopped.state(&options.data_dir)?.census();
         Ok(format!("revision {}, {} keys, {}, index {}", origin.began, census.keys, census.counts(), origin.index))
     });
     let contents = done.await.expect("the task neither panics nor is aborted").map_err(|error| failed(&error))?;

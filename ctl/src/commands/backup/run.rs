@@ -145,7 +145,11 @@ async fn resume_point(
     inventory: &Inventory,
     with_increments: bool,
 ) -> Option<(Manifest, Option<Increment>)> {
-    inventory.histories.last()?;
+    if inventory.histories.is_empty() {
+        return None;
+    }
+
+    // Ask any member for the cluster's ID and position, and choose the last history that is not ahead of it.
     let mut position = None;
     for target in &session.config.targets {
         let mut client = endpoint::member_client(session, target.clone());
@@ -162,8 +166,11 @@ async fn resume_point(
             *cluster == format!("{:016x}", header.cluster_id) && *revision <= header.revision && *index <= committed
         })
     })?;
-    let base =
-        history.bases.iter().max_by_key(|base| base.chain_end.filter(|_| with_increments).map(|end| end.last))?;
+    // Among equal keys the last one wins, so without increments this is the newest backup.
+    let base = history
+        .bases
+        .iter()
+        .max_by_key(|base| if with_increments { base.chain_end.map(|end| end.last) } else { None })?;
     Some((base.backup.clone(), base.chain_end))
 }
 
@@ -199,6 +206,7 @@ impl Runner<'_> {
         if self.chain.send_replace(chain.clone()).is_some_and(|before| Some(before) != chain) {
             log("no member's log continues from the last increment; starting a new chain with a full backup");
         }
+
         self.set_status(|metrics| metrics.shipped = shipper.end.map(|end| end.time));
         self.progress.send_modify(|progress| {
             progress.current_at = shipper.end.map(|end| end.time);
@@ -207,6 +215,7 @@ impl Runner<'_> {
                 progress.end = shipper.end;
             }
         });
+
         if shipper.end.map(|end| end.last) != before {
             self.check_base().await;
         }
@@ -294,7 +303,7 @@ impl Runner<'_> {
             }
             tokio::select! {
                 () = tokio::time::sleep(remaining.min(MAX_SLEEP)) => {}
-                _ = chains.wait_for(|now| now.is_some() && now != chain) => return true,
+                _ = chains.wait_for(|current| current.is_some() && current != chain) => return true,
                 _ = base_lost.wait_for(|lost| *lost) => return true,
                 () = stop.requested() => {}
             }
@@ -303,19 +312,20 @@ impl Runner<'_> {
     }
 
     async fn create_with_retries(&self, stop: &mut Stop) -> Result<CompletedBackup, Failure> {
-        let mut failed = 0;
+        let mut failures = 0;
         loop {
             let chain = self.chain.borrow().clone();
             let failure = match create(self.session, self.location, self.snapshot_args, chain, stop).await {
                 Ok(created) => return Ok(created),
                 Err(failure) => failure,
             };
-            failed += 1;
-            if i64::from(failed) > self.schedule.retries || stop.was_requested() {
+
+            failures += 1;
+            if i64::from(failures) > self.schedule.retries || stop.was_requested() {
                 return Err(failure);
             }
-            let pause = pause(failed);
-            log(&format!("attempt {failed} failed, retrying in {} s: {}", pause.as_secs(), one_line(&failure)));
+            let pause = pause(failures);
+            log(&format!("attempt {failures} failed, retrying in {} s: {}", pause.as_secs(), one_line(&failure)));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = stop.requested() => return Err(failure),
@@ -327,7 +337,7 @@ impl Runner<'_> {
     async fn test_and_prune(&self, backup: &Manifest, scope: Scope<'_>) {
         let is_due =
             due(self.metrics.borrow().last_test_restore, self.schedule.test_restore_interval, Utc::now()).is_zero();
-        if let Some(dir) = self.schedule.test_restore_dir.as_ref().filter(|_| is_due) {
+        if is_due && let Some(dir) = &self.schedule.test_restore_dir {
             match test_restore(self.location, backup, dir).await {
                 Ok(text) => log(&text),
                 Err(failure) => {

@@ -73,15 +73,15 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
 }
 
 fn check(args: &Bench) -> Result<Kind, Failure> {
-    let names = || "Use put, get, txn, watch, lease or lock.";
+    let hint = "Use put, get, txn, watch, lease or lock.";
     let [name] = args.args.as_slice() else {
-        return Err(Failure::bad_args("bench needs 1 argument: the request type").hint(names()));
+        return Err(Failure::bad_args("bench needs 1 argument: the request type").hint(hint));
     };
     let kind =
-        Kind::parse(name).ok_or_else(|| Failure::bad_args(format!("unknown request type {name:?}")).hint(names()))?;
+        Kind::parse(name).ok_or_else(|| Failure::bad_args(format!("unknown request type {name:?}")).hint(hint))?;
 
     let digits = args.keys.saturating_sub(1).to_string().len();
-    let wrong = [
+    let problems = [
         (args.clients == 0 || args.clients > MAX_CLIENTS, format!("--clients must be from 1 to {MAX_CLIENTS}")),
         (args.connections == 0, "--connections must be at least 1".to_owned()),
         (args.seconds == 0, "--seconds must be at least 1".to_owned()),
@@ -91,7 +91,7 @@ fn check(args: &Bench) -> Result<Kind, Failure> {
         (args.key_size > MAX_KEY_BYTES, format!("--key-size must be at most {MAX_KEY_BYTES}")),
         (args.value_size > MAX_VALUE_BYTES, format!("--value-size must be at most {MAX_VALUE_BYTES}")),
     ];
-    match wrong.into_iter().find(|(is_wrong, _)| *is_wrong) {
+    match problems.into_iter().find(|(is_wrong, _)| *is_wrong) {
         Some((_, reason)) => Err(Failure::bad_args(reason)),
         None => Ok(kind),
     }
@@ -164,10 +164,10 @@ impl<'a> Report<'a> {
     }
 
     fn text(&self) -> String {
-        let pacer = self.rate.map_or("no rate limit".to_owned(), |rate| format!("target rate {rate}/s"));
+        let rate_text = self.rate.map_or("no rate limit".to_owned(), |rate| format!("target rate {rate}/s"));
         let Latency { mean, p50, p90, p99, p999, max } = self.latency_ms;
         let mut out = format!(
-            "{}: {} clients over {} connections, {pacer}, for {:.1} s\n{} requests, {:.0} a second; {} failed\n",
+            "{}: {} clients over {} connections, {rate_text}, for {:.1} s\n{} requests, {:.0} a second; {} failed\n",
             self.what, self.clients, self.connections, self.seconds, self.requests, self.per_second, self.failed
         );
         let cells = [mean, p50, p90, p99, p999, max].map(|ms| format!("{ms:.2}"));

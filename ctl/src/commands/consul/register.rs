@@ -266,6 +266,7 @@ async fn report(api: Rc<Api>, check: Weak<LocalCheck>, wake: Rc<Notify>) {
     while let Some(interval) = check.upgrade().map(|check| check.interval) {
         // A registration ends the wait early.
         let _ = timeout(interval, wake.notified()).await;
+        // If only this task still holds the check after its run, a reload has dropped it, and the result is obsolete.
         if let Some(check) = check.upgrade()
             && let Some((status, output)) = check.run().await
             && Rc::strong_count(&check) > 1

@@ -106,6 +106,7 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
         return Err(refused("it has legacy rules; translate them with `consul acl translate-rules`, and pass --rules"));
     }
 
+    // Policies and identities are attached to the token itself and to each of its roles.
     let mut holders = Vec::new();
     for role in list(&token, "Roles") {
         holders.push(read("role", text(&role, "ID")).await?);
@@ -113,6 +114,7 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
     let datacenter = consul.get::<Value>("agent/self").await?["Config"]["Datacenter"].clone();
     let applies =
         |item: &Value| list(item, "Datacenters").is_empty() || list(item, "Datacenters").contains(&datacenter);
+
     for holder in holders.iter().chain([&token]) {
         for link in list(holder, "Policies") {
             let policy = read("policy", text(&link, "ID")).await?;
@@ -134,7 +136,7 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
 }
 
 /// Turns the `expected` error into `None`.
-fn unless<T>(expected: Error, result: Result<T, impl Into<Failure>>) -> Result<Option<T>, Failure> {
+fn ignoring<T>(expected: Error, result: Result<T, impl Into<Failure>>) -> Result<Option<T>, Failure> {
     let result: Result<T, Failure> = result.map_err(Into::into);
     match result {
         Err(failure) if failure.text().contains(expected.text()) => Ok(None),
@@ -155,7 +157,7 @@ impl Tokens {
 
     async fn roles_of(&mut self, user: &str) -> Result<Option<Vec<String>>, Failure> {
         let request = pb::AuthUserGetRequest { name: user.to_owned() };
-        let found = unless(Error::UserNotFound, rpc!(self.client, Repeat::Yes, AuthClient.user_get, request))?;
+        let found = ignoring(Error::UserNotFound, rpc!(self.client, Repeat::Yes, AuthClient.user_get, request))?;
         Ok(found.map(|user| user.roles))
     }
 
@@ -183,7 +185,7 @@ impl Tokens {
         }
         for token in found {
             let request = pb::AuthRoleDeleteRequest { role: token.role() };
-            unless(Error::RoleNotFound, rpc!(self.client, Repeat::Yes, AuthClient.role_delete, request))?;
+            ignoring(Error::RoleNotFound, rpc!(self.client, Repeat::Yes, AuthClient.role_delete, request))?;
         }
         Ok(())
     }
@@ -220,7 +222,7 @@ impl Tokens {
 
         let options = Some(UserAddOptions { no_password: true });
         let request = pb::AuthUserAddRequest { name: user.to_owned(), options, ..Default::default() };
-        unless(Error::UserAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.user_add, request))?;
+        ignoring(Error::UserAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.user_add, request))?;
         self.add_role(user, &role).await?;
         self.set_permissions(&role, &rules.permissions()).await?;
         for rule in rules.left_out {
@@ -231,7 +233,7 @@ impl Tokens {
 
     async fn add_role(&mut self, user: &str, role: &str) -> Result<(), Failure> {
         let request = pb::AuthRoleAddRequest { name: role.to_owned() };
-        unless(Error::RoleAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.role_add, request))?;
+        ignoring(Error::RoleAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.role_add, request))?;
         let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
         rpc!(self.client, Repeat::Yes, AuthClient.user_grant_role, request)?;
         Ok(())
@@ -248,7 +250,7 @@ impl Tokens {
         for Permission { key, range_end, .. } in former {
             if !wanted.iter().any(|kept| kept.key == key && kept.range_end == range_end) {
                 let request = pb::AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end };
-                unless(
+                ignoring(
                     Error::PermissionNotGranted,
                     rpc!(self.client, Repeat::Yes, AuthClient.role_revoke_permission, request),
                 )?;

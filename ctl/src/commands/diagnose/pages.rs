@@ -95,7 +95,9 @@ pub(in crate::commands) fn attach_pages(report: &mut ClusterReport, scrapes: Vec
                 }
             }
             // An unreachable member is reported separately.
-            Err(_) if report.members.iter().any(|s| Some(s.member.id) == member && s.status.is_err()) => continue,
+            Err(_) if report.members.iter().any(|known| Some(known.member.id) == member && known.status.is_err()) => {
+                continue;
+            }
             Err(reason) => reason,
         };
         report.inspection.unseen.push(format!("metrics at {endpoint}: {reason}"));

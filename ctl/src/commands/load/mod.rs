@@ -94,18 +94,18 @@ pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop
     pacer.borrow_mut().begin(started);
     let tasks: Vec<_> =
         workers.into_iter().map(|worker| tokio::task::spawn_local(work(worker, pacer.clone(), load.clone()))).collect();
-    let all = async {
+    let all_finished = async {
         for task in tasks {
             task.await.expect("the task neither panics nor is aborted");
         }
     };
-    tokio::pin!(all);
+    tokio::pin!(all_finished);
 
     let mut progress = Progress::new();
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
-            () = &mut all => break,
+            () = &mut all_finished => break,
             () = stop.requested() => {
                 pacer.borrow_mut().end();
                 load.borrow_mut().stopped = true;
@@ -129,11 +129,12 @@ async fn work<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: Rc<RefC
     loop {
         let next = pacer.borrow_mut().next(Instant::now());
         let Some(mut due) = next else { return };
-        let idle = due > Instant::now();
+        let was_idle = due > Instant::now();
+        // Sleep in steps, to notice when the run is stopped.
         while due > Instant::now() && !pacer.borrow().is_finished() {
             tokio::time::sleep_until(due.min(Instant::now() + PROGRESS_INTERVAL).into()).await;
         }
-        if idle && due.elapsed() < TIMER_SLACK {
+        if was_idle && due.elapsed() < TIMER_SLACK {
             due = Instant::now();
         }
         if pacer.borrow().is_finished() {

@@ -40,7 +40,10 @@ fn first_page(prefix: &Bytes) -> RangeRequest {
 
 /// Where the next page begins, if there is one.
 fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
-    page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat().into())
+    if !page.more {
+        return None;
+    }
+    page.kvs.last().map(|last| [&last.key[..], &[0]].concat().into())
 }
 
 impl Mirror {
@@ -65,6 +68,7 @@ impl Mirror {
         let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
         let mut destination_range = first_page(&self.renamed);
         let mut progress = Progress::new();
+        // Without changes, this only sets the checkpoint.
         self.destination.write(Changes::new(), revision).await?;
 
         let mut backoff = Backoff::default();
@@ -177,11 +181,11 @@ impl Mirror {
                 Some((self.destination_key(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
             };
             // The last change to a key wins.
-            let mut more = same_revision.iter().filter_map(change).collect();
-            if !self.destination.is_claimed() || !self.destination.fits(&buffered, &more) {
+            let mut changes = same_revision.iter().filter_map(change).collect();
+            if !self.destination.is_claimed() || !self.destination.fits(&buffered, &changes) {
                 self.destination.write(std::mem::take(&mut buffered), revision(&same_revision[0]) - 1).await?;
             }
-            buffered.append(&mut more);
+            buffered.append(&mut changes);
         }
         self.destination.write(buffered, up_to).await
     }

@@ -51,7 +51,8 @@ impl Checkpoint {
     /// Resumes a stored checkpoint, if it matches this source and is not past revision `now`.
     pub(super) fn resumed(&self, stored: &[u8], now: i64) -> Option<Self> {
         let found = Self { run: self.run, writes: self.writes, ..serde_json::from_slice(stored).ok()? };
-        (found == Self { revision: found.revision.clamp(0, now), ..self.clone() }).then_some(found)
+        let acceptable = Self { revision: found.revision.clamp(0, now), ..self.clone() };
+        (found == acceptable).then_some(found)
     }
 
     fn value(&self) -> Bytes {
@@ -117,7 +118,8 @@ impl Destination {
 
     /// Writes changes in as few transactions as possible. The last sets the checkpoint to `revision`.
     pub(super) async fn write(&mut self, mut changes: Changes, revision: i64) -> Result<(), Error> {
-        changes.retain(|key, _| self.checkpoint.as_ref().is_none_or(|(own, _)| key != own));
+        // A key of the source must not overwrite the checkpoint.
+        changes.retain(|key, _| self.checkpoint.as_ref().is_none_or(|(checkpoint_key, _)| key != checkpoint_key));
         while !changes.is_empty() || (self.is_claimed() && self.revision() != revision) {
             let mut success = Vec::new();
             let mut size = 0;

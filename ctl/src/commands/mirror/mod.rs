@@ -50,8 +50,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         secret: None,
         ..globals.clone()
     })?;
-    let max = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
-    let destination = Destination::new(destination_config.options().connect().await.map_err(Fault::from)?, max);
+    let max_txn_ops = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
+    let destination = Destination::new(destination_config.options().connect().await.map_err(Fault::from)?, max_txn_ops);
 
     let prefix = bytes(ends.prefix);
     let renamed = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
@@ -178,7 +178,8 @@ async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallib
     let _ = emit(format!("following from revision {revision}\n").as_bytes());
     if has_checkpoint {
         mirror.copy(revision, None).await?;
-        if let repaired @ 1.. = mirror.destination.copied - copied_before {
+        let repaired = mirror.destination.copied - copied_before;
+        if repaired > 0 {
             eprintln!("Warning: repaired {repaired} keys that differed from the source at revision {revision}");
         }
     }

@@ -147,6 +147,7 @@ fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
         || (batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n'))
     {
         let mut line = Vec::new();
+        // The limit leaves space for a byte order mark and CRLF.
         if input.take((MAX_BATCH_BYTES + BOM.len() + 2) as u64).read_until(b'\n', &mut line)? == 0 || line == BOM {
             break;
         }

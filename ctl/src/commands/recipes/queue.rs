@@ -14,6 +14,7 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
         }
         Command::Put { name, body, priority, delay, once } => {
             let queue = open(name).await?;
+            // `--once`, if given, is the job's deduplication key.
             let job = |body| once.iter().fold(Job::new(body).priority(priority).delay(delay), Job::key);
             each_batch(body, async |bodies| {
                 let ids = queue.put(&bodies.into_iter().map(job).collect::<Vec<_>>()).await?;

@@ -76,11 +76,13 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
 pub(super) async fn deregister(client: &Client, name: &InstanceName) -> Result<(), Error> {
     use Code::{InvalidArgument, NotFound, PermissionDenied, Unimplemented};
     match instance(client, name).deregister().await {
+        // The registry does not have the instance or cannot tell, so try the plain registration.
         Err(
             error @ Error::Refused {
                 code: code @ (NotFound | InvalidArgument | PermissionDenied | Unimplemented), ..
             },
         ) if name.node.is_none() => match client.deregister(&name.service, &name.id).await {
+            // "Not found" is the more useful of the two errors.
             Err(Error::Refused { code: PermissionDenied, .. }) if code == NotFound => Err(error),
             outcome => outcome,
         },

@@ -52,6 +52,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
     tree.warnings.iter().for_each(warn);
     warn_about_acls(&tree);
     let report = report(&tree, args, session.printer.format);
+
     if !args.dry_run {
         let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
         let is_protected = tree.nodes.values().any(is_protected);
@@ -69,6 +70,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
     emit(report.as_bytes())
 }
 
+/// Whether the znode's ACL keeps an anonymous client from reading or writing it.
 fn is_protected(node: &Record) -> bool {
     let is_open = [perms::READ, perms::WRITE].into_iter().all(|permission| permits(&node.acl, permission, &[]));
     !is_open && !node.acl.is_empty() && node.path != CONFIG
@@ -132,7 +134,8 @@ fn explain_level(failure: Failure) -> Failure {
 }
 
 fn report(tree: &SourceTree, args: &ZookeeperImport, format: Format) -> String {
-    let (znodes, SourceTree { ephemerals, zxid, .. }) = (tree.nodes.len(), tree);
+    let SourceTree { ephemerals, zxid, .. } = tree;
+    let znodes = tree.nodes.len();
     let bytes: u64 = tree.nodes.values().filter_map(|node| node.data.as_ref()).map(|data| data.len() as u64).sum();
     if format == Format::Json {
         return json_line(&json!({
@@ -197,6 +200,7 @@ impl Upload {
             }
             failure.hint(hint)
         };
+        // The staged copy and the subtree that is built from it exist at the same time.
         self.check_fit(&batches, 2).await.map_err(explain_level)?;
 
         let begun = self.send(Step::BeginSubtree(ZnodeImportBeginSubtree { chroot: chroot.to_owned() })).await;
@@ -281,7 +285,9 @@ impl Upload {
 }
 
 fn into_batches(records: impl ExactSizeIterator<Item = Record>) -> Vec<ZnodeImportBatch> {
-    let (total, mut rest, mut batches) = (records.len(), records.peekable(), Vec::new());
+    let total = records.len();
+    let mut rest = records.peekable();
+    let mut batches = Vec::new();
     while rest.peek().is_some() {
         let offset = (total - rest.len()) as u64;
         batches.push(ZnodeImportBatch { offset, nodes: next_batch(&mut rest) });
@@ -290,7 +296,8 @@ fn into_batches(records: impl ExactSizeIterator<Item = Record>) -> Vec<ZnodeImpo
 }
 
 fn next_batch(records: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while let Some(record) = records.next_if(|record| batch.is_empty() || bytes + record.encoded_len() <= BATCH_BYTES) {
         bytes += record.encoded_len();
         batch.push(record);

@@ -58,6 +58,7 @@ impl Node {
         let mut checks: BTreeMap<_, _> = checks.filter(|(id, _)| !id.starts_with("_registered:")).collect();
         node.has_failed = checks.remove(AGENT_CHECK).is_some_and(|check| check["Status"] == "critical");
         node.checks = checks.into_values().collect();
+        // The servers' own service is not copied.
         node.is_server = node.services.extract_if(.., |_, service| service["Service"] == SERVERS).count() > 0;
         for service in node.services.values_mut().filter(|service| text(service, "Address").is_empty()) {
             service["Address"] = node.record["Address"].clone();
@@ -88,8 +89,8 @@ impl Node {
 struct NodeCopy<'a> {
     import: &'a Import<'a>,
     name: &'a str,
-    theirs: Node,
-    ours: Node,
+    in_source: Node,
+    in_cluster: Node,
 }
 
 impl Import<'_> {
@@ -104,31 +105,32 @@ impl Import<'_> {
     }
 
     async fn copy_node(&self, name: &str) -> Result<(), Failure> {
-        let (theirs, ours) = tokio::try_join!(Node::read(&self.source, name), Node::read(&self.cluster, name))?;
+        let (in_source, in_cluster) =
+            tokio::try_join!(Node::read(&self.source, name), Node::read(&self.cluster, name))?;
         self.check_visibility()?;
-        Ok(NodeCopy { import: self, name, theirs, ours }.run().await?)
+        Ok(NodeCopy { import: self, name, in_source, in_cluster }.run().await?)
     }
 }
 
 impl NodeCopy<'_> {
     async fn run(&self) -> Result<(), ApiError> {
-        let Self { import, name, theirs, ours } = self;
-        if theirs.has_failed {
+        let Self { import, name, in_source, in_cluster } = self;
+        if in_source.has_failed {
             import.leave_out("node", name, "its agent has failed");
-        } else if theirs.is_server && theirs.services.is_empty() {
+        } else if in_source.is_server && in_source.services.is_empty() {
             import.leave_out("node", name, "it only runs a Consul server");
-        } else if !theirs.record.is_null() && !self.copy_record().await? {
+        } else if !in_source.record.is_null() && !self.copy_record().await? {
             // Without the node's checks, its instances could seem healthy.
-            for id in theirs.services.keys() {
+            for id in in_source.services.keys() {
                 import.record(Item::Instance, &self.label(id), Outcome::Failed("its node was refused".to_owned()));
             }
             return Ok(());
         }
 
-        for id in theirs.services.keys().chain(ours.services.keys()).collect::<BTreeSet<_>>() {
+        for id in in_source.services.keys().chain(in_cluster.services.keys()).collect::<BTreeSet<_>>() {
             self.copy_instance(id).await?;
         }
-        if theirs.record.is_null() && !self.is_in_use().await? {
+        if in_source.record.is_null() && !self.is_in_use().await? {
             import.apply(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
         }
         Ok(())
@@ -136,7 +138,7 @@ impl NodeCopy<'_> {
 
     /// Whether a member or a running program has this node. Deregistering it would also end its sessions.
     async fn is_in_use(&self) -> Result<bool, ApiError> {
-        if self.ours.is_server || self.ours.checks.iter().any(is_running) {
+        if self.in_cluster.is_server || self.in_cluster.checks.iter().any(is_running) {
             return Ok(true);
         }
         let sessions: Vec<Value> = self.import.cluster.get(&format!("session/node/{}", encoded(self.name))).await?;
@@ -145,14 +147,14 @@ impl NodeCopy<'_> {
 
     /// Returns false if the cluster refused the node.
     async fn copy_record(&self) -> Result<bool, ApiError> {
-        let Self { import, name, theirs, ours } = self;
-        let wanted = select(&theirs.record, &NODE_FIELDS);
-        let present = select(&ours.record, &NODE_FIELDS);
+        let Self { import, name, in_source, in_cluster } = self;
+        let wanted = select(&in_source.record, &NODE_FIELDS);
+        let present = select(&in_cluster.record, &NODE_FIELDS);
         // A member fills in some fields that the source leaves empty.
         let is_equal = NODE_FIELDS.iter().all(|field| wanted[field].is_null() || wanted[field] == present[field]);
-        let change = match self.change("", !ours.record.is_null(), is_equal) {
+        let change = match self.change("", !in_cluster.record.is_null(), is_equal) {
             // The cluster lists a member's machine without anyone having described it.
-            Change::Replace if ours.is_server => Change::Copy,
+            Change::Replace if in_cluster.is_server => Change::Copy,
             change => change,
         };
 
@@ -163,25 +165,26 @@ impl NodeCopy<'_> {
     }
 
     async fn copy_instance(&self, id: &str) -> Result<(), ApiError> {
-        let Self { import, theirs, ours, .. } = self;
+        let Self { import, in_source, in_cluster, .. } = self;
         let label = self.label(id);
-        let present = ours.services.get(id).map(|service| select(service, &SERVICE_FIELDS));
-        let Some(service) = theirs.services.get(id) else {
-            if ours.runs_checks_of(id) {
+        let present = in_cluster.services.get(id).map(|service| select(service, &SERVICE_FIELDS));
+        let Some(service) = in_source.services.get(id) else {
+            if in_cluster.runs_checks_of(id) {
+                // It has registered itself, so it is not an outdated copy.
                 import.record(Item::Instance, &label, Outcome::Extra);
                 return Ok(());
             }
             // A copy would otherwise keep its last health, and go on receiving traffic.
-            let is_withdrawn = ours.has_copy(id) && import.args.overwrite && import.sees_whole_source.get();
+            let is_withdrawn = in_cluster.has_copy(id) && import.args.overwrite && import.sees_whole_source.get();
             let change = if is_withdrawn { Change::Withdraw } else { Change::Delete };
             return import.apply(Item::Instance, &label, change, self.deregister("ServiceID", id)).await;
         };
 
-        let reason = if present.is_some() && !ours.has_copy(id) {
+        let reason = if present.is_some() && !in_cluster.has_copy(id) {
             "it has registered itself in the cluster"
         } else if !text(service, "Kind").is_empty() {
             NO_MESH
-        } else if theirs.has_failed {
+        } else if in_source.has_failed {
             if present.is_some() {
                 import.apply(Item::Instance, &label, Change::Withdraw, self.deregister("ServiceID", id)).await?;
             }
@@ -200,16 +203,16 @@ impl NodeCopy<'_> {
 
     /// Decides what an instance or the node needs, and names the checks that lose their definition.
     fn change(&self, id: &str, exists: bool, is_equal: bool) -> Change {
-        let copies_health = !self.ours.runs_checks_of(id);
+        let copies_health = !self.in_cluster.runs_checks_of(id);
         let is_defined = |check: &&Value| is_running(check) || !is_empty(&check["Definition"]);
-        for check in self.theirs.checks_of(id).filter(|_| copies_health).filter(is_defined) {
+        for check in self.in_source.checks_of(id).filter(|_| copies_health).filter(is_defined) {
             let reason = "only its current status is copied; register the check again";
             self.import.leave_out("definition of check", &self.label(text(check, "CheckID")), reason);
         }
 
         if exists && !is_equal {
             Change::Replace
-        } else if !exists || (copies_health && self.theirs.statuses(id) != self.ours.statuses(id)) {
+        } else if !exists || (copies_health && self.in_source.statuses(id) != self.in_cluster.statuses(id)) {
             Change::Copy
         } else {
             Change::None
@@ -218,19 +221,19 @@ impl NodeCopy<'_> {
 
     /// Registers an instance or the node together with its checks, and then removes the checks that it has lost.
     async fn register(&self, id: &str, mut body: Value) -> Result<bool, ApiError> {
-        let copies_health = !self.ours.runs_checks_of(id);
-        let checks = self.theirs.checks_of(id).filter(|_| copies_health);
+        let copies_health = !self.in_cluster.runs_checks_of(id);
+        let checks = self.in_source.checks_of(id).filter(|_| copies_health);
         body["Node"] = self.name.into();
         // An instance's request describes the node too, because the cluster may list a node that it has not stored.
         for field in NODE_FIELDS {
-            body[if field == "Meta" { "NodeMeta" } else { field }] = self.theirs.record[field].clone();
+            body[if field == "Meta" { "NodeMeta" } else { field }] = self.in_source.record[field].clone();
         }
         body["Checks"] = checks.map(|check| select(check, &CHECK_FIELDS)).collect();
         self.import.cluster.put("catalog/register", &body).await?;
 
-        let wanted = self.theirs.statuses(id);
+        let wanted = self.in_source.statuses(id);
         for check_id in
-            self.ours.statuses(id).into_keys().filter(|check_id| copies_health && !wanted.contains_key(check_id))
+            self.in_cluster.statuses(id).into_keys().filter(|check_id| copies_health && !wanted.contains_key(check_id))
         {
             self.deregister("CheckID", check_id).await?;
         }

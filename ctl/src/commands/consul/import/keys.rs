@@ -57,18 +57,21 @@ impl Import<'_> {
     pub(super) async fn copy_keys(&self) -> Result<(), Failure> {
         let prefix = self.args.key_prefix.as_deref().unwrap_or_default().trim_start_matches('/');
         let listing = format!("kv/{}?keys&consistent", encoded(prefix));
-        let theirs: BTreeSet<String> = self.source.get(&listing).await?;
-        let ours: BTreeSet<String> = self.cluster.get(&listing).await?;
+        let source_keys: BTreeSet<String> = self.source.get(&listing).await?;
+        let cluster_keys: BTreeSet<String> = self.cluster.get(&listing).await?;
         let sessions: Vec<Value> = self.source.get("session/list?consistent").await?;
         self.check_visibility()?;
 
-        for session in sessions.iter().filter(|_| self.args.key_prefix.is_none()) {
-            self.leave_out("session", text(session, "ID"), "its program must create a new one");
+        if self.args.key_prefix.is_none() {
+            for session in &sessions {
+                self.leave_out("session", text(session, "ID"), "its program must create a new one");
+            }
         }
-        let deleting = sessions.iter().filter(|session| session["Behavior"] == "delete");
-        let deleting: BTreeSet<_> = deleting.map(|session| text(session, "ID")).collect();
+        let deleting_sessions = sessions.iter().filter(|session| session["Behavior"] == "delete");
+        let deleting_sessions: BTreeSet<_> = deleting_sessions.map(|session| text(session, "ID")).collect();
 
-        let names: Vec<_> = theirs.union(&ours).map(String::as_str).filter(|name| name.starts_with(prefix)).collect();
+        let names: Vec<_> =
+            source_keys.union(&cluster_keys).map(String::as_str).filter(|name| name.starts_with(prefix)).collect();
         let mut progress = Progress::new();
         for (number, batch) in names.chunks(BATCH_KEYS).enumerate() {
             progress.report(|| format!("{} of {} keys", number * BATCH_KEYS, names.len()));
@@ -76,7 +79,8 @@ impl Import<'_> {
                 batch.iter().copied().filter(|name| listed.contains(*name)).collect::<Vec<_>>()
             };
             let (wanted, present) =
-                tokio::try_join!(read(&self.source, among(&theirs)), read(&self.cluster, among(&ours)))?;
+                tokio::try_join!(read(&self.source, among(&source_keys)), read(&self.cluster, among(&cluster_keys)))?;
+
             let mut writes = Vec::new();
             for &name in batch {
                 match (
@@ -86,7 +90,7 @@ impl Import<'_> {
                     (Err(reason), _) | (_, Err(reason)) => {
                         self.record(Item::Key, name, Outcome::Failed(reason.clone()))
                     }
-                    (Ok(Some(wanted)), _) if deleting.contains(wanted.session.as_str()) => {
+                    (Ok(Some(wanted)), _) if deleting_sessions.contains(wanted.session.as_str()) => {
                         self.leave_out("key", name, "it ends with its session");
                     }
                     (Ok(wanted), Ok(present)) => writes.push(self.copy_key(name, wanted, present)),
@@ -157,6 +161,7 @@ async fn read(api: &Api, mut names: Vec<&str>) -> Result<BTreeMap<String, Result
         let operations: Value = names.iter().map(|name| json!({ "KV": { "Verb": "get", "Key": name } })).collect();
         let reply: TxnReply = api.send(Method::PUT, "txn?consistent", operations.to_string().into()).await?;
         let Some(error) = reply.errors.into_iter().flatten().find(|error| error.op_index < names.len()) else {
+            // Start with an error for each key. The entries that were returned replace it.
             found.extend(
                 names.iter().map(|name| ((*name).to_owned(), Err("it is listed, but not readable".to_owned()))),
             );
