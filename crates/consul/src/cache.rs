@@ -67,14 +67,18 @@ impl ReplyCache {
         datacenter: &str,
     ) -> Result<Bytes, Exhausted> {
         let key = Key { service: service.name().to_owned(), view, filter: filter.clone() };
-        let (mut entries, snapshot) = (self.entries.borrow_mut(), Arc::downgrade(service));
+        let mut entries = self.entries.borrow_mut();
+        let snapshot = Arc::downgrade(service);
         if let Some(entry) = entries.get(&key).filter(|entry| entry.snapshot.ptr_eq(&snapshot)) {
             let shared = entry.charge.borrow().upgrade();
-            let charge =
-                shared.map_or_else(|| self.memory.charge(Pool::Replies, entry.body.len()).map(Arc::new), Ok)?;
+            let charge = match shared {
+                Some(charge) => charge,
+                None => Arc::new(self.memory.charge(Pool::Replies, entry.body.len())?),
+            };
             entry.charge.replace(Arc::downgrade(&charge));
             return Ok(attach(entry.body.clone(), charge));
         }
+
         let (body, charge) =
             JsonReply::build(&self.memory, |out| view.write(out, service, filter, &Sieve::default(), datacenter))?;
         let charge = Arc::new(charge);

@@ -1,6 +1,9 @@
 //! Stands in for the agent that a Consul client expects on its own machine.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::Range,
+};
 
 use conclave_registry::{Catalog, Host};
 use http::StatusCode;
@@ -27,10 +30,15 @@ pub(crate) struct Caller {
 impl Caller {
     /// `source` is `None` on a Unix socket.
     pub(crate) fn new(source: Option<IpAddr>, options: &Options) -> Self {
-        let source = source.filter(|source| *source != Ipv6Addr::LOCALHOST).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        // Otherwise, programs on different members' machines would all be the node 127.0.0.1.
-        let advertised = options.advertised_host.clone().filter(|_| source.is_loopback());
-        let address = advertised.unwrap_or_else(|| source.to_string());
+        let source = match source {
+            Some(source) if source != Ipv6Addr::LOCALHOST => source,
+            _ => Ipv4Addr::LOCALHOST.into(),
+        };
+        let address = match &options.advertised_host {
+            // Otherwise, programs on different members' machines would all be the node 127.0.0.1.
+            Some(advertised) if source.is_loopback() => advertised.clone(),
+            _ => source.to_string(),
+        };
         Self { host: address.clone(), address, scope: options.id_scope }
     }
 
@@ -38,8 +46,11 @@ impl Caller {
     /// Only an agent's node has an ID. A caller that already has instances under its address keeps them.
     pub(crate) fn identify(mut self, catalog: Option<&Catalog>) -> Self {
         self.host.clone_from(&self.address);
-        let catalog = catalog.filter(|catalog| self.scope == IdScope::Address && !catalog.has_node(&self.address));
-        if let Some((catalog, address)) = catalog.zip(Host::parse(&self.address)) {
+        if self.scope == IdScope::Address
+            && let Some(catalog) = catalog
+            && !catalog.has_node(&self.address)
+            && let Some(address) = Host::parse(&self.address)
+        {
             let mut nodes = catalog.nodes_at(&address);
             nodes.retain(|node| node.consul.as_ref().is_some_and(|fields| !fields.node_id.is_empty()));
             if let [only] = &nodes[..] {
@@ -61,24 +72,21 @@ impl Caller {
     /// leader probes it. Returns the host that it replaced.
     pub(crate) fn resolve_localhost(&self, target: &mut String, instance_host: &str) -> Option<String> {
         let machine = if self.scope == IdScope::Address { &self.address } else { instance_host };
-        let address = machine.parse::<IpAddr>().ok();
-        let aliases: &[&str] = match address {
-            Some(address) if address.is_loopback() => &["localhost", "0.0.0.0", ""],
+        let machine_ip = machine.parse::<IpAddr>().ok();
+        let local_names: &[&str] = match machine_ip {
+            Some(ip) if ip.is_loopback() => &["localhost", "0.0.0.0", ""],
             _ => &["localhost", "0.0.0.0", "", "127.0.0.1", "[::1]"],
         };
-        let start = target.find("://").map_or(0, |scheme| scheme + "://".len());
-        let authority = target[start..].split(['/', '?', '#']).next().unwrap_or_default();
-        let credentials = authority.rfind('@').map_or(0, |at| at + 1);
-        let start = start + credentials;
-        let authority = &authority[credentials..];
-        let host = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).map_or(authority, |(host, _)| host);
-        if !authority.is_empty() && aliases.iter().any(|alias| alias.eq_ignore_ascii_case(host)) {
-            let machine = if matches!(address, Some(IpAddr::V6(_))) { &format!("[{machine}]") } else { machine };
-            let replaced = host.to_owned();
-            target.replace_range(start..start + replaced.len(), machine);
-            return Some(replaced).filter(|replaced| replaced != machine);
+
+        let range = host_range(target)?;
+        let host = target[range.clone()].to_owned();
+        if !local_names.iter().any(|name| name.eq_ignore_ascii_case(&host)) {
+            return None;
         }
-        None
+
+        let replacement = if matches!(machine_ip, Some(IpAddr::V6(_))) { &format!("[{machine}]") } else { machine };
+        target.replace_range(range, replacement);
+        (host != replacement).then_some(host)
     }
 
     /// The error for a `kind` of ID, `service` or `check`, that this caller has not registered.
@@ -94,4 +102,23 @@ impl Caller {
             format!("Unknown {kind} ID {id:?}. Ensure that the {kind} ID is passed, not the {kind} name.{scope}"),
         )
     }
+}
+
+/// Locates the host in a check's target. The range is empty for `:PORT`, and absent if there is no port either.
+fn host_range(target: &str) -> Option<Range<usize>> {
+    let scheme_bytes = target.find("://").map_or(0, |scheme| scheme + "://".len());
+    let authority = target[scheme_bytes..].split(['/', '?', '#']).next().unwrap_or_default();
+    let credential_bytes = authority.rfind('@').map_or(0, |at| at + 1);
+    let host_and_port = &authority[credential_bytes..];
+    if host_and_port.is_empty() {
+        return None;
+    }
+
+    // An IPv6 address in brackets has colons too.
+    let host_bytes = match host_and_port.rfind(':') {
+        Some(colon) if !host_and_port.ends_with(']') => colon,
+        _ => host_and_port.len(),
+    };
+    let start = scheme_bytes + credential_bytes;
+    Some(start..start + host_bytes)
 }

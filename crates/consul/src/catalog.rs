@@ -38,6 +38,7 @@ impl Consul {
         let query = self.start_catalog_query(params).await?;
         let (index, _) = readable(query.catalog, name, &principal)?;
         if members(query.catalog, name).is_some() {
+            // This index is a checksum, so it has no order.
             if index == params.index {
                 principal = Box::pin(query.block(members_changed(query.catalog, index), &principal)).await?;
             }
@@ -80,7 +81,9 @@ impl Consul {
         let index = index_of(query.catalog);
         let mut services = query.catalog.services();
         services.extend(query.catalog.members());
-        services.extend(query.catalog.node_records().filter(|_| list != List::Services));
+        if list != List::Services {
+            services.extend(query.catalog.node_records());
+        }
         services.retain(|service| principal.may_read(service.name()));
         services.sort_by(|a, b| a.name().cmp(b.name()));
 
@@ -132,7 +135,7 @@ impl Query<'_> {
 }
 
 fn members(catalog: &Catalog, name: &str) -> Option<Arc<Service>> {
-    name.eq_ignore_ascii_case(MEMBERS_SERVICE).then(|| catalog.members())?
+    if name.eq_ignore_ascii_case(MEMBERS_SERVICE) { catalog.members() } else { None }
 }
 
 async fn members_changed(catalog: &Catalog, seen: i64) {

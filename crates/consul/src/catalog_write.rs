@@ -21,13 +21,14 @@ impl Writer<'_> {
     pub(crate) async fn catalog_register(&self, catalog: &Catalog, mut request: Registration) -> Result<(), Error> {
         keep_known_spelling(catalog, &mut request);
         let stored = catalog.node_record(&request.node_name);
-        let mut node = request.node.take().filter(|_| stored.is_none() || !request.skip_node_update);
+        let mut node = if request.skip_node_update && stored.is_some() { None } else { request.node.take() };
         let mut instance = request.take_instance(node.as_ref().or(stored.as_deref()))?;
         if node.is_none() && instance.is_none() && !request.skip_node_update {
             return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
         }
 
-        let mut later = Vec::new();
+        // A check is registered with its owner, or added afterwards if the request does not contain that.
+        let mut check_steps = Vec::new();
         for (service_id, check) in request.checks {
             let given = if service_id.is_empty() {
                 node.as_mut()
@@ -38,6 +39,7 @@ impl Writer<'_> {
                 attach(given, check);
                 continue;
             }
+
             let owner = if service_id.is_empty() {
                 stored.clone()
             } else {
@@ -56,7 +58,7 @@ impl Writer<'_> {
             } else {
                 Change::AddCheck(check)
             };
-            later.push((owner, change));
+            check_steps.push((owner, change));
         }
 
         // An instance needs no record of its node, and so no permission on nodes.
@@ -65,11 +67,13 @@ impl Writer<'_> {
         {
             node.take_if(|node| is_only_an_address(node));
         }
+
         let moved = node.iter().flat_map(|node| moved_with(catalog, node));
         let registered = node.iter().cloned().chain(moved).chain(instance.clone());
         let registered = registered.map(|one| (Arc::new(one.clone()), register(one, true)));
         let renamed = node.iter().flat_map(|node| under_former_name(catalog, node));
-        self.apply_all(registered.chain(later).chain(renamed.map(|one| (one, Change::Deregister))).collect()).await?;
+        self.apply_all(registered.chain(check_steps).chain(renamed.map(|one| (one, Change::Deregister))).collect())
+            .await?;
         match instance {
             Some(instance) => self.remove_replaced(catalog, &instance).await,
             None => Ok(()),
@@ -99,7 +103,10 @@ impl Writer<'_> {
         let unless_removed = |result: Result<(), Status>| {
             result.or_else(|status| if status.code == Code::NotFound { Ok(()) } else { Err(status) })
         };
-        for (instance, change) in steps.iter().filter(|_| steps.len() > 1) {
+
+        // A single write needs no trial, because its failure leaves nothing half done.
+        let trials = if steps.len() > 1 { &steps[..] } else { &[] };
+        for (instance, change) in trials {
             if !self.principal.may_write(&instance.service) {
                 return Err(denied("write", &instance.service));
             }

@@ -384,7 +384,8 @@ pub(crate) struct CatalogEntry<'a> {
 
 impl<'a> CatalogEntry<'a> {
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
-        let (node, service) = (Node::of(instance, datacenter), Service::of(instance));
+        let node = Node::of(instance, datacenter);
+        let service = Service::of(instance);
         Self {
             location: Location { indexes: service.indexes, ..node.location },
             node_meta: node.meta,

@@ -17,7 +17,8 @@ pub(crate) enum StatusRoute {
 impl Consul {
     pub(crate) fn status(&self, route: StatusRoute) -> Response<Bytes> {
         let handle = self.access.handle();
-        let (leader, members) = (handle.status().leader, members::all(&handle.read_view().view));
+        let leader = handle.status().leader;
+        let members = members::all(&handle.read_view().view);
         let value: Value = match route {
             StatusRoute::Leader => members.iter().find(|member| Some(member.id) == leader).map_or("", address).into(),
             StatusRoute::Peers => members.iter().filter(|member| !member.learner).map(address).collect(),

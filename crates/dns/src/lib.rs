@@ -131,8 +131,10 @@ impl Responder {
         for _ in 0..MAX_LOOKUPS {
             let is_in_time = timeout_at(deadline, lookup.finish()).await.is_ok();
             response = self.build(request, arrival);
-            let Some(next) = self.missing.take().filter(|_| is_in_time) else { break };
-            lookup = next;
+            match self.missing.take() {
+                Some(next) if is_in_time => lookup = next,
+                _ => break,
+            }
         }
         self.count(response, arrival)
     }

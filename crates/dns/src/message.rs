@@ -53,12 +53,14 @@ pub(crate) fn respond(
     if metadata.message_type != MessageType::Query {
         return None;
     }
+
     // Checking the counts first bounds the cost of decoding. A query may carry an SOA (IXFR), OPT and TSIG.
     let plausible =
         matches!(counts, HeaderCounts { queries: 0..=1, answers: 0, authorities: 0..=1, additionals: 0..=2 });
-    let message = plausible.then(|| Message::from_vec(request).ok()).flatten();
+    let message = if plausible { Message::from_vec(request).ok() } else { None };
     let (query, edns) = message.map_or((None, None), |mut message| (message.queries.pop(), message.edns));
     let request = Request { metadata, query, edns, transport, max_udp_bytes };
+
     let answer = match &request.query {
         _ if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) => Answer::error(ResponseCode::BADVERS),
         _ if metadata.op_code != OpCode::Query => Answer::error(ResponseCode::NotImp),
@@ -95,6 +97,7 @@ impl Request {
             edns.set_max_payload(UNFRAGMENTED_BYTES).set_dnssec_ok(requested.flags().dnssec_ok);
             edns
         });
+
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(self.max_bytes());
@@ -108,6 +111,7 @@ impl Request {
             None,
             &mut encoder,
         )?;
+
         // hickory sets TC for any omitted record. Additional records are optional (RFC 2181, section 9), and a TCP client
         // has no larger transport to retry with.
         let written = usize::from(header.counts.answers + header.counts.authorities);

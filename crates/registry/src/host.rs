@@ -24,6 +24,7 @@ impl Host {
         if let Ok(ip) = text.parse::<IpAddr>() {
             return Some(Self::Ip(ip.to_canonical()));
         }
+
         let name = text.strip_suffix('.').unwrap_or(text);
         let is_label = |label: &str| {
             (1..=63).contains(&label.len())

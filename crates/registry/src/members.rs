@@ -100,11 +100,13 @@ pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
     let mut published = 0;
     loop {
         let voters = Voter::all(handle);
+        // The service's index, which must be positive. It keeps 30 bits of the hash.
         let checksum = (BuildHasherDefault::<DefaultHasher>::default().hash_one(&voters) >> 34).cast_signed() + 1;
         if std::mem::replace(&mut published, checksum) != checksum {
             let instances = voters.iter().filter_map(Voter::instance).collect();
             catalog.set_members(Service::new(MEMBERS_SERVICE.into(), checksum, instances));
         }
+
         let is_starting =
             members::get(&handle.read_view().view, handle.status().member).is_none_or(|own| own.name.is_empty());
         tokio::time::sleep(if is_starting { STARTING_INTERVAL } else { MEMBERS_INTERVAL }).await;

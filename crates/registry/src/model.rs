@@ -269,9 +269,17 @@ pub struct Check {
 impl Check {
     /// Returns a critical check that is named after its kind.
     pub(crate) fn new(kind: CheckKind) -> Self {
-        let (id, (name, notes, output)) = (kind.as_str().into(), Default::default());
-        let status = Health::Critical;
-        Self { id, name, notes, kind, deregister_after_ms: 0, status, output, transitions: 0, overdue: false }
+        Self {
+            id: kind.as_str().into(),
+            name: Box::default(),
+            notes: Box::default(),
+            kind,
+            deregister_after_ms: 0,
+            status: Health::Critical,
+            output: Box::default(),
+            transitions: 0,
+            overdue: false,
+        }
     }
 
     pub(crate) fn probe(&self) -> Option<&ProbeSpec> {
@@ -295,7 +303,8 @@ impl Check {
 
     pub(crate) fn set_status(&mut self, status: Health, output: &str) {
         self.transitions = self.transitions.wrapping_add(u32::from(status != self.status));
-        (self.status, self.output) = (status, output.into());
+        self.status = status;
+        self.output = output.into();
     }
 }
 

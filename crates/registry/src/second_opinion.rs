@@ -100,9 +100,10 @@ impl Registry {
         let status = handle.status();
         let members = members::all(&handle.read_view().view);
         let others: Vec<_> = members.iter().filter(|member| !member.learner && member.id != status.member).collect();
-        let Some(peers) = self.opinions.peers.as_ref().filter(|_| !others.is_empty()) else {
+        let Some(peers) = &self.opinions.peers else { return Opinion::Abstained };
+        if others.is_empty() {
             return Opinion::Abstained;
-        };
+        }
         let Ok(_turn) = timeout(MAX_DELAY, self.opinions.turn(is_healthy)).await else { return Opinion::Unknown };
 
         let mut asked = JoinSet::new();
@@ -112,6 +113,8 @@ impl Registry {
                 peers.ask(status.cluster, member.clone(), question.clone()),
             ));
         }
+
+        // One healthy result ends the wait.
         let mut best = if asked.is_empty() { Opinion::Unknown } else { Opinion::Abstained };
         while best > Opinion::Warned
             && let Some(answer) = asked.join_next().await

@@ -49,6 +49,7 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
         check.overdue = mvcc::get(&view.view, &key.heartbeat(&check.id)).is_none();
     }
 
+    // In a full store below level 4, a failed check can only delete the endpoint record.
     let was_published = keys::is_service_name(&key.service)
         && instance.health().is_healthy()
         && instance.published_node_health.is_none_or(Health::is_healthy);

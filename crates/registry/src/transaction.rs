@@ -130,6 +130,7 @@ impl<'a> Transaction<'a> {
             self.freed.extend(stored.as_ref().map(|kv| LeaseId(kv.lease)));
             self.set(key, stored, None, 0);
         }
+
         for (id, ttl_ms) in running_ttls(next).filter(|(id, _)| change.renews(id)) {
             let key = self.key.heartbeat(id);
             let stored = self.read(&key);
@@ -137,7 +138,8 @@ impl<'a> Transaction<'a> {
             let status = |instance: Option<&Instance>| Some(instance?.check(id)?.status);
             let changes_status = status(current) != status(next);
             if let Some(former) = former {
-                if self.handle.lease_renew(former).await? == Some(ttl_ms.max(MIN_LEASE_TTL_MS)) && !changes_status {
+                let renewed_ms = self.handle.lease_renew(former).await?;
+                if renewed_ms == Some(ttl_ms.max(MIN_LEASE_TTL_MS)) && !changes_status {
                     continue;
                 }
                 self.freed.push(former);
@@ -145,7 +147,8 @@ impl<'a> Transaction<'a> {
                 return Err(Error::TooManyLeases);
             }
 
-            let paired = former.filter(|_| changes_status).map(heartbeat::paired_lease);
+            // The lease's ID tells lagging members the status; see `heartbeat`.
+            let paired = if changes_status { former.map(heartbeat::paired_lease) } else { None };
             let lease = match self.grant(paired, ttl_ms).await {
                 Err(Error::LeaseExist) => {
                     // An interrupted change left this lease behind. Alone, it would tell lagging members a status for its whole TTL.

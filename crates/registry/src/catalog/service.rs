@@ -33,8 +33,15 @@ pub struct Service {
 
 impl Service {
     pub(crate) fn new(name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Self {
-        let (tags, counts, cache, replaced) = Default::default();
-        Self { name, index, instances: instances.into(), tags, counts, cache, replaced }
+        Self {
+            name,
+            index,
+            instances: instances.into(),
+            tags: OnceLock::new(),
+            counts: OnceLock::new(),
+            cache: Mutex::default(),
+            replaced: Notify::new(),
+        }
     }
 
     /// Joins the spellings of one name.
@@ -92,6 +99,8 @@ impl Service {
         if let Some(value) = lock(&self.cache).iter().find_map(matching) {
             return value;
         }
+
+        // Built without the lock, so two threads may both build it.
         let value = Arc::new(build(self));
         let mut cache = lock(&self.cache);
         cache.truncate(MAX_CACHED - 1);

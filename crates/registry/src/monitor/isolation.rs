@@ -56,6 +56,7 @@ impl Reachability<'_> {
             self.clear();
             return false;
         }
+
         // Probes are spread over the interval, so the extent of a failure is known only one round later.
         let is_first = self.suspect_since.is_none();
         all.suspects.update(|suspects| suspects + usize::from(is_first));

@@ -127,6 +127,8 @@ impl ServiceJobs {
         if std::mem::replace(&mut self.index, service.index()) == service.index() {
             return;
         }
+
+        // The jobs that remain in `former` end when it is dropped.
         let mut former = std::mem::take(&mut self.running);
         for instance in service.instances() {
             for job in

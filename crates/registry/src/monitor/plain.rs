@@ -147,7 +147,11 @@ impl PlainCheck {
     }
 
     async fn failed(&self, leader: &Leadership, failing_for: Duration) -> Result<(), Error> {
-        let Some(publication) = self.publication.as_ref().filter(|_| leader.is_current()) else { return Ok(()) };
+        let Some(publication) = &self.publication else { return Ok(()) };
+        if !leader.is_current() {
+            return Ok(());
+        }
+
         if publication.is_withdrawal_due(failing_for) {
             publication.withdraw(&leader.handle).await?;
         }

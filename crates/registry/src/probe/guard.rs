@@ -94,6 +94,7 @@ impl<'a> Guard<'a> {
         let narrowest =
             self.options.targets.iter().filter(|entry| entry.allow(address)).map(|entry| entry.network.bits()).max();
         let Some(bits) = narrowest else { return Err(format!("{address} is not among --health-checks-targets")) };
+
         if self.strict && (ip.is_unspecified() || ip.is_multicast()) {
             return Err(format!("{address} is not the address of one host"));
         }
@@ -113,7 +114,12 @@ impl<'a> Guard<'a> {
     /// Checks the address that a probe is about to connect to.
     pub(super) async fn permit(&self, address: SocketAddr) -> Result<(), String> {
         self.check(address)?;
-        for host in self.cluster_hosts.iter().filter(|_| self.cluster_ports.contains(&address.port())) {
+        if !self.cluster_ports.contains(&address.port()) {
+            return Ok(());
+        }
+
+        // `check` knows only the members that advertise an IP address.
+        for host in &self.cluster_hosts {
             if let Host::Name(name) = host
                 && let Ok(mut found) = lookup_host((&**name, address.port())).await
                 && found.any(|own| own.ip().to_canonical() == address.ip().to_canonical())
