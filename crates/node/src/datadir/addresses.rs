@@ -49,11 +49,12 @@ pub fn save_members(io: &impl LogIo, cluster: ClusterId, member_list: &MemberLis
         peer_urls: urls.clone(),
         learner: member_list.learners.contains(id),
     });
-    let now = Stored { cluster_id: format!("{:x}", cluster.0), members: members.collect() };
+    let current = Stored { cluster_id: format!("{:x}", cluster.0), members: members.collect() };
     match FILE.read::<Stored>(io) {
-        Ok(None) if now.members.len() < 2 => Ok(()),
-        Ok(Some(before)) if before == now => Ok(()),
-        _ => FILE.write(io, &now),
+        // A cluster of one has no peer to ask.
+        Ok(None) if current.members.len() < 2 => Ok(()),
+        Ok(Some(saved)) if saved == current => Ok(()),
+        _ => FILE.write(io, &current),
     }
 }
 
@@ -61,8 +62,12 @@ pub fn save_members(io: &impl LogIo, cluster: ClusterId, member_list: &MemberLis
 #[must_use]
 pub fn saved_members(io: &impl LogIo, cluster: ClusterId) -> Option<Vec<Member>> {
     let stored = FILE.read::<Stored>(io).ok()??;
+    if from_hex(&stored.cluster_id).ok()? != cluster.0 {
+        return None;
+    }
+
     let member = |Address { id, peer_urls, learner }| {
         Some(Member { learner, ..Member::initial(MemberId(from_hex(&id).ok()?), peer_urls) })
     };
-    (from_hex(&stored.cluster_id).ok()? == cluster.0).then(|| stored.members.into_iter().map(member).collect())?
+    stored.members.into_iter().map(member).collect()
 }

@@ -129,6 +129,7 @@ fn write_in_format(io: &impl LogIo, identity: &Identity, is_raised: bool) -> Res
     file.write(io, &Stored::of(identity)).map_err(failed)
 }
 
+/// Whether the stored format is above 1, which shows in a reader of format 1 rejecting the file.
 fn is_raised(io: &impl LogIo) -> Result<bool, IdentityError> {
     match FORMAT_1_FILE.read::<Stored>(io) {
         Err(SealError::Failed(source)) => Err(IdentityError::Failed("read its identity file", source)),

@@ -52,8 +52,10 @@ impl Sealed {
     /// Repairs the file or its copy from the intact one. Returns whether a repair was made.
     pub(super) fn repair(&self, io: &impl LogIo) -> io::Result<bool> {
         let Ok(Some(intact)) = self.read_valid(io) else { return Ok(false) };
-        let differs = |name: &&str| self.bytes(io, name).ok().flatten().as_ref() != Some(&intact);
-        self.names().find(differs).map_or(Ok(false), |name| self.replace(io, name, &intact).map(|()| true))
+        let differs = |name: &&str| self.read_checked(io, name).ok().flatten().as_ref() != Some(&intact);
+        let Some(damaged) = self.names().find(differs) else { return Ok(false) };
+        self.replace(io, damaged, &intact)?;
+        Ok(true)
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
@@ -61,14 +63,14 @@ impl Sealed {
     }
 
     fn read_valid(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, SealError> {
-        match (self.bytes(io, self.name), self.copy) {
-            (Ok(None), Some(copy)) => self.bytes(io, copy),
-            (Err(reason @ SealError::Corrupt(_)), Some(copy)) => self.bytes(io, copy)?.ok_or(reason).map(Some),
+        match (self.read_checked(io, self.name), self.copy) {
+            (Ok(None), Some(copy)) => self.read_checked(io, copy),
+            (Err(reason @ SealError::Corrupt(_)), Some(copy)) => self.read_checked(io, copy)?.ok_or(reason).map(Some),
             (read, _) => read,
         }
     }
 
-    fn bytes(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, SealError> {
+    fn read_checked(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, SealError> {
         if !io.list()?.iter().any(|listed| listed == name) {
             return Ok(None);
         }
@@ -77,6 +79,7 @@ impl Sealed {
         if len > self.max_bytes {
             return Err(SealError::Corrupt(format!("the file is too large: {len} bytes")));
         }
+
         let mut bytes = vec![0; usize::try_from(len).expect("checked above")];
         io.read_at(&file, 0, &mut bytes)?;
         self.decode::<IgnoredAny>(&bytes).map(|_| Some(bytes))
@@ -118,6 +121,7 @@ impl Sealed {
         if word != self.keyword {
             return Err(corrupt("unrecognized header line"));
         }
+
         let number: u32 = format.parse().map_err(|_| corrupt("the format version is not a number"))?;
         if number > self.format {
             return Err(SealError::Newer(number));

@@ -18,9 +18,9 @@ pub(crate) struct LeaderTimes {
 
 pub(crate) fn timeout_error(started_ms: u64, election_ms: u64, times: LeaderTimes) -> Error {
     // If a leader was elected during the wait, its predecessor failed at most two election timeouts earlier.
-    let by_failure =
+    let follows_leader_failure =
         |elected_ms: u64| started_ms < elected_ms && started_ms > elected_ms.saturating_sub(2 * election_ms);
-    if times.elected_ms.is_some_and(by_failure) {
+    if times.elected_ms.is_some_and(follows_leader_failure) {
         return Error::TimeoutDueToLeaderFail;
     }
     if times.lost_ms.is_none() && times.connected_since_ms.is_none_or(|since_ms| since_ms > started_ms) {

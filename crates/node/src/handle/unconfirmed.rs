@@ -30,6 +30,7 @@ impl Handle {
         for _ in 0..MAX_UNCONFIRMED_ENTRIES {
             match (self.log)(next, next.next()) {
                 Ok(entries) if entries.iter().all(is_routine) => next = next.next(),
+                // `Unavailable` marks the end of the log.
                 outcome => return matches!(outcome, Err(ReadError::Unavailable)),
             }
         }

@@ -55,13 +55,16 @@ impl<Io: LogIo> RaftStage<Io> {
             self.non_voter_alarm = None;
             return None;
         }
+
         let view = self.shared.published.load_full();
         let alarms = alarm::all(&view.view);
-        let (command, caller) = match (self.driver.quorum_has_space(now_ms), alarms.contains(&Alarm::DISKS_FULL)) {
+        let is_raised = alarms.contains(&Alarm::DISKS_FULL);
+        let (command, caller) = match (self.driver.quorum_has_space(now_ms), is_raised) {
             (Some(false), false) => (proposer::raise(Alarm::DISKS_FULL), None),
             (Some(true), true) => clear(Alarm::DISKS_FULL, &view),
             _ => clear(self.obsolete_alarm(&alarms, &view, now_ms)?, &view),
         };
+
         let mut entry = self.shared.entry(self.driver.raft_status().term, Default::default(), command);
         entry.header.get_or_insert_default().caller = caller;
         Some(Input::ProposeAsLeader(vec![entry.encode_to_vec().into()]))

@@ -97,13 +97,16 @@ impl ReclaimWork {
 
     /// Compacts a chunk if one is due. `hurry` skips all pauses when the space is needed.
     pub(crate) fn step(&mut self, engine: &Engine, throttle: &Throttle, now: Instant, hurry: bool) {
-        if (hurry || (self.uncharged == 0 && self.wait(now) == Some(Duration::ZERO)))
+        let is_due = self.uncharged == 0 && self.wait(now) == Some(Duration::ZERO);
+        if (hurry || is_due)
             && let Some(chunk) = self.ranges.pop()
         {
             engine.compact(&chunk);
             self.paused_until = Some(now + self.pause);
             self.uncharged = if hurry { 0 } else { chunk.bytes };
         }
+
+        // `None` compares below any time, so work that was never throttled proceeds.
         while self.uncharged > 0 && self.throttled_until <= Some(now) {
             let bytes = self.uncharged.min(QUANTUM_BYTES);
             self.uncharged -= bytes;

@@ -44,6 +44,7 @@ impl<const FIRST_US: u64, const BUCKETS: usize> Default for Durations<FIRST_US, 
 impl<const FIRST_US: u64, const BUCKETS: usize> Durations<FIRST_US, BUCKETS> {
     pub fn observe(&self, duration: Duration) {
         let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        // The number of doublings of the first bound that it takes to reach `us`.
         let bucket = u64::BITS - (us.saturating_sub(1) / FIRST_US).leading_zeros();
         self.buckets.get(bucket as usize).unwrap_or(&self.above).add(1);
         self.sum_us.add(us);

@@ -123,24 +123,24 @@ pub enum HandshakeFailure {
 }
 
 impl<Io: LogIo> Gate<Io> {
-    /// `member_list` holds the members, their addresses and the removed IDs, which must survive a restart. `named` holds
+    /// `member_list` holds the members, their addresses and the removed IDs, which must survive a restart. `members_at_join` holds
     /// members that are not in the local table yet.
     #[must_use]
     pub fn new(
         identity: LocalIdentity,
         role: StartRole,
         member_list: MemberList,
-        named: BTreeMap<MemberId, Vec<String>>,
+        members_at_join: BTreeMap<MemberId, Vec<String>>,
         known: KnownPeers<Io>,
     ) -> Self {
-        let joined_with = named.keys().copied().filter(|member| *member != identity.member).collect();
+        let joined_with = members_at_join.keys().copied().filter(|member| *member != identity.member).collect();
         Self {
             identity,
             role,
             joined_with,
             inner: Mutex::new(Inner {
                 member_list,
-                advertised: named,
+                advertised: members_at_join,
                 known,
                 accepted: BTreeMap::new(),
                 objection: None,
@@ -218,8 +218,10 @@ impl<Io: LogIo> Gate<Io> {
         if conflicts && other.cluster == self.identity.cluster && theirs.cohort.contains_key(&CONVERSION_ATTEMPT) {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known: None });
         }
-        let adopts = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
-        let cohort = if adopts { &theirs.cohort } else { inner.known.cohort() };
+
+        // Validate the peer against its own cohort, if this member has none yet.
+        let adopts_cohort = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
+        let cohort = if adopts_cohort { &theirs.cohort } else { inner.known.cohort() };
         let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);
         let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
         let known = cohort.get(&member).copied().or(inner.known.get(member));
@@ -228,15 +230,18 @@ impl<Io: LogIo> Gate<Io> {
         if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {
             return Ok(admitted);
         }
-        if adopts {
+
+        // Even a peer with another history shows that a cluster exists.
+        if adopts_cohort {
             inner.known.set_cohort(theirs.cohort.clone()).map_err(AdmissionError::Disk)?;
             inner.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
         } else if !theirs.undecided {
-            self.saw_cluster(&mut inner).map_err(AdmissionError::Disk)?;
+            self.record_cluster_seen(&mut inner).map_err(AdmissionError::Disk)?;
         }
         if conflicts {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known });
         }
+
         if theirs.cohort.get(&member) == Some(&incarnation) && !inner.known.cohort().contains_key(&member) {
             bootstrap::add_to_cohort(&mut inner.known, member, incarnation).map_err(AdmissionError::Disk)?;
         }
@@ -245,7 +250,7 @@ impl<Io: LogIo> Gate<Io> {
     }
 
     /// Keeps this directory from ever creating a cluster with a mere majority.
-    fn saw_cluster(&self, inner: &mut Inner<Io>) -> io::Result<()> {
+    fn record_cluster_seen(&self, inner: &mut Inner<Io>) -> io::Result<()> {
         if bootstrap::is_undecided(self.role, &inner.known) { inner.known.set_seen_cluster() } else { Ok(()) }
     }
 
@@ -255,7 +260,7 @@ impl<Io: LogIo> Gate<Io> {
         let may_create = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &inner.known);
         if may_create && peer.last > LogIndex(0) && !mutants::is(Mutant::RefusalCountsAsAbsence) {
             inner.objection.get_or_insert(Objection { peer, peer_urls, rejection });
-            self.saw_cluster(&mut inner)?;
+            self.record_cluster_seen(&mut inner)?;
         }
         Ok(())
     }
@@ -331,28 +336,28 @@ impl<Io: LogIo> Gate<Io> {
         let urls = reachable(&hello.peer_urls);
         let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
         let rejected = |rejection| Err((peer.member, rejection));
-        let (met, known) = match purpose.map(|purpose| (self.admit(&peer, &theirs, !urls.is_empty()), purpose)) {
+        let (admission, known) = match purpose.map(|purpose| (self.admit(&peer, &theirs, !urls.is_empty()), purpose)) {
             Some((Ok(admitted), purpose)) => (Ok((admitted, purpose, peer.last)), Some(peer.incarnation)),
             Some((Err(AdmissionError::Rejected { rejection, known }), _)) => (rejected(rejection), known),
             Some((Err(AdmissionError::Disk(error)), _)) => return Err(error),
             None => (rejected(Rejection::Malformed), None),
         };
         // `admit` has recorded a conflict of histories, and the reply to this member's own hello will name its cause.
-        if let Err((_, rejection)) = met
+        if let Err((_, rejection)) = admission
             && rejection != Rejection::History
         {
             self.record_refusal(peer, urls.clone(), rejection)?;
         }
 
-        let moved = met.as_ref().is_ok_and(|(admitted, ..)| self.record_advertised(*admitted, urls));
-        let decision = met.as_ref().map(|_| ()).map_err(|(_, rejection)| *rejection);
+        let moved = admission.as_ref().is_ok_and(|(admitted, ..)| self.record_advertised(*admitted, urls));
+        let decision = admission.as_ref().map(|_| ()).map_err(|(_, rejection)| *rejection);
         // A refused peer learns only whether this member is known to be empty.
         let ours = self.bootstrap();
         let is_empty = ours.undecided && self.role == StartRole::Initial;
-        let bootstrap = (met.is_ok() || is_empty).then(|| ours.encode());
+        let bootstrap = (admission.is_ok() || is_empty).then(|| ours.encode());
         Ok(HelloDecision {
             reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.identity, last, decision, known) },
-            admitted: met,
+            admitted: admission,
             moved,
         })
     }
@@ -378,20 +383,21 @@ impl<Io: LogIo> Gate<Io> {
 
     fn admit_reply(&self, target: MemberId, reply: &pb::HelloReply) -> Result<(Admitted, LogIndex), HandshakeFailure> {
         let (peer, rejected) = handshake::read_reply(reply, self.identity.member);
-        let ours = peer.cluster == self.identity.cluster;
+        let is_same_cluster = peer.cluster == self.identity.cluster;
         // A different member has this address; its reply must not be attributed to `target`.
-        if peer.member != target && ours {
+        if peer.member != target && is_same_cluster {
             return Err(HandshakeFailure::Rejected(Rejection::Addressee));
         }
-        if ours && matches!(rejected, Some(Rejection::Incarnation | Rejection::Removed)) {
-            self.saw_cluster(&mut self.lock()).map_err(HandshakeFailure::Disk)?;
+        if is_same_cluster && matches!(rejected, Some(Rejection::Incarnation | Rejection::Removed)) {
+            self.record_cluster_seen(&mut self.lock()).map_err(HandshakeFailure::Disk)?;
         }
+
         let theirs = Bootstrap::decode(reply.bootstrap.as_ref());
         match rejected {
-            Some(Rejection::Incarnation) if ours && reply.known_incarnation != self.identity.incarnation => {
+            Some(Rejection::Incarnation) if is_same_cluster && reply.known_incarnation != self.identity.incarnation => {
                 Err(HandshakeFailure::Emptied { known: reply.known_incarnation })
             }
-            Some(Rejection::Removed) if ours => Err(HandshakeFailure::Removed),
+            Some(Rejection::Removed) if is_same_cluster => Err(HandshakeFailure::Removed),
             // An emptied peer cannot accept the cohort either. Report the more precise cause.
             Some(Rejection::History)
                 if self.bootstrap().cohort.get(&target).is_some_and(|known| *known != reply.incarnation) =>

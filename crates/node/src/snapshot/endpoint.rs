@@ -137,9 +137,10 @@ pub(crate) fn receive(
     let mut incoming = Incoming::default();
     while !stopping() {
         let Some(frame) = pipe.receive(RECEIVE_TIMEOUT) else { break };
-        match handle_frame(&mut incoming, frame)? {
-            Some(response) if pipe.send(response) && matches!(response, ToSender::Have(_)) => {}
-            _ => break,
+        let Some(response) = handle_frame(&mut incoming, frame)? else { break };
+        let wants_more = matches!(response, ToSender::Have(_));
+        if !pipe.send(response) || !wants_more {
+            break;
         }
     }
     Ok(())

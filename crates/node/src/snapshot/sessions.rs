@@ -238,6 +238,8 @@ impl OpenSnapshots {
         if !must_send {
             return (None, closed);
         }
+
+        // This opens nothing if a recent snapshot waits to be sent, and that one is taken below.
         let _ = self.open(recovery.to, cluster, published, now_ms);
         let mut inner = self.lock();
         let Some(open) = inner.open.get_mut(&recovery.to) else { return (None, closed) };
@@ -274,8 +276,13 @@ impl OpenSnapshots {
     /// Records progress. Returns `false` if the snapshot has been closed.
     fn record_progress(&self, outgoing: &Outgoing, now_ms: u64) -> bool {
         let mut inner = self.lock();
-        let same = inner.open.get_mut(&outgoing.to).filter(|open| open.number == outgoing.number);
-        same.map(|open| open.progress_ms = now_ms).is_some()
+        match inner.open.get_mut(&outgoing.to) {
+            Some(open) if open.number == outgoing.number => {
+                open.progress_ms = now_ms;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Handles a response from the follower.

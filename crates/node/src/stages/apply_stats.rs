@@ -14,6 +14,7 @@ use crate::metrics::{Counter, Durations, Kind, Text};
 const OPERATIONS: [&str; 9] =
     ["Put", "DeleteRange", "Txn", "Compaction", "LeaseGrant", "LeaseRevoke", "Alarm", "Authenticate", "Other"];
 
+/// The entry's position in [`OPERATIONS`].
 pub(crate) fn operation(committed: &Committed) -> usize {
     match committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref()) {
         Some(Command::Put(_) | Command::PutNumbered(_)) => 0,
@@ -49,11 +50,12 @@ impl ApplyStats {
     /// Counts a batch that took `elapsed`. `operations` may start with entries that were skipped as already applied.
     pub(crate) fn record(&self, operations: &[usize], applied: &[Applied], elapsed: Duration) {
         // The batch is one write to the store, so its entries share the time.
-        let each = elapsed / u32::try_from(applied.len().max(1)).unwrap_or(u32::MAX);
+        let time_per_entry = elapsed / u32::try_from(applied.len().max(1)).unwrap_or(u32::MAX);
         for (operation, Applied { reply, effects, .. }) in
             operations[operations.len() - applied.len()..].iter().zip(applied)
         {
-            self.durations[*operation][usize::from(reply.is_ok())].observe(each);
+            self.durations[*operation][usize::from(reply.is_ok())].observe(time_per_entry);
+
             let responses = if let Ok(Reply::Txn(txn)) = reply { &txn.responses[..] } else { &[] };
             let ranges = responses.iter().filter(|op| matches!(op.response, Some(Response::ResponseRange(_)))).count();
             let written = effects.written;
@@ -62,6 +64,7 @@ impl ApplyStats {
             self.deletes.add(written.deletes.into());
             self.ranges.add(ranges as u64);
             self.transactions.add(matches!(reply, Ok(Reply::Txn(_))).into());
+
             for lease in &effects.leases {
                 if let LeaseEffect::Granted { grant, .. } = lease {
                     self.granted.add(1);
@@ -87,10 +90,12 @@ impl ApplyStats {
         ] {
             text.single(name, Kind::Counter, help, value);
         }
+
         let help = "Bytes of keys and values in the puts that this member applied.";
         text.single("etcd_debugging_mvcc_total_put_size_in_bytes", Kind::Gauge, help, self.put_bytes.get());
         let help = "1 while this member installs a snapshot, otherwise 0.";
         text.single("etcd_server_snapshot_apply_in_progress_total", Kind::Gauge, help, self.installing.load(Relaxed));
+
         text.family("etcd_debugging_lease_ttl_total", Kind::Histogram, "TTLs of granted leases, in seconds.");
         Durations::write(text, &[], [&self.ttls]);
         text.family(

@@ -141,15 +141,18 @@ impl JoinRequest {
         let id = member.id;
         let grant = join_grant(view, &all);
         match (self.claim, member.joined) {
+            // The first request only looks up the ID.
             (None, Joined::Unclaimed) => {
                 JoinDecision::Respond(JoinResponse::Expected { member: id, join_grant: grant })
             }
+            // Apply decides between two claims.
             (Some((claimed, incarnation)), Joined::Unclaimed | Joined::As(_)) if claimed == id => {
                 JoinDecision::Claims {
                     command: Kind::MemberJoin(MemberJoin { id: id.0, incarnation, voter: !member.learner }),
                     join_grant: Claims { member: id, join_grant: grant },
                 }
             }
+            // An initial member that starts late claims nothing through the log.
             (claim, Joined::Initial)
                 if !member.has_started() && grant.is_initial(id) && claim.is_none_or(|(claimed, _)| claimed == id) =>
             {

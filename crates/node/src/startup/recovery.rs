@@ -208,12 +208,13 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
 
     // Ignore errors here. The real open reports them.
     let inspected = dir.open_store_read_only(&config.engine).ok();
-    let unlisted = inspected.as_ref().map_or(Ok(0), Engine::unlisted_tables);
-    if let (Some(inspected), Ok(1..)) = (inspected, &unlisted) {
+    let unlisted_tables = inspected.as_ref().map_or(Ok(0), Engine::unlisted_tables);
+    // Opening for writing deletes the tables that the manifest does not list.
+    if let (Some(inspected), Ok(1..)) = (inspected, &unlisted_tables) {
         protect_sole_copy(config, dir, &inspected)?;
     }
 
-    let error = match unlisted.and_then(|_| open()) {
+    let error = match unlisted_tables.and_then(|_| open()) {
         Err(error @ engine::OpenError::Corrupt(_)) => error,
         opened => return Ok(opened?),
     };

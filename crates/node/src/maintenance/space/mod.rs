@@ -104,9 +104,9 @@ impl SpaceMonitor {
     /// Creates the monitor and measures once, so that callers never see unmeasured values. Does not create the ballast,
     /// to keep that out of start-up. `None` disables the ballast.
     pub(crate) fn measured(dir: PathBuf, ballast: Option<Ballast>, status: Arc<SpaceStatus>) -> Self {
-        let mut watch = Self { dir, ballast, status, error_logged: false };
-        watch.poll(false);
-        watch
+        let mut monitor = Self { dir, ballast, status, error_logged: false };
+        monitor.poll(false);
+        monitor
     }
 
     /// Runs until stopped.
@@ -116,7 +116,7 @@ impl SpaceMonitor {
         }
     }
 
-    fn poll(&mut self, may_make: bool) {
+    fn poll(&mut self, may_create_ballast: bool) {
         let Some((free, total)) = self.measure() else { return };
         let floors = Floors::of(total);
         let previous = self.status.read();
@@ -124,10 +124,11 @@ impl SpaceMonitor {
             let bytes = floors.ballast_for(free, ballast.bytes());
             if free < floors.last && ballast.release() {
                 tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
-            } else if may_make && free >= floors.resume_at + bytes && ballast.make(bytes) {
+            } else if may_create_ballast && free >= floors.resume_at + bytes && ballast.make(bytes) {
                 tracing::info!(target: "conclave", bytes, "created the ballast file");
             }
         }
+
         // Measure again after any ballast change, keeping the earlier values on failure.
         let (free, total) = self.measure().unwrap_or((free, total));
         let is_low = floors.is_low(free, previous.is_low);
@@ -172,15 +173,15 @@ pub(crate) fn free_space_for_start(dir: &Path) {
 mod tests {
     use super::*;
 
-    fn watch(dir: &Path) -> SpaceMonitor {
+    fn monitor(dir: &Path) -> SpaceMonitor {
         SpaceMonitor::measured(dir.to_owned(), Some(Ballast::of(dir)), Arc::default())
     }
 
     #[test]
     fn free_space_is_measured_at_startup() {
         let temp = tempfile::tempdir().expect("create a directory");
-        let watch = watch(temp.path());
-        let space = watch.status.read();
+        let monitor = monitor(temp.path());
+        let space = monitor.status.read();
         assert!(space.total > 0 && space.free <= space.total, "{space:?}");
         assert!(!temp.path().join(conclave_storage::fs::ballast::FILE).exists(), "a start makes no ballast");
     }
@@ -188,19 +189,19 @@ mod tests {
     #[test]
     fn a_missing_directory_keeps_the_last_measurement() {
         let temp = tempfile::tempdir().expect("create a directory");
-        let mut watch = watch(temp.path());
-        let before = watch.status.read();
+        let mut monitor = monitor(temp.path());
+        let before = monitor.status.read();
         drop(temp);
-        watch.poll(true);
-        assert_eq!(watch.status.read(), before);
+        monitor.poll(true);
+        assert_eq!(monitor.status.read(), before);
     }
 
     #[test]
     fn the_monitor_stops_on_request() {
         let temp = tempfile::tempdir().expect("create a directory");
-        let watch = watch(temp.path());
-        let status = Arc::clone(&watch.status);
-        let thread = std::thread::spawn(|| watch.run());
+        let monitor = monitor(temp.path());
+        let status = Arc::clone(&monitor.status);
+        let thread = std::thread::spawn(|| monitor.run());
         status.stop();
         thread.join().expect("it does not panic");
     }
