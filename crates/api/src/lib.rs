@@ -73,7 +73,7 @@ pub use policy::jwt::{Jwt, JwtConfig};
 pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;
-pub use policy::readers::{PoolLoad, Readers};
+pub use policy::readers::{PoolLoad, Readers, take_jobs_ahead};
 pub use policy::request_charge::{CONNECTION_WINDOW, RequestCharge, STREAM_WINDOW};
 pub use policy::stall::stalled;
 pub use services::health::Busy;

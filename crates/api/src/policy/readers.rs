@@ -27,7 +27,7 @@ thread_local! {
 
 /// Returns how many jobs were ahead of those whose results this thread has received since the last call.
 #[inline]
-pub(crate) fn take_jobs_ahead() -> u64 {
+pub fn take_jobs_ahead() -> u64 {
     JOBS_AHEAD.take()
 }
 

@@ -69,7 +69,7 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
             work: self.work(record),
             received_bytes: record.request_bytes,
             sent_bytes: record.reply_bytes,
-            jobs_ahead: 0,
+            jobs_ahead: conclave_api::take_jobs_ahead(),
         };
         let (outcome, error) = match record.result {
             Some(Ok(())) => (Outcome::Ok, None),

@@ -201,7 +201,7 @@ impl Flood<'_> {
         .await
     }
 
-    /// One thread serves and logs the reads of both sessions. The count starts once the light request is in the socket,
+    /// One thread starts and logs the reads of both sessions. The count starts once the light request is in the socket,
     /// so a pause of the test can only lower it.
     async fn check_zookeeper_thread(&self) -> Result<()> {
         let mut session = self.member.session(&Login::default()).await?;
