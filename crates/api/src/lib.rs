@@ -175,10 +175,9 @@ pub struct Common {
 impl Api {
     pub fn new(handle: Handle, common: Common, calls: Arc<Calls>) -> Self {
         let status = handle.status();
-        let (cluster, member) = (status.cluster, status.member);
         Self {
-            cluster,
-            member,
+            cluster: status.cluster,
+            member: status.member,
             handle,
             limits: common.limits,
             readers: common.readers,

@@ -69,8 +69,11 @@ pub fn unsigned_duration(mut text: &str) -> Result<Duration, DurationError<'_>> 
     loop {
         let (number, tail) = text.split_at(text.find(|letter| !is_numeric(letter)).unwrap_or(text.len()));
         let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        if number.parse::<f64>().is_err() {
+            return Err(DurationError::Invalid);
+        }
+
         let unit = match unit {
-            _ if number.parse::<f64>().is_err() => return Err(DurationError::Invalid),
             "ns" => 1,
             "us" | "µs" | "μs" => 1_000,
             "ms" => 1_000_000,

@@ -103,7 +103,7 @@ impl Admitted {
     ///
     /// # Errors
     /// Returns the status of the call.
-    pub async fn write(&self, who: &Principal, instance: &Instance, change: Change) -> Result<(), Status> {
+    pub async fn write(&self, principal: &Principal, instance: &Instance, change: Change) -> Result<(), Status> {
         let method = match change {
             Change::Register { .. } => Method::RegistryRegister,
             Change::Deregister => Method::RegistryDeregister,
@@ -112,6 +112,8 @@ impl Admitted {
             Change::RemoveCheck(_) => Method::RegistryRemoveCheck,
             _ => Method::RegistrySetCheck,
         };
+
+        // The message only names the instance, for authorization and the audit log. The change travels beside it.
         let [service, id, node] = [&instance.service, &instance.id, &instance.node].map(|text| text.to_string());
         let names = if method == Method::RegistryRegister {
             let instance =
@@ -121,15 +123,21 @@ impl Admitted {
             codec::encode(&pb::DeregisterRequest { service, id, node })
         };
 
-        let result = self.call_registry(who, method, names, Write { key: instance.key(), change }).await;
+        let result = self.call_registry(principal, method, names, Write { key: instance.key(), change }).await;
         self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
         result
     }
 
-    async fn call_registry(&self, who: &Principal, method: Method, message: Bytes, write: Write) -> Result<(), Status> {
+    async fn call_registry(
+        &self,
+        principal: &Principal,
+        method: Method,
+        message: Bytes,
+        write: Write,
+    ) -> Result<(), Status> {
         let is_sign_of_life = self.kind == OperationKind::SignOfLife;
         let mut call =
-            Call::nested(Rc::clone(&self.api), method, &self.ticket, who.caller().cloned(), is_sign_of_life)?;
+            Call::nested(Rc::clone(&self.api), method, &self.ticket, principal.caller().cloned(), is_sign_of_life)?;
         call.set_registry_write(write);
         match call.unary(message).await {
             // etcd's code for this error is `Unknown`.

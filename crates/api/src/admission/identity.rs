@@ -65,8 +65,11 @@ impl Identities {
     ) -> Result<Principal, Status> {
         self.api.check_ready()?;
         let Credentials { token, presented, origin } = credentials;
+        if !self.api.is_guarded() {
+            return self.without_auth(presented.as_ref());
+        }
+
         match (token, presented.as_ref().and_then(PresentedCertificate::user)) {
-            _ if !self.api.is_guarded() => self.without_auth(presented.as_ref()),
             (Some(token), _) => match token.split_once(':') {
                 Some((user, password)) => Box::pin(self.by_password(user, password, *origin, kind)).await,
                 None => Box::pin(self.by_token(token)).await.ok_or(BAD_CREDENTIALS),
@@ -78,15 +81,18 @@ impl Identities {
 
     /// Returns the current permissions of a caller that has been waiting.
     pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
-        let current = match principal.caller() {
-            Some(_) if !self.api.is_guarded() && !self.api.limits.pre_auth.admits_all() => return Err(AUTH_IS_OFF),
-            _ if !self.api.is_guarded() => Some(Principal::UNRESTRICTED),
-            Some(caller) => match principal.fixed_token() {
-                Some(token) if token.is_valid(&self.handle().read_view().view) => self.by_fixed_token(token.clone()),
-                Some(_) => None,
-                None => self.principal(&caller.user, Some(caller.auth_revision)),
-            },
-            None => None,
+        if !self.api.is_guarded() {
+            if principal.caller().is_some() && !self.api.limits.pre_auth.admits_all() {
+                return Err(AUTH_IS_OFF);
+            }
+            return Ok(Principal::UNRESTRICTED);
+        }
+
+        let caller = principal.caller().ok_or(BAD_CREDENTIALS)?;
+        let current = match principal.fixed_token() {
+            Some(token) if token.is_valid(&self.handle().read_view().view) => self.by_fixed_token(token.clone()),
+            Some(_) => None,
+            None => self.principal(&caller.user, Some(caller.auth_revision)),
         };
         current.ok_or(BAD_CREDENTIALS)
     }
@@ -126,7 +132,7 @@ impl Identities {
         }
     }
 
-    /// Returns the user if the password fits in `view`, and the auth revision of `view`.
+    /// Returns the user if the password is correct in `view`, and the auth revision of `view`.
     async fn check_password(
         &self,
         view: Arc<ReadView>,
@@ -137,8 +143,8 @@ impl Identities {
         let stored = auth::user(&view.view, user).filter(|user| !user.no_password);
         drop(view);
 
-        let fits = self.api.passwords.fits(stored, password.to_owned()).await?;
-        Ok(self.principal(user, Some(revision)).zip(fits.then_some(revision)))
+        let is_correct = self.api.passwords.fits(stored, password.to_owned()).await?;
+        Ok(self.principal(user, Some(revision)).zip(is_correct.then_some(revision)))
     }
 
     async fn by_password(
@@ -169,6 +175,7 @@ impl Identities {
             record.end(outcome.as_ref().map(|_| ()));
         }
         let (principal, revision) = outcome?;
+
         let mut verified = self.verified.borrow_mut();
         if verified.len() >= MAX_CACHED {
             verified.clear();

@@ -118,6 +118,7 @@ impl PrincipalCache {
                 self.by_user.clear();
             }
         }
+
         if !self.by_user.contains_key(user) {
             let principal = Principal::load(view, Caller { user: user.to_owned(), auth_revision: self.auth_revision })?;
             if self.by_user.len() >= MAX_CACHED {
@@ -125,6 +126,7 @@ impl PrincipalCache {
             }
             self.by_user.insert(user.to_owned(), principal);
         }
+
         let principal = self.by_user.get(user)?;
         let since = principal.grants.as_ref()?.since;
         verified_at.is_none_or(|revision| revision >= since).then(|| principal.clone())

@@ -58,10 +58,12 @@ impl Samples {
         if let Some((_, sample)) = latest.as_ref().filter(|(taken, _)| taken.elapsed() < MAX_AGE) {
             return Arc::clone(sample);
         }
+
         let began_ms = chrono::Utc::now().timestamp_millis();
         let members = members::all(&handle.read_view().view);
         let probes = members.into_iter().map(|member| Box::pin(self.probe(handle, member))).collect();
         let (leader, members) = tokio::join!(confirmed_leader(handle), join_all(probes));
+
         let sample =
             Arc::new(ClusterSample { leader, members, period_ms: (began_ms, chrono::Utc::now().timestamp_millis()) });
         *latest = Some((Instant::now(), Arc::clone(&sample)));
@@ -76,6 +78,7 @@ impl Samples {
 }
 
 async fn confirmed_leader(handle: &Handle) -> Option<MemberId> {
+    // Without a known leader, the read would only time out.
     handle.status().leader?;
     timeout(TIMEOUT, handle.linearizable()).await.ok()?.ok()?;
     handle.status().leader

@@ -43,6 +43,7 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
         inspection.keys = Some(api.readers.run(move || key_checks::largest_values(&store)).await?);
         inspection.changes = Some(key_checks::changes(api).await?);
     }
+
     let sample = api.inspector.samples.recent(&api.handle).await;
     let alarms = api.handle.alarms().into_iter();
     let report = ClusterReport {
@@ -58,6 +59,7 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
         finalizable_level: version::finalizable_level(&api.handle.read_view().view),
         inspection,
     };
+
     Ok(codec::encode(&pb::OverviewResponse {
         header: Some(api.current_header()),
         leader: sample.leader.map_or(0, |leader| leader.0),
@@ -76,11 +78,12 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
     }))
 }
 
+/// Beyond the size of a page, one last span without an end stands for all the others.
 fn encode_spans(permitted: &PermittedRanges) -> Vec<pb::KeySpan> {
     let mut spans = Vec::new();
     let mut bytes = 0;
     for (start, end) in permitted.within(&[], None) {
-        let end = end.filter(|_| bytes < PAGE_BYTES).unwrap_or_default();
+        let end = if bytes < PAGE_BYTES { end.unwrap_or_default() } else { &[] };
         spans.push(pb::KeySpan { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) });
         bytes += start.len() + end.len();
         if end.is_empty() {

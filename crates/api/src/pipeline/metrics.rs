@@ -16,11 +16,13 @@ pub(crate) fn record_request(calls: &Calls, method: Method, bytes: usize) {
 }
 
 pub(crate) fn record_start(calls: &Calls, method: Method, headers: &HeaderMap) {
+    // Index 0 is for an unknown version, and the others are for 3.0 to 3.9.
     let version = match headers.get("client-api-version").map(|value| value.as_bytes()) {
         Some([b'3', b'.', minor @ b'0'..=b'9']) => usize::from(minor - b'0') + 1,
         _ => 0,
     };
-    calls.by_api_version[usize::from(method.shape() != Shape::Unary)][version].add(1);
+    let is_stream = method.shape() != Shape::Unary;
+    calls.by_api_version[usize::from(is_stream)][version].add(1);
 }
 
 pub(crate) fn record_end(calls: &Calls, method: Method, succeeded: bool, elapsed: Duration) {

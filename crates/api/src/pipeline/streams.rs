@@ -255,9 +255,11 @@ impl Running {
         {
             self.queue.borrow_mut().bytes = 0;
             if let Poll::Ready(outcome) = Tally::measure(self.tally.as_ref(), || handler.as_mut().poll(cx)) {
-                (self.handler, self.failure) = (None, outcome.err());
+                self.handler = None;
+                self.failure = outcome.err();
             }
         }
+
         if let Some(part) = self.queue.borrow_mut().parts.pop_front() {
             match (&self.tally, &part) {
                 (Some(tally), Part::Message(_) | Part::Start { .. }) => tally.sent(part.len()),
@@ -266,6 +268,7 @@ impl Running {
             }
             return Poll::Ready(Some(Ok(part)));
         }
+
         if self.handler.is_some() {
             return Poll::Pending;
         }

@@ -130,13 +130,13 @@ impl Record {
 
     /// Records the result of an authorization check.
     pub(crate) fn record_authorization(&self, request: &Request<'_>, rejection: Option<Error>) {
-        let rejected = rejection.is_some_and(is_denial);
+        let is_rejected = rejection.is_some_and(is_denial);
         if self.method.shape() == Shape::Unary {
-            self.details.borrow_mut().denied = rejected;
+            self.details.borrow_mut().denied = is_rejected;
             return;
         }
-        let sort = LineKind::of(rejected, describe::is_read(self.method, &Bytes::new()));
-        if self.audit.accepts(sort) {
+        let kind = LineKind::of(is_rejected, describe::is_read(self.method, &Bytes::new()));
+        if self.audit.accepts(kind) {
             let outcome = rejection.map_or(Ok(()), |error| Err((error.code(), Some(error.text()))));
             self.audit.send(self.line(&now(), &self.details.borrow(), Some("open"), &Operations::of(request), outcome));
         }
@@ -145,25 +145,26 @@ impl Record {
     /// Logs the end of the call.
     pub(crate) fn end(&self, outcome: Result<(), &Status>) {
         let details = self.details.take();
-        let rejected = outcome.is_err_and(|status| {
+        let is_rejected = outcome.is_err_and(|status| {
             details.denied || status.code == Code::PermissionDenied || self.method == Method::Authenticate
         });
-        let sort = LineKind::of(rejected, describe::is_read(self.method, &details.message));
-        if !self.audit.accepts(sort) {
+        let kind = LineKind::of(is_rejected, describe::is_read(self.method, &details.message));
+        if !self.audit.accepts(kind) {
             return;
         }
+
         let outcome = outcome.map_err(|status| match &status.text {
             // Non-static messages may echo client data.
             Cow::Borrowed(text) if !text.is_empty() => (status.code, Some(*text)),
             _ => (status.code, None),
         });
         let is_stream = self.method.shape() != Shape::Unary;
-        let kind = if is_stream {
+        let operations = if is_stream {
             Operations::default()
         } else {
             Operations::of_message(self.method, details.message.clone())
         };
-        self.audit.send(self.line(&now(), &details, is_stream.then_some("end"), &kind, outcome));
+        self.audit.send(self.line(&now(), &details, is_stream.then_some("end"), &operations, outcome));
     }
 
     fn line(
@@ -171,7 +172,7 @@ impl Record {
         now: &str,
         details: &Details,
         stream: Option<&str>,
-        kind: &Operations,
+        operations: &Operations,
         outcome: Outcome<'_>,
     ) -> String {
         let mut line = Line::new(now, self.member, self.origin, details.user.as_deref(), details.by);
@@ -179,10 +180,11 @@ impl Record {
         if let Some(stream) = stream {
             line.text("stream", stream);
         }
-        line.operations(kind);
+        line.operations(operations);
         if let Some(succeeded) = details.succeeded {
             line.field("succeeded", succeeded);
         }
+
         match outcome {
             Ok(()) => line.text("code", "OK"),
             Err((code, text)) => {

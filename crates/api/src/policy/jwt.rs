@@ -91,6 +91,7 @@ impl Jwt {
         let token = std::str::from_utf8(token).ok()?;
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
+
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
         if header.alg != self.keys.method().name() || header.crit.is_some() {
             return None;
@@ -98,6 +99,7 @@ impl Jwt {
         if !self.keys.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
+
         let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
         let now = seconds_now();
         if claims.exp.is_some_and(|exp| now >= exp) || claims.nbf.is_some_and(|nbf| now < nbf) {

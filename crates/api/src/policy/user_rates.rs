@@ -11,7 +11,7 @@ use std::{
 use conclave_state::error::Error;
 
 /// At this many buckets, the full ones are evicted.
-const MANY: usize = 10_000;
+const EVICTION_THRESHOLD: usize = 10_000;
 
 /// A member's per-user rate limiters.
 #[derive(Debug)]
@@ -60,17 +60,18 @@ impl UserRateLimiter {
     pub(crate) fn take(&self, user: &str, now: Instant) -> Result<(), Error> {
         let Some(per_second) = self.per_second else { return Ok(()) };
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        if buckets.len() >= MANY && !buckets.contains_key(user) {
+        if buckets.len() >= EVICTION_THRESHOLD && !buckets.contains_key(user) {
             buckets.retain(|_, bucket| bucket.filled(now, per_second).remaining < per_second);
         }
+
         let found = buckets.get(user).copied().unwrap_or_else(|| Bucket::full(now, per_second));
         let mut bucket = found.filled(now, per_second);
-        let may = bucket.has_some();
-        if may {
+        let is_allowed = bucket.has_some();
+        if is_allowed {
             bucket.take();
         }
         buckets.insert(user.to_owned(), bucket);
-        if may { Ok(()) } else { Err(Error::RequestTooManyRequests) }
+        if is_allowed { Ok(()) } else { Err(Error::RequestTooManyRequests) }
     }
 }
 
@@ -94,9 +95,9 @@ mod tests {
     #[test]
     fn idle_users_are_evicted() {
         let (limiter, started) = (UserRateLimiter::new(1), Instant::now());
-        for n in 0..3 * MANY {
+        for n in 0..3 * EVICTION_THRESHOLD {
             assert!(limiter.take(&n.to_string(), started + Duration::from_millis(n as u64)).is_ok());
         }
-        assert!(limiter.buckets.lock().expect("the lock is not poisoned").len() <= MANY);
+        assert!(limiter.buckets.lock().expect("the lock is not poisoned").len() <= EVICTION_THRESHOLD);
     }
 }

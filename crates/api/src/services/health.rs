@@ -68,11 +68,15 @@ pub(crate) fn list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 /// Sends the status immediately and on each change, until the member stops.
 pub(crate) async fn watch(api: &Api, mut messages: Requests, out: &Outgoing) -> Result<(), Status> {
     let request: HealthCheckRequest = codec::decode_streamed(messages.only().await?)?;
-    let Some(busy) = api.busy.0.as_ref().filter(|_| request.service.is_empty()) else {
-        let known = request.service.is_empty();
-        out.send(response(if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown })).await;
+    if !request.service.is_empty() {
+        out.send(response(ServingStatus::ServiceUnknown)).await;
+        return std::future::pending().await;
+    }
+    let Some(busy) = &api.busy.0 else {
+        out.send(response(ServingStatus::Serving)).await;
         return std::future::pending().await;
     };
+
     let mut changes = busy.subscribe();
     loop {
         let reported = api.busy.status();

@@ -93,7 +93,7 @@ pub(crate) async fn hash(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 /// Reclaims space sooner than the store would by itself. Clients are served meanwhile.
 pub(crate) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::DefragmentRequest = codec::decode(message)?;
-    let _away = api.busy.begin();
+    let _not_serving = api.busy.begin();
     api.handle.defragment().await?;
     Ok(codec::encode(&pb::DefragmentResponse::default()))
 }

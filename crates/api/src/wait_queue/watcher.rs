@@ -38,18 +38,18 @@ pub(crate) struct InternalWatcher<'a> {
 
 impl<'a> InternalWatcher<'a> {
     /// Watches `range` for changes after revision `after`.
-    pub(crate) fn open(api: &'a Api, range: KeyRange, after: Revision, of: EventFilter) -> Result<Self, Error> {
+    pub(crate) fn open(api: &'a Api, range: KeyRange, after: Revision, filter: EventFilter) -> Result<Self, Error> {
         let stream = Stream::open(api.handle.watch_inbox(), Outbox::new(api.limits.watch_outbox_bytes))?;
         let create = Create {
             watch_id: 0,
             ranges: vec![range],
             start: after.next(),
             progress_notify: false,
-            no_put: of == EventFilter::Deletes,
-            no_delete: of == EventFilter::Puts,
+            no_put: filter == EventFilter::Deletes,
+            no_delete: filter == EventFilter::Puts,
             prev_kv: false,
             fragment: false,
-            keys_only: of == EventFilter::Keys,
+            keys_only: filter == EventFilter::Keys,
         };
         stream.send(Input::Create { stream: stream.id, create })?;
         Ok(Self { stream, frames: Vec::new(), events: VecDeque::new() })
@@ -59,14 +59,14 @@ impl<'a> InternalWatcher<'a> {
     /// Returns `RequestTooManyRequests` if the member's watcher limit is reached.
     pub(crate) async fn next(&mut self) -> Result<WatchedEvent, Error> {
         loop {
-            if let Some(seen) = self.events.pop_front() {
-                return Ok(seen);
+            if let Some(event) = self.events.pop_front() {
+                return Ok(event);
             }
-            let taken = poll_fn(|cx| self.stream.outbox.poll_take(cx, &mut self.frames)).await;
+            let drain_state = poll_fn(|cx| self.stream.outbox.poll_take(cx, &mut self.frames)).await;
             for frame in std::mem::take(&mut self.frames) {
-                self.take_in(frame)?;
+                self.queue_events(frame)?;
             }
-            match taken {
+            match drain_state {
                 DrainState::All => {}
                 DrainState::AllSendDrained => self.stream.send(Input::Drained { stream: self.stream.id })?,
                 DrainState::Closed => return Err(Error::RequestTooManyRequests),
@@ -74,9 +74,10 @@ impl<'a> InternalWatcher<'a> {
         }
     }
 
-    fn take_in(&mut self, frame: Frame) -> Result<(), Error> {
+    fn queue_events(&mut self, frame: Frame) -> Result<(), Error> {
         // The body lacks only the watch ID, and this stream has a single watcher.
         let response = pb::WatchResponse::decode(frame.body).expect("the watch hub encodes valid responses");
+        // The hub reports a rejected watcher as both created and cancelled.
         if response.canceled && response.created {
             return Err(Error::RequestTooManyRequests);
         }

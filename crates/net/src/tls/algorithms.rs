@@ -99,12 +99,14 @@ impl SignatureVerificationAlgorithm for Rsa {
         if modulus.len() >= 256 {
             return self.0.verify_signature(key, message, signature);
         }
+
         // RFC 8017, sections 8.1.2 and 8.2.2. All values are public, so timing does not matter.
         let [n, e, s] = [modulus, exponent, signature].map(BigUint::from_bytes_be);
         let key_is_valid = n.bits() >= 1024 && n.bit(0) && e.bit(0) && (2..=31).contains(&e.bits());
         if !key_is_valid || signature.len() != modulus.len() || s >= n {
             return Err(InvalidSignature);
         }
+
         let encoded = s.modpow(&e, &n);
         let hash = digest(self.1, message);
         let is_valid = match self.2 {
@@ -138,16 +140,20 @@ fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> boo
     if encoded.bits() > bits as u64 || length < 2 * hash_length + 2 {
         return false;
     }
+
     let mut bytes = encoded.to_bytes_le();
     bytes.resize(length, 0);
     bytes.reverse();
     let trailer = bytes.pop();
     let (block, seed) = bytes.split_at_mut(length - hash_length - 1);
+
+    // Remove the mask, which MGF1 derives from the seed.
     for (counter, chunk) in (0_u32..).zip(block.chunks_mut(hash_length)) {
         let mask = digest(algorithm, &[&*seed, &counter.to_be_bytes()].concat());
         chunk.iter_mut().zip(mask.as_ref()).for_each(|(byte, mask)| *byte ^= mask);
     }
     block[0] &= 0xff >> (8 * length - bits);
+
     let (padding, salt) = block.split_at(block.len() - hash_length);
     trailer == Some(0xbc)
         && matches!(padding, [zeros @ .., 1] if zeros.iter().all(|byte| *byte == 0))

@@ -42,8 +42,8 @@ pub(super) enum LineKind {
 }
 
 impl LineKind {
-    pub(super) fn of(rejected: bool, log_reads: bool) -> Self {
-        match (rejected, log_reads) {
+    pub(super) fn of(is_rejected: bool, is_read: bool) -> Self {
+        match (is_rejected, is_read) {
             (true, _) => Self::Rejection,
             (false, true) => Self::Read,
             (false, false) => Self::Change,
@@ -57,7 +57,7 @@ pub struct Audit {
     /// Maximum lines per second for each kind.
     rate: Option<u64>,
     started: Instant,
-    sent: [Second; 3],
+    sent: [SecondCounter; 3],
     /// `None` only during drop.
     queue: Option<Sender<String>>,
     waiting_bytes: Arc<AtomicUsize>,
@@ -67,7 +67,7 @@ pub struct Audit {
 
 /// An approximate counter for the current second. Threads can race when the second changes.
 #[derive(Debug, Default)]
-struct Second {
+struct SecondCounter {
     number: AtomicU64,
     count: AtomicU64,
 }
@@ -100,16 +100,16 @@ impl Audit {
     }
 
     /// Returns whether lines of this kind are enabled and within their rate limit.
-    pub(super) fn accepts(&self, sort: LineKind) -> bool {
-        if sort == LineKind::Read && !self.log_reads {
+    pub(super) fn accepts(&self, kind: LineKind) -> bool {
+        if kind == LineKind::Read && !self.log_reads {
             return false;
         }
-        let takes =
-            self.rate.is_none_or(|rate| self.sent[sort as usize].count(self.started.elapsed().as_secs()) <= rate);
-        if !takes {
+        let is_within_rate =
+            self.rate.is_none_or(|rate| self.sent[kind as usize].count(self.started.elapsed().as_secs()) <= rate);
+        if !is_within_rate {
             self.counts.missing(DropReason::Rate);
         }
-        takes
+        is_within_rate
     }
 
     /// Queues a line without blocking.
@@ -133,7 +133,7 @@ impl Drop for Audit {
     }
 }
 
-impl Second {
+impl SecondCounter {
     /// Increments and returns the count for the second `now`.
     fn count(&self, now: u64) -> u64 {
         if self.number.swap(now, Relaxed) != now {
@@ -153,7 +153,7 @@ struct Writer<W> {
 
 impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
     fn run(mut self, lines: &Receiver<String>, waiting_bytes: &AtomicUsize) {
-        let mut inspected = Instant::now();
+        let mut last_report = Instant::now();
         loop {
             match lines.recv_timeout(DROP_REPORT_INTERVAL) {
                 Ok(line) => {
@@ -165,9 +165,9 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return self.report_dropped(),
             }
-            if inspected.elapsed() >= DROP_REPORT_INTERVAL {
+            if last_report.elapsed() >= DROP_REPORT_INTERVAL {
                 self.report_dropped();
-                inspected = Instant::now();
+                last_report = Instant::now();
             }
         }
     }
@@ -178,10 +178,11 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
         if missing == self.reported {
             return;
         }
-        let since =
+        let increases =
             DropReason::ALL.iter().zip(missing.iter().zip(self.reported)).filter(|(_, (now, then))| *now != then);
-        let since: Vec<_> = since.map(|((_, reason), (now, then))| format!("\"{reason}\":{}", now - then)).collect();
-        let line = format!("{{\"v\":{VERSION},\"ts\":\"{}\",\"missing\":{{{}}}}}\n", now(), since.join(","));
+        let increases: Vec<_> =
+            increases.map(|((_, reason), (now, then))| format!("\"{reason}\":{}", now - then)).collect();
+        let line = format!("{{\"v\":{VERSION},\"ts\":\"{}\",\"missing\":{{{}}}}}\n", now(), increases.join(","));
         if self.write(&line) {
             self.reported = missing;
         }
@@ -245,7 +246,7 @@ mod tests {
         let counts = Arc::new(AuditCounters::default());
         let audit = Audit::start(&config(Some(3)), Arc::clone(&counts), |_| Ok(())).expect("started");
         // If the second changes during the loop, twice as many are accepted.
-        let taken = |sort| (0..100).filter(|_| audit.accepts(sort)).count();
+        let taken = |kind| (0..100).filter(|_| audit.accepts(kind)).count();
         assert!(matches!(taken(LineKind::Rejection), 3 | 6));
         assert!(matches!(taken(LineKind::Change), 3 | 6));
         assert_eq!(taken(LineKind::Read), 0);
