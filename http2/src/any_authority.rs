@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
-    frame::{HEAD, Head, MAX_PAYLOAD, PREFACE, flag, kind},
+    frame::{HEAD_BYTES, Head, MAX_PAYLOAD, PREFACE, flag, kind},
     hpack::mask_authority,
 };
 
@@ -33,14 +33,15 @@ impl<S> AnyAuthority<S> {
     fn inspect(&mut self) -> Option<usize> {
         let mut head = Head::read(&self.input)?;
         if head.kind == kind::HEADERS && head.length <= MAX_PAYLOAD {
-            let (payload, following) = self.input[HEAD..].split_at_checked(head.length)?;
+            let (payload, following) = self.input[HEAD_BYTES..].split_at_checked(head.length)?;
+            // The header block follows the optional padding length and priority fields.
             let start = usize::from(head.has(flag::PADDED)) + 5 * usize::from(head.has(flag::PRIORITY));
             if let Some(block) = payload.get(start..).and_then(mask_authority) {
                 head.length = start + block.len();
                 self.input = [&head.bytes()[..], &payload[..start], &block, following].concat()[..].into();
             }
         }
-        Some(HEAD + head.length)
+        Some(HEAD_BYTES + head.length)
     }
 }
 
@@ -60,6 +61,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
             if out.filled().len() > filled {
                 return Poll::Ready(Ok(()));
             }
+
+            // Borrow the free part of `out` for the read, and move the bytes to `input` for inspection.
             ready!(Pin::new(&mut self.stream).poll_read(cx, out))?;
             if out.filled().len() == filled {
                 return Poll::Ready(Ok(()));

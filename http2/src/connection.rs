@@ -6,8 +6,8 @@ use http::{HeaderMap, Method, Request, StatusCode};
 
 use crate::{
     Incoming, Limits, body,
-    error::{Code, Result, demand},
-    frame::{LARGEST, kind, setting},
+    error::{Code, Result, require},
+    frame::{MAX_U31, kind, setting},
     output::Output,
     request::{Fields, Rejection},
     stream::{Progress, RecvHalf, ResponseFuture, Stream},
@@ -36,18 +36,20 @@ pub(crate) struct Connection<F, R: ResponseFuture> {
 /// Graceful shutdown state. Calls sent before the client saw GOAWAY are still accepted (RFC 9113, 6.8).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shutdown {
-    No,
+    NotStarted,
     Announced,
-    Behind(u32),
+    /// Streams after this one are refused.
+    After(u32),
 }
 
 impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     pub(crate) fn new(limits: Limits, call: F) -> Self {
         let windows = [limits.stream_window, limits.connection_window];
         assert!(
-            windows.iter().all(|window| (window::INITIAL..=LARGEST).contains(window)),
+            windows.iter().all(|window| (window::INITIAL..=MAX_U31).contains(window)),
             "invalid window sizes {windows:?}"
         );
+
         let settings = [
             (setting::MAX_CONCURRENT_STREAMS, limits.streams),
             (setting::INITIAL_WINDOW_SIZE, limits.stream_window),
@@ -57,16 +59,16 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         let mut out = Output::new();
         out.frame(kind::SETTINGS, 0, 0, &settings.concat());
         out.window_update(0, Some(limits.connection_window - window::INITIAL).filter(|more| *more > 0));
-        let (streams, window, shutdown) = (Streams::new(), Window::new(limits.connection_window), Shutdown::No);
+
         Self {
             limits,
             call,
-            streams,
+            streams: Streams::new(),
             out,
-            window,
+            window: Window::new(limits.connection_window),
             newest: 0,
             highest_reset: 0,
-            shutdown,
+            shutdown: Shutdown::NotStarted,
             error_resets: 0,
             pending_resets: 0,
         }
@@ -74,17 +76,18 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
     /// Handles a complete header block.
     pub(crate) fn headers(&mut self, id: u32, fields: Fields, ends: bool) -> Result<()> {
-        demand(id % 2 == 1, Code::Protocol, "client used an even stream ID")?;
+        require(id % 2 == 1, Code::Protocol, "client used an even stream ID")?;
         if id <= self.newest {
             return match self.streams.get(id) {
                 Some((stream, _)) if stream.recv.has_ended() => self.reject(id, Code::StreamClosed),
                 Some(_) if ends && fields.are_trailers() => self.data(id, &[], 0, true),
                 Some(_) => self.reject(id, Code::Protocol),
-                None => demand(id <= self.highest_reset, Code::StreamClosed, "headers on a closed stream"),
+                None => require(id <= self.highest_reset, Code::StreamClosed, "headers on a closed stream"),
             };
         }
+
         self.newest = id;
-        if matches!(self.shutdown, Shutdown::Behind(_)) {
+        if matches!(self.shutdown, Shutdown::After(_)) {
             // The client may not have seen GOAWAY yet, so this is not counted as its error.
             self.reset(id, Code::RefusedStream);
             return Ok(());
@@ -92,6 +95,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         if self.streams.count() >= self.limits.streams as usize {
             return self.reject(id, Code::RefusedStream);
         }
+
         let (request, length) = match fields.request() {
             Ok(request) => request,
             Err(Rejection::Malformed) => return self.reject(id, Code::Protocol),
@@ -100,8 +104,10 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
                 return if ends { Ok(()) } else { self.reject(id, Code::NoError) };
             }
         };
+
         self.streams.insert(id, |waker| {
-            let ((feed, body), bodiless) = (body::open(waker.clone()), request.method() == Method::HEAD);
+            let (feed, body) = body::open(waker.clone());
+            let bodiless = request.method() == Method::HEAD;
             let recv = RecvHalf::new(feed, self.limits.stream_window, length);
             Stream::new(id, recv, (self.call)(request.map(|()| body)), bodiless)
         });
@@ -110,8 +116,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
     /// Handles a DATA frame. `counted` is its length including padding.
     pub(crate) fn data(&mut self, id: u32, data: &[u8], counted: usize, ends: bool) -> Result<()> {
-        self.was_opened(id)?;
-        demand(self.window.admit(counted), Code::FlowControl, "data exceeds the flow-control window")?;
+        self.require_opened(id)?;
+        require(self.window.admit(counted), Code::FlowControl, "data exceeds the flow-control window")?;
         let Some((stream, _)) = self.streams.get(id) else {
             self.window.free(counted);
             return if id <= self.highest_reset { Ok(()) } else { self.reject(id, Code::StreamClosed) };
@@ -125,24 +131,25 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
     /// Starts a new period for the reset limits, which bound a rate and not a lifetime total.
     pub(crate) fn forget_resets(&mut self) {
-        (self.pending_resets, self.error_resets) = (0, 0);
+        self.pending_resets = 0;
+        self.error_resets = 0;
     }
 
     /// The client cancels a call.
     pub(crate) fn cancel(&mut self, id: u32) -> Result<()> {
-        self.was_opened(id)?;
+        self.require_opened(id)?;
         self.pending_resets += usize::from(self.close(id).is_some_and(|stream| !stream.was_polled));
-        demand(self.pending_resets <= self.limits.pending_resets, Code::EnhanceYourCalm, "too_many_resets")
+        require(self.pending_resets <= self.limits.pending_resets, Code::EnhanceYourCalm, "too_many_resets")
     }
 
     /// Handles a WINDOW_UPDATE for a stream, or for the connection if `id` is 0.
     pub(crate) fn grant(&mut self, id: u32, bytes: u32) -> Result<()> {
         if id == 0 {
             self.out.window += i64::from(bytes);
-            demand(bytes > 0, Code::Protocol, "window increment is zero")?;
-            return demand(self.out.window <= LARGEST.into(), Code::FlowControl, "flow-control window is too large");
+            require(bytes > 0, Code::Protocol, "window increment is zero")?;
+            return require(self.out.window <= MAX_U31.into(), Code::FlowControl, "flow-control window is too large");
         }
-        self.was_opened(id)?;
+        self.require_opened(id)?;
         let Some((stream, waker)) = self.streams.get(id) else { return Ok(()) };
         if bytes == 0 || !stream.grant(bytes, &self.out) {
             return self.reject(id, if bytes == 0 { Code::Protocol } else { Code::FlowControl });
@@ -154,9 +161,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     }
 
     /// The initial window has grown, and with it that of every stream (RFC 9113, 6.9.2).
-    pub(crate) fn widen(&mut self) -> Result<()> {
+    pub(crate) fn grow_stream_windows(&mut self) -> Result<()> {
         for (stream, waker) in self.streams.all() {
-            demand(stream.grant(0, &self.out), Code::FlowControl, "flow-control window is too large")?;
+            require(stream.grant(0, &self.out), Code::FlowControl, "flow-control window is too large")?;
             if stream.has_unsent() {
                 waker.wake_by_ref();
             }
@@ -164,15 +171,15 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         Ok(())
     }
 
-    fn was_opened(&self, id: u32) -> Result<()> {
-        demand(id % 2 == 1 && id <= self.newest, Code::Protocol, "frame on an idle stream")
+    fn require_opened(&self, id: u32) -> Result<()> {
+        require(id % 2 == 1 && id <= self.newest, Code::Protocol, "frame on an idle stream")
     }
 
     /// Raises a stream error (RFC 9113, 5.4.2).
     fn reject(&mut self, id: u32, code: Code) -> Result<()> {
         self.reset(id, code);
         self.error_resets += 1;
-        demand(self.error_resets <= self.limits.error_resets, Code::EnhanceYourCalm, "too_many_internal_resets")
+        require(self.error_resets <= self.limits.error_resets, Code::EnhanceYourCalm, "too_many_internal_resets")
     }
 
     fn reset(&mut self, id: u32, code: Code) {
@@ -185,9 +192,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         self.streams.remove(id).inspect(|stream| self.window.free(stream.recv.held))
     }
 
-    /// Polls ready streams while `may` returns true.
-    pub(crate) fn run(&mut self, mut may: impl FnMut(&Output) -> bool) {
-        while may(&self.out)
+    /// Polls ready streams while `may_continue` returns true.
+    pub(crate) fn run(&mut self, mut may_continue: impl FnMut(&Output) -> bool) {
+        while may_continue(&self.out)
             && let Some(slot) = self.streams.next(self.out.remaining_capacity() > 0)
         {
             let Some((stream, waker)) = self.streams.at(slot) else { continue };
@@ -211,27 +218,27 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     }
 
     /// Starts a graceful shutdown.
-    pub(crate) fn part(&mut self) {
+    pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown = Shutdown::Announced;
-        self.out.go_away(LARGEST, Code::NoError, "");
+        self.out.go_away(MAX_U31, Code::NoError, "");
         self.out.frame(kind::PING, 0, 0, SHUTDOWN_PING);
     }
 
     pub(crate) fn pong(&mut self, payload: &[u8]) {
         if self.shutdown == Shutdown::Announced && payload == SHUTDOWN_PING {
-            self.shutdown = Shutdown::Behind(self.newest);
+            self.shutdown = Shutdown::After(self.newest);
             self.out.go_away(self.newest, Code::NoError, "");
         }
     }
 
     pub(crate) fn has_shut_down(&self) -> bool {
-        matches!(self.shutdown, Shutdown::Behind(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
+        matches!(self.shutdown, Shutdown::After(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
     }
 
     /// Drops all calls and returns the unwritten output, with a GOAWAY if `reason` is set.
     pub(crate) fn end(mut self, reason: Option<(Code, &str)>) -> Output {
-        if let Some((code, words)) = reason {
-            self.out.go_away(if let Shutdown::Behind(last) = self.shutdown { last } else { self.newest }, code, words);
+        if let Some((code, text)) = reason {
+            self.out.go_away(if let Shutdown::After(last) = self.shutdown { last } else { self.newest }, code, text);
         }
         self.out
     }

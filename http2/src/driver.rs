@@ -20,7 +20,7 @@ use tokio::{
 use crate::{
     Incoming, Limits,
     connection::Connection,
-    error::{Code, Error, Result, demand},
+    error::{Code, Error, Result, require},
     frame::kind,
     receive::Receiver,
     stream::{ResponseFuture, Stream},
@@ -34,7 +34,7 @@ const TIME_BEFORE_YIELD: Duration = Duration::from_millis(2);
 
 /// Maximum time that a PING acknowledgement waits to share a write with a pending response. gRPC clients ping after
 /// nearly every response to measure the link, and writes dominate a call's cost.
-const PONG_WAITS: Duration = Duration::from_millis(10);
+const MAX_PONG_DELAY: Duration = Duration::from_millis(10);
 
 /// Time allowed for the client to read the final output and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ const RESET_PERIOD: Duration = Duration::from_secs(10);
 
 thread_local! {
     /// Read buffer shared by the thread's connections.
-    static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
+    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
 }
 
 /// Serves a connection until it ends. `call` handles each request, and `open` tracks the number of active calls. When
@@ -67,7 +67,7 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     let receiver = Receiver::new(Connection::new(limits, call));
-    let (last_received, idle_timer, pong) = (Instant::now(), Timer(None), Timer(None));
+    let last_received = Instant::now();
     let mut driver = ConnectionDriver {
         socket,
         receiver,
@@ -75,8 +75,8 @@ where
         last_received,
         resets_since: last_received,
         pinged: None,
-        idle_timer,
-        pong,
+        idle_timer: Timer(None),
+        pong_timer: Timer(None),
     };
     let shutdown = pin!(shutdown);
     let mut shutdown = Some(shutdown);
@@ -84,7 +84,7 @@ where
     let outcome = loop {
         let turn = poll_fn(|cx| {
             if shutdown.take_if(|shutdown| shutdown.as_mut().poll(cx).is_ready()).is_some() {
-                driver.receiver.connection.part();
+                driver.receiver.connection.begin_shutdown();
             }
             let turn = driver.poll_once(cx);
             open.set(driver.receiver.connection.streams.count());
@@ -98,8 +98,9 @@ where
         }
     };
 
-    let reason = if let Err(Error::GoAway(code, words)) = &outcome { Some((*code, *words)) } else { None };
-    let (out, mut socket) = (driver.receiver.connection.end(reason), driver.socket);
+    let reason = if let Err(Error::GoAway(code, text)) = &outcome { Some((*code, *text)) } else { None };
+    let out = driver.receiver.connection.end(reason);
+    let mut socket = driver.socket;
     // Drain the socket: closing it with unread data sends a reset (RFC 1122, 4.2.2.13), which can discard our output.
     let close = async {
         socket.write_all(out.unwritten()).await?;
@@ -126,7 +127,7 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
     /// When the client was pinged, if nothing has been received since.
     pinged: Option<Instant>,
     idle_timer: Timer,
-    pong: Timer,
+    pong_timer: Timer,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
@@ -140,7 +141,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         self.keep_alive(cx)?;
 
         let is_turn_over = self.poll_streams();
-        let was_clogged = self.receiver.connection.out.is_backed_up();
+        let was_backed_up = self.receiver.connection.out.is_backed_up();
         let written = self.write(cx)?.is_ready();
         let connection = &self.receiver.connection;
         if written && connection.has_shut_down() {
@@ -150,7 +151,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
             return Poll::Ready(Ok(TurnEnd::Yield));
         }
 
-        if was_clogged && !connection.out.is_backed_up() {
+        if was_backed_up && !connection.out.is_backed_up() {
             cx.waker().wake_by_ref();
         }
         connection.streams.end_poll(cx.waker(), connection.out.remaining_capacity() > 0);
@@ -175,7 +176,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
 
     /// Ready when the client has closed its end.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        READ.with_borrow_mut(|buffer| {
+        READ_BUFFER.with_borrow_mut(|buffer| {
             for _ in 0..READS_BEFORE_YIELD {
                 if self.receiver.connection.out.is_backed_up() {
                     return Poll::Pending;
@@ -204,7 +205,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Connection { out, streams, .. } = &mut self.receiver.connection;
         if out.is_lone_pong() && !self.unflushed && streams.newest().is_some_and(Stream::awaits_response) {
-            ready!(self.pong.poll(cx, self.last_received + PONG_WAITS));
+            ready!(self.pong_timer.poll(cx, self.last_received + MAX_PONG_DELAY));
         }
         while !out.unwritten().is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(cx, out.unwritten()))? {
@@ -230,7 +231,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
             }
             let now = Instant::now();
             if now >= due {
-                demand(self.pinged.replace(now).is_none(), Code::NoError, "keepalive ping timed out")?;
+                require(self.pinged.replace(now).is_none(), Code::NoError, "keepalive ping timed out")?;
                 out.frame(kind::PING, 0, 0, &[0; 8]);
             }
         }

@@ -27,6 +27,6 @@ pub enum Error {
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// Returns a connection error unless `holds` is true (RFC 9113, 5.4.1).
-pub(crate) fn demand(holds: bool, code: Code, otherwise: &'static str) -> Result<()> {
+pub(crate) fn require(holds: bool, code: Code, otherwise: &'static str) -> Result<()> {
     if holds { Ok(()) } else { Err(Error::GoAway(code, otherwise)) }
 }

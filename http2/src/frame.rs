@@ -1,16 +1,16 @@
 //! Frame layout and stateless validation (RFC 9113, 4 and 6).
 
-use crate::error::{Code, Result, demand};
+use crate::error::{Code, Result, require};
 
 /// The client connection preface (RFC 9113, 3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Size of a frame header in bytes.
-pub(crate) const HEAD: usize = 9;
+pub(crate) const HEAD_BYTES: usize = 9;
 /// The payload size that all peers must accept, and this server's limit in both directions.
 pub(crate) const MAX_PAYLOAD: usize = 16_384;
 /// Stream identifiers and windows have 31 bits.
-pub(crate) const LARGEST: u32 = u32::MAX >> 1;
+pub(crate) const MAX_U31: u32 = u32::MAX >> 1;
 
 pub(crate) mod kind {
     pub(crate) const DATA: u8 = 0;
@@ -53,12 +53,13 @@ pub(crate) struct Head {
 impl Head {
     /// Parses a frame header, or returns `None` if it is incomplete.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD>()?;
+        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD_BYTES>()?;
         Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream: number(&stream) })
     }
 
-    pub(crate) fn bytes(self) -> [u8; HEAD] {
-        let ([.., a, b, c], [d, e, f, g]) = (self.length.to_be_bytes(), self.stream.to_be_bytes());
+    pub(crate) fn bytes(self) -> [u8; HEAD_BYTES] {
+        let [.., a, b, c] = self.length.to_be_bytes();
+        let [d, e, f, g] = self.stream.to_be_bytes();
         [a, b, c, self.kind, self.flags, d, e, f, g]
     }
 
@@ -68,21 +69,22 @@ impl Head {
 
     /// Whether a client may send a frame of this kind and length on this stream.
     pub(crate) fn check(self) -> Result<()> {
-        let (of_stream, length) = (self.stream != 0, self.length);
-        let (placed, sized) = match self.kind {
-            kind::DATA | kind::HEADERS | kind::CONTINUATION => (of_stream, true),
-            kind::PRIORITY => (of_stream, length == 5),
-            kind::RST_STREAM => (of_stream, length == 4),
-            kind::SETTINGS if self.has(flag::ACK) => (!of_stream, length == 0),
-            kind::SETTINGS => (!of_stream, length.is_multiple_of(6)),
+        let has_stream = self.stream != 0;
+        let length = self.length;
+        let (is_stream_valid, is_length_valid) = match self.kind {
+            kind::DATA | kind::HEADERS | kind::CONTINUATION => (has_stream, true),
+            kind::PRIORITY => (has_stream, length == 5),
+            kind::RST_STREAM => (has_stream, length == 4),
+            kind::SETTINGS if self.has(flag::ACK) => (!has_stream, length == 0),
+            kind::SETTINGS => (!has_stream, length.is_multiple_of(6)),
             kind::PUSH_PROMISE => (false, true),
-            kind::PING => (!of_stream, length == 8),
-            kind::GOAWAY => (!of_stream, length >= 8),
+            kind::PING => (!has_stream, length == 8),
+            kind::GOAWAY => (!has_stream, length >= 8),
             kind::WINDOW_UPDATE => (true, length == 4),
             _ => (true, true),
         };
-        demand(placed, Code::Protocol, "frame type is not allowed on this stream")?;
-        demand(sized && length <= MAX_PAYLOAD, Code::FrameSize, "invalid frame size")
+        require(is_stream_valid, Code::Protocol, "frame type is not allowed on this stream")?;
+        require(is_length_valid && length <= MAX_PAYLOAD, Code::FrameSize, "invalid frame size")
     }
 
     /// Strips the padding from a DATA or HEADERS payload.
@@ -91,12 +93,12 @@ impl Head {
             return Ok(payload);
         }
         let padding = payload.first().map_or(0, |padding| usize::from(*padding));
-        demand(padding < payload.len(), Code::Protocol, "padding exceeds the frame length")?;
+        require(padding < payload.len(), Code::Protocol, "padding exceeds the frame length")?;
         Ok(&payload[1..payload.len() - padding])
     }
 }
 
 /// The 31 bits that a payload begins with.
 pub(crate) fn number(payload: &[u8]) -> u32 {
-    u32::from_be_bytes(*payload.first_chunk().expect("its length was checked")) & LARGEST
+    u32::from_be_bytes(*payload.first_chunk().expect("its length was checked")) & MAX_U31
 }

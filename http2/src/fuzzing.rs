@@ -7,7 +7,7 @@ use http::{Request, Response};
 use crate::{
     Incoming, Limits,
     connection::Connection,
-    frame::{HEAD, Head, PREFACE, flag, kind},
+    frame::{HEAD_BYTES, Head, PREFACE, flag, kind},
     receive::Receiver,
     window,
 };
@@ -72,7 +72,7 @@ fn check(mut declared: &[u8]) -> usize {
     while !declared.is_empty() {
         let head = Head::read(declared).expect("a complete frame header");
         head.check().expect("a valid frame");
-        declared = &declared[HEAD + head.length..];
+        declared = &declared[HEAD_BYTES + head.length..];
         let other_scheme = matches!(head.kind, kind::DATA | kind::HEADERS);
         assert!(!other_scheme || !ended.contains(&head.stream), "{head:?} after the end");
         if head.kind == kind::RST_STREAM || (other_scheme && head.has(flag::END_STREAM)) {

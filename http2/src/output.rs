@@ -6,7 +6,7 @@ use http::{HeaderMap, StatusCode};
 
 use crate::{
     error::Code,
-    frame::{HEAD, Head, MAX_PAYLOAD, flag, kind},
+    frame::{HEAD_BYTES, Head, MAX_PAYLOAD, flag, kind},
     hpack::Encoder,
     window,
 };
@@ -65,12 +65,12 @@ impl Output {
     /// Trailers have no status.
     pub(crate) fn headers(&mut self, stream: u32, status: Option<StatusCode>, fields: &HeaderMap, ends: bool) {
         let start = self.bytes.len();
-        self.bytes.extend_from_slice(&[0; HEAD]);
+        self.bytes.extend_from_slice(&[0; HEAD_BYTES]);
         self.encoder.encode(status, fields, &mut self.bytes);
-        let length = (self.bytes.len() - start - HEAD).min(MAX_PAYLOAD);
-        let rest = self.bytes.split_off(start + HEAD + length);
+        let length = (self.bytes.len() - start - HEAD_BYTES).min(MAX_PAYLOAD);
+        let rest = self.bytes.split_off(start + HEAD_BYTES + length);
         let flags = flag_if(ends, flag::END_STREAM) | flag_if(rest.is_empty(), flag::END_HEADERS);
-        self.bytes[start..][..HEAD].copy_from_slice(&Head { length, kind: kind::HEADERS, flags, stream }.bytes());
+        self.bytes[start..][..HEAD_BYTES].copy_from_slice(&Head { length, kind: kind::HEADERS, flags, stream }.bytes());
         let mut chunks = rest.chunks(MAX_PAYLOAD);
         while let Some(chunk) = chunks.next() {
             self.frame(kind::CONTINUATION, flag_if(chunks.len() == 0, flag::END_HEADERS), stream, chunk);
@@ -104,7 +104,7 @@ impl Output {
     /// Returns whether the buffer holds only one PING acknowledgement.
     pub(crate) fn is_lone_pong(&self) -> bool {
         let is_pong = |head: Head| head.kind == kind::PING && head.has(flag::ACK);
-        self.written == 0 && self.bytes.len() == HEAD + 8 && Head::read(&self.bytes).is_some_and(is_pong)
+        self.written == 0 && self.bytes.len() == HEAD_BYTES + 8 && Head::read(&self.bytes).is_some_and(is_pong)
     }
 
     pub(crate) fn advance(&mut self, written: usize) {

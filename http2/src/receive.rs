@@ -5,8 +5,8 @@ use http::Request;
 use crate::{
     Incoming,
     connection::Connection,
-    error::{Code, Result, demand},
-    frame::{self, HEAD, Head, LARGEST, MAX_PAYLOAD, PREFACE, flag, kind, setting},
+    error::{Code, Result, require},
+    frame::{self, HEAD_BYTES, Head, MAX_PAYLOAD, MAX_U31, PREFACE, flag, kind, setting},
     hpack::Decoder,
     request::Fields,
     stream::ResponseFuture,
@@ -35,50 +35,65 @@ struct Block {
 
 impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     pub(crate) fn new(connection: Connection<F, R>) -> Self {
-        let (partial, decoder) = (Vec::new(), Decoder::new());
-        Self { connection, preface: PREFACE, has_settings: false, partial, unfinished: None, decoder }
+        Self {
+            connection,
+            preface: PREFACE,
+            has_settings: false,
+            partial: Vec::new(),
+            unfinished: None,
+            decoder: Decoder::new(),
+        }
     }
 
     /// Processes input. Must not be called again after an error.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<()> {
-        let seen = ..self.preface.len().min(bytes.len());
-        demand(self.preface.split_off(seen) == bytes.split_off(seen), Code::Protocol, "invalid connection preface")?;
+        let preface_part = ..self.preface.len().min(bytes.len());
+        require(
+            self.preface.split_off(preface_part) == bytes.split_off(preface_part),
+            Code::Protocol,
+            "invalid connection preface",
+        )?;
+
         let initial_window = self.connection.out.initial_window;
         while !bytes.is_empty() {
             if self.partial.is_empty()
-                && let Some(whole) = bytes.split_off(..needed(bytes)?)
+                && let Some(whole) = bytes.split_off(..needed_bytes(bytes)?)
             {
                 self.frame(whole)?;
                 continue;
             }
-            let (more, rest) = bytes.split_at(bytes.len().min(needed(&self.partial)? - self.partial.len()));
+
+            // Only a frame that spans reads is copied.
+            let (more, rest) = bytes.split_at(bytes.len().min(needed_bytes(&self.partial)? - self.partial.len()));
             self.partial.extend_from_slice(more);
             bytes = rest;
-            if self.partial.len() == needed(&self.partial)? {
+            if self.partial.len() == needed_bytes(&self.partial)? {
                 let whole = std::mem::take(&mut self.partial);
                 self.frame(&whole)?;
             }
         }
+
         // Run once per read, not per SETTINGS frame, because it visits every stream.
-        if self.connection.out.initial_window > initial_window { self.connection.widen() } else { Ok(()) }
+        if self.connection.out.initial_window > initial_window { self.connection.grow_stream_windows() } else { Ok(()) }
     }
 
     fn frame(&mut self, whole: &[u8]) -> Result<()> {
-        let (head, payload) = (Head::read(whole).expect("the frame is complete"), &whole[HEAD..]);
+        let (head, payload) = (Head::read(whole).expect("the frame is complete"), &whole[HEAD_BYTES..]);
         self.has_settings |= head.kind == kind::SETTINGS;
-        demand(self.has_settings, Code::Protocol, "expected SETTINGS after the preface")?;
+        require(self.has_settings, Code::Protocol, "expected SETTINGS after the preface")?;
         if let Some(block) = self.unfinished.take() {
             let continues = head.kind == kind::CONTINUATION && head.stream == block.first.stream;
-            demand(continues, Code::Protocol, "expected CONTINUATION")?;
+            require(continues, Code::Protocol, "expected CONTINUATION")?;
             return self.continuation(block, head, payload);
         }
+
         let connection = &mut self.connection;
         match head.kind {
             kind::DATA => {
                 connection.data(head.stream, head.unpadded(payload)?, head.length, head.has(flag::END_STREAM))?
             }
             kind::HEADERS => self.headers(head, head.unpadded(payload)?)?,
-            kind::CONTINUATION => demand(false, Code::Protocol, "unexpected CONTINUATION")?,
+            kind::CONTINUATION => require(false, Code::Protocol, "unexpected CONTINUATION")?,
             kind::PRIORITY => _ = skip_priority(head, payload)?,
             kind::RST_STREAM => connection.cancel(head.stream)?,
             kind::SETTINGS if !head.has(flag::ACK) => self.settings(payload)?,
@@ -102,7 +117,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     fn continuation(&mut self, mut block: Block, head: Head, bytes: &[u8]) -> Result<()> {
         block.frames += 1;
         let max = self.connection.limits.header_bytes as usize / MAX_PAYLOAD + SPARE_FRAMES;
-        demand(block.frames <= max, Code::EnhanceYourCalm, "too_many_continuations")?;
+        require(block.frames <= max, Code::EnhanceYourCalm, "too_many_continuations")?;
         block.bytes.extend_from_slice(bytes);
         if head.has(flag::END_HEADERS) {
             return self.block(block.first, &block.bytes);
@@ -115,7 +130,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     fn block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
         let mut fields = Fields::new(self.connection.limits.header_bytes);
         let decoded = self.decoder.decode(bytes, |field| fields.add(field));
-        demand(decoded.is_some(), Code::Compression, "header block is malformed or too large")?;
+        require(decoded.is_some(), Code::Compression, "header block is malformed or too large")?;
         self.connection.headers(first.stream, fields, first.has(flag::END_STREAM))
     }
 
@@ -126,13 +141,13 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
             let value = u32::from_be_bytes(value);
             match u16::from_be_bytes([a, b]) {
                 setting::HEADER_TABLE_SIZE => out.encoder.limit(value),
-                setting::ENABLE_PUSH => demand(value <= 1, Code::Protocol, "invalid SETTINGS_ENABLE_PUSH")?,
+                setting::ENABLE_PUSH => require(value <= 1, Code::Protocol, "invalid SETTINGS_ENABLE_PUSH")?,
                 setting::INITIAL_WINDOW_SIZE => {
-                    demand(value <= LARGEST, Code::FlowControl, "flow-control window is too large")?;
+                    require(value <= MAX_U31, Code::FlowControl, "flow-control window is too large")?;
                     out.initial_window = value.into();
                 }
                 setting::MAX_FRAME_SIZE => {
-                    demand(
+                    require(
                         (MAX_PAYLOAD..1 << 24).contains(&(value as usize)),
                         Code::Protocol,
                         "invalid SETTINGS_MAX_FRAME_SIZE",
@@ -147,12 +162,12 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
 }
 
 /// Returns the frame's total size, or the header size if the header is incomplete.
-fn needed(beginning: &[u8]) -> Result<usize> {
-    Head::read(beginning).map_or(Ok(HEAD), |head| head.check().map(|()| HEAD + head.length))
+fn needed_bytes(beginning: &[u8]) -> Result<usize> {
+    Head::read(beginning).map_or(Ok(HEAD_BYTES), |head| head.check().map(|()| HEAD_BYTES + head.length))
 }
 
 fn skip_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
-    demand(payload.len() >= 5, Code::FrameSize, "truncated priority fields")?;
-    demand(frame::number(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
+    require(payload.len() >= 5, Code::FrameSize, "truncated priority fields")?;
+    require(frame::number(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
     Ok(&payload[5..])
 }

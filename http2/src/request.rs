@@ -23,25 +23,32 @@ pub(crate) struct Fields {
     target: uri::Parts,
     headers: HeaderMap,
     size: usize,
-    max: usize,
+    max_size: usize,
     rejection: Option<Rejection>,
     grpc_only: bool,
 }
 
 impl Fields {
-    pub(crate) fn new(max: u32) -> Self {
-        let (target, headers) = Default::default();
-        Self { method: None, target, headers, size: 0, max: max as usize, rejection: None, grpc_only: false }
+    pub(crate) fn new(max_size: u32) -> Self {
+        Self {
+            method: None,
+            target: uri::Parts::default(),
+            headers: HeaderMap::new(),
+            size: 0,
+            max_size: max_size as usize,
+            rejection: None,
+            grpc_only: false,
+        }
     }
 
     /// Adds a field. Returns `None` to abort decoding.
     pub(crate) fn add(&mut self, field: &Field) -> Option<()> {
         self.size += field.size;
-        if self.size > self.max {
+        if self.size > self.max_size {
             self.rejection = Some(Rejection::TooLarge);
-            return (self.size / ABORT_FACTOR <= self.max).then_some(());
+            return (self.size / ABORT_FACTOR <= self.max_size).then_some(());
         }
-        let fits = match &field.meaning {
+        let is_valid = match &field.meaning {
             Some(FieldKind::Header(name, value)) => self.headers.try_append(name, value.clone()).is_ok(),
             Some(FieldKind::GrpcOnly) => {
                 self.grpc_only = true;
@@ -55,7 +62,7 @@ impl Fields {
             Some(FieldKind::Path(path)) => self.target.path_and_query.replace(path.clone()).is_none(),
             None => false,
         };
-        if !fits {
+        if !is_valid {
             self.rejection = Some(Rejection::Malformed);
         }
         Some(())
@@ -86,14 +93,18 @@ impl Fields {
                 return None;
             }
         }
+
+        // Every request needs a path. Only a gRPC call may break the other rules.
         self.target.path_and_query.as_ref()?;
         if self.grpc_only || self.target.scheme.is_none() {
             self.headers.get(CONTENT_TYPE).filter(|value| value.as_bytes().starts_with(b"application/grpc"))?;
         }
         if self.target.authority.is_none() || self.target.scheme.is_none() {
             // A `Uri` has both or neither.
-            (self.target.scheme, self.target.authority) = (None, None);
+            self.target.scheme = None;
+            self.target.authority = None;
         }
+
         let mut request = Request::new(());
         *request.method_mut() = self.method.filter(|method| method != Method::CONNECT)?;
         *request.uri_mut() = Uri::from_parts(self.target).ok()?;

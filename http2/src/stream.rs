@@ -12,7 +12,7 @@ use http_body::Body;
 use crate::{
     body::Feed,
     error::Code,
-    frame::{LARGEST, flag, kind},
+    frame::{MAX_U31, flag, kind},
     output::Output,
     window::Window,
 };
@@ -112,7 +112,7 @@ impl<R: ResponseFuture> Stream<R> {
     /// Grows the send window. Returns false if it overflows.
     pub(crate) fn grant(&mut self, bytes: u32, out: &Output) -> bool {
         self.credit += i64::from(bytes);
-        self.credit + out.initial_window <= LARGEST.into()
+        self.credit + out.initial_window <= MAX_U31.into()
     }
 
     /// Returns consumed bytes to the receive windows.

@@ -70,8 +70,13 @@ impl Wake for StreamWaker {
 
 impl<T> Streams<T> {
     pub(crate) fn new() -> Self {
-        let (slots, free, by_id, woken, blocked) = Default::default();
-        Self { slots, free, by_id, woken, blocked }
+        Self {
+            slots: Vec::new(),
+            free: Vec::new(),
+            by_id: BTreeMap::new(),
+            woken: Arc::default(),
+            blocked: VecDeque::new(),
+        }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -129,9 +134,9 @@ impl<T> Streams<T> {
         }
     }
 
-    /// Returns the next slot to poll. `capacity` is whether the connection can send more.
-    pub(crate) fn next(&mut self, capacity: bool) -> Option<usize> {
-        if capacity && let Some(slot) = self.blocked.pop_front() {
+    /// Returns the next slot to poll.
+    pub(crate) fn next(&mut self, can_send: bool) -> Option<usize> {
+        if can_send && let Some(slot) = self.blocked.pop_front() {
             self.slots[slot].is_blocked = false;
             return Some(slot);
         }
@@ -147,9 +152,9 @@ impl<T> Streams<T> {
     }
 
     /// Ends a turn. The connection is woken as soon as a stream is ready.
-    pub(crate) fn end_poll(&self, connection: &Waker, capacity: bool) {
+    pub(crate) fn end_poll(&self, connection: &Waker, can_send: bool) {
         let mut woken = lock(&self.woken);
-        if woken.slots.is_empty() && (!capacity || self.blocked.is_empty()) {
+        if woken.slots.is_empty() && (!can_send || self.blocked.is_empty()) {
             woken.connection = Some(connection.clone());
         } else {
             connection.wake_by_ref();

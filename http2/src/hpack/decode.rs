@@ -21,13 +21,16 @@ impl Decoder {
     /// Calls `each` for every field of a complete block (section 6). Returns `None` if the block is invalid or `each`
     /// aborts; later blocks then cannot be decoded.
     pub(crate) fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&Field) -> Option<()>) -> Option<()> {
+        // Updates of the table size.
         while matches!(block.first(), Some(0x20..0x40)) {
             self.capacity = integer(&mut block, 5).filter(|capacity| *capacity <= TABLE_BYTES)?;
             self.evict();
         }
         while let Some(first) = block.first() {
             match first {
+                // An entry of a table.
                 0x80.. => each(self.entry(integer(&mut block, 7)?)?)?,
+                // A literal that enters the table.
                 0x40..0x80 => {
                     let field = self.literal(&mut block, 6)?;
                     each(&field)?;
@@ -37,6 +40,7 @@ impl Decoder {
                 }
                 // A table size update is allowed only at the start (section 4.2).
                 0x20..0x40 => return None,
+                // A literal that does not.
                 ..0x20 => each(&self.literal(&mut block, 4)?)?,
             }
         }
@@ -85,8 +89,8 @@ pub(super) fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
 
 /// Section 5.2.
 pub(super) fn string(block: &mut &[u8]) -> Option<Bytes> {
-    let coded = *block.first()? >= 0x80;
+    let is_huffman = *block.first()? >= 0x80;
     let length = integer(block, 7)?;
     let bytes = block.split_off(..length)?;
-    if coded { huffman::decode(bytes).map(Bytes::from) } else { Some(Bytes::copy_from_slice(bytes)) }
+    if is_huffman { huffman::decode(bytes).map(Bytes::from) } else { Some(Bytes::copy_from_slice(bytes)) }
 }

@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, StatusCode};
 
-use super::{FIRST_DYNAMIC, TABLE_BYTES, field::is_of_connection};
+use super::{FIRST_DYNAMIC, TABLE_BYTES, field::is_connection_specific};
 
 const COMMON: [(&str, &[u8]); 2] = [("content-type", b"application/grpc"), ("grpc-status", b"0")];
 /// `:status: 200` in the static table.
@@ -39,7 +39,7 @@ impl Encoder {
             Some(other) => self.field(":status", other.as_str().as_bytes(), out),
             None => {}
         }
-        for (name, value) in fields.iter().filter(|(name, _)| !is_of_connection(name)) {
+        for (name, value) in fields.iter().filter(|(name, _)| !is_connection_specific(name)) {
             self.field(name.as_str(), value.as_bytes(), out);
         }
     }

@@ -42,7 +42,7 @@ fn meaning(name: &[u8], value: Bytes) -> Option<FieldKind> {
         b":path" if !value.is_empty() => FieldKind::Path(PathAndQuery::from_maybe_shared(value).ok()?),
         _ => {
             let name = HeaderName::from_lowercase(name).ok()?;
-            if is_of_connection(&name) || (name == TE && value != "trailers") {
+            if is_connection_specific(&name) || (name == TE && value != "trailers") {
                 return (name != CONNECTION).then_some(FieldKind::GrpcOnly);
             }
             FieldKind::Header(name, HeaderValue::from_maybe_shared(value).ok()?)
@@ -51,7 +51,7 @@ fn meaning(name: &[u8], value: Bytes) -> Option<FieldKind> {
 }
 
 /// Returns whether this is a connection-specific HTTP/1 header (RFC 9113, 8.2.2).
-pub(super) fn is_of_connection(name: &HeaderName) -> bool {
+pub(super) fn is_connection_specific(name: &HeaderName) -> bool {
     matches!(name.as_str(), "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade")
 }
 

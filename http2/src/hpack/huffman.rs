@@ -19,18 +19,18 @@ const LENGTHS: [u8; 257] = [
 /// The codes of one length.
 struct Rank {
     bits: u32,
-    first: u32,
+    first_code: u32,
     symbols: Vec<usize>,
 }
 
 /// Shortest first.
 static RANKS: LazyLock<Vec<Rank>> = LazyLock::new(|| {
-    let mut next = 0;
+    let mut next_code = 0;
     let rank = |bits: u32| {
         let symbols: Vec<_> = (0..LENGTHS.len()).filter(|symbol| u32::from(LENGTHS[*symbol]) == bits).collect();
-        let first = next << 1;
-        next = first + symbols.len() as u32;
-        (!symbols.is_empty()).then_some(Rank { bits, first, symbols })
+        let first_code = next_code << 1;
+        next_code = first_code + symbols.len() as u32;
+        (!symbols.is_empty()).then_some(Rank { bits, first_code, symbols })
     };
     (1..=30).filter_map(rank).collect()
 });
@@ -39,21 +39,25 @@ static RANKS: LazyLock<Vec<Rank>> = LazyLock::new(|| {
 pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(coded.len() * 8 / 5);
     // Left-aligned bit buffer and its length.
-    let (mut ahead, mut held) = (0_u64, 0);
+    let mut buffer = 0_u64;
+    let mut buffered_bits = 0;
     loop {
-        while held <= 56
+        while buffered_bits <= 56
             && let Some(byte) = coded.split_off_first()
         {
-            ahead |= u64::from(*byte) << (56 - held);
-            held += 8;
+            buffer |= u64::from(*byte) << (56 - buffered_bits);
+            buffered_bits += 8;
         }
-        let found = RANKS.iter().take_while(|rank| rank.bits <= held).find_map(|rank| {
-            let code = (ahead >> (64 - rank.bits)) as u32;
-            Some((rank.bits, *rank.symbols.get((code - rank.first) as usize)?))
+
+        let found = RANKS.iter().take_while(|rank| rank.bits <= buffered_bits).find_map(|rank| {
+            let code = (buffer >> (64 - rank.bits)) as u32;
+            Some((rank.bits, *rank.symbols.get((code - rank.first_code) as usize)?))
         });
-        let Some((bits, symbol)) = found else { return (held < 8 && ahead.leading_ones() == held).then_some(out) };
+        let Some((bits, symbol)) = found else {
+            return (buffered_bits < 8 && buffer.leading_ones() == buffered_bits).then_some(out);
+        };
         out.push(u8::try_from(symbol).ok()?);
-        ahead <<= bits;
-        held -= bits;
+        buffer <<= bits;
+        buffered_bits -= bits;
     }
 }

@@ -19,15 +19,21 @@ pub(crate) fn mask_authority(block: &[u8]) -> Option<Vec<u8>> {
             0x20..0x40 => (5, false),
             ..0x20 => (4, true),
         };
-        let is_ca = match decode::integer(&mut rest, prefix_bits)? {
-            _ if !is_literal => continue,
+        let index = decode::integer(&mut rest, prefix_bits)?;
+        if !is_literal {
+            continue;
+        }
+
+        let is_authority = match index {
             0 => decode::string(&mut rest)? == ":authority",
             index => index == AUTHORITY,
         };
         let before = &block[..block.len() - rest.len()];
         let value = decode::string(&mut rest)?;
-        if is_ca {
-            Authority::try_from(&value[..]).err()?;
+        if is_authority {
+            if Authority::try_from(&value[..]).is_ok() {
+                return None;
+            }
             let mut masked = before.to_vec();
             encode::integer(0, 7, value.len(), &mut masked);
             masked.resize(masked.len() + value.len(), b'-');
