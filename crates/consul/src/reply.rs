@@ -60,6 +60,8 @@ impl From<Status> for Error {
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            // etcd's code for this error is `Unknown`.
+            _ if text == StoreError::RequestTooManyRequests.text() => StatusCode::TOO_MANY_REQUESTS,
             // After a timeout the outcome is unknown, so the cause stays in the text.
             _ if LEADERLESS.iter().any(|error| text.starts_with(error.text())) => {
                 return Self::internal(format!("No cluster leader answered: {text}"));

@@ -92,7 +92,7 @@ impl Admitted {
     /// Waits for the memory of a body that has not been read yet.
     ///
     /// # Errors
-    /// `ResourceExhausted` if it does not fit in time.
+    /// `RequestTooManyRequests` if it does not fit in time.
     pub async fn reserve_body(&self, bytes: usize, backlog: &Backlog) -> Result<RequestCharge, Status> {
         let mut charge = RequestCharge::new(&self.api.memory, backlog);
         charge.reserve(&self.api, bytes).await?;
