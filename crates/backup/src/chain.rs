@@ -76,6 +76,7 @@ impl Increment {
         let (first, last) = response.entries.first().zip(response.entries.last())?;
         let (time, revision) = match before {
             Some(before) if before.last_entry_hash != entry_hash(first) => return None,
+            // The member has more entries, so the time and revision of this response are not covered yet.
             Some(before) if last.index < response.applied_index => (before.time, before.revision),
             _ => (requested_at, response.header?.revision),
         };
@@ -86,7 +87,7 @@ impl Increment {
     pub async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), BackupError> {
         let location = location.below(DIR);
         let name = self.to_string();
-        let sealed = location.keys.sealer().pass(encode_increment(response).into(), true);
+        let sealed = location.keys.sealer().seal(encode_increment(response).into(), true);
         let stored = location.create(&name, sealed.into()).await;
         // An attempt with a lost response may have stored it. Equal names imply equal entries, even if the ciphertext
         // differs.
@@ -109,7 +110,7 @@ impl Increment {
             .await
             .map_err(|error| location.failed(Operation::Reading, &error))?;
 
-        let bytes = location.keys.opener().pass(stored, true).map_err(|reason| damaged(&reason))?;
+        let bytes = location.keys.opener().open(stored, true).map_err(|reason| damaged(&reason))?;
         let entries = decode_increment(&mut &bytes[..]).map_err(|reason| damaged(&reason))?.entries;
         if entries.last().map(entry_hash) != Some(self.last_entry_hash) {
             return Err(damaged(&"its content does not match its name"));
@@ -148,6 +149,7 @@ impl Chains {
 
     /// The chain that a backup names.
     pub fn of(&self, backup: &Manifest) -> &[Increment] {
+        // `None` sorts before every ID and equals none, so a backup without a chain gets an empty slice.
         let chain = backup.chain.as_ref().and_then(|chain| u64::from_str_radix(chain, 16).ok());
         let from = &self.0[self.0.partition_point(|increment| Some(increment.chain) < chain)..];
         &from[..from.partition_point(|increment| Some(increment.chain) == chain)]
@@ -160,7 +162,7 @@ impl Chains {
     pub fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], BackupError> {
         let chain = self.of(backup);
         let after = &chain[chain.partition_point(|increment| increment.last <= backup.index)..];
-        let reaches = match until {
+        let last_needed = match until {
             Until::End => return Ok(after),
             Until::Index(index) if index == backup.index => return Ok(&[]),
             Until::Index(index) => after.iter().position(|increment| increment.last >= index),
@@ -169,7 +171,7 @@ impl Chains {
             Until::Time(ms) => after.iter().position(|increment| increment.time.timestamp_millis() >= ms),
         };
 
-        reaches.map(|last| &after[..=last]).ok_or_else(|| {
+        last_needed.map(|last| &after[..=last]).ok_or_else(|| {
             let end = Base { backup: backup.clone(), chain_end: after.last().copied() }.end();
             let failure = BackupError::new(format!("the data that is restorable from {} ends at {end}", backup.name))
                 .hint(format!("Restore that point with {}.", backup.restore_arguments(Until::Index(end.index))));

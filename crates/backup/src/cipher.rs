@@ -22,8 +22,8 @@ use ring::{
 use crate::BackupError;
 
 const MAGIC: &[u8; 12] = b"CNCLVENC\x01\0\0\0";
-const HEAD: usize = MAGIC.len() + 8 + 32;
-const SEGMENT: usize = 64 << 10;
+const HEAD_BYTES: usize = MAGIC.len() + 8 + 32;
+const SEGMENT_BYTES: usize = 64 << 10;
 
 type Key = [u8; 32];
 
@@ -101,6 +101,7 @@ impl Segments {
 
     /// Splits `pending` into segments. Keeps one back until `is_last`, because it may be the last.
     fn split(&mut self, pending: &mut BytesMut, size: usize, is_last: bool) -> Vec<(Nonce, BytesMut)> {
+        // Subtracting one byte keeps a full last segment back too. So `pending` becomes empty only at the end.
         let count = pending.len().saturating_sub(1) / size + usize::from(is_last);
         let segment = |_| {
             let segment = pending.split_to(size.min(pending.len()));
@@ -123,11 +124,11 @@ pub(super) struct Sealer {
 
 impl Sealer {
     /// Encrypts the next bytes. `is_last` marks the last call.
-    pub(super) fn pass(&mut self, bytes: Bytes, is_last: bool) -> Bytes {
+    pub(super) fn seal(&mut self, bytes: Bytes, is_last: bool) -> Bytes {
         let Some(segments) = &mut self.segments else { return bytes };
         self.pending.extend_from_slice(&bytes);
         let mut out = std::mem::take(&mut self.head);
-        for (nonce, mut segment) in segments.split(&mut self.pending, SEGMENT, is_last) {
+        for (nonce, mut segment) in segments.split(&mut self.pending, SEGMENT_BYTES, is_last) {
             let tag = segments.key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut segment);
             out.extend_from_slice(&segment);
             out.extend_from_slice(tag.expect("a segment is not too long").as_ref());
@@ -145,12 +146,12 @@ pub(super) struct Opener {
 
 impl Opener {
     /// Decrypts the next bytes. The first call must include the whole header.
-    pub(super) fn pass(&mut self, mut bytes: Bytes, is_last: bool) -> Result<Bytes, DecryptError> {
+    pub(super) fn open(&mut self, mut bytes: Bytes, is_last: bool) -> Result<Bytes, DecryptError> {
         let segments = match &mut self.segments {
             Some(segments) => segments,
             None if !self.keys.are_set() => return Ok(bytes),
             None => {
-                let head = bytes.split_to(HEAD.min(bytes.len()));
+                let head = bytes.split_to(HEAD_BYTES.min(bytes.len()));
                 let after_magic = head.strip_prefix(MAGIC).ok_or(DecryptError::Format)?;
                 let key =
                     self.keys.0.iter().find(|key| after_magic.starts_with(&key_id(key))).ok_or(DecryptError::Key)?;
@@ -160,7 +161,7 @@ impl Opener {
 
         self.pending.extend_from_slice(&bytes);
         let mut out = Vec::with_capacity(self.pending.len());
-        for (nonce, mut segment) in segments.split(&mut self.pending, SEGMENT + MAX_TAG_LEN, is_last) {
+        for (nonce, mut segment) in segments.split(&mut self.pending, SEGMENT_BYTES + MAX_TAG_LEN, is_last) {
             out.extend_from_slice(
                 segments.key.open_in_place(nonce, Aad::empty(), &mut segment).map_err(|_| DecryptError::Altered)?,
             );
@@ -176,7 +177,7 @@ mod tests {
     fn open(keys: &[Key], sealed: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let (mut opener, mut all) = (Keys(keys.into()).opener(), Vec::new());
         for chunk in sealed.chunks(50_000).chain([&[][..]]) {
-            all.extend(opener.pass(Bytes::copy_from_slice(chunk), chunk.is_empty())?);
+            all.extend(opener.open(Bytes::copy_from_slice(chunk), chunk.is_empty())?);
         }
         Ok(all)
     }
@@ -184,25 +185,25 @@ mod tests {
     /// An independent implementation of the documented format produced the golden file.
     #[test]
     fn the_format_is_the_documented_one() {
-        let sealed = Keys([[1; 32]].into()).salted([2; 32]).pass("hello".into(), true);
+        let sealed = Keys([[1; 32]].into()).salted([2; 32]).seal("hello".into(), true);
         assert_eq!(STANDARD.encode(sealed), include_str!("golden/encrypted").trim());
     }
 
     #[test]
     fn decryption_needs_the_complete_object_and_the_right_key() {
-        let (key, other, whole) = ([1; 32], [2; 32], SEGMENT + MAX_TAG_LEN);
-        for length in [0, 1, SEGMENT, SEGMENT + 1, 3 * SEGMENT] {
+        let (key, other, whole) = ([1; 32], [2; 32], SEGMENT_BYTES + MAX_TAG_LEN);
+        for length in [0, 1, SEGMENT_BYTES, SEGMENT_BYTES + 1, 3 * SEGMENT_BYTES] {
             let (plain, mut sealer) = (vec![7; length], Keys([key, other].into()).sealer());
-            let sealed = [sealer.pass(plain.clone().into(), false), sealer.pass(Bytes::new(), true)].concat();
+            let sealed = [sealer.seal(plain.clone().into(), false), sealer.seal(Bytes::new(), true)].concat();
             assert_eq!(open(&[other, key], &sealed), Ok(plain));
             assert_eq!(open(&[other], &sealed), Err(DecryptError::Key));
-            for at in (0..HEAD).chain((HEAD..sealed.len()).step_by(whole / 2)) {
+            for at in (0..HEAD_BYTES).chain((HEAD_BYTES..sealed.len()).step_by(whole / 2)) {
                 let mut altered = sealed.clone();
                 altered[at] ^= 1;
                 assert!(open(&[key], &altered).is_err() && open(&[key], &sealed[..at]).is_err(), "{at} of {length}");
             }
             let mut swapped = sealed;
-            if let Some(two) = swapped.get_mut(HEAD..HEAD + 2 * whole) {
+            if let Some(two) = swapped.get_mut(HEAD_BYTES..HEAD_BYTES + 2 * whole) {
                 two.rotate_left(whole);
                 assert_eq!(open(&[key], &swapped), Err(DecryptError::Altered));
             }

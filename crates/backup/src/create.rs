@@ -79,7 +79,7 @@ impl BackupUpload {
     }
 
     async fn store(&mut self, chunk: Bytes, is_last: bool) -> Result<(), BackupError> {
-        let chunk = self.sealer.pass(chunk, is_last);
+        let chunk = self.sealer.seal(chunk, is_last);
         self.digest.update(&chunk);
         self.bytes += chunk.len() as u64;
         self.upload.write(chunk).await

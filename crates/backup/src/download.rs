@@ -50,7 +50,7 @@ pub async fn read<E: From<BackupError>>(
         offset += chunk.len() as u64;
         prefetch = fetch(location, &object, offset);
         digest.update(&chunk);
-        let chunk = opener.pass(chunk, offset == object.bytes).map_err(|error| damaged(&error))?;
+        let chunk = opener.open(chunk, offset == object.bytes).map_err(|error| damaged(&error))?;
         validator.push(&chunk, &mut |records| census.add_block(&records)).map_err(|error| damaged(&error))?;
         consume(&chunk, object.bytes - offset)?;
     }

@@ -108,11 +108,13 @@ impl History {
             return false;
         }
 
-        let before = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
+        // Look in the latest chain for a write that is clearly older than the backup, but missing from it.
+        let cutoff = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
         let lacks_increments = self.bases.iter().rfind(|base| base.chain_end.is_some()).is_some_and(|base| {
             base.backup.chain != backup.chain
-                && time_of_first_missing(chains.of(&base.backup), backup).is_some_and(|time| time < before)
+                && time_of_first_missing(chains.of(&base.backup), backup).is_some_and(|time| time < cutoff)
         });
+
         backup.index < newest.index
             || backup.revision < newest.revision
             || backup.term < newest.term
@@ -153,6 +155,7 @@ impl Inventory {
             };
 
             // A schedule can name its old chain in a backup before it notices that the cluster was replaced.
+            // A chain belongs to the first history that names it.
             backup.chain.take_if(|chain| *chain_owners.entry(chain.clone()).or_insert(owner) != owner);
             let history = &mut histories[owner];
             history.position = position;

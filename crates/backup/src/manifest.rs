@@ -9,7 +9,7 @@ use super::name::{Name, Part};
 /// The current version. Readers accept older versions and ignore unknown fields.
 const VERSION: u32 = 2;
 /// The version of unencrypted backups, which older readers support.
-const PLAIN: u32 = 1;
+const UNENCRYPTED_VERSION: u32 = 1;
 const FORMAT: &str = "conclave-backup";
 /// Size limit. A real manifest has a few hundred bytes.
 pub(super) const MAX_BYTES: u64 = 64 << 10;
@@ -89,7 +89,7 @@ impl Manifest {
     pub(super) fn new(name: &Name, inputs: ManifestInputs) -> Self {
         Self {
             format: FORMAT.to_owned(),
-            version: if inputs.encrypted { VERSION } else { PLAIN },
+            version: if inputs.encrypted { VERSION } else { UNENCRYPTED_VERSION },
             chain: inputs.chain,
             lineage: inputs.lineage,
             serializable: inputs.serializable,
@@ -113,7 +113,7 @@ impl Manifest {
     }
 
     pub(super) fn is_encrypted(&self) -> bool {
-        self.version != PLAIN
+        self.version != UNENCRYPTED_VERSION
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -133,6 +133,7 @@ impl Manifest {
             format: String,
             version: u32,
         }
+
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         let head: Head = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
         if head.format != FORMAT || head.version == 0 {
@@ -141,10 +142,11 @@ impl Manifest {
         if head.version > VERSION {
             return Err(ManifestError::Version(head.version));
         }
+
         let manifest: Self = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
         // Reject references to other objects, which could hold unrelated data.
-        let own = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Snapshot);
-        if own { Ok(manifest) } else { Err(ManifestError::OtherBackup) }
+        let matches_name = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Snapshot);
+        if matches_name { Ok(manifest) } else { Err(ManifestError::OtherBackup) }
     }
 }
 

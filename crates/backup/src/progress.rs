@@ -37,6 +37,8 @@ impl Progress {
         let Some(port) = std::env::var_os(STATUS_PORT) else { return Ok(progress) };
         let port = port.to_string_lossy().parse();
         let port = port.map_err(|_| BackupError::invalid_option(format!("{STATUS_PORT} must be a port number")))?;
+
+        // The first address that can be bound is used, so IPv4 is the fallback for a host without IPv6.
         let wildcards = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
         let listener = TcpListener::bind(&wildcards.map(|ip| SocketAddr::new(ip, port))[..])
             .await
@@ -71,6 +73,7 @@ async fn serve(listener: TcpListener, progress: watch::Receiver<Progress>) -> In
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+
         let body = progress.borrow().json().to_string();
         let respond = service_fn(move |_| {
             std::future::ready(Response::builder().header(CONTENT_TYPE, "application/json").body(body.clone()))

@@ -89,12 +89,14 @@ pub struct Plan {
 pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
     // For each chain, the lowest Raft index that must stay.
-    let mut needed = BTreeMap::new();
+    let mut first_needed_by_chain = BTreeMap::new();
     for history in &inventory.histories {
         let is_in_scope = scope.includes(inventory, history);
         let mut seen_chains = BTreeSet::new();
         // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
         let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
+
+        // Newest first: the first backup seen of a chain is its base, and the oldest kept one sets its lowest index.
         for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_chain_base = seen_chains.insert(&backup.chain) && chain_end.is_some_and(is_live);
             let reason = match newer_backups {
@@ -112,7 +114,7 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
             plan.keep.push((backup.parsed_name(), reason));
             if let Some(end) = chain_end {
                 // The schedule resumes from the last increment, so that one always stays.
-                needed.insert(*end, if is_in_scope { backup.index.min(end.last) } else { 0 });
+                first_needed_by_chain.insert(*end, if is_in_scope { backup.index.min(end.last) } else { 0 });
             }
         }
     }
@@ -123,8 +125,8 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
     if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
         for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
             // A new chain starts before its first backup is stored.
-            let first_needed =
-                needed.get(&end).copied().unwrap_or(if now - end.time >= ABANDONED_AFTER { u64::MAX } else { 0 });
+            let if_unused = if now - end.time >= ABANDONED_AFTER { u64::MAX } else { 0 };
+            let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(if_unused);
             plan.increments.extend(chain.iter().take_while(|increment| increment.last < first_needed));
         }
     }
@@ -176,15 +178,12 @@ impl Location {
         let Ok(entries) = std::fs::read_dir(dir) else { return };
         for entry in entries.flatten() {
             let file = entry.file_name();
-            let ours = file.to_str().and_then(|file| {
-                let (object, number) = file.split_once('#')?;
-                (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(())?;
-                Name::of_object(object)
-            });
+            let Some((object, number)) = file.to_str().and_then(|file| file.split_once('#')) else { continue };
+            let is_numbered = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
+            let is_ours = is_numbered && Name::of_object(object).is_some();
+
             let changed = entry.metadata().and_then(|meta| meta.modified());
-            if ours.is_some()
-                && changed.is_ok_and(|changed| Utc::now() - DateTime::<Utc>::from(changed) >= ABANDONED_AFTER)
-            {
+            if is_ours && changed.is_ok_and(|changed| Utc::now() - DateTime::<Utc>::from(changed) >= ABANDONED_AFTER) {
                 let _ = std::fs::remove_file(entry.path());
             }
         }

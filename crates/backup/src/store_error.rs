@@ -97,6 +97,7 @@ fn without_signature(word: &str) -> String {
 fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String> {
     use object_store::Error as E;
     let contains = |words: &[&str]| words.iter().any(|word| message.contains(word));
+    // Words without their first letter match in both lower and upper case.
     let no_bucket = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist", "Bucket not found"];
     let auth_errors = [
         "InvalidAccessKeyId",

@@ -78,6 +78,7 @@ pub fn escaped_json(json: &str) -> String {
 
 /// Go's `unicode.IsPrint`. Rust's `escape_debug` agrees, except on a string's first character.
 fn printable(c: char) -> bool {
+    // Two characters come out if `c` needs no escape. Rust escapes the apostrophe, but Go does not.
     let mut text = String::from("a");
     text.push(c);
     text.escape_debug().count() == 2 || c == '\''

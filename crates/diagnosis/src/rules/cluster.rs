@@ -123,9 +123,11 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
 pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {
     // Each offset is an interval. The highest lower bound and the lowest upper bound give the skew that is certain.
     let clocks = report.members.iter().filter_map(|member| Some((&member.member, member.clock_offset?)));
-    let first = clocks.clone().max_by(|(_, (a, _)), (_, (b, _))| a.total_cmp(b));
-    let last = clocks.min_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
-    let (Some((first, (ahead, _))), Some((last, (_, behind)))) = (first, last) else { return Vec::new() };
+    let fastest = clocks.clone().max_by(|(_, (a, _)), (_, (b, _))| a.total_cmp(b));
+    let slowest = clocks.min_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
+    let Some((fastest, (ahead, _))) = fastest else { return Vec::new() };
+    let Some((slowest, (_, behind))) = slowest else { return Vec::new() };
+
     let apart = ahead - behind;
     if apart <= MAX_SKEW_S {
         return Vec::new();
@@ -133,7 +135,7 @@ pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {
     vec![finding(
         "clocks",
         Severity::Soon,
-        format!("the clocks of {} and {} are {apart:.0} s apart, or more", name(first), name(last)),
+        format!("the clocks of {} and {} are {apart:.0} s apart, or more", name(fastest), name(slowest)),
         "clock skew affects certificate and token expiry, and makes logs hard to correlate",
         "enable NTP on both machines, and check it with `timedatectl`",
     )]
