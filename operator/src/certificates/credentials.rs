@@ -17,23 +17,23 @@ use crate::{
 pub fn credentials(objects: &Objects, now_s: u64) -> Option<Credentials> {
     let (trusted, Pair { certificate, key }) = match objects.cluster.spec.tls.mode {
         TlsMode::Disabled => return None,
-        TlsMode::Secrets => of_a_client(objects)?,
+        TlsMode::Secrets => from_client_secret(objects)?,
         // Without access to the CA, use the client certificate.
-        TlsMode::Auto => signed(objects, now_s).or_else(|| of_a_client(objects))?,
+        TlsMode::Auto => issue_for_operator(objects, now_s).or_else(|| from_client_secret(objects))?,
     };
     Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).all_members() })
 }
 
-fn of_a_client(objects: &Objects) -> Option<(String, Pair)> {
+fn from_client_secret(objects: &Objects) -> Option<(String, Pair)> {
     let secret = objects.secret(&Names::of(&objects.cluster).client_secret())?;
     Some((text(secret, TRUSTED)?, Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? }))
 }
 
 /// Issues a certificate from the CA that all members trust, whichever bundle they have loaded.
-fn signed(objects: &Objects, now_s: u64) -> Option<(String, Pair)> {
+fn issue_for_operator(objects: &Objects, now_s: u64) -> Option<(String, Pair)> {
     let names = Names::of(&objects.cluster);
-    let kept = StoredCas::read(objects.secret(&names.ca_secret())?).ok()?;
+    let cas = StoredCas::read(objects.secret(&names.ca_secret())?).ok()?;
     let members = TlsIdentity::read(objects.secret(&names.members_secret())?, now_s)?;
-    let pair = kept.sign(Subject::operator(), Some(&members.info), now_s).ok()?;
+    let pair = cas.sign(Subject::operator(), Some(&members.info), now_s).ok()?;
     Some((members.trusted.into_values().collect(), pair))
 }

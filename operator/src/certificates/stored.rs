@@ -64,15 +64,17 @@ impl StoredCas {
         self.former.as_ref().is_some_and(|former| former.info.name == cert.issuer)
     }
 
-    /// Issues a certificate, from the same CA as `like` if that is given.
+    /// Issues a certificate, from the same CA as `same_issuer_as` if that is given.
     pub(super) fn sign(
         &self,
         subject: Subject<'_>,
-        like: Option<&CertificateInfo>,
+        same_issuer_as: Option<&CertificateInfo>,
         now_s: u64,
     ) -> Result<Pair, rcgen::Error> {
         match &self.former {
-            Some(former) if like.is_some_and(|like| self.is_former(like)) => former.sign(subject, None, now_s),
+            Some(former) if same_issuer_as.is_some_and(|cert| self.is_former(cert)) => {
+                former.sign(subject, None, now_s)
+            }
             former => self.desired.sign(subject, former.as_ref(), now_s),
         }
     }

@@ -78,6 +78,7 @@ impl Caches {
             budget_changes.boxed(),
             operation_changes.boxed(),
             user_changes.boxed(),
+            // This yields nothing, but must be polled to fill the cache of nodes.
             stream::iter(node_changes).flatten().filter(|_| std::future::ready(false)).boxed(),
         ]);
         (Self { pods, claims, secrets, nodes, operations, users, services, budgets }, changes)

@@ -46,10 +46,14 @@ impl Passwords {
         current: &ObservedAccess,
     ) -> BTreeMap<String, String> {
         let mut failures = BTreeMap::new();
+        // Forget the passwords that have changed, and those of deleted users.
         applied.0.retain(|user, password| current.users.contains_key(user) && self.0.get(user) == Some(password));
         for (user, password) in &self.0 {
+            if applied.0.contains_key(user) {
+                continue;
+            }
+
             let result = match password {
-                _ if applied.0.contains_key(user) => continue,
                 Err(error) => Err(error.to_string()),
                 // A password that the operator did not set is not revoked.
                 Ok(None) if !current.users.get(user).is_some_and(|roles| roles.contains(PASSWORD_ROLE)) => Ok(()),

@@ -82,8 +82,8 @@ fn cluster_access(cluster: &ConclaveCluster) -> Access {
     let mut access = Access { flags: vec![endpoint], ..Access::default() };
     if names.has_tls() {
         // With auth enabled, members can read all keys, but most clients cannot.
-        let is_ours = cluster.spec.auth == Auth::Enabled && cluster.spec.tls.mode == TlsMode::Auto;
-        let secret = if is_ours { names.members_secret() } else { names.client_secret() };
+        let uses_member_certificate = cluster.spec.auth == Auth::Enabled && cluster.spec.tls.mode == TlsMode::Auto;
+        let secret = if uses_member_certificate { names.members_secret() } else { names.client_secret() };
         access.mount_secret("client", secret, CLIENT);
         let files = [("cacert", TRUSTED), ("cert", CERTIFICATE), ("key", KEY)];
         access.flags.extend(files.map(|(flag, file)| format!("--{flag}={CLIENT}/{file}")));

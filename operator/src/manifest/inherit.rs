@@ -27,6 +27,7 @@ pub(super) fn pod(
 ) -> Pod {
     let members = &cluster.spec.pod;
     let affinity = members.affinity.clone().unwrap_or_default();
+
     // A label that keeps members apart would keep this Pod off every node that has a member.
     let mut labels = members.labels.clone();
     let terms = affinity.pod_anti_affinity.and_then(|anti| anti.required_during_scheduling_ignored_during_execution);
@@ -36,12 +37,14 @@ pub(super) fn pod(
             labels.remove(&name);
         }
     }
+
     labels.extend(overrides.labels.clone());
     add_labels(&mut metadata, &labels);
     metadata.labels.get_or_insert_default().insert(CLIENT_OF.to_owned(), cluster.name_any());
     for (name, value) in members.annotations.iter().chain(&overrides.annotations) {
         metadata.annotations.get_or_insert_default().insert(name.clone(), value.clone());
     }
+
     spec.affinity = affinity.node_affinity.map(|nodes| Affinity { node_affinity: Some(nodes), ..Affinity::default() });
     Pod { metadata, spec: Some(spec), status: None }
 }

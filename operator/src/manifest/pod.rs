@@ -93,6 +93,8 @@ pub fn mode_of(pod: &Pod) -> Option<Mode> {
     let container = pod.spec.as_ref()?.containers.iter().find(|container| container.name == "conclave")?;
     let arguments = container.args.as_deref().unwrap_or_default();
     let value = |flag: &str| arguments.iter().find_map(|argument| argument.strip_prefix(flag)?.strip_prefix('='));
+
+    // Only a recovery replaces the image's entry point.
     if container.command.is_some() {
         return Some(Mode::Recover);
     }
@@ -140,6 +142,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     let serves = matches!(start, Start::Join { .. } | Start::Resume { .. });
     labels.extend(if serves { names.role_selector(role) } else { names.selector() });
     set_serial(&mut metadata, serial);
+
     let mut annotations = requested.annotations.clone();
     annotations.insert(TEMPLATE.to_owned(), format!("{:016x}", template(cluster)));
     metadata.annotations = Some(annotations);

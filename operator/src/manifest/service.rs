@@ -93,6 +93,8 @@ pub fn zookeeper_services(cluster: &ConclaveCluster, voters: &BTreeSet<Serial>) 
         });
         (names.zookeeper_service(number), service)
     };
+
+    // With fewer voters than names, several names select the same voter. Without voters, the result is empty.
     voters.iter().cycle().take(MAX_VOTERS).enumerate().map(build).collect()
 }
 

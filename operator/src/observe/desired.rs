@@ -17,12 +17,16 @@ pub const ROLL_OUT: &str = "conclave.dev/roll-out";
 /// Fails if the disk size is invalid.
 pub fn desired(cluster: &ConclaveCluster) -> Result<Desired, Unreadable> {
     let spec = &cluster.spec;
-    let lifecycle = match spec {
-        _ if cluster.metadata.deletion_timestamp.is_some() => Lifecycle::Deleted,
-        spec if spec.paused => Lifecycle::Paused,
-        spec if spec.hibernate => Lifecycle::Hibernating,
-        _ => Lifecycle::Running,
+    let lifecycle = if cluster.metadata.deletion_timestamp.is_some() {
+        Lifecycle::Deleted
+    } else if spec.paused {
+        Lifecycle::Paused
+    } else if spec.hibernate {
+        Lifecycle::Hibernating
+    } else {
+        Lifecycle::Running
     };
+
     Ok(Desired {
         lifecycle,
         replicas: spec.replicas.unsigned_abs(),

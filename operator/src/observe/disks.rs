@@ -35,10 +35,9 @@ pub fn disks(claims: &[PersistentVolumeClaim]) -> Result<BTreeMap<Serial, Disk>,
 /// original peers under the original identities.
 pub(super) fn check_origin(names: Names<'_>, claims: &[PersistentVolumeClaim]) -> Result<(), Unreadable> {
     for claim in claims.iter().filter(|claim| !claim.labels().contains_key(RETAINED_LABEL)) {
-        if let Some(url) = claim
-            .annotations()
-            .get(PEER_URL)
-            .filter(|url| serial_of(&claim.metadata).is_some_and(|serial| names.peer_url(serial) != **url))
+        if let Some(url) = claim.annotations().get(PEER_URL)
+            && let Some(serial) = serial_of(&claim.metadata)
+            && names.peer_url(serial) != *url
         {
             return Err(Unreadable::MovedDisk { claim: claim.name_any(), peer_url: url.clone() });
         }

@@ -43,7 +43,12 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
     // Give up on a learner that cannot or need not become a voter.
     let disk = observed.disks.get(&serial);
     let rejected = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
-    if rejected || disk.map_or(member.started, |disk| disk.state != DiskState::Intact || disk.read_replica) {
+    let is_disk_lost = match disk {
+        Some(disk) => disk.state != DiskState::Intact || disk.read_replica,
+        // A learner that never started is still waiting for its disk.
+        None => member.started,
+    };
+    if rejected || is_disk_lost {
         return context
             .begin(OperationKind::Remove { member: id }, format!("{serial} lost its disk before it was promoted"));
     }

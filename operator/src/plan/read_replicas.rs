@@ -23,12 +23,14 @@ fn desired_count(context: &Context<'_>) -> usize {
 
 /// Removes a surplus replica, preferring an unhealthy one and then the newest.
 pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
+    let desired = desired_count(context);
+    if replicas(context).count() <= desired {
+        return None;
+    }
+
     let (id, ..) = replicas(context)
         .max_by_key(|(_, serial, member)| (!context.is_serving(member), !context.is_steady(member), *serial))?;
-    (replicas(context).count() > desired_count(context)).then(|| {
-        context
-            .begin(OperationKind::Remove { member: id }, format!("scaling to {} read replicas", desired_count(context)))
-    })
+    Some(context.begin(OperationKind::Remove { member: id }, format!("scaling to {desired} read replicas")))
 }
 
 /// Removes a lost replica, after which [`grow`] adds another.
@@ -40,10 +42,12 @@ pub(super) fn remove_lost(context: &Context<'_>) -> Option<Plan> {
         let reason = match context.observed.disks.get(&serial) {
             None if !member.started => return None,
             Some(disk) if is_foreign(disk) => format!("the disk of {serial} belongs to a former member"),
-            _ => match repair::loss(context, member).filter(|_| context.observed.desired.repair)? {
+            _ if !context.observed.desired.repair => return None,
+            _ => match repair::loss(context, member)? {
                 Loss::Proven(reason) => reason,
                 // If it never started, its successor would not start either.
-                Loss::Suspected(reason) => (member.started && repair::template_works(context)).then_some(reason)?,
+                Loss::Suspected(_) if !member.started || !repair::template_works(context) => return None,
+                Loss::Suspected(reason) => reason,
             },
         };
         Some(context.begin(OperationKind::Remove { member: id }, format!("{reason}; removing the read replica")))

@@ -36,7 +36,10 @@ pub(super) fn loss(context: &Context<'_>, member: &ListedMember) -> Option<Loss>
         return Some(Loss::Proven(format!("the data of {serial} differs from the others'")));
     }
 
-    member.silent_since_s.filter(|since_s| observed.has_passed(*since_s, observed.desired.lost_after_s))?;
+    let silent_since_s = member.silent_since_s?;
+    if !observed.has_passed(silent_since_s, observed.desired.lost_after_s) {
+        return None;
+    }
     Some(Loss::Suspected(format!("{serial} has been unreachable for more than {} s", observed.desired.lost_after_s)))
 }
 

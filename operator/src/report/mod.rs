@@ -55,10 +55,10 @@ pub fn report(
     now: &Time,
 ) -> ClusterStatus {
     let names = Names::of(cluster);
-    let leader_view = observed.member_list();
-    let serving = leader_view.map_or(0, |member_list| serving_voters(observed, member_list));
-    let leader = leader_view.and_then(|member_list| member_list.members.get(&member_list.leader)?.serial);
-    let members = leader_view.into_iter().flat_map(|member_list| member_list.members.values());
+    let membership = observed.member_list();
+    let serving = membership.map_or(0, |member_list| serving_voters(observed, member_list));
+    let leader = membership.and_then(|member_list| member_list.members.get(&member_list.leader)?.serial);
+    let members = membership.into_iter().flat_map(|member_list| member_list.members.values());
     let read_replicas = members.filter(|member| member.read_replica && member.is_reachable()).count();
 
     let progress = progressing(plan, rejected);
@@ -72,8 +72,9 @@ pub fn report(
         ),
         ("StorageReady", ConditionState::new(true, "DisksKnown", "all disks are accounted for")),
     ]);
-    conditions.extend(leader_view.map(|member_list| ("FinalizationPending", finalization(cluster, member_list))));
+    conditions.extend(membership.map(|member_list| ("FinalizationPending", finalization(cluster, member_list))));
     if let (Plan::Blocked(blocked), Some(problem)) = (plan, Problem::blocked(plan, pods)) {
+        // `Degraded` is the only one of these conditions for which true is bad.
         let condition = blocked.reason.condition();
         conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
     }
@@ -102,7 +103,7 @@ pub fn report(
         },
         summary: Some(summary),
         ready: Some(format!("{serving}/{}", observed.desired.replicas)),
-        replicas: leader_view.map(|member_list| i32::try_from(member_list.voters().count()).unwrap_or(i32::MAX)),
+        replicas: membership.map(|member_list| i32::try_from(member_list.voters().count()).unwrap_or(i32::MAX)),
         read_replicas: i32::try_from(read_replicas).ok().filter(|count| *count > 0),
         selector: Some(names.query()),
         leader: leader.map(|serial| names.member(serial)),

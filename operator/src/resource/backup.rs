@@ -141,7 +141,7 @@ pub enum BackupPhase {
 }
 
 impl BackupPhase {
-    /// Nothing more comes of it.
+    /// Returns whether the phase is final.
     #[must_use]
     pub const fn is_finished(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed)

@@ -21,6 +21,7 @@ const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|e
 
 /// Allows a variable that sets a server flag only if it comes from a Secret and the operator does not own the flag.
 fn flag_variable_rule() -> String {
+    // The second replacement repairs the character range that the first one breaks.
     let owned = OWNED_FLAGS.to_uppercase().replace('-', "_").replace("A_Z", "A-Z");
     format!(
         "!has(self.env) || self.env.all(e, !e.name.matches('^(ETCD|CONCLAVE)_') || \
@@ -83,7 +84,7 @@ fn flag_variable_rule() -> String {
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSpec {
     /// Number of voting members: 1 for testing, 3 to tolerate one failure, 5 to tolerate two.
-    #[serde(default = "three")]
+    #[serde(default = "default_replicas")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas: i32,
     /// Number of read replicas: members that do not vote and serve clients through the Service `NAME-read`.
@@ -186,7 +187,7 @@ pub enum PullPolicy {
 #[serde(rename_all = "camelCase")]
 pub struct DiskSpec {
     /// Size of each disk. It can grow but not shrink.
-    #[serde(default = "eight_gib")]
+    #[serde(default = "default_disk_size")]
     pub size: Quantity,
     /// Storage class. If unset, the default class is used. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -428,7 +429,7 @@ pub struct Update {
     #[serde(default, skip_serializing_if = "is_default")]
     pub strategy: Strategy,
     /// Seconds that all other members must have been ready before the next one is stopped or resized.
-    #[serde(default = "ten")]
+    #[serde(default = "default_min_ready_seconds")]
     #[schemars(range(min = 0, max = 3600))]
     pub min_ready_seconds: i32,
 }
@@ -447,10 +448,10 @@ pub enum Strategy {
 #[serde(rename_all = "camelCase")]
 pub struct Repair {
     /// Replace a lost member with a new one.
-    #[serde(default = "yes")]
+    #[serde(default = "default_replace")]
     pub replace: bool,
     /// Seconds that a member may be unreachable before the operator treats it as lost.
-    #[serde(default = "five_minutes")]
+    #[serde(default = "default_silent_seconds")]
     #[schemars(range(min = 120, max = 86_400))]
     pub silent_seconds: i32,
 }
@@ -505,7 +506,7 @@ pub struct ClusterStatus {
 impl Default for DiskSpec {
     fn default() -> Self {
         Self {
-            size: eight_gib(),
+            size: default_disk_size(),
             storage_class_name: None,
             when_deleted: retain(),
             when_scaled: delete(),
@@ -517,13 +518,13 @@ impl Default for DiskSpec {
 
 impl Default for Update {
     fn default() -> Self {
-        Self { strategy: Strategy::default(), min_ready_seconds: ten() }
+        Self { strategy: Strategy::default(), min_ready_seconds: default_min_ready_seconds() }
     }
 }
 
 impl Default for Repair {
     fn default() -> Self {
-        Self { replace: yes(), silent_seconds: five_minutes() }
+        Self { replace: default_replace(), silent_seconds: default_silent_seconds() }
     }
 }
 
@@ -532,24 +533,24 @@ fn opaque_list(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "array", "maxItems": 32, "items": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } })
 }
 
-fn three() -> i32 {
+fn default_replicas() -> i32 {
     3
 }
 
-fn ten() -> i32 {
+fn default_min_ready_seconds() -> i32 {
     10
 }
 
-fn yes() -> bool {
+fn default_replace() -> bool {
     true
 }
 
 /// Longer than a node restart, and than any operator call can stay in flight.
-fn five_minutes() -> i32 {
+fn default_silent_seconds() -> i32 {
     300
 }
 
-fn eight_gib() -> Quantity {
+fn default_disk_size() -> Quantity {
     Quantity("8Gi".to_owned())
 }
 

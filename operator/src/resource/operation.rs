@@ -162,7 +162,7 @@ impl OperationStatus {
 }
 
 impl Phase {
-    /// Nothing more comes of it.
+    /// Returns whether the phase is final.
     #[must_use]
     pub const fn is_finished(self) -> bool {
         matches!(self, Self::Succeeded | Self::Rejected)

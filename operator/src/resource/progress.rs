@@ -10,7 +10,7 @@ use crate::plan::{
 };
 
 /// The format version. There is only one so far.
-const FORM: i32 = 1;
+const FORMAT_VERSION: i32 = 1;
 
 /// Stored form of the planner's status.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -124,11 +124,11 @@ pub enum KindRecord {
     Quiet {},
 }
 
-/// Something that no operator of this version wrote. Nothing is done by it.
+/// State that this operator cannot interpret. It takes no step for the affected cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     #[error(
-        "`status.progress` has format {0}, but this operator supports up to {FORM}; run the version that wrote it, or a later one"
+        "`status.progress` has format {0}, but this operator supports up to {FORMAT_VERSION}; run the version that wrote it, or a later one"
     )]
     Form(i32),
     #[error("{0:?} is not a valid ID; check `status.progress` and the labels of the claims for manual edits")]
@@ -162,7 +162,7 @@ impl Progress {
             }),
         };
         Self {
-            form: FORM,
+            form: FORMAT_VERSION,
             next_serial: status.next_serial.0,
             stage,
             suspected: status.suspected_s,
@@ -176,7 +176,7 @@ impl Progress {
     /// # Errors
     /// See [`Unreadable`].
     pub fn read(&self, version: u64) -> Result<Status, Unreadable> {
-        if self.form != FORM {
+        if self.form != FORMAT_VERSION {
             return Err(Unreadable::Form(self.form));
         }
         let stage = match &self.stage {

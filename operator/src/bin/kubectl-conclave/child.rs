@@ -59,6 +59,7 @@ pub(crate) async fn run(command: &[String], variables: Vec<(&str, String)>) -> D
 pub(crate) fn exec(parent: u32, command: &[String]) -> Done {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    // The signal is not sent for a parent that ended before it was set.
     if parent_id() != parent {
         return Err("the plugin ended before the command started".into());
     }

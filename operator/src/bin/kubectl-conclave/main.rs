@@ -1,7 +1,7 @@
 //! `kubectl conclave`: inspects and manages clusters on Kubernetes.
 //!
 //! ```text
-//! subject → the selected cluster      forward → port forwarding to its members
+//! target → the selected cluster      forward → port forwarding to its members
 //! status → a one-screen summary      report → a diagnostic archive
 //! operation → one-off operations      change → changes to the spec      connect → client access
 //! backup → backups, and clusters restored from them
@@ -222,47 +222,45 @@ async fn main() -> ExitCode {
 
 async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
     let target = async |cluster: Cluster| TargetCluster::find(context, cluster.cluster).await;
-    let once = async |cluster: Cluster, task: Task, wait_mode: WaitArgs| {
-        operation::execute(&target(cluster).await?, task, !wait_mode.no_wait).await
+    let run_task = async |cluster: Cluster, task: Task, wait: WaitArgs| {
+        operation::execute(&target(cluster).await?, task, !wait.no_wait).await
     };
-    let from_now_on = async |args: ChangeArgs, field: &str, value: bool| {
+    let set_spec_field = async |args: ChangeArgs, field: &str, value: bool| {
         change::change(&target(args.cluster).await?, field, value, !args.wait.no_wait).await
     };
+
     match command {
         Command::Status(cluster) => print!("{}", status::screen(&target(cluster).await?.get().await?)),
         Command::Members(cluster) => print!("{}", status::members(&target(cluster).await?.get().await?)),
-        Command::MoveLeader(Member { cluster, member, wait: wait_mode }) => {
-            once(cluster, Task::MoveLeader(MoveLeader { to: member }), wait_mode).await?;
+        Command::MoveLeader(Member { cluster, member, wait }) => {
+            run_task(cluster, Task::MoveLeader(MoveLeader { to: member }), wait).await?;
         }
-        Command::Restart { cluster, member, wait: wait_mode } => {
-            once(cluster, Task::Restart(Restart { member }), wait_mode).await?;
+        Command::Restart { cluster, member, wait } => {
+            run_task(cluster, Task::Restart(Restart { member }), wait).await?;
         }
-        Command::Replace(Member { cluster, member, wait: wait_mode }) => {
-            once(cluster, Task::Replace(Replace { member }), wait_mode).await?;
+        Command::Replace(Member { cluster, member, wait }) => {
+            run_task(cluster, Task::Replace(Replace { member }), wait).await?;
         }
-        Command::Compact { cluster, revision, wait: wait_mode } => {
-            once(cluster, Task::Compact(Compact { revision }), wait_mode).await?;
+        Command::Compact { cluster, revision, wait } => {
+            run_task(cluster, Task::Compact(Compact { revision }), wait).await?;
         }
-        Command::RotateAuthority { cluster, client_seconds, wait: wait_mode } => {
-            once(cluster, Task::RotateAuthority(RotateAuthority { client_seconds }), wait_mode).await?;
+        Command::RotateAuthority { cluster, client_seconds, wait } => {
+            run_task(cluster, Task::RotateAuthority(RotateAuthority { client_seconds }), wait).await?;
         }
-        Command::Backup { cluster, to, wait: wait_mode } => {
-            backup::take(&target(cluster).await?, to, !wait_mode.no_wait).await?;
+        Command::Backup { cluster, to, wait } => {
+            backup::take(&target(cluster).await?, to, !wait.no_wait).await?;
         }
-        Command::Restore { cluster, name, point, from, wait: wait_mode } => {
-            backup::restore(&target(cluster).await?, name, from, point, !wait_mode.no_wait).await?;
+        Command::Restore { cluster, name, point, from, wait } => {
+            backup::restore(&target(cluster).await?, name, from, point, !wait.no_wait).await?;
         }
-        Command::RecoverQuorum {
-            survivor: Member { cluster, member: survivor, wait: wait_mode },
-            accept_data_loss,
-        } => {
+        Command::RecoverQuorum { survivor: Member { cluster, member: survivor, wait }, accept_data_loss } => {
             let accept_data_loss = accept_data_loss || operation::accepts_data_loss()?;
-            once(cluster, Task::RecoverQuorum(RecoverQuorum { survivor, accept_data_loss }), wait_mode).await?;
+            run_task(cluster, Task::RecoverQuorum(RecoverQuorum { survivor, accept_data_loss }), wait).await?;
         }
-        Command::Hibernate(args) => from_now_on(args, "hibernate", true).await?,
-        Command::Wake(args) => from_now_on(args, "hibernate", false).await?,
-        Command::Pause(args) => from_now_on(args, "paused", true).await?,
-        Command::Resume(args) => from_now_on(args, "paused", false).await?,
+        Command::Hibernate(args) => set_spec_field(args, "hibernate", true).await?,
+        Command::Wake(args) => set_spec_field(args, "hibernate", false).await?,
+        Command::Pause(args) => set_spec_field(args, "paused", true).await?,
+        Command::Resume(args) => set_spec_field(args, "paused", false).await?,
         Command::Report { cluster, output } => report::write(&target(cluster).await?, output).await?,
         Command::Connect { cluster, port, user, command } => {
             return connect::connect(&target(cluster).await?, port, user.as_deref(), command).await;
