@@ -104,6 +104,33 @@ func TestWatchFollowsTheLeader(t *testing.T) {
 	}
 }
 
+// futureWatcher waits for a revision that the cluster has not reached, as a resumed watch does after a restore.
+type futureWatcher struct{ clientv3.Watcher }
+
+func (w futureWatcher) Watch(ctx context.Context, key string, options ...clientv3.OpOption) clientv3.WatchChan {
+	return w.Watcher.Watch(ctx, key, append(options, clientv3.WithRev(1<<40))...)
+}
+
+func TestWatchListsAgainAfterLosingAllMembers(t *testing.T) {
+	client, session := connect(t)
+	lost := eventually(t, func(context.Context) (*clientv3.Client, error) {
+		return clientv3.New(clientv3.Config{Endpoints: client.Endpoints(), Username: "root", Password: "secret"})
+	})
+	keys := children(client, t.Name())
+	keys.watcher = futureWatcher{keys.watcher}
+	keys.conn = lost.ActiveConnection()
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	next, stop := iter.Pull2(watch(ctx, keys, func(found snapshot) bool { return len(found) > 0 }))
+	defer stop()
+	expectNext(t, next, false)
+
+	must(session.Campaign(ctx, t.Name(), "one"))
+	must(0, lost.Close())
+	expectNext(t, next, true)
+}
+
 func TestAWrappedClientNeedsItsNamespace(t *testing.T) {
 	ctx := t.Context()
 	plain, _ := connect(t)

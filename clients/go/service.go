@@ -166,7 +166,12 @@ func (r *Registration) keep() {
 
 // watchKey notices a deleted key. One that another registration has overwritten is left alone until that one removes it.
 func (r *Registration) watchKey() {
-	key := keyRange{kv: newKeyspace(r.client, r.options.Namespace).kv, watcher: r.client.Watcher, first: r.key}
+	key := keyRange{
+		kv:      newKeyspace(r.client, r.options.Namespace).kv,
+		watcher: r.client.Watcher,
+		conn:    r.client.ActiveConnection(),
+		first:   r.key,
+	}
 	if r.options.Namespace != "" {
 		key.watcher = namespace.NewWatcher(clientv3.NewWatcher(r.client), r.options.Namespace)
 		defer key.watcher.Close()

@@ -15,6 +15,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 )
 
 const (
@@ -89,11 +91,12 @@ func (s snapshot) instances(service string) []Instance {
 type keyRange struct {
 	kv         clientv3.KV
 	watcher    clientv3.Watcher
+	conn       *grpc.ClientConn // nil for a client from NewCtxClient
 	first, end string
 }
 
 func children(client *clientv3.Client, name string) keyRange {
-	return keyRange{client.KV, client.Watcher, name + "/", name + "0"}
+	return keyRange{client.KV, client.Watcher, client.ActiveConnection(), name + "/", name + "0"}
 }
 
 // list reads the range in pages, and starts again if their revision is compacted meanwhile.
@@ -127,30 +130,48 @@ func (r keyRange) readPages(ctx context.Context) (snapshot, int64, error) {
 
 // follow calls visit with each state of the range. It returns nil when visit returns false.
 func (r keyRange) follow(ctx context.Context, visit func(snapshot) bool) error {
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
-	defer cancel()
+	ctx = clientv3.WithRequireLeader(ctx)
 	for {
+		// If a watch fails for a lasting cause, the next listing reports it.
 		keys, revision, err := r.list(ctx)
-		if err != nil || !visit(keys) {
+		if err != nil || !r.followListing(ctx, keys, revision, visit) {
 			return err
-		}
-		// If the watch fails for a lasting cause, the next listing reports it.
-		for response := range r.watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
-			for _, event := range response.Events {
-				if event.Type == clientv3.EventTypeDelete {
-					delete(keys, string(event.Kv.Key))
-				} else {
-					keys[string(event.Kv.Key)] = event.Kv
-				}
-			}
-			if !visit(keys) {
-				return nil
-			}
 		}
 		if !pause(ctx, restartPause) {
 			return context.Cause(ctx)
 		}
 	}
+}
+
+// followListing visits keys and then their changes, until the watch ends. It returns false if visit does.
+func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, visit func(snapshot) bool) bool {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// While no member is connected, the cluster may be restored to a lower revision.
+	// etcd's client would resume the watch at the old one, and miss all changes below it.
+	if r.conn != nil {
+		go func() {
+			r.conn.WaitForStateChange(ctx, connectivity.Ready)
+			cancel()
+		}()
+	}
+
+	if !visit(keys) {
+		return false
+	}
+	for response := range r.watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
+		for _, event := range response.Events {
+			if event.Type == clientv3.EventTypeDelete {
+				delete(keys, string(event.Kv.Key))
+			} else {
+				keys[string(event.Kv.Key)] = event.Kv
+			}
+		}
+		if !visit(keys) {
+			return false
+		}
+	}
+	return true
 }
 
 // watch yields each new result of view.
