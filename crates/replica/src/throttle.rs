@@ -101,9 +101,13 @@ impl Throttle {
     /// Charges `cost`, and returns how long the job must pause before it does more.
     #[must_use]
     pub fn charge(&self, class: WorkClass, cost: u64) -> Duration {
-        let Some(rate) = self.rate(class).filter(|_| cost > 0) else { return Duration::ZERO };
-        let cost = Duration::from_nanos(cost.saturating_mul(1_000_000_000) / rate);
-        lock(&self.buckets[class as usize]).take(cost, self.host.now())
+        let Some(rate) = self.rate(class) else { return Duration::ZERO };
+        if cost == 0 {
+            return Duration::ZERO;
+        }
+
+        let refill_time = Duration::from_nanos(cost.saturating_mul(1_000_000_000) / rate);
+        lock(&self.buckets[class as usize]).take(refill_time, self.host.now())
     }
 
     /// Like [`Self::charge`], for a part of a backup. `is_idle` means that no write was applied while it was read.

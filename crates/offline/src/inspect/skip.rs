@@ -40,10 +40,12 @@ impl StoppedMember {
         let view = state.0.view();
         let point = view.get(&Key::Meta(MetaKey::Applied)).and_then(|value| Point::of_value(&value));
         let applied = point.ok_or(SkipError::UnreadableState)?.index;
-        let started = if view.get(&Key::Meta(MetaKey::Resume)).is_some() { applied.next() } else { applied };
+        // A resume point means that the next entry is partly applied.
+        let last_started = if view.get(&Key::Meta(MetaKey::Resume)).is_some() { applied.next() } else { applied };
+
         let log = self.log()?;
         // A log that starts above the applied index belongs to a snapshot, which the next start installs.
-        if index <= started.max(log.base.0) {
+        if index <= last_started.max(log.base.0) {
             return Err(SkipError::Applied(index));
         }
         if log.entries.term(index) != Some(term) {

@@ -26,6 +26,9 @@ use ring::digest::{Context, SHA256, digest};
 
 const MAGIC: &[u8; 8] = b"CNCLVINC";
 const VERSION: u32 = 1;
+/// The magic, the version and the length.
+const HEAD_BYTES: u64 = 16;
+const DIGEST_BYTES: u64 = 32;
 /// Maximum increment size. Fits two maximum-size entries.
 pub const MAX_INCREMENT_BYTES: u64 = 2 * conclave_storage::types::MAX_ENTRY_BYTES as u64 + (16 << 20);
 
@@ -87,7 +90,7 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
         if bytes.len() as u64 == length { Ok(bytes) } else { Err(BadIncrement::Damaged) }
     };
 
-    let head = read_exactly(16)?;
+    let head = read_exactly(HEAD_BYTES)?;
     let mut numbers = head.strip_prefix(MAGIC).ok_or(BadIncrement::Damaged)?;
     if numbers.get_u32_le() > VERSION {
         return Err(BadIncrement::Newer);
@@ -97,13 +100,14 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
     let mut hasher = Context::new(&SHA256);
     hasher.update(&head);
     hasher.update(&body);
-    if hasher.finish().as_ref() != read_exactly(32)? {
+    if hasher.finish().as_ref() != read_exactly(DIGEST_BYTES)? {
         return Err(BadIncrement::Damaged);
     }
     admin::LogResponse::decode(bytes::Bytes::from(body)).map_err(|_| BadIncrement::Damaged)
 }
 
-fn committed(admin::LogEntry { index, term, membership, data }: admin::LogEntry) -> Result<Committed, BadIncrement> {
+fn decode_committed(logged: admin::LogEntry) -> Result<Committed, BadIncrement> {
+    let admin::LogEntry { index, term, membership, data } = logged;
     let data = if membership { unwrap_change(&data).map_err(|_| BadIncrement::Damaged)? } else { Some(data) };
     let entry =
         data.filter(|data| !data.is_empty()).map(decode_entry).transpose().map_err(|_| BadIncrement::Damaged)?;
@@ -132,15 +136,15 @@ impl Increments {
         state.set_watched(false);
         state.set_recipients(Recipients::None);
         let revision = |state: &State| state.read_view().position.revision;
-        self.read(snapshot, &mut |mut entries, ends_at| {
+        self.read(snapshot, &mut |mut entries, final_revision| {
             while !entries.is_empty() {
-                let due = self.due(&entries, revision(state));
-                if due == 0 {
+                let count = self.count_before_target(&entries, revision(state));
+                if count == 0 {
                     return Ok(ControlFlow::Break(()));
                 }
-                state.apply(entries.drain(..due).collect()).map_err(|_| BadIncrement::Newer)?;
+                state.apply(entries.drain(..count).collect()).map_err(|_| BadIncrement::Newer)?;
             }
-            match ends_at {
+            match final_revision {
                 Some(expected) if expected != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
                 _ => Ok(ControlFlow::Continue(())),
             }
@@ -154,39 +158,46 @@ impl Increments {
     }
 
     /// Returns how many entries can be applied without passing the target.
-    fn due(&self, entries: &[Committed], revision: Revision) -> usize {
-        let proposed = |committed: &Committed| Some(committed.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
+    fn count_before_target(&self, entries: &[Committed], revision: Revision) -> usize {
+        let proposed_ms = |committed: &Committed| Some(committed.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
         match self.until {
             Until::End => entries.len(),
             Until::Index(last) => entries.partition_point(|committed| committed.index.0 <= last),
             // An entry makes one revision at most.
             Until::Revision(last) => entries.len().min(usize::try_from(last.0.saturating_sub(revision.0)).unwrap_or(0)),
             Until::Time(last) => {
-                entries.iter().take_while(|committed| proposed(committed).is_none_or(|ms| ms <= last)).count()
+                entries.iter().take_while(|committed| proposed_ms(committed).is_none_or(|ms| ms <= last)).count()
             }
         }
     }
 
     fn read(&self, snapshot: &SnapshotMeta, visit: &mut Visitor<'_>) -> Result<(), BadIncrement> {
         let mut file = BufReader::new(File::open(&self.file)?);
-        let mut last = (snapshot.index.0, snapshot.term.0);
+        let mut last_index = snapshot.index.0;
+        let mut last_term = snapshot.term.0;
         while !file.fill_buf()?.is_empty() {
             let increment = decode_increment(&mut file)?;
             let header = increment.header.unwrap_or_default();
-            let mut new = Vec::new();
+
+            // Increments may overlap, so skip the entries that were visited already.
+            let mut new_entries = Vec::new();
             for entry in increment.entries {
-                if header.cluster_id != snapshot.cluster.0 || (entry.index == last.0 && entry.term != last.1) {
+                if header.cluster_id != snapshot.cluster.0 || (entry.index == last_index && entry.term != last_term) {
                     return Err(BadIncrement::Foreign(LogIndex(entry.index)));
                 }
-                if entry.index > last.0 + 1 {
-                    return Err(BadIncrement::Gap(LogIndex(last.0 + 1)));
+                if entry.index > last_index + 1 {
+                    return Err(BadIncrement::Gap(LogIndex(last_index + 1)));
                 }
-                if entry.index > last.0 {
-                    last = (entry.index, entry.term);
-                    new.push(committed(entry)?);
+                if entry.index > last_index {
+                    last_index = entry.index;
+                    last_term = entry.term;
+                    new_entries.push(decode_committed(entry)?);
                 }
             }
-            if visit(new, (increment.applied_index == last.0).then_some(Revision(header.revision)))?.is_break() {
+
+            // The header's revision is that of the member's applied index, which the entries may not reach.
+            let final_revision = (increment.applied_index == last_index).then_some(Revision(header.revision));
+            if visit(new_entries, final_revision)?.is_break() {
                 break;
             }
         }

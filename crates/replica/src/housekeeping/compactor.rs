@@ -15,10 +15,10 @@ use conclave_state::mvcc::Position;
 use conclave_storage::types::Revision;
 
 /// etcd's `retryDivisor`.
-const SAMPLES: u64 = 10;
+const SAMPLES_PER_PERIOD: u64 = 10;
 const HOUR_MS: u64 = 3_600_000;
 /// etcd's `revInterval`.
-const REVISIONS_MS: u64 = 300_000;
+const REVISION_MODE_INTERVAL_MS: u64 = 300_000;
 
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +59,7 @@ impl Compactor {
 
     /// Returns the revision to compact to, if this member leads and a compaction is due. Call frequently.
     pub(crate) fn poll(&mut self, now_ms: u64, position: Position, leading: bool) -> Option<Revision> {
+        // The first call starts the clock.
         let next_ms = *self.next_ms.get_or_insert_with(|| {
             self.last_compacted_ms = now_ms;
             if matches!(self.mode, AutoCompaction::Periodic { .. }) {
@@ -67,7 +68,9 @@ impl Compactor {
             now_ms + interval_ms(self.mode)
         });
 
-        if let Some((proposed_ms, revision)) = self.proposed.filter(|(_, revision)| position.compacted >= *revision) {
+        if let Some((proposed_ms, revision)) = self.proposed
+            && position.compacted >= revision
+        {
             self.last_compacted = revision;
             self.last_compacted_ms = proposed_ms;
             self.proposed = None;
@@ -82,15 +85,19 @@ impl Compactor {
         self.proposed = None;
 
         let due = match self.mode {
-            AutoCompaction::Periodic { retention_ms } => self.by_time(now_ms, retention_ms, position.revision),
-            AutoCompaction::Revisions { retention } => Some(Revision(position.revision.0.saturating_sub(retention))),
+            AutoCompaction::Periodic { retention_ms } => self.take_sample(now_ms, retention_ms, position.revision)?,
+            AutoCompaction::Revisions { retention } => Revision(position.revision.0.saturating_sub(retention)),
         };
-        let due = due.filter(|due| leading && due.0 > 0 && *due != self.last_compacted && *due > position.compacted);
-        self.proposed = due.map(|due| (now_ms, due));
-        due
+        let is_new = due.0 > 0 && due != self.last_compacted && due > position.compacted;
+        if !leading || !is_new {
+            return None;
+        }
+        self.proposed = Some((now_ms, due));
+        Some(due)
     }
 
-    fn by_time(&mut self, now_ms: u64, retention_ms: u64, revision: Revision) -> Option<Revision> {
+    /// Records the current revision. Returns the oldest sample if a compaction is due.
+    fn take_sample(&mut self, now_ms: u64, retention_ms: u64, revision: Revision) -> Option<Revision> {
         let oldest = self.samples.front().copied();
         let wait_ms = if self.is_first { retention_ms } else { retention_ms.min(HOUR_MS) };
         self.samples.push_back(revision);
@@ -98,14 +105,15 @@ impl Compactor {
         while self.samples.len() as u64 > kept {
             self.samples.pop_front();
         }
-        oldest.filter(|_| now_ms - self.last_compacted_ms >= wait_ms)
+
+        if now_ms - self.last_compacted_ms >= wait_ms { oldest } else { None }
     }
 }
 
 fn interval_ms(mode: AutoCompaction) -> u64 {
     match mode {
-        AutoCompaction::Periodic { retention_ms } => (retention_ms.min(HOUR_MS) / SAMPLES).max(1),
-        AutoCompaction::Revisions { .. } => REVISIONS_MS,
+        AutoCompaction::Periodic { retention_ms } => (retention_ms.min(HOUR_MS) / SAMPLES_PER_PERIOD).max(1),
+        AutoCompaction::Revisions { .. } => REVISION_MODE_INTERVAL_MS,
     }
 }
 

@@ -35,7 +35,7 @@ const MAX_CLEARS_PER_POLL: usize = 500;
 /// the lease under the next leader.
 const MAX_CHECKPOINTS_PER_POLL: usize = 50;
 
-fn remaining(checkpoint: TtlCheckpoint) -> LeaseLeft {
+fn encode_checkpoint(checkpoint: TtlCheckpoint) -> LeaseLeft {
     let TtlCheckpoint { id, granted, remaining_ms, number } = checkpoint;
     LeaseLeft { id: id.0, left_ms: remaining_ms.unwrap_or(0), granted_index: granted.0, number }
 }
@@ -102,12 +102,9 @@ impl Lessor {
                 // This leader has counted its own checkpoint since it proposed it, and may have cleared it by now.
                 LeaseEffect::Checkpointed { checkpointed: true, term, .. } if own_term == Some(term) => {}
                 LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
-                    inner.expiry.checkpoint_applied(
-                        id,
-                        checkpointed,
-                        (own_term == Some(term)).then_some(number),
-                        now_ms,
-                    );
+                    // Each leader numbers its own checkpoints.
+                    let own_number = (own_term == Some(term)).then_some(number);
+                    inner.expiry.checkpoint_applied(id, checkpointed, own_number, now_ms);
                 }
                 LeaseEffect::Granted { id, grant, term } => {
                     inner.expiry.granted(id, grant, now_ms);
@@ -154,13 +151,15 @@ impl Lessor {
     /// tick.
     pub fn due(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Vec<command::Kind> {
         let expired = self.due_expiry(term, throttle, now_ms);
+
         let checkpoints =
             self.with(term, |expiry| expiry.take_checkpoints(now_ms, MAX_CLEARS_PER_POLL, MAX_CHECKPOINTS_PER_POLL));
-        let leases: Vec<_> = checkpoints.unwrap_or_default().into_iter().map(remaining).collect();
+        let leases: Vec<_> = checkpoints.unwrap_or_default().into_iter().map(encode_checkpoint).collect();
         let checkpoints = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
-        let sessions =
+
+        let expired_sessions =
             self.with_target(LeaseOp::RenewZooKeeper, term, |expiry| zookeeper::take_expired(expiry, now_ms));
-        expired.into_iter().chain(checkpoints).chain(sessions.unwrap_or_default()).collect()
+        expired.into_iter().chain(checkpoints).chain(expired_sessions.unwrap_or_default()).collect()
     }
 
     /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.

@@ -61,7 +61,7 @@ pub struct AddressedResponse {
 
 #[derive(Clone, Copy, Debug)]
 struct Pending {
-    query: ReceivedQuery,
+    received: ReceivedQuery,
     term: Term,
 }
 
@@ -109,6 +109,7 @@ impl PendingLeaseQueries {
         let status = effects.raft_status;
         self.take(lessor, status.term, now_ms, std::mem::take(&mut effects.lease_queries));
 
+        // Track the entries that this member logs as the leader of the current term.
         let mut inner = self.lock();
         inner.unapplied.take_if(|unapplied| !status.leading || unapplied.term != status.term);
         let logged = effects.persist.iter().flat_map(|persist| &persist.batch.entries);
@@ -118,8 +119,9 @@ impl PendingLeaseQueries {
         let Some(unapplied) = &mut inner.unapplied else { return Vec::new() };
         let clears = unapplied.advance(status.commit, applied);
 
+        // Take the confirmed renewals that no unapplied entry concerns. A query for the remaining time always waits.
         let skips_apply = |token: &mut RequestToken| {
-            let query = inner.rounds.get(token).map(|pending| pending.query.query);
+            let query = inner.rounds.get(token).map(|pending| pending.received.query);
             query.is_some_and(|LeaseQuery { id, op, .. }| {
                 op != LeaseOp::Nothing && inner.is_independent(lessor, op, id, applied)
             })
@@ -144,14 +146,15 @@ impl PendingLeaseQueries {
     }
 
     /// Updates deadlines and queues the queries. Drops them if the lessor is not yet active for `term`.
-    pub(crate) fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, query: Vec<(RequestToken, ReceivedQuery)>) {
+    pub(crate) fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, queries: Vec<(RequestToken, ReceivedQuery)>) {
         let mut inner = self.lock();
-        for (token, query) in query {
-            let taken = lessor.with_target(query.query.op, term, |expiry| {
-                query.query.op.execute(expiry, query.query.id, now_ms);
+        for (token, received) in queries {
+            let LeaseQuery { id, op, .. } = received.query;
+            let executed = lessor.with_target(op, term, |expiry| {
+                op.execute(expiry, id, now_ms);
             });
-            if taken.is_ok() && inner.rounds.len() < MAX_PENDING {
-                inner.rounds.insert(token, Pending { query, term });
+            if executed.is_ok() && inner.rounds.len() < MAX_PENDING {
+                inner.rounds.insert(token, Pending { received, term });
             }
         }
     }
@@ -192,9 +195,10 @@ impl PendingLeaseQueries {
 
 /// Adds the response to `responses`, or returns `false` if it must wait. Drops the query if leadership was lost.
 fn respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
-    let LeaseQuery { token, id, op } = pending.query.query;
+    let LeaseQuery { token, id, op } = pending.received.query;
     let renew = op.renews();
     let found = lessor.with_target(op, pending.term, |expiry| {
+        // The lease was not tracked yet when the query arrived.
         if matches!(op, LeaseOp::Renew { stream } if expiry.has_missed(id, stream)) {
             op.execute(expiry, id, now_ms);
         }
@@ -202,9 +206,10 @@ fn respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<A
     });
     match found {
         Ok(Some(lease)) => {
-            responses.push(AddressedResponse { to: pending.query.by, response: LeaseQueryResponse { token, lease } })
+            responses.push(AddressedResponse { to: pending.received.by, response: LeaseQueryResponse { token, lease } })
         }
         Ok(None) => return false,
+        // Leadership was lost. The requester asks the next leader.
         Err(_) => {}
     }
     true

@@ -68,8 +68,8 @@ impl Slot {
             self.active_generation,
             self.epoch,
         ];
-        for (slot, number) in out[16..80].chunks_exact_mut(8).zip(numbers) {
-            slot.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in out[16..80].chunks_exact_mut(8).zip(numbers) {
+            field.copy_from_slice(&number.to_le_bytes());
         }
         let crc = crc32c::crc32c(&out[..80]);
         out[80..].copy_from_slice(&crc.to_le_bytes());
@@ -84,6 +84,7 @@ impl Slot {
         if version != VERSION {
             return SlotRead::Newer(version);
         }
+
         let vote = u64_at(buf, 40);
         let slot = Self {
             log_id: u64_at(buf, 16),
@@ -112,7 +113,7 @@ impl Slot {
 pub(super) struct HardStateFile<I: LogIo> {
     io: Arc<I>,
     file: I::File,
-    now: Slot,
+    current: Slot,
     /// Which of [`SLOT_OFFSETS`] holds the newest slot.
     newest: usize,
     /// One slot was unreadable at open. The next save repairs it.
@@ -136,6 +137,7 @@ impl<I: LogIo> HardStateFile<I> {
         let fail = |action| move |source| LogFailed::new(action, FILE, source);
         let file = io.open(FILE).map_err(fail("open"))?;
         let len = io.len(&file).map_err(fail("measure"))?;
+
         let mut slots = Vec::new();
         for (number, offset) in SLOT_OFFSETS.into_iter().enumerate() {
             let mut buf = [0; SLOT_LEN];
@@ -150,14 +152,15 @@ impl<I: LogIo> HardStateFile<I> {
                 SlotRead::Bad => {}
             }
         }
+
         let damaged = slots.len() < SLOT_OFFSETS.len();
-        let Some((newest, now)) = slots.into_iter().max_by_key(|(_, slot)| slot.counter) else {
+        let Some((newest, current)) = slots.into_iter().max_by_key(|(_, slot)| slot.counter) else {
             return Err(OpenError::HardStateLost { file: FILE, detail: "both of its copies are damaged".to_owned() });
         };
-        if now.log_id != log_id {
+        if current.log_id != log_id {
             return Err(OpenError::Foreign { file: FILE.to_owned() });
         }
-        Ok(Self { io, file, now, newest, damaged })
+        Ok(Self { io, file, current, newest, damaged })
     }
 
     pub(super) fn was_damaged(&self) -> bool {
@@ -165,20 +168,21 @@ impl<I: LogIo> HardStateFile<I> {
     }
 
     pub(super) fn now(&self) -> &Slot {
-        &self.now
+        &self.current
     }
 
     /// Writes a change to both slots. A crash in between leaves one old and one new slot. Either is valid, since the
     /// change was not yet acknowledged.
     pub(super) fn save(&mut self, change: impl FnOnce(&mut Slot)) -> Result<(), LogFailed> {
-        let before = self.now;
-        change(&mut self.now);
-        assert!(self.now.hard_state.term >= before.hard_state.term, "the term never decreases");
-        assert!(self.now.first_generation <= self.now.active_generation, "the log has at least one segment");
+        let before = self.current;
+        change(&mut self.current);
+        assert!(self.current.hard_state.term >= before.hard_state.term, "the term never decreases");
+        assert!(self.current.first_generation <= self.current.active_generation, "the log has at least one segment");
+
         // Write the older or damaged slot first, so that the other stays valid meanwhile.
         for offset in [SLOT_OFFSETS[1 - self.newest], SLOT_OFFSETS[self.newest]] {
-            self.now.counter += 1;
-            let write = self.io.write_at(&self.file, offset, &self.now.encode());
+            self.current.counter += 1;
+            let write = self.io.write_at(&self.file, offset, &self.current.encode());
             write.map_err(|source| LogFailed::new("write", FILE, source))?;
             self.io.sync_data(&self.file).map_err(|source| LogFailed::new("sync", FILE, source))?;
         }

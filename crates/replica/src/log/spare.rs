@@ -19,11 +19,11 @@ use super::{failure::LogFailed, index::SegmentFile, segment};
 
 /// Zeros are written in chunks of this size at the rate the log grows, so the file is ready when the current segment is
 /// full.
-const CHUNK: u64 = 1024 * 1024;
+const CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Maximum spare files; any more are deleted. Steady writing needs one, and the second absorbs a truncation that frees
 /// two segments.
-const KEEP: usize = 2;
+const MAX_SPARES: usize = 2;
 
 pub(super) const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
 
@@ -77,8 +77,8 @@ impl<I: LogIo> Spares<I> {
     pub(super) fn recycle(&mut self, file: Arc<SegmentFile<I::File>>) -> Result<(), LogFailed> {
         let len = self.io.len(&file.file).map_err(|source| LogFailed::new("measure", &file.name, source))?;
         // A second spare would be too small once the size has doubled.
-        let keep = if self.size == self.max_size { KEEP } else { usize::from(self.partial.is_none()) };
-        if len == self.size && self.ready.len() < keep {
+        let max_spares = if self.size == self.max_size { MAX_SPARES } else { usize::from(self.partial.is_none()) };
+        if len == self.size && self.ready.len() < max_spares {
             self.ready.push_back(file);
             return Ok(());
         }
@@ -100,8 +100,8 @@ impl<I: LogIo> Spares<I> {
             self.unzeroed_bytes = 0;
             return Ok(());
         }
-        if self.unzeroed_bytes >= CHUNK.min(self.size) {
-            self.unzeroed_bytes -= CHUNK.min(self.size);
+        if self.unzeroed_bytes >= CHUNK_BYTES.min(self.size) {
+            self.unzeroed_bytes -= CHUNK_BYTES.min(self.size);
             match self.fill() {
                 Err(failed) if failed.is_full() => {}
                 filled => filled?,
@@ -114,6 +114,7 @@ impl<I: LogIo> Spares<I> {
     pub(super) fn take(&mut self) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
         while self.ready.is_empty() {
             match self.fill() {
+                // Releasing the ballast has made room for another attempt.
                 Err(failed) if failed.is_full() && self.io.free_space() => {}
                 filled => filled?,
             }
@@ -127,7 +128,7 @@ impl<I: LogIo> Spares<I> {
         let file = self.take()?;
         let mut filled = self.size;
         while filled < size {
-            let end = size.min(filled + CHUNK);
+            let end = size.min(filled + CHUNK_BYTES);
             let written = self.extend(&file.file, filled..end);
             match written.map_err(|source| LogFailed::new("fill", &file.name, source)) {
                 Ok(_) => filled = end,
@@ -135,6 +136,7 @@ impl<I: LogIo> Spares<I> {
                 Err(failed) => return Err(failed),
             }
         }
+
         if size > self.size {
             // The length must be durable before a header states it: recovery ignores a header that exceeds its file.
             self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
@@ -142,12 +144,13 @@ impl<I: LogIo> Spares<I> {
         Ok(file)
     }
 
+    /// Adds one chunk to the next file, which is ready after its last chunk.
     fn fill(&mut self) -> Result<(), LogFailed> {
         let (file, filled) = match self.partial.take() {
             Some(partial) => partial,
             None => (self.create()?, 0),
         };
-        let chunk = CHUNK.min(self.size - filled);
+        let chunk = CHUNK_BYTES.min(self.size - filled);
         let zeroed = match self.extend(&file.file, filled..filled + chunk) {
             Ok(zeroed) => zeroed,
             Err(source) => {
@@ -157,12 +160,14 @@ impl<I: LogIo> Spares<I> {
                 return Err(failed);
             }
         };
+
         // Sync each chunk of zeros. One sync of the whole file would stall the log's own syncs.
         if zeroed || filled + chunk == self.size {
             self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
             // The zeros are cached in large pages, each of which a small write would mark dirty as a whole.
             self.io.uncache(&file.file, filled..filled + chunk);
         }
+
         if filled + chunk == self.size {
             self.ready.push_back(Arc::new(file));
         } else {

@@ -79,14 +79,14 @@ impl Changes {
 /// Returns whether an encoded entry changes Raft's membership. This runs on every proposal, so it checks the command's
 /// field number before decoding.
 pub(crate) fn is_change(data: &[u8]) -> bool {
-    command_number(data).is_some_and(|number| number >= FIRST_NUMBER)
+    command_number(data).is_some_and(|number| number >= FIRST_CHANGE_NUMBER)
         && entry::Entry::decode(data).is_ok_and(|entry| {
             entry.command.and_then(|command| command.kind).is_some_and(|kind| state::changes_membership(&kind))
         })
 }
 
 /// No command with a lower field number changes the membership. A lower bound suffices, since decoding decides.
-const FIRST_NUMBER: u32 = 20;
+const FIRST_CHANGE_NUMBER: u32 = 20;
 
 /// Returns the highest field number in the entry's commands.
 pub(crate) fn command_number(mut data: &[u8]) -> Option<u32> {

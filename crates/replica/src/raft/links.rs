@@ -95,12 +95,17 @@ impl Links {
     /// Since when a quorum of the voters, this one included, has been connected. `others`: the other voters.
     pub(crate) fn quorum_since_ms(&self, others: impl Iterator<Item = MemberId>, now_ms: u64) -> Option<u64> {
         let mut voters = 1;
-        let mut since: Vec<u64> =
-            others.inspect(|_| voters += 1).filter_map(|member| self.since_ms(member, now_ms)).collect();
-        since.sort_unstable();
+        let mut connected_since_ms = Vec::new();
+        for member in others {
+            voters += 1;
+            connected_since_ms.extend(self.since_ms(member, now_ms));
+        }
+        connected_since_ms.sort_unstable();
+
+        // This member and the longest connected half of the voters make a quorum.
         match voters / 2 {
             0 => Some(0),
-            needed => since.get(needed - 1).copied(),
+            needed => connected_since_ms.get(needed - 1).copied(),
         }
     }
 }

@@ -116,7 +116,9 @@ impl Outstanding {
                     attempt.deadline_ms = attempt.deadline_ms.min(grace_ends_ms);
                     return true;
                 }
-                lost.extend((now_ms < attempt.deadline_ms).then(|| attempt.proposal.clone()));
+                if now_ms < attempt.deadline_ms {
+                    lost.push(attempt.proposal.clone());
+                }
                 false
             });
         }
@@ -134,6 +136,7 @@ impl Outstanding {
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             let expired = self.submitted.extract_if(.., |_, attempt| now_ms >= attempt.deadline_ms);
+            // Of the proposals from earlier terms, `committed` has kept only membership changes.
             let changes = expired.filter(|(_, attempt)| attempt.term < self.committed_term);
             failed.extend(changes.map(|(token, _)| (token, Error::TimeoutDueToLeaderFail)));
         }

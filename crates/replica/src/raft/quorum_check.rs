@@ -7,11 +7,11 @@ use conclave_storage::types::{LogIndex, MemberId};
 use super::request::MAX_IN_FLIGHT;
 
 /// Maximum lag, in entries, of a voter that counts towards a quorum. This is 0.1 s at 10,000 writes per second.
-const CLOSE: u64 = 1_000;
+const MAX_HEALTHY_LAG: u64 = 1_000;
 
 /// Maximum lag, in entries, of a leadership transferee: twice the limit on in-flight writes. A transfer stalls the
 /// cluster until the transferee catches up.
-const NEAR: u64 = 2 * MAX_IN_FLIGHT as u64;
+const MAX_TRANSFEREE_LAG: u64 = 2 * MAX_IN_FLIGHT as u64;
 
 /// One member, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct QuorumCheck {
 
 impl Survey {
     fn is_healthy(&self, member: &MemberProgress) -> bool {
-        member.alive && !member.installing && member.matched.0 + CLOSE >= self.last.0
+        member.alive && !member.installing && member.matched.0 + MAX_HEALTHY_LAG >= self.last.0
     }
 
     fn voters(&self) -> impl Iterator<Item = &MemberProgress> {
@@ -63,8 +63,8 @@ impl Survey {
     /// snapshot.
     pub fn may_lead(&self, id: MemberId) -> Result<(), Error> {
         let voter = self.voters().find(|voter| voter.id == id).ok_or(Error::BadLeaderTransferee)?;
-        let is_present = voter.alive && !voter.installing && voter.matched.0 + NEAR >= self.last.0;
-        if is_present { Ok(()) } else { Err(Error::Unhealthy) }
+        let can_take_over = voter.alive && !voter.installing && voter.matched.0 + MAX_TRANSFEREE_LAG >= self.last.0;
+        if can_take_over { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
     /// Checks whether the member can be removed safely.
@@ -80,7 +80,7 @@ impl Survey {
     }
 
     /// `voters` is the number of voters after the operation.
-    fn check_quorum(&self, id: MemberId, voters: usize, mode: &str) -> QuorumCheck {
+    fn check_quorum(&self, id: MemberId, voters: usize, operation: &str) -> QuorumCheck {
         let healthy = self.voters().filter(|voter| voter.id != id && self.is_healthy(voter)).count();
         let needed = voters / 2 + 1;
         let against = match self.members.iter().find(|member| member.id == id) {
@@ -90,7 +90,7 @@ impl Survey {
             }
             Some(member) if !member.voter => None,
             Some(_) if voters == 0 || healthy < needed => Some(format!(
-                "with member {:x} {mode}, {healthy} of {voters} voters would be active and up to date, and {needed} \
+                "with member {:x} {operation}, {healthy} of {voters} voters would be active and up to date, and {needed} \
                  are needed",
                 id.0
             )),
@@ -146,7 +146,7 @@ mod tests {
         let request = [1, 2, 3, 4, 5].map(|id| survey.may_lead(MemberId(id)));
         let no = Err(Error::BadLeaderTransferee);
         assert_eq!(request, [Ok(()), Err(Error::Unhealthy), Ok(()), no, no]);
-        let far = Survey { last: LogIndex(4_001 + NEAR), ..survey };
+        let far = Survey { last: LogIndex(4_001 + MAX_TRANSFEREE_LAG), ..survey };
         assert_eq!(far.may_lead(MemberId(3)), Err(Error::Unhealthy));
         let installing = progress(vec![MemberProgress { installing: true, ..member(3, 5_000, true) }]);
         assert_eq!(installing.may_lead(MemberId(3)), Err(Error::Unhealthy));

@@ -142,6 +142,7 @@ pub struct Recovering {
     nonce: u64,
     target: Option<Target>,
     next_request_ms: u64,
+    /// The last state that each peer reported, and when it arrived.
     responses: BTreeMap<MemberId, (RecoverState, u64)>,
 }
 
@@ -224,6 +225,7 @@ impl Recovering {
         {
             return Some(Begin { base: own, term: self.surviving.hard_state.term.max(own.1), staged: false });
         }
+
         let target = self.target?;
         let term = self.surviving.hard_state.term.max(target.term);
         let begin = |base: (LogIndex, Term), staged| Begin { base, term: term.max(base.1), staged };
@@ -240,15 +242,23 @@ impl Recovering {
         if let Some(Target { leader, index, .. }) = self.target {
             return Progress::Awaiting { leader, index };
         }
-        let fresh = || self.responses.iter().filter(|(_, (_, at_ms))| now_ms < at_ms + FRESH_MS);
-        if let Some((leader, _)) = fresh().find(|(_, (state, _))| *state == RecoverState::Confirms) {
-            return Progress::Confirming(*leader);
+
+        let mut responded = 0;
+        let mut recovering = Vec::new();
+        for (&peer, &(state, received_ms)) in &self.responses {
+            if now_ms >= received_ms + FRESH_MS {
+                continue;
+            }
+            responded += 1;
+            match state {
+                RecoverState::Confirms => return Progress::Confirming(peer),
+                RecoverState::Recovers => recovering.push(peer),
+                _ => {}
+            }
         }
-        let recovers = |(_, (state, _)): &(&MemberId, &(RecoverState, u64))| *state == RecoverState::Recovers;
-        let recovering = fresh().filter(recovers).map(|(member, _)| *member).collect();
-        match fresh().count() {
+        match responded {
             0 => Progress::NoPeers,
-            responded => Progress::NoLeader { recovering, responded, of: self.surviving.others.len() },
+            _ => Progress::NoLeader { recovering, responded, of: self.surviving.others.len() },
         }
     }
 

@@ -54,11 +54,11 @@ impl<Io: LogIo> Core<Io> {
         assert_eq!(self.raw.store().last_index(), Ok(self.last_index().0), "storage holds all entries of a Ready");
     }
 
-    pub(super) fn track_committed(&mut self, snapshot_args: &StepOutput) {
-        if let Some(snapshot) = &snapshot_args.snapshot {
+    pub(super) fn track_committed(&mut self, output: &StepOutput) {
+        if let Some(snapshot) = &output.snapshot {
             self.emitted = snapshot.index.0;
         }
-        for entry in &snapshot_args.committed {
+        for entry in &output.committed {
             self.emitted += 1;
             // raft-rs silently skips committed entries that were compacted too early.
             assert_eq!(entry.index.0, self.emitted, "committed entries have no gaps");

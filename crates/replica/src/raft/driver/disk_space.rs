@@ -65,7 +65,8 @@ impl<Io: LogIo> Driver<Io> {
             return None;
         }
 
-        let reports_are_due = now_ms >= *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
+        // The wait for reports begins with the first call as leader.
+        let reports_due_ms = *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
         let reports: Vec<_> =
             self.other_voters().map(|voter| self.space.is_low(voter)).chain([Some(self.space.low)]).collect();
         let needed = if mutants::is(Mutant::OneFullDiskStopsAll) { reports.len() } else { reports.len() / 2 + 1 };
@@ -75,7 +76,7 @@ impl<Io: LogIo> Driver<Io> {
 
         let any_is_low = reports.contains(&Some(true));
         let all_have_reported = !reports.contains(&None);
-        (any_is_low && (reports_are_due || all_have_reported)).then_some(false)
+        (any_is_low && (now_ms >= reports_due_ms || all_have_reported)).then_some(false)
     }
 
     pub(super) fn other_voters_with_space(&self, now_ms: u64) -> usize {

@@ -56,7 +56,8 @@ impl<Io: LogIo> Driver<Io> {
             return Replay::Done;
         }
 
-        let just_started = now_ms < *target.started_ms.get_or_insert(now_ms) + target.election_ms;
+        let started_ms = *target.started_ms.get_or_insert(now_ms);
+        let just_started = now_ms < started_ms + target.election_ms;
         let advancing = just_started || self.raft_status.sole || self.applied < self.raft_status.commit;
         if advancing && !replayed && !installing { Replay::Running } else { Replay::NeedsLeader }
     }

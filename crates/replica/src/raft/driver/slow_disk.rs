@@ -64,8 +64,10 @@ impl SlowDisk {
         let mut late_ms = 0;
         if let Some(timed_write) = &mut self.timed_write {
             let elapsed_ms = now_ms - timed_write.started_ms;
-            timed_write.commit_ms =
-                timed_write.commit_ms.or((progress.commit >= timed_write.at_start.last).then_some(elapsed_ms));
+            if timed_write.commit_ms.is_none() && progress.commit >= timed_write.at_start.last {
+                timed_write.commit_ms = Some(elapsed_ms);
+            }
+
             let is_late = timed_write
                 .commit_ms
                 .is_some_and(|commit_ms| elapsed_ms > self.heartbeat_ms.max(LATE_FACTOR * commit_ms));
