@@ -22,7 +22,8 @@ const ALARM_ALLOWANCE_BYTES: usize = 64 << 20;
 /// An allowance for the keys and the fixed fields that one change writes.
 const CHANGE_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// The user as which the server writes registry keys. Apply rejects it if any permission has changed since `view`.
+/// The user as which the server writes registry keys. Apply rejects it if any permission has changed since `view`,
+/// except in an essential write, which needs only the root role.
 #[must_use]
 pub fn system_caller(view: &ReadView) -> Option<Caller> {
     view.guarded.then(|| Caller { user: auth::ROOT.to_owned(), auth_revision: auth::status(&view.view).revision })

@@ -114,7 +114,7 @@ impl<I: LogIo> Spares<I> {
     pub(super) fn take(&mut self) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
         while self.ready.is_empty() {
             match self.fill() {
-                // Releasing the ballast has made room for another attempt.
+                // Releasing the ballast has freed space for another attempt.
                 Err(failed) if failed.is_full() && self.io.free_space() => {}
                 filled => filled?,
             }

@@ -32,10 +32,10 @@ impl Invariant for OldTokens {
                 let Some((known, caller)) = committed.at(index).and_then(|known| Some((known, known.caller()?))) else {
                     return Ok(());
                 };
-                // Root may revoke leases with an old token, as in etcd.
-                let ends_lease = matches!(known.command(), Some(Kind::LeaseRevoke(_)));
+                // Root may revoke leases with an old token, as in etcd. Commands that only root may send accept one too.
+                let is_exempt = matches!(known.command(), Some(Kind::LeaseRevoke(_) | Kind::EssentialTxn(_)));
                 let old = is_old(committed, LogIndex(index.0 - 1), caller.auth_revision);
-                must(!old || ends_lease || decided.changes.is_empty(), || {
+                must(!old || is_exempt || decided.changes.is_empty(), || {
                     format!("entry {index} changes something for {caller:?}, whose token is old")
                 })
             }
