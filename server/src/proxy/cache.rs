@@ -27,7 +27,7 @@ const MAX_WRITES: usize = 1_024;
 /// The caller, and the request with `serializable` set.
 type Key = (CallerKey, Bytes);
 
-/// A key range as in requests. An empty end means a single key.
+/// The start and end of a key range, as in requests. An empty end means a single key, and `\0` means no end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Range(pub(super) Bytes, pub(super) Bytes);
 
@@ -64,15 +64,16 @@ struct CachedResponse {
 struct Size;
 
 impl Weighter<Key, CachedResponse> for Size {
-    fn weight(&self, key: &Key, response: &CachedResponse) -> u64 {
+    fn weight(&self, (_, request): &Key, response: &CachedResponse) -> u64 {
         /// Size of an entry, excluding its data.
         const OVERHEAD: usize = 512;
-        (key.1.len() + response.message.len() + OVERHEAD) as u64
+        (request.len() + response.message.len() + OVERHEAD) as u64
     }
 }
 
 pub(super) struct ResponseCache {
     cache: RefCell<Cache<Key, CachedResponse, Size>>,
+    /// Recent writes through this proxy, oldest first. They evict nothing: each lookup is checked against them.
     writes: RefCell<VecDeque<Write>>,
     pub(super) hits: Cell<u64>,
     pub(super) misses: Cell<u64>,
@@ -86,14 +87,20 @@ impl Default for ResponseCache {
 }
 
 impl ResponseCache {
+    /// Returns a usable response, and raises `seen`, the highest revision that the connection has seen, to its revision.
     pub(super) fn get(&self, key: &Key, seen: &HighestRevision) -> Option<Bytes> {
         let cached = self.cache.borrow().get(key).cloned();
         let is_fresh =
             |response: &CachedResponse| response.at.elapsed() < MAX_AGE && response.revision >= seen.revision();
         let hit = cached.filter(|response| is_fresh(response) && !self.is_overwritten(response));
-        let count = if hit.is_some() { &self.hits } else { &self.misses };
-        count.set(count.get() + 1);
-        hit.inspect(|response| seen.observe(response.revision)).map(|response| response.message)
+        let Some(response) = hit else {
+            self.misses.set(self.misses.get() + 1);
+            return None;
+        };
+
+        self.hits.set(self.hits.get() + 1);
+        seen.observe(response.revision);
+        Some(response.message)
     }
 
     fn is_overwritten(&self, response: &CachedResponse) -> bool {
@@ -112,9 +119,10 @@ impl ResponseCache {
     }
 
     /// Records a write. `revision` is `None` if the outcome is unknown.
-    pub(super) fn written(&self, ranges: Vec<Range>, revision: Option<i64>) {
+    pub(super) fn record_write(&self, ranges: Vec<Range>, revision: Option<i64>) {
         let mut writes = self.writes.borrow_mut();
         let at = Instant::now();
+        // A write with an unknown outcome counts as newer than every response.
         let revision = revision.unwrap_or(i64::MAX);
         while writes.front().is_some_and(|write| write.at.elapsed() >= MAX_AGE) {
             writes.pop_front();
@@ -122,7 +130,8 @@ impl ResponseCache {
 
         if writes.len() + ranges.len() > MAX_WRITES {
             let revision = writes.drain(..).map(|write| write.revision).fold(revision, i64::max);
-            writes.push_back(Write { range: Range(Bytes::new(), Bytes::from_static(b"\0")), revision, at });
+            let all_keys = Range(Bytes::new(), Bytes::from_static(b"\0"));
+            writes.push_back(Write { range: all_keys, revision, at });
         } else {
             writes.extend(ranges.into_iter().map(|range| Write { range, revision, at }));
         }
@@ -157,7 +166,7 @@ mod tests {
     #[test]
     fn a_response_that_a_write_overtook_is_not_cached() {
         let (responses, range) = (ResponseCache::default(), Range("a".into(), Bytes::new()));
-        responses.written(vec![range.clone()], Some(8));
+        responses.record_write(vec![range.clone()], Some(8));
         responses.put((CallerKey::default(), Bytes::new()), range, Bytes::new(), 7);
         assert_eq!(responses.count(), 0);
     }
@@ -173,10 +182,10 @@ mod tests {
         one.observe(8);
         assert_eq!(responses.get(&key(), &one), None, "it has written, or read, at 8");
         assert!(responses.get(&key(), &other).is_some());
-        responses.written(vec![range("b", "")], Some(7));
-        responses.written(vec![range("c", "\0"), range("", "a")], Some(8));
+        responses.record_write(vec![range("b", "")], Some(7));
+        responses.record_write(vec![range("c", "\0"), range("", "a")], Some(8));
         assert!(responses.get(&key(), &other).is_some(), "older, or beside it");
-        responses.written(vec![range("b", "")], Some(8));
+        responses.record_write(vec![range("b", "")], Some(8));
         assert_eq!(responses.get(&key(), &other), None, "a write invalidates the cache");
         assert_eq!((responses.hits.get(), responses.misses.get(), responses.count()), (2, 3, 1));
     }

@@ -3,7 +3,7 @@
 use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
-use conclave_api::Status;
+use conclave_api::{Shape, Status};
 use conclave_state::error::Code;
 use conclave_wire::etcdserverpb::{self as pb, request_op::Request as Operation};
 use http::{HeaderMap, Request, Response, request::Parts};
@@ -58,6 +58,7 @@ struct HeaderOnly {
     header: Option<pb::ResponseHeader>,
 }
 
+/// Returns the revision in a response's header, or 0 if it has none.
 fn revision_of(message: &Bytes) -> i64 {
     HeaderOnly::decode(message.clone()).ok().and_then(|response| response.header).map_or(0, |header| header.revision)
 }
@@ -68,6 +69,7 @@ pub struct Proxy {
     pub(super) upstream: Rc<Upstream>,
     pub(super) namespace: Namespace,
     pub(super) cache: ResponseCache,
+    /// The watchers on members, which clients' watchers share.
     pub(super) feeds: Rc<Feeds>,
     pub(super) renewals: Renewals,
     pub(super) registry: Option<Registry>,
@@ -102,9 +104,9 @@ impl Proxy {
     pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: HighestRevision) -> Response<Body> {
         let path = request.uri().path();
         let is_kv = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
-        let returns_lease_keys = !self.namespace.is_none() && path == TIME_TO_LIVE;
+        let returns_lease_keys = !self.namespace.is_empty() && path == TIME_TO_LIVE;
 
-        if path == feeds::PATH {
+        if path == feeds::WATCH_PATH {
             let (parts, body) = request.into_parts();
             let feeds = Rc::clone(&self.feeds);
             let namespace = self.namespace.clone();
@@ -116,7 +118,7 @@ impl Proxy {
                 transport::encoding(&parts.headers),
             )));
         }
-        if path == renewals::PATH {
+        if path == renewals::KEEP_ALIVE_PATH {
             let (parts, body) = request.into_parts();
             return transport::stream(Body::other(KeepAliveBody::new(
                 body,
@@ -131,11 +133,11 @@ impl Proxy {
             let (parts, body) = request.into_parts();
             return respond(self.intercept(&parts, body, &seen).await);
         }
-        if self.namespace.is_none() { self.pass(request).await } else { self.confine(request).await }
+        if self.namespace.is_empty() { self.forward(request).await } else { self.call_in_namespace(request).await }
     }
 
     /// Forwards the request and response unchanged.
-    pub(super) async fn pass(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         match self.upstream.send(parts.uri.path(), &parts.headers, UpstreamBody::Passed(body)).await {
             Ok(response) => response.map(UpstreamResponse::body),
@@ -146,21 +148,23 @@ impl Proxy {
     /// Handles a unary call that concerns the cache or the namespace.
     async fn intercept(&self, parts: &Parts, body: Incoming, seen: &HighestRevision) -> Result<Bytes, Status> {
         let encoding = transport::encoding(&parts.headers);
-        let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, false);
+        let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, Shape::Unary);
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         let path = parts.uri.path();
         match path {
             RANGE => self.range(&parts.headers, conclave_api::decode(message)?, seen).await,
             _ => {
                 let message = self.add_namespace(path, message)?;
-                let written = written(path, &message)?;
+                let written = written_ranges(path, &message)?;
                 let reply = if path == TXN && written.is_empty() {
                     self.read(path, &parts.headers, message, seen).await
                 } else {
                     self.send_request(path, &parts.headers, message).await
                 };
+
+                // A failed write may still have been applied, so it invalidates cached responses too.
                 let revision = reply.as_ref().ok().map(revision_of);
-                self.cache.written(written, revision);
+                self.cache.record_write(written, revision);
                 seen.observe(revision.unwrap_or_default());
                 self.strip_namespace(path, reply?)
             }
@@ -196,11 +200,13 @@ impl Proxy {
         mut request: pb::RangeRequest,
         seen: &HighestRevision,
     ) -> Result<Bytes, Status> {
-        self.namespace.range(&mut request.key, &mut request.range_end);
+        self.namespace.prefix_range(&mut request.key, &mut request.range_end);
         let message = Bytes::from(request.encode_to_vec());
 
         // A linearizable read bypasses the cache, but its response is stored for serializable ones.
-        let serializable = std::mem::replace(&mut request.serializable, true);
+        // Both kinds therefore use the cache key of the serializable request.
+        let serializable = request.serializable;
+        request.serializable = true;
         let key = (CallerKey::of(headers), Bytes::from(request.encode_to_vec()));
         let range = Range(request.key, request.range_end);
         if serializable && let Some(response) = self.cache.get(&key, seen) {
@@ -217,42 +223,42 @@ impl Proxy {
 
     /// Adds the namespace to a request.
     fn add_namespace(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
-        if self.namespace.is_none() {
+        if self.namespace.is_empty() {
             return Ok(message);
         }
         Ok(match path {
-            PUT => with(message, |put| self.namespace.put(put))?,
-            DELETE_RANGE => with(message, |delete: &mut pb::DeleteRangeRequest| {
-                self.namespace.range(&mut delete.key, &mut delete.range_end);
+            PUT => edit_message(message, |put| self.namespace.prefix_put(put))?,
+            DELETE_RANGE => edit_message(message, |delete: &mut pb::DeleteRangeRequest| {
+                self.namespace.prefix_range(&mut delete.key, &mut delete.range_end);
             })?,
-            TXN => with(message, |txn| self.namespace.transaction(txn))?,
+            TXN => edit_message(message, |txn| self.namespace.prefix_transaction(txn))?,
             _ => message,
         })
     }
 
     /// Strips the namespace from a response.
     fn strip_namespace(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
-        if self.namespace.is_none() {
+        if self.namespace.is_empty() {
             return Ok(message);
         }
         let namespace = &self.namespace;
         Ok(match path {
-            RANGE => with(message, |range: &mut pb::RangeResponse| namespace.strip_all(&mut range.kvs))?,
-            PUT => with(message, |put: &mut pb::PutResponse| namespace.strip_all(&mut put.prev_kv))?,
+            RANGE => edit_message(message, |range: &mut pb::RangeResponse| namespace.strip_all(&mut range.kvs))?,
+            PUT => edit_message(message, |put: &mut pb::PutResponse| namespace.strip_all(&mut put.prev_kv))?,
             DELETE_RANGE => {
-                with(message, |delete: &mut pb::DeleteRangeResponse| namespace.strip_all(&mut delete.prev_kvs))?
+                edit_message(message, |delete: &mut pb::DeleteRangeResponse| namespace.strip_all(&mut delete.prev_kvs))?
             }
-            TXN => with(message, |txn| namespace.strip_transaction(txn))?,
-            TIME_TO_LIVE => {
-                with(message, |lease: &mut pb::LeaseTimeToLiveResponse| namespace.strip_keys(&mut lease.keys))?
-            }
+            TXN => edit_message(message, |txn| namespace.strip_transaction(txn))?,
+            TIME_TO_LIVE => edit_message(message, |lease: &mut pb::LeaseTimeToLiveResponse| {
+                namespace.strip_lease_keys(&mut lease.keys)
+            })?,
             _ => message,
         })
     }
 }
 
 /// Returns the key ranges that a call may write.
-fn written(path: &str, message: &Bytes) -> Result<Vec<Range>, Status> {
+fn written_ranges(path: &str, message: &Bytes) -> Result<Vec<Range>, Status> {
     let mut ranges = Vec::new();
     match path {
         PUT => ranges.push(Range(conclave_api::decode::<pb::PutRequest>(message.clone())?.key, Bytes::new())),
@@ -278,7 +284,7 @@ fn add_written_ranges(txn: pb::TxnRequest, ranges: &mut Vec<Range>) {
 }
 
 /// Decodes, modifies and re-encodes a message.
-pub(super) fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Result<Bytes, Status> {
+pub(super) fn edit_message<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Result<Bytes, Status> {
     let mut decoded: M = conclave_api::decode(message)?;
     change(&mut decoded);
     Ok(decoded.encode_to_vec().into())

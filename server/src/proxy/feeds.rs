@@ -7,6 +7,9 @@
 //!
 //! If a member fails, the feed resumes on another after its last delivered revision. It requests progress periodically,
 //! so that a compaction does not cancel a feed on an idle range.
+//!
+//! Responses are encoded with `watch_id: 0`, which protobuf omits, so that watchers can share the bytes. The client's
+//! stream adds each watcher's own ID when it sends them.
 
 use std::{
     cell::{Cell, RefCell},
@@ -35,9 +38,9 @@ use super::{
     stream::Stream,
     upstream::{Upstream, UpstreamBody, UpstreamResponse},
 };
-use crate::transport::{self, Messages};
+use crate::transport;
 
-pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
+pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Maximum response size. A revision is never split, and a transaction may hold many values.
 const MAX_BYTES: usize = 1 << 30;
 /// Maximum watchers across all clients.
@@ -48,7 +51,7 @@ const MAX_CATCH_UP_FEEDS: usize = 1_024;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Backoff after a member was unreachable or rejected a feed.
-const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(1);
+const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(1);
 
 /// The options that must match for watchers to share a feed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -68,18 +71,19 @@ pub(super) struct Watcher {
     pub(super) progress_notify: bool,
     pub(super) stream: Rc<Stream>,
     /// The first undelivered revision, or 0 until a member supplies it.
-    pub(super) next: Cell<i64>,
+    pub(super) next_revision: Cell<i64>,
     /// The `created` response was sent.
     pub(super) created: Cell<bool>,
     pub(super) closed: Cell<bool>,
+    /// Points to no feed while the watcher is paused because its client reads too slowly.
     pub(super) feed: RefCell<Weak<Feed>>,
 }
 
 /// One watcher on a member, and the client watchers that it serves.
 pub(super) struct Feed {
     options: FeedOptions,
-    /// The first revision that the feed has not delivered.
-    next: Cell<i64>,
+    /// The first revision that the feed has not delivered. Until the watch is created, 0 means "from now on".
+    next_revision: Cell<i64>,
     /// The revision that the member last reported.
     member_revision: Cell<i64>,
     /// The feed has caught up with the member.
@@ -88,6 +92,7 @@ pub(super) struct Feed {
     watchers: RefCell<Vec<Rc<Watcher>>>,
     /// The number of active watchers.
     active_count: Cell<usize>,
+    /// Sends on the current upstream stream.
     requests: RefCell<Option<mpsc::Sender<Bytes>>>,
     /// The number of progress notifications received, and the last one's revision.
     progress: watch::Sender<(u64, i64)>,
@@ -99,6 +104,7 @@ enum Ended {
     /// The watchers have moved to another feed or ended.
     Merged,
     Canceled(pb::WatchResponse),
+    /// The stream failed or closed, with its error if there was one.
     Broken(Option<Status>),
 }
 
@@ -107,7 +113,7 @@ pub(super) struct Feeds {
     namespace: Namespace,
     main: RefCell<HashMap<FeedOptions, Rc<Feed>>>,
     catch_up_permits: Semaphore,
-    watchers: Cell<usize>,
+    watcher_count: Cell<usize>,
     /// The number of upstream responses saved by coalescing.
     pub(super) shared_events: Cell<u64>,
 }
@@ -116,30 +122,30 @@ impl Feeds {
     pub(super) fn new(upstream: Rc<Upstream>, namespace: Namespace) -> Self {
         let main = RefCell::default();
         let catch_up_permits = Semaphore::new(MAX_CATCH_UP_FEEDS);
-        Self { upstream, namespace, main, catch_up_permits, watchers: Cell::new(0), shared_events: Cell::new(0) }
+        Self { upstream, namespace, main, catch_up_permits, watcher_count: Cell::new(0), shared_events: Cell::new(0) }
     }
 
     /// Returns the number of watchers served by another watcher's feed.
-    pub(super) fn sharing(&self) -> usize {
+    pub(super) fn coalesced_watchers(&self) -> usize {
         self.main.borrow().values().map(|feed| feed.active_count.get().saturating_sub(1)).sum()
     }
 
     /// # Errors
     /// Fails if there are too many watchers.
-    pub(super) fn begin(self: &Rc<Self>, watcher: Rc<Watcher>) -> Result<(), Error> {
-        if self.watchers.get() >= MAX_WATCHERS {
+    pub(super) fn start_watcher(self: &Rc<Self>, watcher: Rc<Watcher>) -> Result<(), Error> {
+        if self.watcher_count.get() >= MAX_WATCHERS {
             return Err(Error::RequestTooManyRequests);
         }
-        self.watchers.set(self.watchers.get() + 1);
-        self.follow(watcher);
+        self.watcher_count.set(self.watcher_count.get() + 1);
+        self.start_feed(watcher);
         Ok(())
     }
 
     /// Gives the watcher a feed of its own.
-    pub(super) fn follow(self: &Rc<Self>, watcher: Rc<Watcher>) {
+    pub(super) fn start_feed(self: &Rc<Self>, watcher: Rc<Watcher>) {
         let feed = Rc::new(Feed {
             options: watcher.options.clone(),
-            next: Cell::new(watcher.next.get()),
+            next_revision: Cell::new(watcher.next_revision.get()),
             member_revision: Cell::new(0),
             synced: Cell::new(false),
             watchers: RefCell::default(),
@@ -161,29 +167,31 @@ impl Feeds {
     }
 
     /// Cancels a watcher.
-    pub(super) fn end(&self, watcher: &Watcher) {
-        if !watcher.closed.replace(true) {
-            self.watchers.set(self.watchers.get() - 1);
+    pub(super) fn cancel_watcher(&self, watcher: &Watcher) {
+        if !watcher.closed.get() {
+            watcher.closed.set(true);
+            self.watcher_count.set(self.watcher_count.get() - 1);
             if let Some(feed) = watcher.feed.borrow().upgrade() {
                 self.release(&feed);
             }
         }
     }
 
-    /// Records that a watcher has left the feed.
+    /// Records that a watcher has left the feed, and stops the feed if that was the last one.
     fn release(&self, feed: &Rc<Feed>) {
         feed.active_count.set(feed.active_count.get() - 1);
         if feed.active_count.get() == 0 {
-            self.forget(feed);
+            self.remove_if_main(feed);
             if let Some(task) = feed.task.take() {
                 task.abort();
             }
         } else if feed.watchers.borrow().len() > 2 * feed.active_count.get() {
+            // Pruning only when most entries are stale avoids a scan for every cancellation.
             feed.watchers.borrow_mut().retain(|watcher| feed.delivers_to(watcher));
         }
     }
 
-    fn forget(&self, feed: &Rc<Feed>) {
+    fn remove_if_main(&self, feed: &Rc<Feed>) {
         let mut main = self.main.borrow_mut();
         if main.get(&feed.options).is_some_and(|main| Rc::ptr_eq(main, feed)) {
             main.remove(&feed.options);
@@ -192,20 +200,20 @@ impl Feeds {
 
     /// Keeps the feed open on some member for as long as it has watchers. It uses the first one's credentials.
     async fn run(self: Rc<Self>, feed: Rc<Feed>) {
-        let mut pause = *PAUSES.start();
+        let mut backoff = *BACKOFF.start();
         let mut permit = self.catch_up_permits.acquire().await.ok();
-        while let Some(first) = feed.first() {
+        while let Some(first) = feed.first_watcher() {
             // Boxed to keep tasks small while they wait for a permit.
             match Box::pin(self.watch_upstream(&feed, &first.caller, &mut permit)).await {
                 Ended::Merged => return,
                 // The member may still count watchers that the proxy has just canceled.
                 Ended::Canceled(response) if response.cancel_reason == Error::RequestTooManyRequests.text() => {
-                    sleep(pause).await;
+                    sleep(backoff).await;
                 }
                 Ended::Canceled(response) => self.handle_cancellation(&feed, &first, &response),
                 Ended::Broken(Some(status)) if is_caller_error(&status) => {
                     first.stream.fail(&status);
-                    self.end(&first);
+                    self.cancel_watcher(&first);
                 }
                 Ended::Broken(Some(status)) if feed.options.require_leader && status == Error::NoLeader.into() => {
                     let watchers = feed.watchers.take();
@@ -213,12 +221,12 @@ impl Feeds {
                     break;
                 }
                 Ended::Broken(_) => {
-                    sleep(pause).await;
-                    pause = (pause * 2).min(*PAUSES.end());
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(*BACKOFF.end());
                 }
             }
         }
-        self.forget(&feed);
+        self.remove_if_main(&feed);
     }
 
     /// Handles an upstream cancellation. A compaction cancels all watchers that need compacted revisions; any other
@@ -227,7 +235,7 @@ impl Feeds {
         let compacted = response.compact_revision;
         let affected = |watcher: &Rc<Watcher>| match compacted {
             0 => Rc::ptr_eq(watcher, first),
-            _ => watcher.next.get().max(feed.next.get()) < compacted,
+            _ => watcher.next_revision.get().max(feed.next_revision.get()) < compacted,
         };
         let canceled: Vec<_> = feed
             .watchers
@@ -237,12 +245,14 @@ impl Feeds {
             .cloned()
             .collect();
         for watcher in canceled {
-            let created = !watcher.created.replace(true);
+            // A client that still waits for `created` gets it in the same response.
+            let created = !watcher.created.get();
+            watcher.created.set(true);
             watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, created, ..response.clone() });
-            watcher.stream.forget(watcher.id);
-            self.end(&watcher);
+            watcher.stream.remove_watcher(watcher.id);
+            self.cancel_watcher(&watcher);
         }
-        feed.next.set(feed.next.get().max(compacted));
+        feed.next_revision.set(feed.next_revision.get().max(compacted));
     }
 
     /// Opens the watch on a member and delivers its responses. A main feed gives up `permit`.
@@ -256,7 +266,7 @@ impl Feeds {
         let create = pb::WatchCreateRequest {
             key: feed.options.key.clone(),
             range_end: feed.options.end.clone(),
-            start_revision: feed.next.get(),
+            start_revision: feed.next_revision.get(),
             progress_notify: true,
             filters: feed.options.filters.clone(),
             prev_kv: feed.options.prev_kv,
@@ -265,7 +275,8 @@ impl Feeds {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let _ = requests.try_send(transport::framed(&request));
         *feed.requests.borrow_mut() = Some(requests);
-        let response = match self.upstream.send(PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
+        let body = UpstreamBody::Streaming(request_rx);
+        let response = match self.upstream.send(WATCH_PATH, &caller.headers(), body).await {
             Ok(response) => response,
             Err(status) => return Ended::Broken(Some(status)),
         };
@@ -273,7 +284,7 @@ impl Feeds {
             return Ended::Broken(Some(status));
         }
 
-        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), MAX_BYTES, None, true);
+        let mut messages = UpstreamResponse::messages(response.into_body(), MAX_BYTES);
         let mut ticker = interval(POLL_INTERVAL);
         let mut slow_ticker = interval(SLOW_POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -310,17 +321,19 @@ impl Feeds {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         feed.member_revision.set(revision);
         if response.created {
-            let start = feed.next.get();
-            feed.synced.set(start == 0 || start > revision);
-            feed.next.set(if start == 0 { revision + 1 } else { start });
+            let start = feed.next_revision.get();
+            let starts_now = start == 0;
+            feed.synced.set(starts_now || start > revision);
+            feed.next_revision.set(if starts_now { revision + 1 } else { start });
             for watcher in feed.active_watchers().into_iter().filter(|watcher| !watcher.created.get()) {
                 watcher.created.set(true);
-                watcher.next.set(feed.next.get());
+                watcher.next_revision.set(feed.next_revision.get());
                 watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, ..response.clone() });
             }
         } else if response.events.is_empty() {
+            // A progress notification: the member has sent all events up to `revision`.
             feed.synced.set(true);
-            feed.next.set(feed.next.get().max(revision + 1));
+            feed.next_revision.set(feed.next_revision.get().max(revision + 1));
             feed.progress.send_modify(|(count, last)| (*count, *last) = (*count + 1, revision));
             // The answer to a progress request has ID -1. Only periodic notifications go on to the clients.
             if response.watch_id >= 0 {
@@ -347,21 +360,23 @@ impl Feeds {
         let served_before = feed.active_count.get();
 
         for watcher in watchers {
-            let next = watcher.next.get();
+            let next = watcher.next_revision.get();
             let body = if next <= first {
                 shared_body.clone()
             } else {
+                // The watcher joined from a feed that was ahead of this one, so it must skip the events that it has.
                 let events: Vec<_> = response.events.iter().filter(|event| revision(event) >= next).cloned().collect();
                 if events.is_empty() {
                     continue;
                 }
                 pb::WatchResponse { events, ..response.clone() }.encode_to_vec().into()
             };
-            if !watcher.stream.push(watcher.id, body) {
+            let is_queued = watcher.stream.push(watcher.id, body);
+            if !is_queued {
                 // The watcher resumes here with its own feed once its client has drained the outbox.
-                watcher.next.set(next.max(feed.next.get()));
+                watcher.next_revision.set(next.max(feed.next_revision.get()));
                 *watcher.feed.borrow_mut() = Weak::new();
-                watcher.stream.hold(Rc::clone(&watcher));
+                watcher.stream.pause(Rc::clone(&watcher));
                 self.release(feed);
             }
         }
@@ -370,10 +385,11 @@ impl Feeds {
         if feed.active_count.get() < served_before {
             feed.watchers.borrow_mut().retain(|watcher| feed.delivers_to(watcher));
         }
-        feed.next.set(response.events.last().map_or(0, revision) + 1);
+        feed.next_revision.set(response.events.last().map_or(0, revision) + 1);
     }
 
-    /// Tries to merge the feed into the main feed. Returns whether its watchers moved.
+    /// Merges a synced feed into the main feed, or makes it the main feed if there is none.
+    /// Returns whether its watchers moved.
     fn try_merge(&self, feed: &Rc<Feed>) -> bool {
         if !feed.synced.get() || feed.active_count.get() == 0 {
             return false;
@@ -381,16 +397,17 @@ impl Feeds {
         let main = self.main.borrow().get(&feed.options).cloned();
         match main {
             // A main feed that starts at a future revision would keep others from joining.
-            None if feed.next.get() > feed.member_revision.get() + 1 => {}
+            None if feed.next_revision.get() > feed.member_revision.get() + 1 => {}
             None => drop(self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed))),
-            Some(main) if !Rc::ptr_eq(&main, feed) && main.next.get() <= feed.next.get() => {
+            Some(main) if !Rc::ptr_eq(&main, feed) && main.next_revision.get() <= feed.next_revision.get() => {
                 for watcher in feed.active_watchers() {
-                    watcher.next.set(watcher.next.get().max(feed.next.get()));
+                    watcher.next_revision.set(watcher.next_revision.get().max(feed.next_revision.get()));
                     main.add_watcher(watcher);
                 }
                 feed.watchers.take();
                 return true;
             }
+            // This is the main feed, or it is still behind the main feed.
             Some(_) => {}
         }
         false
@@ -417,7 +434,7 @@ impl Feed {
         self.watchers.borrow().iter().filter(|watcher| self.delivers_to(watcher)).cloned().collect()
     }
 
-    fn first(self: &Rc<Self>) -> Option<Rc<Watcher>> {
+    fn first_watcher(self: &Rc<Self>) -> Option<Rc<Watcher>> {
         self.watchers.borrow().iter().find(|watcher| self.delivers_to(watcher)).cloned()
     }
 

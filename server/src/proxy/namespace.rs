@@ -1,4 +1,6 @@
 //! Transparently confines client keys to a prefix.
+//!
+//! The `prefix_*` methods add the prefix to requests, and the `strip*` methods remove it from responses.
 
 use bytes::Bytes;
 use conclave_wire::{
@@ -16,30 +18,30 @@ pub(super) struct Namespace(pub(super) Bytes);
 const WITHOUT_END: &[u8] = &[0];
 
 impl Namespace {
-    pub(super) fn is_none(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Prefixes the name of a lock or election, which may be empty.
-    pub(super) fn name(&self, name: &mut Bytes) {
+    pub(super) fn prefix_name(&self, name: &mut Bytes) {
         *name = [&self.0[..], &name[..]].concat().into();
     }
 
     /// Prefixes a key. An empty key is left for the member to reject.
-    pub(super) fn key(&self, key: &mut Bytes) {
+    pub(super) fn prefix_key(&self, key: &mut Bytes) {
         if !key.is_empty() {
-            self.name(key);
+            self.prefix_name(key);
         }
     }
 
-    pub(super) fn leader(&self, leader: &mut Option<LeaderKey>) {
+    pub(super) fn prefix_leader(&self, leader: &mut Option<LeaderKey>) {
         if let Some(leader) = leader {
-            self.name(&mut leader.name);
-            self.key(&mut leader.key);
+            self.prefix_name(&mut leader.name);
+            self.prefix_key(&mut leader.key);
         }
     }
 
-    pub(super) fn watch_many(&self, request: &mut v1::WatchRequest) {
+    pub(super) fn prefix_watch_many(&self, request: &mut v1::WatchRequest) {
         let Some(v1::watch_request::Request::Create(create)) = &mut request.request else { return };
         let first = create.watch.get_or_insert_default();
         let others = create.also.iter_mut().map(|range| (&mut range.key, &mut range.range_end));
@@ -48,23 +50,24 @@ impl Namespace {
             if key.is_empty() {
                 *key = Bytes::from_static(&[0]);
             }
-            self.range(key, end);
+            self.prefix_range(key, end);
         }
     }
 
-    pub(super) fn range(&self, key: &mut Bytes, end: &mut Bytes) {
-        if self.is_none() {
+    /// Prefixes a range. An empty end, which means a single key, stays empty. An open range ends with the namespace.
+    pub(super) fn prefix_range(&self, key: &mut Bytes, end: &mut Bytes) {
+        if self.is_empty() {
             return;
         }
-        self.key(key);
+        self.prefix_key(key);
         if &end[..] == WITHOUT_END {
             *end = self.end();
         } else {
-            self.key(end);
+            self.prefix_key(end);
         }
     }
 
-    /// Returns the first key after the namespace.
+    /// Returns the first key after the namespace, or [`WITHOUT_END`] if there is none.
     fn end(&self) -> Bytes {
         let mut end = self.0.to_vec();
         while let Some(last) = end.pop() {
@@ -76,23 +79,25 @@ impl Namespace {
         Bytes::from_static(WITHOUT_END)
     }
 
-    pub(super) fn transaction(&self, txn: &mut pb::TxnRequest) {
-        txn.compare.iter_mut().for_each(|compare| self.range(&mut compare.key, &mut compare.range_end));
+    pub(super) fn prefix_transaction(&self, txn: &mut pb::TxnRequest) {
+        txn.compare.iter_mut().for_each(|compare| self.prefix_range(&mut compare.key, &mut compare.range_end));
         for operation in txn.success.iter_mut().chain(&mut txn.failure) {
             match &mut operation.request {
-                Some(request_op::Request::RequestRange(range)) => self.range(&mut range.key, &mut range.range_end),
-                Some(request_op::Request::RequestPut(put)) => self.put(put),
-                Some(request_op::Request::RequestDeleteRange(delete)) => {
-                    self.range(&mut delete.key, &mut delete.range_end);
+                Some(request_op::Request::RequestRange(range)) => {
+                    self.prefix_range(&mut range.key, &mut range.range_end)
                 }
-                Some(request_op::Request::RequestTxn(txn)) => self.transaction(txn),
+                Some(request_op::Request::RequestPut(put)) => self.prefix_put(put),
+                Some(request_op::Request::RequestDeleteRange(delete)) => {
+                    self.prefix_range(&mut delete.key, &mut delete.range_end);
+                }
+                Some(request_op::Request::RequestTxn(txn)) => self.prefix_transaction(txn),
                 None => {}
             }
         }
     }
 
-    pub(super) fn put(&self, put: &mut pb::PutRequest) {
-        self.key(&mut put.key);
+    pub(super) fn prefix_put(&self, put: &mut pb::PutRequest) {
+        self.prefix_key(&mut put.key);
     }
 
     /// Removes the prefix from a key.
@@ -114,7 +119,7 @@ impl Namespace {
     }
 
     pub(super) fn strip_events(&self, events: &mut [Event]) {
-        if !self.is_none() {
+        if !self.is_empty() {
             events.iter_mut().for_each(|event| self.strip_all(event.kv.iter_mut().chain(&mut event.prev_kv)));
         }
     }
@@ -132,7 +137,7 @@ impl Namespace {
     }
 
     /// Keeps only the lease's keys that are in the namespace, and strips their prefix.
-    pub(super) fn strip_keys(&self, keys: &mut Vec<Bytes>) {
+    pub(super) fn strip_lease_keys(&self, keys: &mut Vec<Bytes>) {
         keys.retain(|key| key.starts_with(&self.0));
         keys.iter_mut().for_each(|key| self.strip(key));
     }
@@ -153,13 +158,13 @@ mod tests {
         ] {
             let namespace = Namespace(prefix.into());
             let (mut key, mut end) = (Bytes::from(key), Bytes::from(end));
-            namespace.range(&mut key, &mut end);
+            namespace.prefix_range(&mut key, &mut end);
             assert_eq!((&key[..], &end[..]), (expected.0.as_bytes(), expected.1.as_bytes()), "{prefix:?}");
         }
         assert_eq!(Namespace(Bytes::from_static(&[1, 0xff, 0xff])).end(), &[2][..]);
         assert_eq!(Namespace(Bytes::from_static(&[0xff])).end(), WITHOUT_END);
         let mut keys = vec!["a/k".into(), "b".into()];
-        Namespace("a/".into()).strip_keys(&mut keys);
+        Namespace("a/".into()).strip_lease_keys(&mut keys);
         assert_eq!(keys, ["k"]);
     }
 }

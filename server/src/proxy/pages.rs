@@ -41,20 +41,21 @@ impl Proxy {
 
     /// Checks that a read reaches a member that has a leader.
     async fn health(&self) -> Response<Body> {
+        // Any key will do: only a linearizable read's success matters.
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         let no_headers = HeaderMap::new();
         let read =
             self.upstream.unary("/etcdserverpb.KV/Range", &no_headers, range.into(), self.options.max_receive_bytes);
-        let cause = match timeout(TIMEOUT, read).await {
+        let failure = match timeout(TIMEOUT, read).await {
             Ok(Ok(_)) => None,
             // The member is up, but rejects anonymous reads.
             Ok(Err(status)) if matches!(status.code, Code::PermissionDenied | Code::InvalidArgument) => None,
             Ok(Err(status)) => Some(status.text.into_owned()),
             Err(_) => Some("context deadline exceeded".to_owned()),
         };
-        let status = if cause.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let reason = cause.as_ref().map_or(String::new(), |cause| format!("GET ERROR:{cause}"));
-        let body = serde_json::json!({ "health": cause.is_none().to_string(), "reason": reason });
+        let status = if failure.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let reason = failure.as_ref().map_or(String::new(), |failure| format!("GET ERROR:{failure}"));
+        let body = serde_json::json!({ "health": failure.is_none().to_string(), "reason": reason });
         text(status, "application/json", body.to_string())
     }
 
@@ -65,7 +66,7 @@ impl Proxy {
                 "etcd_grpc_proxy_watchers_coalescing_total",
                 Kind::Gauge,
                 "Total number of current watchers coalescing",
-                self.feeds.sharing() as u64,
+                self.feeds.coalesced_watchers() as u64,
             ),
             (
                 "etcd_grpc_proxy_events_coalescing_total",

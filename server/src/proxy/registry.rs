@@ -61,6 +61,7 @@ impl Proxy {
             Some(registry) => self.registered(registry).await?,
             None => Vec::new(),
         };
+        // Without registrations, this proxy lists only itself.
         if members.is_empty() {
             let client_ur_ls = vec![self.options.advertised.clone()];
             members.push(pb::Member { name: host(), client_ur_ls, ..Default::default() });
@@ -70,8 +71,9 @@ impl Proxy {
 
     async fn registered(&self, registry: &Registry) -> Result<Vec<pb::Member>, Status> {
         let mut key = Bytes::from(format!("{}/", registry.prefix));
+        // `0` is the character after `/`, so the range covers all keys under the prefix.
         let mut range_end = Bytes::from(format!("{}0", registry.prefix));
-        self.namespace.range(&mut key, &mut range_end);
+        self.namespace.prefix_range(&mut key, &mut range_end);
         let request = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
         let reply: pb::RangeResponse = self.request_anonymously("/etcdserverpb.KV/Range", &request).await?;
 
@@ -112,7 +114,7 @@ impl Proxy {
         let entry = Entry { op: 0, addr: self.options.advertised.clone(), metadata: Some(metadata) };
         let mut put = pb::PutRequest { key: registry.key.clone(), lease: id, ..Default::default() };
         put.value = serde_json::to_vec(&entry).expect("strings serialize to JSON").into();
-        self.namespace.put(&mut put);
+        self.namespace.prefix_put(&mut put);
         let _: pb::PutResponse = self.request_anonymously("/etcdserverpb.KV/Put", &put).await?;
         tracing::info!(target: "conclave", addr = self.options.advertised, lease_ttl = ttl, "registered session with lease");
 
@@ -122,6 +124,7 @@ impl Proxy {
             sleep(renew_interval).await;
             let Some(response) = renewals.renew(id) else { return Ok(()) };
             let renewed = response.await.ok().and_then(|response| pb::LeaseKeepAliveResponse::decode(response).ok());
+            // A member reports an expired lease with a TTL of 0.
             if renewed.is_none_or(|renewed| renewed.ttl <= 0) {
                 return Ok(());
             }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::Status;
+use conclave_api::{Shape, Status};
 use conclave_state::error::Code;
 use conclave_wire::etcdserverpb as pb;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::transport::{self, Incoming, Messages};
 
-pub(super) const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+pub(super) const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Maximum pending renewals across all clients with the same credentials.
 const MAX_IN_FLIGHT: usize = 16_384;
 /// Maximum pending renewals per client stream. Reading pauses at this limit.
@@ -43,6 +43,7 @@ pub(super) struct Renewals {
 /// One stream to a member.
 pub(super) struct RenewalStream {
     requests: mpsc::Sender<Bytes>,
+    /// By lease ID. A lease has an entry only while a renewal of it is in flight.
     waiting: RefCell<BTreeMap<i64, Waiting>>,
     broken: Cell<bool>,
 }
@@ -59,6 +60,7 @@ impl Renewals {
         Self { upstream, streams: RefCell::default() }
     }
 
+    /// Returns the upstream stream for these credentials, and opens one if none works.
     pub(super) fn stream_for(&self, caller: &CallerKey) -> Rc<RenewalStream> {
         let mut streams = self.streams.borrow_mut();
         if let Some(stream) = streams.get(caller).and_then(Weak::upgrade).filter(|stream| !stream.broken.get()) {
@@ -69,20 +71,25 @@ impl Renewals {
         let (requests, request_rx) = mpsc::channel(MAX_IN_FLIGHT);
         let stream = Rc::new(RenewalStream { requests, waiting: RefCell::default(), broken: Cell::new(false) });
         streams.insert(caller.clone(), Rc::downgrade(&stream));
-        tokio::task::spawn_local(listen(Rc::clone(&self.upstream), caller.clone(), request_rx, Rc::downgrade(&stream)));
+        tokio::task::spawn_local(read_responses(
+            Rc::clone(&self.upstream),
+            caller.clone(),
+            request_rx,
+            Rc::downgrade(&stream),
+        ));
         stream
     }
 }
 
 /// Dispatches responses to waiters until the stream ends or is unused.
-async fn listen(
+async fn read_responses(
     upstream: Rc<Upstream>,
     caller: CallerKey,
     request_rx: mpsc::Receiver<Bytes>,
     stream: Weak<RenewalStream>,
 ) {
-    if let Ok(response) = upstream.send(PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
-        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), MAX_BYTES, None, true);
+    if let Ok(response) = upstream.send(KEEP_ALIVE_PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
+        let mut messages = UpstreamResponse::messages(response.into_body(), MAX_BYTES);
         while let Ok(Some(message)) = messages.next().await {
             let Some(stream) = stream.upgrade() else { return };
             stream.handle_response(message);
@@ -104,7 +111,12 @@ impl RenewalStream {
             lease.next_batch.push(response);
             return Some(response_rx);
         }
-        if self.broken.get() || !self.send_renewal(id) {
+        if self.broken.get() {
+            return None;
+        }
+
+        let is_sent = self.send_renewal(id);
+        if !is_sent {
             return None;
         }
         waiting.insert(id, Waiting { in_flight: vec![response], next_batch: Vec::new() });
@@ -125,7 +137,13 @@ impl RenewalStream {
             // The caller may have left.
             let _ = response.send(message.clone());
         }
-        if !lease.next_batch.is_empty() && self.send_renewal(id) {
+        if lease.next_batch.is_empty() {
+            return;
+        }
+
+        // If sending fails, the waiters are dropped, which ends their clients' streams.
+        let is_sent = self.send_renewal(id);
+        if is_sent {
             waiting.insert(id, Waiting { in_flight: lease.next_batch, next_batch: Vec::new() });
         }
     }
@@ -142,7 +160,7 @@ pub(super) struct KeepAliveBody {
 
 impl KeepAliveBody {
     pub(super) fn new(body: Incoming, encoding: Option<String>, stream: Rc<RenewalStream>) -> Self {
-        let messages = Messages::new(body, MAX_BYTES, encoding, true);
+        let messages = Messages::new(body, MAX_BYTES, encoding, Shape::BidiStream);
         Self { messages, stream, responses: FuturesUnordered::new(), reads_requests: true, finished: false }
     }
 
@@ -181,12 +199,13 @@ impl Body for KeepAliveBody {
         if let Err(status) = self.poll_requests(cx) {
             return Poll::Ready(Some(Ok(self.end(Err(status)))));
         }
-        match self.responses.poll_next_unpin(cx) {
-            Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(Ok(Frame::data(transport::in_frame(&message))))),
-            Poll::Ready(Some(Err(_))) => Poll::Ready(Some(Ok(self.end(Err(stream_closed()))))),
-            // Nothing is pending, and the client has closed its side.
-            Poll::Ready(None) if !self.reads_requests => Poll::Ready(Some(Ok(self.end(Ok(()))))),
-            Poll::Ready(None) | Poll::Pending => Poll::Pending,
-        }
+        let frame = match std::task::ready!(self.responses.poll_next_unpin(cx)) {
+            Some(Ok(message)) => Frame::data(transport::in_frame(&message)),
+            Some(Err(_)) => self.end(Err(stream_closed())),
+            // No renewal is pending, but the client may send more.
+            None if self.reads_requests => return Poll::Pending,
+            None => self.end(Ok(())),
+        };
+        Poll::Ready(Some(Ok(frame)))
     }
 }

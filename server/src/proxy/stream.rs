@@ -1,4 +1,9 @@
 //! A client's watch stream.
+//!
+//! Each watcher gets its events from a *feed*, a watcher on a member that clients may share (`feeds`). Feeds put
+//! responses in the stream's bounded *outbox*, and [`WatchBody`] sends them. Once a response does not fit, the outbox is
+//! *held*: it accepts nothing until the client has drained it. A watcher whose events are refused is paused, and later
+//! resumes on a new feed.
 
 use std::{
     cell::{Cell, RefCell},
@@ -12,7 +17,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use conclave_api::Status;
+use conclave_api::{Shape, Status};
 use conclave_state::{
     error::Error,
     watch::{DrainState, Frame, Outbox},
@@ -81,12 +86,12 @@ impl Stream {
         }
     }
 
-    pub(super) fn hold(&self, watcher: Rc<Watcher>) {
+    pub(super) fn pause(&self, watcher: Rc<Watcher>) {
         self.paused.borrow_mut().push(watcher);
         self.pauses.set(self.pauses.get() + 1);
     }
 
-    pub(super) fn forget(&self, id: i64) {
+    pub(super) fn remove_watcher(&self, id: i64) {
         self.watchers.borrow_mut().remove(&id);
     }
 
@@ -104,7 +109,7 @@ impl Stream {
                 .take()
                 .into_iter()
                 .filter(|watcher| !watcher.closed.get())
-                .for_each(|watcher| feeds.follow(watcher));
+                .for_each(|watcher| feeds.start_feed(watcher));
         }
     }
 
@@ -161,6 +166,7 @@ pub(super) struct WatchBody {
     stream: Rc<Stream>,
     caller: CallerKey,
     messages: Messages,
+    /// The responses just taken from the outbox. The field exists to reuse the allocation.
     frames: Vec<Frame>,
     /// The next automatically assigned watch ID.
     next_id: i64,
@@ -177,7 +183,7 @@ impl WatchBody {
         encoding: Option<String>,
     ) -> Self {
         let stream = Rc::new(Stream::new());
-        let messages = Messages::new(body, MAX_BYTES, encoding, true);
+        let messages = Messages::new(body, MAX_BYTES, encoding, Shape::BidiStream);
         Self {
             feeds,
             namespace,
@@ -191,20 +197,22 @@ impl WatchBody {
         }
     }
 
-    fn request(&mut self, message: Bytes) -> Result<(), Status> {
+    fn handle_request(&mut self, message: Bytes) -> Result<(), Status> {
         match conclave_api::decode_streamed::<pb::WatchRequest>(message)?.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create),
             Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
                 let canceled = self.stream.watchers.borrow_mut().remove(&watch_id);
                 if let Some(watcher) = canceled {
-                    self.feeds.end(&watcher);
-                    let header = Some(pb::ResponseHeader { revision: watcher.next.get() - 1, ..Default::default() });
+                    self.feeds.cancel_watcher(&watcher);
+                    let header =
+                        Some(pb::ResponseHeader { revision: watcher.next_revision.get() - 1, ..Default::default() });
                     self.stream
                         .queue_response(watch_id, &pb::WatchResponse { header, canceled: true, ..Default::default() });
                 }
             }
             // Concurrent progress requests share one response.
-            Some(RequestUnion::ProgressRequest(_)) if !self.stream.awaits_progress.replace(true) => {
+            Some(RequestUnion::ProgressRequest(_)) if !self.stream.awaits_progress.get() => {
+                self.stream.awaits_progress.set(true);
                 tokio::task::spawn_local(Rc::clone(&self.stream).send_progress());
             }
             Some(RequestUnion::ProgressRequest(_)) | None => {}
@@ -214,11 +222,13 @@ impl WatchBody {
 
     fn create(&mut self, create: pb::WatchCreateRequest) {
         let pb::WatchCreateRequest { mut key, mut range_end, filters, prev_kv, .. } = create;
+        // In a watch, an empty key means the lowest key. The namespace would leave an empty key without its prefix.
         if key.is_empty() {
             key = Bytes::from_static(&[0]);
         }
-        self.namespace.range(&mut key, &mut range_end);
+        self.namespace.prefix_range(&mut key, &mut range_end);
 
+        // ID 0 asks the server to choose one.
         let mut id = create.watch_id;
         if id == 0 {
             while self.stream.watchers.borrow().contains_key(&self.next_id) {
@@ -243,12 +253,12 @@ impl WatchBody {
             caller: self.caller.clone(),
             progress_notify: create.progress_notify,
             stream: Rc::clone(&self.stream),
-            next: Cell::new(create.start_revision),
+            next_revision: Cell::new(create.start_revision),
             created: Cell::new(false),
             closed: Cell::new(false),
             feed: RefCell::default(),
         });
-        match self.feeds.begin(Rc::clone(&watcher)) {
+        match self.feeds.start_watcher(Rc::clone(&watcher)) {
             Ok(()) => drop(self.stream.watchers.borrow_mut().insert(id, watcher)),
             Err(error) => self.reject(error.text()),
         }
@@ -265,8 +275,8 @@ impl WatchBody {
         http_body::Frame::trailers(status.trailers())
     }
 
-    /// Drains the pending frames into gRPC messages.
-    fn chunk(&mut self) -> Bytes {
+    /// Drains `frames` into gRPC messages.
+    fn take_chunk(&mut self) -> Bytes {
         let mut chunk = BytesMut::new();
         for frame in self.frames.drain(..) {
             transport::put_prefix(&mut chunk, frame.message_len());
@@ -287,26 +297,26 @@ impl http_body::Body for WatchBody {
         while !self.finished {
             // Stop reading requests while the client is not reading, because their responses could not be queued.
             if self.reads_requests && !self.stream.outbox.is_held() {
-                let received = match self.messages.poll_next(cx) {
-                    Poll::Ready(Ok(Some(message))) => Some(self.request(message)),
+                match self.messages.poll_next(cx) {
+                    Poll::Ready(Ok(Some(message))) => match self.handle_request(message) {
+                        Ok(()) => continue,
+                        Err(status) => return Poll::Ready(Some(Ok(self.end(&status)))),
+                    },
+                    // The client has closed its side. Its watchers still get events.
                     Poll::Ready(Ok(None)) => {
                         self.reads_requests = false;
                         continue;
                     }
-                    Poll::Ready(Err(status)) => Some(Err(status)),
-                    Poll::Pending => None,
-                };
-                match received {
-                    Some(Ok(())) => continue,
-                    Some(Err(status)) => return Poll::Ready(Some(Ok(self.end(&status)))),
-                    None => {}
+                    Poll::Ready(Err(status)) => return Poll::Ready(Some(Ok(self.end(&status)))),
+                    Poll::Pending => {}
                 }
             }
 
             let this = &mut *self;
             let Poll::Ready(taken) = this.stream.outbox.poll_take(cx, &mut this.frames) else { return Poll::Pending };
-            let chunk = this.chunk();
+            let chunk = this.take_chunk();
             match taken {
+                // The outbox was held, and is empty now.
                 DrainState::AllSendDrained => this.stream.resume(&this.feeds),
                 DrainState::Closed if chunk.is_empty() => {
                     let status = this.stream.failed.borrow_mut().take().unwrap_or_else(|| Error::Stopped.into());
@@ -324,8 +334,9 @@ impl http_body::Body for WatchBody {
 
 impl Drop for WatchBody {
     fn drop(&mut self) {
+        // The stream and its watchers refer to each other, so both lists must be emptied to free them.
         self.stream.paused.take();
-        self.stream.watchers.take().values().for_each(|watcher| self.feeds.end(watcher));
+        self.stream.watchers.take().values().for_each(|watcher| self.feeds.cancel_watcher(watcher));
     }
 }
 
@@ -351,13 +362,13 @@ mod tests {
             caller: CallerKey::default(),
             progress_notify: false,
             stream: Rc::clone(&stream),
-            next: Cell::new(2),
+            next_revision: Cell::new(2),
             created: Cell::new(true),
             closed: Cell::new(false),
             feed: RefCell::default(),
         });
         stream.watchers.borrow_mut().insert(1, Rc::clone(&watcher));
-        stream.hold(watcher);
+        stream.pause(watcher);
 
         stream.awaits_progress.set(true);
         Rc::clone(&stream).send_progress().await;

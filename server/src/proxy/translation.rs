@@ -1,11 +1,19 @@
 //! Decides what a proxy with a namespace does with each call that it does not serve itself.
 //!
 //! A call that is not listed here is refused, so a new method cannot reach keys outside the namespace.
+//!
+//! A *namespace* is a key prefix that clients do not see. A cluster-wide call is forwarded unchanged. Other listed calls
+//! are *translated*: the prefix is added to the keys in each request, and stripped from those in each response.
 
-use std::{cell::Cell, convert::Infallible, rc::Rc};
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    rc::Rc,
+    task::{Poll, ready},
+};
 
 use bytes::Bytes;
-use conclave_api::{Method, Status, ok_trailers};
+use conclave_api::{Method, Shape, Status, ok_trailers};
 use conclave_http2::Cancelled;
 use conclave_state::error::Code;
 use conclave_wire::{conclave::v1, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
@@ -17,7 +25,7 @@ use prost::Message;
 
 use super::{
     Proxy,
-    calls::with,
+    calls::edit_message,
     namespace::Namespace,
     upstream::{UpstreamBody, UpstreamResponse},
 };
@@ -26,8 +34,9 @@ use crate::transport::{self, Body, Incoming, Messages};
 /// Changes one encoded message.
 type Rewrite = Box<dyn Fn(&Namespace, Bytes) -> Result<Bytes, Status>>;
 
+/// Returns a [`Rewrite`] that decodes the message as `M`, applies `change` and encodes it again.
 fn rewrite<M: Message + Default>(change: impl Fn(&Namespace, &mut M) + 'static) -> Rewrite {
-    Box::new(move |namespace, message| with(message, |decoded: &mut M| change(namespace, decoded)))
+    Box::new(move |namespace, message| edit_message(message, |decoded: &mut M| change(namespace, decoded)))
 }
 
 fn unchanged() -> Rewrite {
@@ -64,60 +73,64 @@ fn is_cluster_wide(method: Method) -> bool {
         )
 }
 
-/// Returns the changes to a method's requests and to its responses.
+/// Returns the changes to a method's requests and to its responses, in that order, or `None` if it is not supported.
 fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)> {
     Some(match method {
         Method::LockSession => (
             rewrite(|namespace, request: &mut v1::LockSessionRequest| {
+                // The member itself adds and strips `key_prefix` for every name and key on this stream.
                 if let Some(v1::lock_session_request::Request::Start(start)) = &mut request.request {
-                    namespace.name(&mut start.key_prefix);
+                    namespace.prefix_name(&mut start.key_prefix);
                 }
             }),
             rewrite(move |_, response: &mut v1::LockSessionResponse| {
+                // This tells the client how large a request may be, and the proxy's limit may be the lower one.
                 response.max_request_bytes = response.max_request_bytes.min(max_request_bytes);
             }),
         ),
         Method::LockAcquire => (
             rewrite(|namespace, request: &mut v1::AcquireRequest| {
-                namespace.name(&mut request.name);
-                request.left.iter_mut().for_each(|release| namespace.key(&mut release.key));
+                namespace.prefix_name(&mut request.name);
+                // `left` lists the locks to release in the same transaction.
+                request.left.iter_mut().for_each(|release| namespace.prefix_key(&mut release.key));
             }),
             rewrite(|namespace, response: &mut v1::AcquireResponse| namespace.strip(&mut response.key)),
         ),
         Method::LockRelease => {
-            (rewrite(|namespace, request: &mut v1::ReleaseRequest| namespace.key(&mut request.key)), unchanged())
+            (rewrite(|namespace, request: &mut v1::ReleaseRequest| namespace.prefix_key(&mut request.key)), unchanged())
         }
         Method::PutNumbered => (
-            rewrite(|namespace, request: &mut v1::PutNumberedRequest| namespace.key(&mut request.prefix)),
+            rewrite(|namespace, request: &mut v1::PutNumberedRequest| namespace.prefix_key(&mut request.prefix)),
             rewrite(|namespace, response: &mut v1::PutNumberedResponse| namespace.strip(&mut response.key)),
         ),
         Method::WatchMany => (
-            rewrite(Namespace::watch_many),
+            rewrite(Namespace::prefix_watch_many),
             rewrite(|namespace, response: &mut pb::WatchResponse| namespace.strip_events(&mut response.events)),
         ),
         Method::Lock => (
-            rewrite(|namespace, request: &mut lock::LockRequest| namespace.name(&mut request.name)),
+            rewrite(|namespace, request: &mut lock::LockRequest| namespace.prefix_name(&mut request.name)),
             rewrite(|namespace, response: &mut lock::LockResponse| namespace.strip(&mut response.key)),
         ),
-        Method::Unlock => {
-            (rewrite(|namespace, request: &mut lock::UnlockRequest| namespace.key(&mut request.key)), unchanged())
-        }
+        Method::Unlock => (
+            rewrite(|namespace, request: &mut lock::UnlockRequest| namespace.prefix_key(&mut request.key)),
+            unchanged(),
+        ),
         Method::Campaign => (
-            rewrite(|namespace, request: &mut election::CampaignRequest| namespace.name(&mut request.name)),
+            rewrite(|namespace, request: &mut election::CampaignRequest| namespace.prefix_name(&mut request.name)),
             rewrite(|namespace, response: &mut election::CampaignResponse| {
                 namespace.strip_leader(&mut response.leader)
             }),
         ),
         Method::Proclaim => (
-            rewrite(|namespace, request: &mut election::ProclaimRequest| namespace.leader(&mut request.leader)),
+            rewrite(|namespace, request: &mut election::ProclaimRequest| namespace.prefix_leader(&mut request.leader)),
             unchanged(),
         ),
         Method::Resign => (
-            rewrite(|namespace, request: &mut election::ResignRequest| namespace.leader(&mut request.leader)),
+            rewrite(|namespace, request: &mut election::ResignRequest| namespace.prefix_leader(&mut request.leader)),
             unchanged(),
         ),
         Method::Leader | Method::Observe => (
-            rewrite(|namespace, request: &mut election::LeaderRequest| namespace.name(&mut request.name)),
+            rewrite(|namespace, request: &mut election::LeaderRequest| namespace.prefix_name(&mut request.name)),
             rewrite(|namespace, response: &mut election::LeaderResponse| namespace.strip_all(&mut response.kv)),
         ),
         _ => return None,
@@ -126,71 +139,80 @@ fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)
 
 impl Proxy {
     /// Translates, forwards or refuses a call.
-    pub(super) async fn confine(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn call_in_namespace(&self, request: Request<Incoming>) -> Response<Body> {
         let (service, name) = request.uri().path().trim_start_matches('/').split_once('/').unwrap_or_default();
         let method = Method::ALL.iter().copied().find(|method| method.service() == service && method.name() == name);
         if method.is_some_and(is_cluster_wide) {
-            return self.pass(request).await;
+            return self.forward(request).await;
         }
 
-        let Some((inward, outward)) = method.and_then(|method| rewrites(method, self.options.max_send_bytes as u64))
-        else {
+        let found = method.and_then(|method| rewrites(method, self.options.max_send_bytes as u64));
+        let Some((rewrite_request, rewrite_response)) = found else {
             let text = format!("{name} is not supported by the gRPC proxy with a namespace");
             return transport::rejection(&Status::with(Code::Unimplemented, text));
         };
-        self.translate(request, inward, outward).await.unwrap_or_else(|status| transport::rejection(&status))
+        self.translate(request, rewrite_request, rewrite_response)
+            .await
+            .unwrap_or_else(|status| transport::rejection(&status))
     }
 
-    /// Relays a call of any shape, one message at a time.
+    /// Relays a call one message at a time. A unary call is treated as a stream of one message.
     async fn translate(
         &self,
         request: Request<Incoming>,
-        inward: Rewrite,
-        outward: Rewrite,
+        rewrite_request: Rewrite,
+        rewrite_response: Rewrite,
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
         // An invalid request resets the upstream call. The client gets the cause instead of that reset.
         let invalid_request = Rc::new(Cell::new(None));
-        let requests =
-            Messages::new(body, self.options.max_send_bytes, transport::encoding(&parts.headers), true).map({
-                let namespace = self.namespace.clone();
-                let invalid_request = Rc::clone(&invalid_request);
-                move |message| match message.and_then(|message| inward(&namespace, message)) {
-                    Ok(message) => Ok(Frame::data(transport::in_frame(&message))),
-                    Err(status) => {
-                        invalid_request.set(Some(status));
-                        Err(Cancelled)
-                    }
+        let encoding = transport::encoding(&parts.headers);
+        let requests = Messages::new(body, self.options.max_send_bytes, encoding, Shape::BidiStream).map({
+            let namespace = self.namespace.clone();
+            let invalid_request = Rc::clone(&invalid_request);
+            move |message| match message.and_then(|message| rewrite_request(&namespace, message)) {
+                Ok(message) => Ok(Frame::data(transport::in_frame(&message))),
+                Err(status) => {
+                    invalid_request.set(Some(status));
+                    Err(Cancelled)
                 }
-            });
+            }
+        });
 
         let body = UpstreamBody::Translated(requests.boxed_local());
         let response = self.upstream.send(parts.uri.path(), &parts.headers, body).await;
         let response = response.map_err(|status| invalid_request.take().unwrap_or(status))?;
+        // An error in the headers means that the member failed the call at once, so there is no message to translate.
         if Status::read(response.headers()).is_some() {
             return Ok(response.map(UpstreamResponse::body));
         }
 
         let (head, body) = response.into_parts();
-        let mut responses = Messages::new(UpstreamResponse::body(body), self.options.max_receive_bytes, None, true);
+        let mut responses = UpstreamResponse::messages(body, self.options.max_receive_bytes);
         let namespace = self.namespace.clone();
         let mut is_finished = false;
         let frames = stream::poll_fn(move |cx| {
             if is_finished {
-                return None.into();
+                return Poll::Ready(None);
             }
-            Messages::poll_next(&mut responses, cx).map(|next| {
-                let frame = match next.and_then(|next| next.map(|message| outward(&namespace, message)).transpose()) {
-                    Ok(Some(message)) => Frame::data(transport::in_frame(&message)),
-                    end => {
-                        is_finished = true;
-                        let failure = invalid_request.take().or_else(|| responses.status()).or(end.err());
-                        Frame::trailers(failure.map_or_else(ok_trailers, |status| status.trailers()))
-                    }
-                };
-                Some(Ok::<_, Infallible>(frame))
-            })
+            let response_error = match ready!(Messages::poll_next(&mut responses, cx)) {
+                Ok(Some(message)) => match rewrite_response(&namespace, message) {
+                    Ok(message) => return Poll::Ready(Some(Frame::data(transport::in_frame(&message)))),
+                    Err(status) => Some(status),
+                },
+                Ok(None) => None,
+                Err(status) => Some(status),
+            };
+
+            // The call has ended. Each of these errors can cause the next, so report the first: an invalid request,
+            // the status in the member's trailers, an unreadable response.
+            is_finished = true;
+            let trailers = match invalid_request.take().or_else(|| responses.status()).or(response_error) {
+                Some(status) => status.trailers(),
+                None => ok_trailers(),
+            };
+            Poll::Ready(Some(Frame::trailers(trailers)))
         });
-        Ok(Response::from_parts(head, Body::other(StreamBody::new(frames))))
+        Ok(Response::from_parts(head, Body::other(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
     }
 }

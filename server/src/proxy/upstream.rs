@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::Status;
+use conclave_api::{Shape, Status};
 use conclave_net::url::Url;
 use conclave_state::error::Code;
 use futures::{StreamExt, stream::LocalBoxStream};
@@ -40,6 +40,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The body of an upstream request.
 pub(super) enum UpstreamBody {
+    /// A body of one chunk. `None` if it is empty or was already sent.
     Complete(Option<Bytes>),
     /// The client's body, unchanged.
     Passed(transport::Incoming),
@@ -202,6 +203,7 @@ impl Upstream {
                 }
                 Err(mut error) => {
                     reason = error.error().to_string();
+                    // hyper gives the request back only if it has not begun to send it.
                     let Some(unsent) = error.take_message() else { return Err(unavailable(&reason)) };
                     body = unsent.into_body();
                     self.connections[endpoint].lock().await.take();
@@ -218,17 +220,18 @@ impl Upstream {
     pub(super) async fn unary(
         &self,
         path: &str,
-        caller: &HeaderMap,
+        headers: &HeaderMap,
         message: Bytes,
         max_bytes: usize,
     ) -> Result<Bytes, Status> {
         let framed = transport::in_frame(&message);
-        let response = self.send(path, caller, UpstreamBody::Complete(Some(framed))).await?;
+        let response = self.send(path, headers, UpstreamBody::Complete(Some(framed))).await?;
+        // A call that fails at once has its error in the headers.
         if let Some(status) = Status::read(response.headers()) {
             return Err(status);
         }
 
-        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), max_bytes, None, true);
+        let mut messages = UpstreamResponse::messages(response.into_body(), max_bytes);
         let message = messages.next().await;
         if message.is_ok() {
             // The status follows the message, in the trailers.
@@ -288,6 +291,11 @@ pub(super) struct UpstreamResponse {
 impl UpstreamResponse {
     pub(super) fn body(body: Incoming) -> transport::Body {
         transport::Body::other(Self { body, finished: false })
+    }
+
+    /// Splits a response body into its uncompressed messages, each of up to `max_bytes` bytes.
+    pub(super) fn messages(body: Incoming, max_bytes: usize) -> Messages {
+        Messages::new(Self::body(body), max_bytes, None, Shape::BidiStream)
     }
 }
 

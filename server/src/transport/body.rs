@@ -28,6 +28,7 @@ enum Inner {
     Complete(Bytes),
     /// A streaming body produced by another module.
     Other(Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible>>>),
+    /// A gRPC response whose small messages tonic encodes. Large ones take the [`Bypass`].
     Tonic(tonic::body::Body, Bypass),
     /// A gRPC response that does not pass through tonic.
     Direct(Responses),
@@ -75,17 +76,19 @@ impl http_body::Body for Body {
                 }
                 // tonic fails only on a status that is not a valid header, and it escapes every status.
                 Poll::Ready(Some(Err(_)) | None) => return Poll::Ready(None),
+                // tonic has sent all that it had, so a diverted part is next in order.
                 Poll::Pending => match bypass.0.take() {
-                    Some(part) => data(part),
+                    Some(part) => data_frame(part),
                     None => return Poll::Pending,
                 },
             },
             Inner::Direct(responses) => match ready!(responses.poll_next_unpin(cx)) {
-                Some(Ok(part)) => data(part),
+                Some(Ok(part)) => data_frame(part),
                 Some(Err(status)) => Frame::trailers(status.trailers()),
                 None => Frame::trailers(ok_trailers()),
             },
         };
+        // Trailers end the body.
         if frame.is_trailers() {
             *self = Self::empty();
         }
@@ -111,7 +114,8 @@ impl http_body::Body for Body {
     }
 }
 
-fn data(part: Part) -> Frame<Bytes> {
+/// Encodes a small message, or the start or a later chunk of a large one. Each message begins with gRPC's length prefix.
+fn data_frame(part: Part) -> Frame<Bytes> {
     Frame::data(match part {
         Part::Message(message) => {
             let mut buffer = Vec::with_capacity(PREFIX_BYTES + message.encoded_len());
@@ -165,6 +169,7 @@ impl Stream for SmallMessages {
         Poll::Ready(match ready!(responses.poll_next_unpin(cx)) {
             Some(Ok(Part::Message(message))) => Some(Ok(message)),
             Some(Ok(part)) => {
+                // No wake-up is needed: `Body::poll_frame`, which is polling tonic, takes the part and returns it.
                 waiting.replace(Some(part));
                 return Poll::Pending;
             }

@@ -1,4 +1,7 @@
 //! The tonic codec of all methods. Its items are encoded messages, which the handlers decode and encode.
+//!
+//! In a body, each message follows a *prefix*: a compression flag and the length. tonic requires `Send`, but a call
+//! never leaves its thread, so `SendWrapper` provides it.
 
 use std::{
     cell::RefCell,
@@ -50,6 +53,8 @@ impl Codec {
         self.0.borrow_mut().failure.take().map_or(Ok(()), Err)
     }
 
+    /// Creates tonic's message stream, with this codec as both decoder and body. tonic gets no compression and no size
+    /// limit, because the [`Reader`] handles both.
     fn streaming(&self) -> Streaming<Bytes> {
         Streaming::new_request(self.clone(), self.clone(), None, Some(usize::MAX))
     }
@@ -76,7 +81,11 @@ impl http_body::Body for Codec {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         let data = ready!(self.0.borrow_mut().poll_data(cx));
-        Poll::Ready(data.map(|data| data.map(Frame::data)).map_err(|status| self.fail(status)).transpose())
+        Poll::Ready(match data {
+            Ok(Some(bytes)) => Some(Ok(Frame::data(bytes))),
+            Ok(None) => None,
+            Err(status) => Some(Err(self.fail(status))),
+        })
     }
 }
 
@@ -123,10 +132,9 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// `max` is the maximum message size, and `encoding` the body's `grpc-encoding`. Without `streaming`, the body must
-    /// have one message, and further data is ignored.
-    pub fn new(body: impl Into<Incoming>, max: usize, encoding: Option<String>, streaming: bool) -> Self {
-        let shape = if streaming { Shape::BidiStream } else { Shape::Unary };
+    /// `max` is the maximum message size, and `encoding` the body's `grpc-encoding`. With `Shape::BidiStream`, the body
+    /// may have any number of messages. With `Shape::Unary` it must have one, and further data is ignored.
+    pub fn new(body: impl Into<Incoming>, max: usize, encoding: Option<String>, shape: Shape) -> Self {
         let codec = Codec::new(Reader::new(body.into(), max, encoding, shape));
         Self { stream: codec.streaming(), codec }
     }
@@ -193,6 +201,7 @@ pub(super) fn with_prefix(length: usize, head: &[u8]) -> Bytes {
 
 /// Writes the prefix for a message of `length` bytes.
 pub fn put_prefix(buffer: &mut impl BufMut, length: usize) {
+    // Not compressed.
     buffer.put_u8(0);
     // A message that does not fit is rejected before it is sent.
     buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));

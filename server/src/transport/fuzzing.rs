@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::Method;
+use conclave_api::{Method, Shape};
 use http_body::Frame;
 
 use super::{Body, Messages};
@@ -43,7 +43,7 @@ pub(crate) fn requests(input: &[u8]) {
 /// Returns the messages and any error that followed them.
 fn read(body: &[u8], chunk_size: usize) -> (Vec<Bytes>, Option<String>) {
     let chunks = Chunks(body.chunks(chunk_size).map(Bytes::copy_from_slice).collect());
-    let mut messages = Messages::new(Body::other(chunks), MAX_BYTES, None, true);
+    let mut messages = Messages::new(Body::other(chunks), MAX_BYTES, None, Shape::BidiStream);
     let mut read = Vec::new();
     loop {
         match messages.poll_next(&mut Context::from_waker(Waker::noop())) {

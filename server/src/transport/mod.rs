@@ -70,18 +70,25 @@ pub fn serve(
     match Call::start(api, method, &parts, connection) {
         Ok(mut call) if method.shape() == Shape::Unary => Either::Left(async move {
             let outcome = {
-                let work = pin!(async {
+                let responding = pin!(async {
                     if may_skip_tonic && let Some(message) = reader.take_whole().await? {
                         return Ok(stream(Body::direct(call.unary(message).await?)));
                     }
                     Box::pin(services::unary(&mut call, reader)).await
                 });
-                conclave_api::within(deadline, work).await
+                conclave_api::within(deadline, responding).await
             };
-            outcome.inspect_err(|status| call.fail(status)).unwrap_or_else(|status| rejection(&status))
+            match outcome {
+                Ok(response) => response,
+                Err(status) => {
+                    call.fail(&status);
+                    rejection(&status)
+                }
+            }
         }),
         Ok(call) => boxed(services::streaming(call, reader, deadline)),
         Err(status) => boxed(async move {
+            // Responding while the client is still sending would reset the stream.
             if method.shape() == Shape::Unary {
                 reader.drain().await;
             }
@@ -92,6 +99,7 @@ pub fn serve(
 
 type BoxedResponse = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
+/// Boxes a less common case of [`serve`], so that it does not enlarge the future of a unary call.
 fn boxed<F>(response: impl Future<Output = Response<Body>> + 'static) -> Either<F, BoxedResponse> {
     Either::Right(Box::pin(response))
 }

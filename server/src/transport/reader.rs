@@ -1,4 +1,8 @@
 //! Applies the size limit, the memory budget and grpc-go's errors to a body before tonic assembles its messages.
+//!
+//! For each message, the reader collects the length prefix, reserves that much of the clients' memory budget (a
+//! *charge*), and only then passes the bytes on. The connection's *backlog* counts the bytes that only its client can
+//! free, and the client's progress, so that a stalled connection can be closed.
 
 use std::{
     future::poll_fn,
@@ -36,8 +40,10 @@ pub(super) struct Reader {
     state: State,
     /// The budget and the connection that messages are charged to.
     account: Option<(Rc<Api>, InFlightWrites)>,
+    /// The charge of the message that is being read. Small messages have none.
     charge: Option<RequestCharge>,
     pub(super) trailers: Option<Box<HeaderMap>>,
+    /// The error that ended reading. The codec keeps it here, because tonic does not report every error.
     pub(super) failure: Option<Status>,
 }
 
@@ -53,6 +59,7 @@ enum State {
     /// The call's only message was read. As in grpc-go, further data is ignored.
     Draining {
         message_bytes: usize,
+        /// Counts the message in the backlog while the call waits for the end of the body.
         pending: Option<Pending>,
     },
 }
@@ -87,7 +94,12 @@ impl Reader {
         let Some((prefix, payload)) = self.chunk.split_first_chunk() else { return Ok(None) };
         self.prefix = *prefix;
         let length = payload.len();
-        if self.last_length() != length || length > self.max_bytes || !self.try_grow_charge(length) {
+        let is_one_message = self.last_length() == length;
+        if !is_one_message || length > self.max_bytes {
+            return Ok(None);
+        }
+        let is_charged = self.try_grow_charge(length);
+        if !is_charged {
             return Ok(None);
         }
 
@@ -103,8 +115,11 @@ impl Reader {
     /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call [`Self::complete`].
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
-            if matches!(self.state, State::Prefix { .. } | State::Payload { .. }) && !ready!(self.poll_chunk(cx))? {
-                return Poll::Ready(self.check_end().map(|()| None));
+            if matches!(self.state, State::Prefix { .. } | State::Payload { .. }) {
+                let has_data = ready!(self.poll_chunk(cx))?;
+                if !has_data {
+                    return Poll::Ready(self.check_end().map(|()| None));
+                }
             }
             match self.state {
                 State::Draining { .. } => return self.poll_drain(cx).map(|()| Ok(None)),
@@ -149,9 +164,11 @@ impl Reader {
         // A message that waited in a stream would delay the heartbeats behind it.
         if self.shape == Shape::BidiStream {
             self.grow_charge(length)?;
-        } else if !self.try_grow_charge(length)
-            && let Some((api, connection)) = self.account.clone()
-        {
+            return Ok(true);
+        }
+
+        let is_charged = self.try_grow_charge(length);
+        if !is_charged && let Some((api, connection)) = self.account.clone() {
             self.state = State::Waiting(Box::pin(async move {
                 let mut charge = RequestCharge::new(api.memory(), connection.backlog());
                 charge.reserve_in_window(&api, length).await.map(|()| charge)
@@ -239,12 +256,15 @@ impl Reader {
 
     /// Returns `None` if a message of `bytes` needs no charge.
     fn charge_for(&mut self, bytes: usize) -> Option<&mut RequestCharge> {
-        let (api, connection) = self.account.as_ref().filter(|_| bytes > UNCHARGED_BYTES)?;
+        if bytes <= UNCHARGED_BYTES {
+            return None;
+        }
+        let (api, connection) = self.account.as_ref()?;
         Some(self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())))
     }
 
-    fn decompress(&self, flag: u8, message: Bytes) -> Result<Bytes, Status> {
-        match flag {
+    fn decompress(&self, compression_flag: u8, message: Bytes) -> Result<Bytes, Status> {
+        match compression_flag {
             0 => Ok(message),
             1 if self.encoding.as_deref() == Some("gzip") => inflate(&message, self.max_bytes),
             1 => Err(match self.encoding.as_deref() {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes};
-use conclave_api::Status;
+use conclave_api::{Shape, Status};
 use conclave_state::error::Code;
 use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng};
@@ -17,7 +17,8 @@ fn run<T>(future: impl Future<Output = T>) -> T {
 
 fn messages(chunks: &[&[u8]], streaming: bool) -> Messages {
     let chunks = chunks.iter().map(|chunk| Bytes::copy_from_slice(chunk)).collect();
-    Messages::new(Body::other(Chunks(chunks)), 100, None, streaming)
+    let shape = if streaming { Shape::BidiStream } else { Shape::Unary };
+    Messages::new(Body::other(Chunks(chunks)), 100, None, shape)
 }
 
 fn framed(payload: &[u8]) -> Vec<u8> {
@@ -73,7 +74,7 @@ fn randomly_split_streams_decode() {
             chunks.push_back(Bytes::from(wire));
             wire = rest;
         }
-        let mut messages = Messages::new(Body::other(Chunks(chunks)), 100, None, true);
+        let mut messages = Messages::new(Body::other(Chunks(chunks)), 100, None, Shape::BidiStream);
         let mut got = Vec::new();
         while let Some(message) = run(messages.next()).unwrap() {
             got.push(message.to_vec());
@@ -114,7 +115,8 @@ fn unsupported_compression_is_rejected() {
     let text = "grpc: compressed flag set with identity or empty encoding";
     assert_eq!(only(&[&[1, 0, 0, 0, 1, 7]]), failed(Code::Internal, text));
     let body = Chunks(VecDeque::from([Bytes::from_static(&[1, 0, 0, 0, 1, 7])]));
-    let outcome = run(Messages::new(Body::other(body), 100, Some("snappy".to_owned()), false).next()).unwrap_err();
+    let outcome =
+        run(Messages::new(Body::other(body), 100, Some("snappy".to_owned()), Shape::Unary).next()).unwrap_err();
     let text = "grpc: Decompressor is not installed for grpc-encoding \"snappy\"";
     assert_eq!(plain(outcome), (Code::Unimplemented, text.to_owned()));
     assert_eq!(only(&[&[9, 0, 0, 0, 1, 7]]), failed(Code::Internal, "grpc: received unexpected payload format 9"));
@@ -127,7 +129,7 @@ fn random_bytes_do_not_panic() {
         let chunks: VecDeque<Bytes> = (0..random.random_range(0..5))
             .map(|_| (0..random.random_range(0..40)).map(|_| random.random_range(0..8_u8)).collect::<Vec<u8>>().into())
             .collect();
-        let mut messages = Messages::new(Body::other(Chunks(chunks)), 100, None, true);
+        let mut messages = Messages::new(Body::other(Chunks(chunks)), 100, None, Shape::BidiStream);
         while let Ok(Some(message)) = run(messages.next()) {
             // Decoding may fail but must not panic.
             let _ = conclave_api::decode::<pb::TxnRequest>(message);
@@ -144,7 +146,8 @@ fn gzip_messages_are_inflated_up_to_the_limit() {
     };
     let read = |payload: &[u8]| {
         let framed = [&[1], &framed(payload)[1..]].concat();
-        run(Messages::new(Body::full(framed), 1000, Some("gzip".into()), true).next()).map_err(|status| status.code)
+        run(Messages::new(Body::full(framed), 1000, Some("gzip".into()), Shape::BidiStream).next())
+            .map_err(|status| status.code)
     };
     assert_eq!(read(&gzip(1000)), Ok(Some(vec![7; 1000].into())));
     assert_eq!(read(&gzip(1001)), Err(Code::ResourceExhausted));
@@ -155,7 +158,7 @@ fn gzip_messages_are_inflated_up_to_the_limit() {
 #[test]
 fn an_idle_stream_does_not_keep_the_buffer_of_a_large_message() {
     let wire = [framed(&vec![7; 100_000]), framed(b"next")].concat();
-    let mut messages = Messages::new(Body::full(wire), usize::MAX, None, true);
+    let mut messages = Messages::new(Body::full(wire), usize::MAX, None, Shape::BidiStream);
     assert!(run(messages.next()).unwrap().unwrap().is_unique());
     assert_eq!(run(messages.next()), Ok(Some(Bytes::from_static(b"next"))));
 }

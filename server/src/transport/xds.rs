@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use conclave_api::{Credentials, Gate, Status, is_grpc, ok_trailers};
+use conclave_api::{Credentials, Gate, Shape, Status, is_grpc, ok_trailers};
 use conclave_state::error::Code;
 use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, Rpc};
 use futures::{StreamExt, stream};
@@ -25,7 +25,7 @@ pub(crate) async fn serve(gate: Gate, request: Request<Incoming>) -> Response<Bo
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, &UNKNOWN_METHOD);
     }
     let Some(rpc) = Rpc::from_path(parts.uri.path()) else { return rejection(&UNKNOWN_METHOD) };
-    let requests = Messages::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), true);
+    let requests = Messages::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), Shape::BidiStream);
     let backlog = parts.extensions.get().cloned().unwrap_or_default();
     match AdsStream::open(&gate, rpc, &Credentials::from_request(&parts), backlog, requests).await {
         Ok(ads) => {
