@@ -81,7 +81,7 @@ use tokio::{
 use crate::{
     config::{self, Config, Invocation, StartError, ZooKeeperConfig},
     listener::{ListenSocket, Stream},
-    peer::{Inside, Peers},
+    peer::{HttpConnection, Peers},
     proxy,
 };
 use connection::{Settings, Wire};
@@ -174,7 +174,13 @@ fn serve(config: Config) -> ExitCode {
     failure::set_termination_log(config.termination_log.clone());
 
     let started = main_runtime.and_then(|main_runtime| Server::start(config, main_runtime));
-    match started.and_then(|server| server.map_or(Ok(()), Server::run)) {
+    let outcome = match started {
+        Ok(Some(server)) => server.run(),
+        // A signal stopped the member while it was starting.
+        Ok(None) => Ok(()),
+        Err(reason) => Err(reason),
+    };
+    match outcome {
         // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
         Ok(()) => signal_hook::low_level::exit(0),
         Err(reason) => reason.stop(),
@@ -221,7 +227,7 @@ impl Bound {
             peer: self
                 .peer
                 .into_iter()
-                .map(|(socket, secure)| (socket, tls_setup.peer.clone().filter(|_| secure)))
+                .map(|(socket, secure)| (socket, if secure { tls_setup.peer.clone() } else { None }))
                 .collect(),
             metrics: Port::all(self.metrics, &tls_setup.metrics),
             http: Port::all(self.http, &tls_setup.client),
@@ -257,6 +263,7 @@ impl Opened {
         // others can read.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         forced::memory(&config)?;
+        // A conversion from etcd contacts the other members before the directory is opened, so it needs certificates now.
         if makes_certificates && etcd::has_data(&config.data_dir) {
             tls_setup = Some(TlsSetup::generate(&mut config)?);
         }
@@ -276,6 +283,7 @@ impl Opened {
         let tls_setup = match tls_setup {
             Some(tls_setup) => tls_setup,
             None => {
+                // Restart the probe responder, which could not serve the TLS ports without certificates.
                 let generated = TlsSetup::generate(&mut config)?;
                 probes = Probes::start(&bound, Some(&generated), settings(&config))?;
                 generated
@@ -299,6 +307,7 @@ struct Server {
     peers: Peers,
     node: Node,
     memory: conclave_state::memory::Budget,
+    /// The services' receivers for the two channels below.
     signals: Signals,
     leader_lost: watch::Sender<bool>,
     stopping: watch::Sender<bool>,
@@ -322,10 +331,13 @@ impl Server {
         let prepared = opening.prepare()?;
         let peers = members::start(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
         probes.set_phase("waiting for the other members");
-        if !main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut stop_signals))? {
+        let may_start = main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut stop_signals))?;
+        if !may_start {
             peers.stop();
             return Ok(None);
         }
+
+        // A member whose log or store is damaged first fetches the state from the others.
         let recovered = main_runtime.block_on(recovering::recover(prepared, &probes, &peers, &mut stop_signals))?;
         let Some(prepared) = recovered else {
             peers.stop();
@@ -362,6 +374,7 @@ impl Server {
         let metrics = threads.start("probe", services.for_metrics())?;
         let peer_http = threads.start("peer-http", services.for_peers())?;
         let http = threads.start("http", services.for_http())?;
+        // A handle spawns a task, so it must be created within a runtime.
         let zookeeper =
             services.for_zookeeper(&self.config, &self.main_runtime.block_on(async { self.node.handle() }))?;
         let zookeeper = threads.start("zookeeper", zookeeper)?;
@@ -370,8 +383,8 @@ impl Server {
         let limits = non_client_limits();
         self.peers.serve_http(move |stream| {
             let wire = match stream {
-                Inside::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
-                Inside::Tls(stream) => Wire::Inside(stream),
+                HttpConnection::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
+                HttpConnection::Tls(stream) => Wire::Decrypted(stream),
             };
             peer_http.dispatch_within_limits(wire, &limits);
         });
@@ -404,7 +417,11 @@ impl Server {
         }))?;
 
         let stopped = shut_down(self.main_runtime, self.node, self.peers, self.stopping, joins, stop_signals);
-        removed.map_or(stopped, Err)
+        match removed {
+            // A removed member stops gracefully too, but exits with an error code.
+            Some(failure) => Err(failure),
+            None => stopped,
+        }
     }
 }
 
@@ -441,14 +458,14 @@ async fn accept_until_stopped(
             None
         }
         // A removed member's data is intact, so it stops gracefully and keeps it.
-        failure = members::expel(peers) => causes::unless_removed(failure)?,
+        failure = members::wait_until_expelled(peers) => causes::unless_removed(failure)?,
     };
     accept_loops.close().await;
     Ok(removed)
 }
 
 fn api_threads(config: &Config) -> usize {
-    /// A member has at most 255 mailboxes, and its other threads need some.
+    /// A member has at most 255 runtimes with a [`Handle`], and its other threads need some.
     const MAX_THREADS: usize = 192;
 
     let cores = thread::available_parallelism().map_or(1, usize::from);
@@ -462,7 +479,7 @@ fn settings(config: &Config) -> Settings {
         min_ping_time: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,
-        headers: config.limits.headers,
+        header_timeout: config.limits.headers,
         header_bytes: config.limits.header_bytes,
         pending_resets: config.limits.pending_resets,
         error_resets: config.limits.error_resets,
@@ -594,7 +611,11 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
         tokio::time::sleep(election_timeout).await;
         timeouts_without_leader = if handle.status().leader.is_none() { timeouts_without_leader + 1 } else { 0 };
         let is_lost = timeouts_without_leader >= LEADER_LOST_ELECTIONS;
-        lost.send_if_modified(|lost| std::mem::replace(lost, is_lost) != is_lost);
+        lost.send_if_modified(|lost| {
+            let has_changed = *lost != is_lost;
+            *lost = is_lost;
+            has_changed
+        });
     }
 }
 
@@ -603,9 +624,10 @@ async fn log_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
     conversion::record_commit(&handle, config.data_dir.clone()).await;
 
-    let gate = handle.readiness();
-    while tokio::time::timeout(NOT_READY_LOG_INTERVAL, gate.wait_for(|now| now.obstacle().is_none())).await.is_err() {
-        let reason = gate.get().obstacle();
+    let readiness = handle.readiness();
+    let until_ready = || readiness.wait_for(|now| now.obstacle().is_none());
+    while tokio::time::timeout(NOT_READY_LOG_INTERVAL, until_ready()).await.is_err() {
+        let reason = readiness.get().obstacle();
         let status = handle.status();
         tracing::warn!(reason, applied = status.applied.0, commit = status.committed.0, "not serving clients yet");
     }

@@ -1,4 +1,8 @@
 //! Serves inbound peer connections and passes their messages to Raft.
+//!
+//! A connection starts with a hello. The *gate* (`node::peers::admission`) validates it and records the peer's
+//! *incarnation*, the random number that identifies its data directory. The peer then sends messages and pings, and
+//! this end sends only pongs. Join requests and snapshots have their own exchanges.
 
 use std::{io, rc::Rc, time::Instant};
 
@@ -21,7 +25,7 @@ use super::{
     join,
     listener::{PeerConnection, Wire},
     snapshot,
-    start::{HANDSHAKE_TIMEOUT, PeerContext, poll_ticker},
+    start::{HELLO_OR_JOIN_TIMEOUT, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
 };
@@ -42,15 +46,16 @@ pub(super) async fn serve_all(context: Rc<PeerContext>, mut arrived: mpsc::Recei
     }
 }
 
+/// Serves one connection. `slot` counts it against the listener's limit for connections that are not yet admitted.
 async fn serve(mut inbound: Inbound, context: &PeerContext, slot: ConnectionSlot) -> Result<(), WireError> {
-    let admission_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, inbound.handshake(context));
-    let Some((admitted, purpose)) = admission_result.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
+    let handshaking = tokio::time::timeout(HELLO_OR_JOIN_TIMEOUT, inbound.handshake(context));
+    let Some((admitted, purpose)) = handshaking.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
 
     // The connection is now bounded differently: only the newest per member and purpose is kept.
     drop(slot);
     let outcome = {
         // A member may reconnect before this end has noticed that the old connection is dead.
-        let active = context.connections.take(admitted.member(), purpose);
+        let active = context.connections.register(admitted.member(), purpose);
         tokio::select! {
             outcome = inbound.receive(context, admitted, purpose) => outcome,
             () = active.superseded() => Ok(()),
@@ -97,7 +102,8 @@ impl Inbound {
             return Ok(None);
         }
 
-        let decision = match context.gate.validate_hello(&hello, context.transport.last()) {
+        let own_last_index = context.transport.last();
+        let decision = match context.gate.validate_hello(&hello, own_last_index) {
             Ok(decision) => decision,
             Err(error) => {
                 tracing::error!(target: "conclave", %error, "rejected peer because its incarnation cannot be saved");
@@ -109,13 +115,13 @@ impl Inbound {
         self.write.send(&out).await?;
 
         match decision.admitted {
-            Ok((admitted, purpose, last)) => {
-                context.transport.peer_log_ends_at(admitted.member(), last);
+            Ok((admitted, purpose, peer_last_index)) => {
+                context.transport.peer_log_ends_at(admitted.member(), peer_last_index);
                 if decision.moved {
-                    context.moved.notify_one();
+                    context.addresses_changed.notify_one();
                 }
                 // The member is up, so dial it without waiting for the backoff.
-                context.kick(admitted.member());
+                context.request_redial(admitted.member());
                 Ok(Some((admitted, purpose)))
             }
             Err((member, rejection)) => {
@@ -154,9 +160,12 @@ impl Inbound {
         loop {
             tokio::select! {
                 frame = self.reader.frame() => {
+                    // A first start can outdate a handshake. Closing makes the peer dial again and repeat it.
                     if !context.gate.is_current(from) {
                         return Ok(());
                     }
+
+                    // Handle all buffered frames, so that Raft is woken only once for them.
                     let mut next = Some(frame?);
                     while let Some(frame) = next {
                         self.handle_frame(frame, context, from, &mut messages)?;
@@ -167,11 +176,12 @@ impl Inbound {
                     }
                 }
                 _ = ticker.tick() => {
-                    let received = self.reader.received();
+                    let received = self.reader.take_received_bytes();
                     if received > 0 {
                         last_received = Instant::now();
                         Stats::add(&outbox.traffic.received_bytes, received);
                         // On a slow network a ping may queue behind megabytes, so treat any data as a ping.
+                        // Pings are numbered from 1, so this pong matches none of them.
                         self.pong(0)?;
                     } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                         return Err(WireError::TimedOut);

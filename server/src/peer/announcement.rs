@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     MAX_UNAUTHENTICATED, dial,
     listener::{self, PeerPort},
-    start::{HELLO_TIMEOUT, HttpHandler, Inside},
+    start::{HELLO_TIMEOUT, HttpConnection, HttpHandler},
 };
 
 pub const PATH: &str = "/members/conversion";
@@ -43,10 +43,11 @@ pub struct Ballot {
     pub cluster: u64,
     pub member: u64,
     pub is_voter: bool,
-    /// Term and index.
+    /// Term and index of the end of the member's etcd log.
     pub log_end: (u64, u64),
     /// The member and the waiting members that it reaches are a majority of the voters.
     pub sees_majority: bool,
+    /// The ID of the member that this one has voted for.
     pub vote: Option<u64>,
 }
 
@@ -75,13 +76,18 @@ pub async fn serve<T>(
         tokio::task::spawn_local(timeout(HELLO_TIMEOUT, async move {
             let _slot = slot;
             match connection {
-                Inside::Plain(stream) => respond(TcpStream::from_std(stream)?, &line).await,
-                Inside::Tls(stream) => respond(stream, &line).await,
+                HttpConnection::Plain(stream) => respond(TcpStream::from_std(stream)?, &line).await,
+                HttpConnection::Tls(stream) => respond(stream, &line).await,
             }
         }));
     });
-    let (tasks, (_stop, stopped)) = (LocalSet::new(), watch::channel(false));
-    tasks.spawn_local(listener::open(listeners, mpsc::channel(1).0, Arc::new(OnceLock::from(handler)), stopped));
+
+    let tasks = LocalSet::new();
+    // The listener is never told to stop. It ends when `tasks` is dropped.
+    let (_stop, stopped) = watch::channel(false);
+    // This channel has no receiver, so the listener drops the connections that it would pass to the peer thread.
+    let (to_peer_thread, _) = mpsc::channel(1);
+    tasks.spawn_local(listener::run(listeners, to_peer_thread, Arc::new(OnceLock::from(handler)), stopped));
     tasks.run_until(work).await
 }
 
@@ -101,7 +107,7 @@ async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str) ->
 /// If the member is unreachable, or its response is invalid.
 pub async fn fetch(tls: &Dialer, url: &str) -> io::Result<Option<Announcement>> {
     let exchange = async {
-        let (read, mut write) = dial::connect(tls, url).await.map_err(io::Error::other)?;
+        let (read, mut write) = dial::connect_stream(tls, url).await.map_err(io::Error::other)?;
         write.send(request().as_bytes()).await?;
 
         let mut lines = BufReader::new(read.take(MAX_RESPONSE_BYTES)).lines();
@@ -109,6 +115,7 @@ pub async fn fetch(tls: &Dialer, url: &str) -> io::Result<Option<Announcement>> 
         if status_line.split(' ').nth(1) != Some("200") {
             return Ok(None);
         }
+        // An empty line ends the headers.
         while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
         let body = lines.next_line().await?.unwrap_or_default();
         serde_json::from_str(&body).map(Some).map_err(io::Error::other)

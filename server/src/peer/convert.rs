@@ -1,7 +1,9 @@
 //! Converts between `node` messages and wire messages. Values are moved, and entry data shares the read buffer.
 //!
 //! The released protocol has older names: an *archive* is a snapshot, an *aside* an extension, a *ticket* a request
-//! token, and a *life* a boot.
+//! token, a *life* a boot, and a *stretch* a digest range.
+//!
+//! Functions named `*_out` convert to the wire form, and those named `*_in` from it.
 
 use conclave_replica::{
     log::{EntryKind, LogEntry},
@@ -49,7 +51,7 @@ const RECOVER_STATES: [(RecoverState, pb::recover::State); 5] = [
     (RecoverState::Target, pb::recover::State::Target),
 ];
 
-const ENTRIES: [(EntryKind, pb::EntryKind); 3] = [
+const ENTRY_KINDS: [(EntryKind, pb::EntryKind); 3] = [
     (EntryKind::Normal, pb::EntryKind::Normal),
     (EntryKind::ConfChange, pb::EntryKind::ConfChange),
     (EntryKind::ConfChangeV2, pb::EntryKind::ConfChangeV2),
@@ -132,7 +134,7 @@ fn lease_response_out(response: LeaseQueryResponse) -> pb::LeaseAnswer {
 }
 
 fn entry_out(entry: LogEntry) -> pb::Entry {
-    let (_, kind) = ENTRIES.into_iter().find(|(kind, _)| *kind == entry.kind).expect("the table has every kind");
+    let (_, kind) = ENTRY_KINDS.into_iter().find(|(kind, _)| *kind == entry.kind).expect("the table has every kind");
     pb::Entry { kind: kind.into(), term: entry.term.0, index: entry.index.0, data: entry.data }
 }
 
@@ -197,6 +199,7 @@ fn snapshot_meta_in(meta: pb::ArchiveMeta) -> SnapshotMeta {
 
 fn lease_query_in(query: pb::LeaseAsk) -> LeaseQuery {
     let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper } = query;
+    // `stream` numbers a session's client stream, from 1. Without `renew`, it means that this stream broke.
     let op = match (renew, stream) {
         _ if zookeeper => LeaseOp::RenewZooKeeper,
         (true, stream) => LeaseOp::Renew { stream },
@@ -212,7 +215,7 @@ fn lease_response_in(response: pb::LeaseAnswer) -> LeaseQueryResponse {
 }
 
 fn entry_in(entry: pb::Entry) -> Option<LogEntry> {
-    let (kind, _) = ENTRIES.into_iter().find(|(_, kind)| i32::from(*kind) == entry.kind)?;
+    let (kind, _) = ENTRY_KINDS.into_iter().find(|(_, kind)| i32::from(*kind) == entry.kind)?;
     Some(LogEntry { index: LogIndex(entry.index), term: Term(entry.term), kind, data: entry.data })
 }
 

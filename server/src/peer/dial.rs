@@ -1,4 +1,12 @@
 //! Outbound peer connections. Each sends the messages of one outbox lane.
+//!
+//! The outbox for a peer has two *lanes*: a queue for urgent messages such as heartbeats, and one for log entries.
+//! [`keep_connected`] runs once per peer and lane, and repeats these steps:
+//!
+//! 1. Open a socket, with TLS if the URL asks for it ([`connect_stream`]).
+//! 2. Exchange hellos ([`handshake`]). On each end, the *gate* (`node::peers::admission`) validates the other member
+//!    and records its *incarnation*, the random number that identifies its data directory.
+//! 3. Write messages and pings, and read pongs, until the connection fails. Then back off.
 
 use std::{
     cell::{Cell, RefCell},
@@ -33,8 +41,8 @@ use super::{
 };
 
 /// Minimum and maximum reconnect backoff. A member that returns is dialed within one election timeout (a second).
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A connection that lasts this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// The operating system's connect timeout is several minutes.
@@ -49,7 +57,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns the address for this attempt, in round-robin order.
+    /// Returns the address for this attempt, in round-robin order, or `None` if the member has none.
     fn url(&self, attempt: usize) -> Option<String> {
         let urls = self.urls.borrow();
         urls.get(attempt.checked_rem(urls.len())?).cloned()
@@ -104,29 +112,34 @@ impl DialError {
 }
 
 /// Keeps one lane to a member connected for as long as the future is polled.
-pub(super) async fn dial(context: Rc<PeerContext>, target: Target, lane: Lane) {
+pub(super) async fn keep_connected(context: Rc<PeerContext>, target: Target, lane: Lane) {
     let outbox = context.transport.outbox(target.member);
-    let mut pause = MIN_PAUSE;
+    let mut backoff = MIN_BACKOFF;
     let mut logged_error = String::new();
-    // A reset can overtake a TLS alert, so one attempt without an answer does not show that the member is gone.
-    let mut last_answer = None;
+    let mut last_unreadable_answer = None;
     for attempt in 0_usize.. {
         let started = Instant::now();
         let outcome = match target.url(attempt) {
             Some(url) => connect_and_send(&context, &target, &url, lane, &outbox, &mut logged_error).await,
             None => Err(DialError::Address("the peer has no known address".to_owned())),
         };
+        // Without an error, the connection ended only to repeat its handshake, which needs no backoff.
         let Err(error) = outcome else { continue };
 
         if error.is_connection_refused() {
             context.transport.connection_refused(target.member);
         }
-        // The gate has already judged a reply that it could read.
+
+        // A first start must not count a peer as absent if it answers unreadably, because that peer may hold the
+        // cluster's data. A rejection needs no such report: the gate has read and judged that reply.
         if !matches!(error, DialError::Rejected(_) | DialError::RejectedByPeer(_)) {
             if error.is_unreadable_answer() {
-                last_answer = Some(Instant::now());
+                last_unreadable_answer = Some(Instant::now());
             }
-            context.gate.set_unidentified(target.member, last_answer.is_some_and(|at| at.elapsed() < GRACE_PERIOD));
+            // A reset can overtake a TLS alert, so one attempt without an answer does not show that the peer is gone.
+            // An answer counts for `GRACE_PERIOD`, the time that a first start waits for all initial members.
+            let answered_recently = last_unreadable_answer.is_some_and(|at| at.elapsed() < GRACE_PERIOD);
+            context.gate.set_unidentified(target.member, answered_recently);
         }
 
         // Log only when the error changes: a member may be down for days.
@@ -148,16 +161,19 @@ pub(super) async fn dial(context: Rc<PeerContext>, target: Target, lane: Lane) {
             logged_error = text;
         }
 
-        pause = if started.elapsed() > STABLE_AFTER { MIN_PAUSE } else { (pause * 2).min(MAX_PAUSE) };
+        backoff = if started.elapsed() > STABLE_AFTER { MIN_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
         // Add jitter so that members do not reconnect simultaneously.
-        let pause = pause.mul_f64(rand::rng().random_range(0.5..1.0));
+        let delay = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = context.kicked(target.member, lane) => {}
+            () = tokio::time::sleep(delay) => {}
+            () = context.redial_requested(target.member, lane) => {}
         }
     }
 }
 
+/// Runs one connection to its end. Returns `Ok` if the handshake must be repeated (see [`write_messages`]).
+///
+/// Clears `logged_error` once connected, so that the next failure is logged even if it repeats the last one.
 async fn connect_and_send(
     context: &PeerContext,
     target: &Target,
@@ -170,7 +186,7 @@ async fn connect_and_send(
         Lane::Control => Purpose::Control,
         Lane::Append => Purpose::Append,
     };
-    let (peer, mut reader, mut write) = open(context, target, url, purpose).await?;
+    let (peer, mut reader, mut write) = connect_and_handshake(context, target, url, purpose).await?;
     let member = format_args!("{:x}", target.member.0);
     tracing::info!(target: "conclave", %member, url, ?lane, "connected to peer");
     logged_error.clear();
@@ -179,20 +195,20 @@ async fn connect_and_send(
     let open = OpenLane { context, peer, outbox, lane };
     let last_ping = Cell::new(SentPing { number: 0, at: Instant::now() });
     tokio::select! {
-        outcome = write_all(&open, &mut write, &last_ping) => outcome?,
+        outcome = write_messages(&open, &mut write, &last_ping) => outcome?,
         outcome = read_pongs(&open, &mut reader, &last_ping) => outcome?,
     }
     Ok(())
 }
 
 /// Opens a connection and completes the handshake, in which each end admits the other.
-pub(super) async fn open(
+pub(super) async fn connect_and_handshake(
     context: &PeerContext,
     target: &Target,
     url: &str,
     purpose: Purpose,
 ) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
-    let (read, mut write) = connect(&context.tls, url).await?;
+    let (read, mut write) = connect_stream(&context.tls, url).await?;
     let mut reader = Reader::new(read);
     let admission = handshake(context, target, purpose, &mut reader, &mut write);
     let peer = tokio::time::timeout(HELLO_TIMEOUT, admission).await.map_err(|_| WireError::TimedOut)??;
@@ -224,22 +240,23 @@ impl Drop for OpenLane<'_> {
 ///
 /// # Errors
 /// Returns the last address's error. Also fails if no address has the IP version of `local`.
-pub async fn reach(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
+pub async fn connect_tcp(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     let Some(local) = local else { return TcpStream::connect((host, port)).await };
-    let mut failed =
+    let mut last_error =
         io::Error::new(ErrorKind::AddrNotAvailable, format!("the peer has no address reachable from {local}"));
     for address in tokio::net::lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == local.is_ipv4()) {
         let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind((local, 0).into())?;
         match socket.connect(address).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => failed = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
-pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEnd), DialError> {
+/// Opens the TCP or Unix socket that `url` names, with TLS if its scheme asks for it. Sends no hello.
+pub(super) async fn connect_stream(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEnd), DialError> {
     let parsed = Endpoint::parse(url).map_err(|error| DialError::Address(error.to_string()))?;
     let connecting = super::socket::connect(tls.local(), &parsed);
     let failed = |source| DialError::Connect { url: url.to_owned(), source };
@@ -271,7 +288,8 @@ async fn handshake(
     write: &mut WriteEnd,
 ) -> Result<Admitted, DialError> {
     let mut out = BytesMut::from(&MAGIC[..]);
-    wire::put(&mut out, &context.gate.hello(target.member, purpose, context.transport.last()));
+    let own_last_index = context.transport.last();
+    wire::put(&mut out, &context.gate.hello(target.member, purpose, own_last_index));
     write.send(&out).await.map_err(|error| DialError::HungUp(error.into()))?;
 
     reader.magic().await.map_err(|error| match error {
@@ -279,40 +297,55 @@ async fn handshake(
         error => error.into(),
     })?;
     let reply: pb::HelloReply = reader.hello().await?;
-    let (admitted, last) = context.gate.validate_reply(target.member, &reply).map_err(|failure| match failure {
+    let validated = context.gate.validate_reply(target.member, &reply);
+    let (admitted, peer_last_index) = validated.map_err(|failure| match failure {
         HandshakeFailure::Rejected(rejection) => DialError::Rejected(rejection),
         HandshakeFailure::RejectedByPeer(rejection) => DialError::RejectedByPeer(rejection),
+        // The peer knows this member under another incarnation, so the data directory was wiped or replaced.
         HandshakeFailure::Emptied { known } => {
-            context.emptied(target.member, known);
+            context.record_emptied(target.member, known);
             DialError::RejectedByPeer(Rejection::Incarnation)
         }
         HandshakeFailure::Removed => {
-            context.removed(target.member);
+            context.record_removed(target.member);
             DialError::RejectedByPeer(Rejection::Removed)
         }
         HandshakeFailure::Disk(error) => DialError::Disk(error),
     })?;
 
-    context.accepted(admitted.member());
-    context.transport.peer_log_ends_at(admitted.member(), last);
+    context.record_accepted(admitted.member());
+    context.transport.peer_log_ends_at(admitted.member(), peer_last_index);
     Ok(admitted)
 }
 
 /// Writes the lane's messages and pings until a write fails or the handshake must be repeated.
-async fn write_all(open: &OpenLane<'_>, write: &mut WriteEnd, last_ping: &Cell<SentPing>) -> Result<(), WireError> {
+///
+/// A handshake becomes outdated only around a first start, when this member changes its record of which data
+/// directories created the cluster (`Gate::is_current`).
+async fn write_messages(
+    open: &OpenLane<'_>,
+    write: &mut WriteEnd,
+    last_ping: &Cell<SentPing>,
+) -> Result<(), WireError> {
     let mut ticker = poll_ticker();
     let mut messages = Vec::new();
     let mut out = BytesMut::with_capacity(BATCH_BYTES);
+    let is_ping_due = || last_ping.get().at.elapsed() >= POLL_INTERVAL;
     loop {
         tokio::select! {
             () = open.outbox.arrived(open.lane) => {}
             _ = ticker.tick() => {}
         }
-        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || last_ping.get().at.elapsed() >= POLL_INTERVAL {
+        loop {
+            let has_messages = open.outbox.take(open.lane, BATCH_BYTES, &mut messages);
+            if !has_messages && !is_ping_due() {
+                break;
+            }
             if !open.context.gate.is_current(open.peer) {
                 return Ok(());
             }
-            if last_ping.get().at.elapsed() >= POLL_INTERVAL {
+
+            if is_ping_due() {
                 let number = last_ping.get().number + 1;
                 last_ping.set(SentPing { number, at: Instant::now() });
                 wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
@@ -350,7 +383,7 @@ async fn read_pongs(
                 _ => return Err(WireError::Unexpected("expected a pong frame")),
             },
             _ = ticker.tick() => {
-                if reader.received() > 0 {
+                if reader.take_received_bytes() > 0 {
                     last_received = Instant::now();
                 } else if last_received.elapsed() > idle_timeout {
                     return Err(WireError::TimedOut);

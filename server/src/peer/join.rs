@@ -1,4 +1,7 @@
 //! A new member's join request and its response: one connection, one hello each way.
+//!
+//! A member asks twice. The first request looks up its ID by its peer URLs. The second carries a *claim*: that ID, and
+//! the incarnation that identifies its new data directory. On the wire, 0 stands for an absent ID or incarnation.
 
 use std::time::Duration;
 
@@ -14,12 +17,12 @@ use conclave_wire::conclave::peer::v1 as pb;
 
 use super::{
     dial::{self, DialError},
-    start::HANDSHAKE_TIMEOUT,
+    start::HELLO_OR_JOIN_TIMEOUT,
     wire::{self, MAGIC, Reader, WireError},
 };
 
 /// The responder's usual wait for a leader, plus a margin for the network.
-const RESPONSE_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_add(Duration::from_secs(2));
+const RESPONSE_TIMEOUT: Duration = HELLO_OR_JOIN_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 /// Sends a join request to the member at `url`.
 ///
@@ -27,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_add(Duration::fr
 /// Returns the reason why no response was obtained.
 pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Result<(ClusterId, JoinResponse), String> {
     let exchange = async {
-        let (read, mut write) = dial::connect(tls, url).await?;
+        let (read, mut write) = dial::connect_stream(tls, url).await?;
         let mut reader = Reader::new(read);
         let (member, incarnation) = request.claim.unwrap_or((MemberId(0), 0));
         let join = pb::JoinAsk { peer_urls: request.peer_urls.clone(), member: member.0, incarnation };

@@ -28,7 +28,7 @@ use tokio::{
 
 use super::{
     MAX_UNAUTHENTICATED, socket,
-    start::{HELLO_TIMEOUT, HttpHandler, Inside},
+    start::{HELLO_TIMEOUT, HttpConnection, HttpHandler},
     wire::{MAGIC, WireError},
 };
 use crate::listener::{Accepted, ListenSocket, Listener, PortKind};
@@ -58,18 +58,19 @@ pub(super) enum Wire {
 
 /// The destinations for accepted connections.
 struct Routes {
-    members: mpsc::Sender<PeerConnection>,
+    peer_thread: mpsc::Sender<PeerConnection>,
+    /// Until the handler is set, HTTP connections are closed.
     http: Arc<OnceLock<HttpHandler>>,
 }
 
 /// Accepts connections until shutdown.
-pub(super) async fn open(
+pub(super) async fn run(
     listeners: Vec<PeerPort>,
-    members: mpsc::Sender<PeerConnection>,
+    peer_thread: mpsc::Sender<PeerConnection>,
     http: Arc<OnceLock<HttpHandler>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let routes = Rc::new(Routes { members, http });
+    let routes = Rc::new(Routes { peer_thread, http });
     let unauthenticated = ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_PER_ADDRESS);
     for (listener, tls) in listeners {
         match Listener::new(listener, PortKind::Peer, Arc::clone(&unauthenticated)) {
@@ -103,6 +104,7 @@ async fn accept(mut listener: Listener, tls: Option<Arc<tls::Server>>, routes: R
 }
 
 impl Routes {
+    /// Routes a plaintext connection by its first byte: the peer protocol starts with [`MAGIC`], and the rest is HTTP.
     async fn route(&self, stream: TcpStream, slot: ConnectionSlot) -> Result<(), WireError> {
         let mut first = [0];
         let bytes_read = timeout(HELLO_TIMEOUT, stream.peek(&mut first)).await.map_err(|_| WireError::TimedOut)??;
@@ -112,11 +114,12 @@ impl Routes {
         if first[0] == MAGIC[0] {
             self.send_to_peer_thread(Wire::Plain(stream.into_std()?), slot);
         } else if let Some(hand_over) = self.http.get() {
-            hand_over(Inside::Plain(stream.into_std()?));
+            hand_over(HttpConnection::Plain(stream.into_std()?));
         }
         Ok(())
     }
 
+    /// Like [`Self::route`], after a TLS handshake. For HTTP, this task stays and relays the decrypted bytes.
     async fn route_tls(
         &self,
         stream: TcpStream,
@@ -141,7 +144,7 @@ impl Routes {
         // The HTTP server counts the connection against its own limit and closes it.
         drop(slot);
         let (mut ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        hand_over(Inside::Tls(theirs));
+        hand_over(HttpConnection::Tls(theirs));
         ours.write_all(&first).await?;
         tokio::io::copy_bidirectional(&mut stream, &mut ours).await?;
         Ok(())
@@ -149,7 +152,7 @@ impl Routes {
 
     fn send_to_peer_thread(&self, wire: Wire, slot: ConnectionSlot) {
         // The channel holds all possible unadmitted connections, so this fails only at shutdown.
-        let _ = self.members.try_send(PeerConnection { wire, slot });
+        let _ = self.peer_thread.try_send(PeerConnection { wire, slot });
     }
 }
 

@@ -77,10 +77,10 @@ mod tests;
 pub(crate) use self::http_client::http_get;
 pub use self::{
     convert::{message_in, message_out},
-    dial::reach,
+    dial::connect_tcp,
     join::request_join,
     socket::connect,
-    start::{Inside, Peers, PeersConfig, Timing},
+    start::{HttpConnection, Peers, PeersConfig, Timing},
     wire::{MAX_FRAME, WireError},
 };
 

@@ -2,6 +2,8 @@
 //!
 //! The transfer logic is at the other end of each pipe, so a thread that reads or syncs the disk there never delays
 //! responses to pings.
+//!
+//! This module stands in for the remote member. On the sending member, it therefore holds the pipe's `ReceiverEnd`.
 
 use std::{rc::Rc, time::Instant};
 
@@ -27,6 +29,7 @@ pub(super) async fn connect_all(context: Rc<PeerContext>, mut opened: mpsc::Rece
     while let Some(pipe) = opened.recv().await {
         let context = Rc::clone(&context);
         tokio::task::spawn_local(async move {
+            // There is no target if the recipient is not a known member.
             let Some(target) = context.target(pipe.member()) else { return };
             let member = format_args!("{:x}", target.member.0);
             // Dropping the pipe notifies `node`, which opens another if needed.
@@ -37,12 +40,12 @@ pub(super) async fn connect_all(context: Rc<PeerContext>, mut opened: mpsc::Rece
     }
 }
 
-/// Runs the sending side of a snapshot transfer.
+/// Runs the sending side of a snapshot transfer, on the first of the member's addresses that completes a handshake.
 async fn run_sender(context: &PeerContext, target: &Target, pipe: ReceiverEnd) -> Result<(), dial::DialError> {
     let mut last_error = None;
     let urls = target.urls.borrow().clone();
     for url in urls {
-        match dial::open(context, target, &url, Purpose::Snapshot).await {
+        match dial::connect_and_handshake(context, target, &url, Purpose::Snapshot).await {
             Ok((_, reader, write)) => return Ok(send(context, target, reader, write, pipe).await?),
             Err(error) => last_error = Some(error),
         }
@@ -50,6 +53,7 @@ async fn run_sender(context: &PeerContext, target: &Target, pipe: ReceiverEnd) -
     last_error.map_or(Ok(()), Err)
 }
 
+/// Writes the pipe's frames and periodic pings to the socket, and passes the receiver's responses back to the pipe.
 async fn send(
     context: &PeerContext,
     target: &Target,
@@ -99,7 +103,7 @@ async fn send(
                     _ => return Err(WireError::Unexpected("expected a response frame")),
                 },
                 _ = ticker.tick() => {
-                    if reader.received() > 0 {
+                    if reader.take_received_bytes() > 0 {
                         last_received = Instant::now();
                     } else if last_received.elapsed() > idle_timeout {
                         return Err(WireError::TimedOut);
@@ -156,10 +160,11 @@ pub(super) async fn receive(
                 None => return Ok(()),
             },
             _ = ticker.tick() => {
-                let received = reader.received();
+                let received = reader.take_received_bytes();
                 if received > 0 {
                     last_received = Instant::now();
                     Stats::add(&outbox.traffic.received_bytes, received);
+                    // A ping may queue behind large chunks, so acknowledge any data. Number 0 matches no ping.
                     wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: 0 }));
                 } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                     return Err(WireError::TimedOut);

@@ -9,7 +9,7 @@ use conclave_net::url::Endpoint;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::dial::reach;
+use super::dial::connect_tcp;
 use crate::listener::Stream;
 
 /// Detects dead idle connections even while this process is suspended. Pings detect the rest.
@@ -23,7 +23,7 @@ pub async fn connect(local: Option<IpAddr>, endpoint: &Endpoint) -> io::Result<T
     match endpoint {
         Endpoint::Socket { path, .. } => register(Stream::Unix(UnixStream::connect(path).await?.into_std()?)),
         Endpoint::Network(url) => {
-            let stream = reach(local, &url.host, url.port).await?;
+            let stream = connect_tcp(local, &url.host, url.port).await?;
             stream.set_nodelay(true)?;
             SockRef::from(&stream)
                 .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;

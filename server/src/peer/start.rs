@@ -1,4 +1,7 @@
 //! Starts the peer threads and runtimes, and holds the state that their tasks share.
+//!
+//! One thread accepts connections and runs their TLS handshakes ([`listener`]). The other, the *peer thread*, runs the
+//! peer protocol in both directions.
 
 use std::{
     cell::RefCell,
@@ -46,7 +49,7 @@ use super::{
 /// Handshake timeout.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a handshake that may be a join request, which waits for a leader like any other request.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
+pub(super) const HELLO_OR_JOIN_TIMEOUT: Duration = Duration::from_secs(12);
 /// Interval between pings and idle checks. Several fit in the shortest idle timeout.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle timeout, regardless of the election timeout. A busy machine can stall this long.
@@ -99,28 +102,31 @@ pub struct PeersConfig {
 
 /// An HTTP connection on the peer port.
 #[derive(Debug)]
-pub enum Inside {
+pub enum HttpConnection {
     Plain(TcpStream),
     /// The decrypted stream; the listener terminates TLS.
     Tls(DuplexStream),
 }
 
 /// A handler for HTTP connections.
-pub(super) type HttpHandler = Box<dyn Fn(Inside) + Send + Sync>;
+pub(super) type HttpHandler = Box<dyn Fn(HttpConnection) + Send + Sync>;
 /// A handler for join requests.
 pub(super) type JoinHandler =
     Box<dyn Fn(JoinRequest) -> Pin<Box<dyn Future<Output = JoinResponse> + Send>> + Send + Sync>;
 
 /// State shared by the tasks of the peer thread.
 pub(super) struct PeerContext {
+    /// Validates each peer's handshake, and records its incarnation: the number that identifies its data directory.
     pub(super) gate: Arc<Gate<RealIo>>,
+    /// The message queues to and from Raft. Each peer has two outgoing *lanes*, for urgent messages and for entries.
     pub(super) transport: Transport,
     pub(super) timing: Timing,
     pub(super) tls: Arc<tls::Dialer>,
     pub(super) join_handler: Arc<OnceLock<JoinHandler>>,
     pub(super) connections: ActiveConnections,
     /// Notified when a peer advertises new addresses.
-    pub(super) moved: Notify,
+    pub(super) addresses_changed: Notify,
+    /// The peers' replies to this member's hellos. `handshake_status` publishes their outcome.
     handshakes: RefCell<Handshakes>,
     handshake_status: watch::Sender<HandshakeStatus>,
     dialled: RefCell<BTreeMap<MemberId, Dialled>>,
@@ -131,8 +137,9 @@ pub(super) struct PeerContext {
 /// A member that is dialled.
 struct Dialled {
     target: Target,
+    /// Ends a dialer's backoff early. Indexed by lane.
     redial: Rc<[Notify; 2]>,
-    lanes: Vec<TaskHandle<()>>,
+    lane_tasks: Vec<TaskHandle<()>>,
 }
 
 /// Maximum rejected members tracked. Unauthenticated peers can claim any ID.
@@ -159,25 +166,25 @@ impl PeerContext {
                 Ok(()) = member_list.changed() => {
                     self.gate.follow(member_list.borrow_and_update().clone());
                 }
-                () = self.moved.notified() => {}
+                () = self.addresses_changed.notified() => {}
             }
         }
     }
 
     /// Records that a peer admitted this member.
-    pub(super) fn accepted(&self, by: MemberId) {
+    pub(super) fn record_accepted(&self, by: MemberId) {
         self.handshakes.borrow_mut().accepted(by);
         self.publish_status();
     }
 
     /// Records that a peer knows a different incarnation of this member.
-    pub(super) fn emptied(&self, by: MemberId, known: u64) {
+    pub(super) fn record_emptied(&self, by: MemberId, known: u64) {
         self.handshakes.borrow_mut().emptied(by, known);
         self.publish_status();
     }
 
     /// Records that a peer reported this member as removed.
-    pub(super) fn removed(&self, by: MemberId) {
+    pub(super) fn record_removed(&self, by: MemberId) {
         self.handshakes.borrow_mut().removed(by);
         self.publish_status();
     }
@@ -192,13 +199,14 @@ impl PeerContext {
     }
 
     /// Makes a member's dialers retry immediately.
-    pub(super) fn kick(&self, member: MemberId) {
+    pub(super) fn request_redial(&self, member: MemberId) {
         if let Some(dialled) = self.dialled.borrow().get(&member) {
             dialled.redial.iter().for_each(Notify::notify_waiters);
         }
     }
 
-    pub(super) async fn kicked(&self, member: MemberId, lane: Lane) {
+    /// Completes at the next [`Self::request_redial`] for this member.
+    pub(super) async fn redial_requested(&self, member: MemberId, lane: Lane) {
         let redial = self.dialled.borrow().get(&member).map(|dialled| Rc::clone(&dialled.redial));
         match redial {
             Some(redial) => redial[lane as usize].notified().await,
@@ -218,9 +226,9 @@ impl PeerContext {
         let mut dialled = self.dialled.borrow_mut();
         let removed: Vec<_> = dialled.keys().copied().filter(|member| !wanted.contains_key(member)).collect();
         for gone in removed {
-            let lanes = dialled.remove(&gone).map_or_else(Vec::new, |dialled| dialled.lanes);
+            let lane_tasks = dialled.remove(&gone).map_or_else(Vec::new, |dialled| dialled.lane_tasks);
             // Aborting the task drops its connection, which closes its lane.
-            lanes.iter().for_each(TaskHandle::abort);
+            lane_tasks.iter().for_each(TaskHandle::abort);
             self.transport.forget(gone);
             self.connections.end(gone);
             tracing::info!(target: "conclave", member = %format_args!("{:x}", gone.0), "peer is no longer a member");
@@ -232,17 +240,17 @@ impl PeerContext {
                 continue;
             }
             let target = Target { member, urls: Rc::new(RefCell::new(urls)) };
-            let dial = |lane| tokio::task::spawn_local(dial::dial(Rc::clone(self), target.clone(), lane));
-            let lanes = Lane::ALL.into_iter().map(dial).collect();
-            dialled.insert(member, Dialled { target: target.clone(), redial: Rc::default(), lanes });
+            let dial = |lane| tokio::task::spawn_local(dial::keep_connected(Rc::clone(self), target.clone(), lane));
+            let lane_tasks = Lane::ALL.into_iter().map(dial).collect();
+            dialled.insert(member, Dialled { target: target.clone(), redial: Rc::default(), lane_tasks });
         }
     }
 
     pub(super) fn log_rejection(&self, member: MemberId, rejection: Rejection) {
         let mut logged = self.logged_rejections.borrow_mut();
-        if logged.get(&member) == Some(&rejection)
-            || (logged.len() >= MAX_LOGGED_REJECTIONS && !logged.contains_key(&member))
-        {
+        let is_repeat = logged.get(&member) == Some(&rejection);
+        let has_room = logged.len() < MAX_LOGGED_REJECTIONS || logged.contains_key(&member);
+        if is_repeat || !has_room {
             return;
         }
         logged.insert(member, rejection);
@@ -255,16 +263,17 @@ impl PeerContext {
 #[derive(Default)]
 pub(super) struct ActiveConnections(RefCell<BTreeMap<(MemberId, Purpose), Rc<Notify>>>);
 
-/// A connection's slot, held until a newer connection replaces it.
+/// Tells an inbound connection when to close: a newer one has replaced it, or its member was removed.
 pub(super) struct ActiveConnection(Rc<Notify>);
 
 impl ActiveConnections {
-    pub(super) fn take(&self, member: MemberId, purpose: Purpose) -> ActiveConnection {
-        let own = Rc::new(Notify::new());
-        if let Some(before) = self.0.borrow_mut().insert((member, purpose), Rc::clone(&own)) {
+    /// Registers a connection, and tells the previous one with this member and purpose to close.
+    pub(super) fn register(&self, member: MemberId, purpose: Purpose) -> ActiveConnection {
+        let superseded = Rc::new(Notify::new());
+        if let Some(before) = self.0.borrow_mut().insert((member, purpose), Rc::clone(&superseded)) {
             before.notify_one();
         }
-        ActiveConnection(own)
+        ActiveConnection(superseded)
     }
 
     /// Ends all connections of a member.
@@ -321,12 +330,12 @@ impl Peers {
         let http = Arc::new(OnceLock::new());
         let join_handler = Arc::new(OnceLock::new());
 
-        let (members, arrived) = mpsc::channel(MAX_UNAUTHENTICATED);
+        let (to_peer_thread, arrived) = mpsc::channel(MAX_UNAUTHENTICATED);
         let http_handler = Arc::clone(&http);
         let listener_stopped = stop.subscribe();
         let listener = spawn("peer-door", move || {
             LocalSet::new()
-                .block_on(&accept_runtime, listener::open(listeners, members, http_handler, listener_stopped));
+                .block_on(&accept_runtime, listener::run(listeners, to_peer_thread, http_handler, listener_stopped));
         })?;
 
         let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.named, known));
@@ -341,7 +350,7 @@ impl Peers {
                 tls: config.tls,
                 join_handler: shared_join_handler,
                 connections: ActiveConnections::default(),
-                moved: Notify::new(),
+                addresses_changed: Notify::new(),
                 handshakes: RefCell::new(handshakes),
                 handshake_status,
                 dialled: RefCell::default(),
@@ -385,7 +394,7 @@ impl Peers {
     }
 
     /// Sets the handler for HTTP connections on the peer port. Until then, they are closed.
-    pub fn serve_http(&self, hand_over: impl Fn(Inside) + Send + Sync + 'static) {
+    pub fn serve_http(&self, hand_over: impl Fn(HttpConnection) + Send + Sync + 'static) {
         // Later calls are ignored.
         let _ = self.http.set(Box::new(hand_over));
     }

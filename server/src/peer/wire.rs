@@ -34,7 +34,7 @@ const READ_BYTES: usize = 64 << 10;
 /// Size at which appends and frames are split. A frame holds at least one message.
 const SPLIT_BYTES: usize = 1 << 20;
 /// Overhead per entry, so that empty entries count too.
-const ENTRY_BYTES: usize = 16;
+const ENTRY_OVERHEAD_BYTES: usize = 16;
 
 /// An error that closes a connection.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +61,7 @@ pub enum WireError {
 pub(super) struct Reader<R> {
     from: R,
     buffer: BytesMut,
-    received: u64,
+    received_bytes: u64,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
@@ -71,12 +71,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Creates a reader with bytes that were already read.
     pub(super) fn with_buffered(from: R, buffer: BytesMut) -> Self {
-        Self { from, received: buffer.len() as u64, buffer }
+        Self { from, received_bytes: buffer.len() as u64, buffer }
     }
 
     /// Returns the number of bytes received since the last call.
-    pub(super) fn received(&mut self) -> u64 {
-        std::mem::take(&mut self.received)
+    pub(super) fn take_received_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.received_bytes)
     }
 
     /// Reads the next frame's payload. Cancel safe.
@@ -127,12 +127,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         match self.from.read_buf(&mut self.buffer).await? {
             0 => Err(WireError::Closed),
             read => {
-                self.received += read as u64;
+                self.received_bytes += read as u64;
                 Ok(())
             }
         }
     }
 
+    /// Reads and checks the [`MAGIC`] bytes.
     pub(super) async fn magic(&mut self) -> Result<(), WireError> {
         while self.buffer.len() < MAGIC.len() {
             self.fill_buffer().await?;
@@ -144,10 +145,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(())
     }
 
+    /// Reads the first frame, a `Hello` or `HelloReply`.
     pub(super) async fn hello<M: prost::Message + Default>(&mut self) -> Result<M, WireError> {
         Ok(M::decode(self.payload(MAX_HELLO).await?)?)
     }
 
+    /// Reads the next frame after the hello. Cancel safe.
     pub(super) async fn frame(&mut self) -> Result<frame::Kind, WireError> {
         loop {
             if let Some(frame) = self.ready_frame()? {
@@ -171,16 +174,19 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// the frames after it for hours, while their bytes keep the connection from timing out.
     fn check_pending_length(&self) -> Result<(), WireError> {
         let Some(mut field) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + FIELD_HEADER_BYTES) else { return Ok(()) };
-        let content = decode_key(&mut field).and_then(|_| decode_varint(&mut field));
-        let declared = u64::from((&self.buffer[..]).get_u32_le());
-        match content {
-            Ok(content) if content + (FIELD_HEADER_BYTES - field.len()) as u64 == declared => Ok(()),
+        let content_len = decode_key(&mut field).and_then(|_| decode_varint(&mut field));
+        // Decoding has advanced `field` past the key and the length.
+        let field_header_len = (FIELD_HEADER_BYTES - field.len()) as u64;
+        let frame_len = u64::from((&self.buffer[..]).get_u32_le());
+        match content_len {
+            Ok(content_len) if content_len + field_header_len == frame_len => Ok(()),
             _ => Err(WireError::WrongLength),
         }
     }
 }
 
 fn decode_frame(payload: Bytes) -> Result<frame::Kind, WireError> {
+    // A frame of many empty messages would decode to gigabytes, so count them first.
     count::within_bounds(&payload)?;
     pb::Frame::decode(payload)?.kind.ok_or(WireError::Unexpected("unknown frame type"))
 }
@@ -191,6 +197,7 @@ pub(super) fn put(out: &mut BytesMut, message: &impl prost::Message) {
     out.reserve(HEADER_BYTES + len);
     let start = out.len();
     out.put_u32_le(u32::try_from(len).expect("a frame is far below 4 GiB"));
+    // A placeholder for the CRC.
     out.put_u32_le(0);
     message.encode(out).expect("the buffer grows as needed");
 
@@ -231,13 +238,14 @@ fn split(message: Message) -> impl Iterator<Item = Message> {
         let mut bytes = 0;
         let end = message.entries.iter().position(|entry| {
             let is_full = bytes >= SPLIT_BYTES;
-            bytes += ENTRY_BYTES + entry.data.len();
+            bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
             is_full
         });
         if let Some(end) = end
             && message.kind == MessageKind::Append
         {
             let entries = message.entries.split_off(end);
+            // An append names the index and term of the entry that precedes its own.
             let last = message.entries.last().expect("the message was split after an entry");
             let index = last.index;
             let log_term = last.term;

@@ -29,7 +29,7 @@ struct WriteBuffer<S> {
     /// Bytes of `waiting` already written.
     written: usize,
     /// The stream may still buffer written data, as TLS does.
-    unflushed: bool,
+    stream_needs_flush: bool,
     /// The protocol code has written since it last flushed.
     is_writing: bool,
     /// An error from `send`, reported by the next operation.
@@ -48,7 +48,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedConnection<S> {
             stream,
             waiting: Vec::new(),
             written: 0,
-            unflushed: false,
+            stream_needs_flush: false,
             is_writing: false,
             failure: None,
         })))
@@ -83,13 +83,14 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         self.failure.take().map_or(Ok(()), Err)
     }
 
-    fn poll_empty(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Writes all of `waiting` to the stream, without flushing the stream.
+    fn poll_write_waiting(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.waiting.len() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.waiting[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.written += written,
             }
-            self.unflushed = true;
+            self.stream_needs_flush = true;
         }
         self.waiting.clear();
         self.written = 0;
@@ -97,10 +98,10 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_empty(cx))?;
-        if self.unflushed {
+        ready!(self.poll_write_waiting(cx))?;
+        if self.stream_needs_flush {
             ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-            self.unflushed = false;
+            self.stream_needs_flush = false;
             if self.waiting.capacity() > RETAINED_BYTES {
                 self.waiting = Vec::new();
             }
@@ -132,9 +133,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
         buffer.is_writing = true;
         let length = slices.iter().map(|slice| slice.len()).sum();
         if buffer.waiting.len() + length > BUFFER_BYTES {
-            ready!(buffer.poll_empty(cx))?;
+            ready!(buffer.poll_write_waiting(cx))?;
+            // Data that would not fit even the empty buffer bypasses it.
             if length > BUFFER_BYTES {
-                buffer.unflushed = true;
+                buffer.stream_needs_flush = true;
                 return Pin::new(&mut buffer.stream).poll_write_vectored(cx, slices);
             }
         }

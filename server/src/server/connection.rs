@@ -30,7 +30,7 @@ use tokio::{
 use super::{
     coalesce::BufferedConnection,
     http1,
-    pings::{ActiveCalls, Watched},
+    pings::{ActiveCalls, Monitored},
 };
 use crate::{
     config::Http2,
@@ -57,7 +57,7 @@ pub(super) struct Settings {
     pub(super) keepalive_interval: Option<Duration>,
     pub(super) keepalive_timeout: Duration,
     /// Timeout for a connection's first bytes and for request headers, so that silent connections cannot hold memory.
-    pub(super) headers: Duration,
+    pub(super) header_timeout: Duration,
     /// Maximum header size. grpc-go clients send a few hundred bytes, including tokens.
     pub(super) header_bytes: u32,
     /// Maximum streams that a client may open and reset before the server handles them (CVE-2023-44487).
@@ -85,6 +85,8 @@ impl Service {
         api_memory.or(self.gateway.as_ref().map(Gateway::memory)).or(self.console.as_ref().map(Console::memory))
     }
 
+    /// Routes a request to gRPC, the JSON gateway or a page. `in_flight_writes` is the connection's state. It includes
+    /// the client's address and the *backlog*: the bytes that only this client can free, by reading or sending.
     pub(super) async fn call(
         self: Rc<Self>,
         mut request: Request<Incoming>,
@@ -115,8 +117,9 @@ impl Service {
     async fn serve_page(&self, request: Request<Incoming>) -> Response<Body> {
         let path = request.uri().path();
         let is_console = console::is_path(path) || (path == "/" && request.method() == Method::GET);
-        let Some(console) = self.console.as_ref().filter(|_| is_console) else {
-            return self.http.call(self.endpoint_set, request).await.map(Body::full);
+        let console = match &self.console {
+            Some(console) if is_console => console,
+            _ => return self.http.call(self.endpoint_set, request).await.map(Body::full),
         };
         let (parts, body) = request.into_parts();
         console.serve(&parts, body).await
@@ -143,8 +146,8 @@ pub(super) enum Wire {
     Tls(Stream, Arc<tls::Server>),
     /// The first byte decides between the two.
     Either(Stream, Arc<tls::Server>),
-    /// A stream whose TLS was terminated elsewhere.
-    Inside(DuplexStream),
+    /// A stream whose TLS the peer listener terminates.
+    Decrypted(DuplexStream),
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -182,18 +185,19 @@ impl Wire {
     {
         let call: Handler<'_> = &move |request| Box::pin(call(request));
         // Boxed, so that the memory of a TLS handshake is freed after it.
-        let (stream, presented) = Box::pin(self.accept(settings.headers)).await?;
+        let (stream, presented) = Box::pin(self.accept(settings.header_timeout)).await?;
         serve(stream, presented, call, settings, shutdown).await
     }
 
-    /// Completes the TLS handshake, if there is one.
+    /// Completes the TLS handshake, if there is one. Every TLS connection gets a `PresentedCertificate`, which is empty
+    /// if the client was not identified.
     async fn accept(self, timeout: Duration) -> Result<(Box<dyn Duplex>, Option<tls::PresentedCertificate>), Error> {
         let register = tokio::net::TcpStream::from_std;
         Ok(match self.detect(timeout).await? {
             Self::Either(..) => unreachable!("the protocol was detected above"),
             Self::Plain(Stream::Tcp(stream)) => (Box::new(register(stream)?), None),
             Self::Plain(Stream::Unix(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
-            Self::Inside(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
+            Self::Decrypted(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
             Self::Tls(Stream::Tcp(stream), tls) => {
                 let from = stream.peer_addr()?.ip();
                 let (stream, caller) = tls.accept(register(stream)?, Some(from)).await?;
@@ -214,8 +218,9 @@ async fn serve(
     settings: &Settings,
     shutdown: ShutdownSignal,
 ) -> Ended {
-    let (first, is_http2) = Box::pin(tokio::time::timeout(settings.headers, first_bytes(&mut stream))).await??;
+    let (first, is_http2) = Box::pin(tokio::time::timeout(settings.header_timeout, first_bytes(&mut stream))).await??;
     let stream = Resumed { first, stream };
+    // All streams share this count, for the limit on watchers per connection.
     let watcher_count = WatcherCount::default();
     let call = move |mut request: Request<Incoming>| {
         if let Some(presented) = &presented {
@@ -233,7 +238,8 @@ async fn serve(
         return Box::pin(serve_http1(stream, &call, settings, shutdown)).await;
     }
     let calls = ActiveCalls::default();
-    let stream = Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone());
+    // This enforces the ping policy and the header timeout for both implementations.
+    let stream = Monitored::new(stream, settings.min_ping_time, settings.header_timeout, calls.clone());
     match settings.http2 {
         Http2::Own => Box::pin(serve_http2(stream, calls, call, *settings, shutdown)).await,
         Http2::Hyper => Box::pin(serve_http2_with_hyper(stream, calls, call, *settings, shutdown)).await,
@@ -241,7 +247,7 @@ async fn serve(
 }
 
 async fn serve_http2<S, R>(
-    stream: Watched<Resumed<S>>,
+    stream: Monitored<Resumed<S>>,
     calls: ActiveCalls,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
@@ -266,7 +272,7 @@ where
 }
 
 async fn serve_http2_with_hyper<S, R>(
-    stream: Watched<Resumed<S>>,
+    stream: Monitored<Resumed<S>>,
     calls: ActiveCalls,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
@@ -276,6 +282,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Future<Output = Response<Body>> + 'static,
 {
+    // `AnyAuthority` hides invalid `:authority` values from hyper.
     let stream = BufferedConnection::new(AnyAuthority::new(stream));
     let mut builder = http2::Builder::new(LocalExecutor(calls));
     builder
@@ -295,7 +302,8 @@ where
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream.clone()), respond));
     let step =
         |connection: &mut Pin<&mut http2::Connection<_, _, _>>, cx: &mut Context<'_>| connection.as_mut().poll(cx);
-    run(&mut connection, step, |connection| connection.as_mut().graceful_shutdown(), &stream, shutdown).await?;
+    poll_until_closed(&mut connection, step, |connection| connection.as_mut().graceful_shutdown(), &stream, shutdown)
+        .await?;
     Ok(())
 }
 
@@ -329,7 +337,7 @@ where
             Pin::new(&mut writer).poll_shutdown(cx).map_err(Into::into)
         }
     };
-    run(&mut connection, step, http1::Connection::finish, &stream, shutdown.clone()).await?;
+    poll_until_closed(&mut connection, step, http1::Connection::finish, &stream, shutdown.clone()).await?;
 
     if let Some(upgraded) = upgraded {
         Box::pin(relay(&stream, &connection.stop_hyper(), upgraded, shutdown)).await?;
@@ -350,6 +358,7 @@ where
     let (mut responses, mut requests) = tokio::io::split(upgraded);
     let mut reader = stream.clone();
     let mut writer = stream.clone();
+    // This direction never completes, so only the end of the output ends the relay.
     let inward = async {
         // Ignore errors: the inner side's output must still be sent after it stops reading.
         let _ = requests.write_all(first).await;
@@ -365,7 +374,7 @@ where
     let mut both = pin!(async {
         tokio::select! { ended = outward => ended, ended = inward => ended }
     });
-    run(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, shutdown).await
+    poll_until_closed(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, shutdown).await
 }
 
 /// Signals that close connections gracefully.
@@ -390,6 +399,7 @@ impl ShutdownSignal {
         background.join_next().await;
     }
 
+    /// Completes when the member stops, or when a new drain begins.
     pub(super) async fn begins(mut self) {
         self.draining.mark_unchanged();
         // A dropped sender means that the member has stopped.
@@ -403,9 +413,11 @@ impl ShutdownSignal {
 
 /// Polls a connection until it closes. On shutdown, it finishes active calls and accepts no new ones.
 ///
-/// Remaining input is then discarded, because closing a socket with unread bytes resets the connection (RFC 1122,
-/// 4.2.2.13) and the client could lose responses in flight.
-async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
+/// `poll` advances the connection, and `finish` starts its graceful shutdown. Buffered output is sent after each poll.
+///
+/// After a shutdown, remaining input is discarded, because closing a socket with unread bytes resets the connection
+/// (RFC 1122, 4.2.2.13) and the client could lose responses in flight.
+async fn poll_until_closed<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut C,
     mut poll: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
     finish: impl FnOnce(&mut C),

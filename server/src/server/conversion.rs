@@ -11,6 +11,8 @@
 //!   a source that a majority follows holds every write that etcd acknowledged.
 //!
 //! Neither depends on the votes. A member that has appended no entry can therefore abandon the conversion without asking the others.
+//!
+//! To *block* etcd is to write a file that keeps it from starting in the directory.
 
 mod election;
 
@@ -49,6 +51,7 @@ const UNCOMMITTED_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a member needs to take part in a conversion.
 pub(super) struct Ports<'a> {
+    /// The peer sockets, and whether each uses TLS.
     pub(super) peer: &'a [(ListenSocket, bool)],
     /// Present if the directory holds etcd's data.
     pub(super) tls: Option<&'a TlsSetup>,
@@ -62,9 +65,10 @@ pub(super) async fn run(
     stop_signals: &mut StopSignals,
 ) -> Result<Option<Config>, Failure> {
     let paths = EtcdPaths { data_dir: config.data_dir.clone(), wal_dir: config.log_dir.clone() };
-    // Administrators delete `member` as a leftover of etcd.
+    // Administrators delete the directory `member` as a leftover of etcd, so the Raft log must not be inside it.
     config.log_dir.take_if(|log_dir| etcd::is_in_member(&paths.data_dir, log_dir));
-    if etcd::move_log_out_of_member(&paths.data_dir).map_err(|error| error.to_string())? {
+    let was_moved = etcd::move_log_out_of_member(&paths.data_dir).map_err(|error| error.to_string())?;
+    if was_moved {
         tracing::info!("moved the Raft log out of etcd's directory `member`");
     }
 
@@ -88,8 +92,11 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     let dir = paths.data_dir.clone();
     let phase = paths.phase()?;
     match phase {
+        // The directory never held etcd's data.
         Phase::Unrelated => return Ok(()),
+        // etcd has changed its files since Conclave's were created.
         Phase::Forked => return Err(ConversionError::Forked { flags: paths.flags() }.into()),
+        // The deletion of Conclave's files was interrupted.
         Phase::Undoing => return Err(ConversionError::Undoing { flags: paths.flags() }.into()),
         Phase::Converted => return resume(config, &paths),
         Phase::Unconverted | Phase::Joining => {}
@@ -101,14 +108,15 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     let current = Conversion::new(&dir)?;
     config.log_dir = config.log_dir.as_deref().map(|wal_dir| current.log_dir(wal_dir));
     if phase == Phase::Joining {
+        // An earlier start gave this member its identity, but the cluster has not admitted it yet.
         etcd::block(&dir)?;
-        return join(config, &etcd);
+        return configure_join(config, &etcd);
     }
     if let Some(blocker) = etcd.blockers(config.forced.drop_v2_keys).into_iter().next() {
         return Err(blocker.into());
     }
 
-    // A vote from an earlier start still binds this member, unless etcd has run since.
+    // A vote from an earlier start still binds this member, unless etcd has run since, which changes the fingerprint.
     let earlier = Conversion::read(&dir)?.filter(|earlier| earlier.fingerprint == current.fingerprint);
     let conversion = Conversion { vote: earlier.and_then(|earlier| earlier.vote), ..current };
     conversion.write(&dir)?;
@@ -120,14 +128,14 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     let tls = ports.tls.ok_or("it appeared while the member was starting")?;
     let mut listeners = Vec::new();
     for (socket, is_secure) in ports.peer {
-        listeners.push((socket.try_clone()?, tls.peer.clone().filter(|_| *is_secure)));
+        listeners.push((socket.try_clone()?, if *is_secure { tls.peer.clone() } else { None }));
     }
     let (announce, announced) = watch::channel(None);
-    let work = async {
+    let elect_and_create = async {
         let outcome = Election { etcd: &etcd, conversion, dialer: &tls.dialer, announce }.run().await?;
         create_member(config, etcd, outcome, ports.probes).await
     };
-    announcement::serve(listeners, announced, work).await
+    announcement::serve(listeners, announced, elect_and_create).await
 }
 
 /// Prepares a later start of a converted member.
@@ -157,9 +165,9 @@ fn resume(config: &mut Config, paths: &EtcdPaths) -> Result<(), Box<dyn Error>> 
 
 /// Makes this member the only one, unless the others could still form a quorum with it.
 fn make_sole_member(mut etcd: EtcdDir) -> Result<EtcdDir, Box<dyn Error>> {
-    let (cluster, own) = etcd.wal.ids();
-    ensure_cluster_is_dead(cluster, &etcd.membership.members, own, &Default::default())?;
-    let others = etcd.membership.members.extract_if(.., |member| member.id != own);
+    let (cluster, own_id) = etcd.wal.ids();
+    ensure_cluster_is_dead(cluster, &etcd.membership.members, own_id, &Default::default())?;
+    let others = etcd.membership.members.extract_if(.., |member| member.id != own_id);
     etcd.membership.removed.extend(others.map(|member| member.id));
     etcd.membership.members.iter_mut().for_each(|member| member.learner = false);
     Ok(etcd)
@@ -187,10 +195,10 @@ async fn create_member(
             in_background(move || etcd.follow(source, &engine, log_dir.as_deref())).await
         }
         Outcome::Join(running) => {
-            // The others may be joining too, and would let a request time out.
+            // Ask the running member first. The others may be joining too, and would let a request time out.
             etcd.membership.members.sort_by_key(|member| member.id != running);
             etcd.prepare_to_join(log_dir.as_deref())?;
-            join(config, &etcd)
+            configure_join(config, &etcd)
         }
     }
 }
@@ -205,8 +213,10 @@ async fn in_background<T: Send + 'static>(
     Ok(result.await.map_err(|_| "the conversion thread panicked")??)
 }
 
+/// Changes `config` so that the rest of start-up joins the running cluster.
+///
 /// Uses the peer URLs that etcd stored. As in etcd, the bootstrap flags no longer matter and may be out of date.
-fn join(config: &mut Config, etcd: &EtcdDir) -> Result<(), Box<dyn Error>> {
+fn configure_join(config: &mut Config, etcd: &EtcdDir) -> Result<(), Box<dyn Error>> {
     let (_, own_id) = etcd.wal.ids();
     let mut own = Vec::new();
     let mut others = Vec::new();

@@ -30,6 +30,8 @@ use decision::Decision;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the start-up check (etcd's request timeout). Slower members are skipped.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(7);
+/// Asks for a comparison at this member's current revision.
+const CURRENT_REVISION: Revision = Revision(0);
 
 /// Compares this member with the voters before it serves clients.
 ///
@@ -39,7 +41,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     if !config.checks.initial {
         return Ok(());
     }
-    let Some(comparison) = Comparison::with_voters(handle, tls, Revision(0), STARTUP_TIMEOUT).await else {
+    let Some(comparison) = Comparison::with_voters(handle, tls, CURRENT_REVISION, STARTUP_TIMEOUT).await else {
         return Ok(());
     };
     let revision = comparison.revision;
@@ -51,6 +53,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
             tracing::info!("initial corruption checking passed; no corruption");
             Ok(())
         }
+        // Some voters could not be compared, and the rest do not differ.
         Decision::Partly | Decision::TooFew => Ok(()),
         Decision::Corrupt(members) if !members.contains(&local) => Ok(()),
         Decision::Corrupt(_) | Decision::NoMajority => Err(Failure {
@@ -81,7 +84,12 @@ async fn check_periodically(handle: Handle, tls: Arc<Dialer>, interval: Duration
     let mut non_voter_check = None;
     loop {
         tokio::time::sleep(interval).await;
-        if is_leader(&handle) && compare_members(&handle, &tls, Revision(0), &mut non_voter_check).await {
+        if !is_leader(&handle) {
+            continue;
+        }
+
+        let is_finished = compare_members(&handle, &tls, CURRENT_REVISION, &mut non_voter_check).await;
+        if is_finished {
             tracing::info!("finished peer corruption check");
         }
     }
@@ -95,7 +103,12 @@ async fn check_compactions(handle: Handle, tls: Arc<Dialer>, interval: Duration)
         tokio::time::sleep(interval).await;
         let compacted = handle.read_view().position.compacted;
         let is_new = compacted > checked.max(Revision(0));
-        if is_leader(&handle) && is_new && compare_members(&handle, &tls, compacted, &mut non_voter_check).await {
+        if !is_leader(&handle) || !is_new {
+            continue;
+        }
+
+        let is_finished = compare_members(&handle, &tls, compacted, &mut non_voter_check).await;
+        if is_finished {
             tracing::info!(revision = compacted.0, "finished compaction hash check");
             checked = compacted;
         }
@@ -107,8 +120,11 @@ fn is_leader(handle: &Handle) -> bool {
     status.leader == Some(status.member)
 }
 
-/// Returns whether all voters could be compared. The other members are compared in the task `non_voter_check`, one
-/// round at a time, so that they delay neither an alarm nor the next check.
+/// Compares the voters, and raises the alarm if they differ. Returns false if the check is inconclusive: it found no
+/// difference, but not all voters could be compared.
+///
+/// The other members are compared in the task `non_voter_check`, one round at a time, so that they delay neither an
+/// alarm nor the next check.
 async fn compare_members(
     handle: &Handle,
     tls: &Arc<Dialer>,
@@ -116,6 +132,7 @@ async fn compare_members(
     non_voter_check: &mut Option<JoinHandle<()>>,
 ) -> bool {
     // A member clears its alarm when it exits to repair itself, which may happen during the comparison.
+    // That alarm must not be raised again.
     let earlier_alarms = handle.alarms();
     let Some(comparison) = Comparison::with_voters(handle, tls, revision, REQUEST_TIMEOUT).await else { return false };
     let revision = comparison.revision;

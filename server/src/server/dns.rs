@@ -47,6 +47,7 @@ pub(super) struct DnsSockets {
 
 impl DnsSockets {
     pub(super) fn bind(url: &Url, reuse_port: bool) -> Result<Self, String> {
+        // The flag takes HOST:PORT, so the error must not show the scheme that a `Url` prints.
         let tcp = bind_network(url, "listen-dns", reuse_port).map_err(|error| error.replace("http://", ""))?;
         let with_udp = || -> io::Result<Self> {
             let address = tcp.local_addr()?;
@@ -85,6 +86,7 @@ fn allow_fragments(socket: &Socket, is_ipv6: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Sends the response to `query`. There is none if the datagram was not a DNS request.
 fn send((socket, state): &(UdpSocket, UdpSocketState), query: &RecvMeta, response: Option<&[u8]>) {
     let Some(contents) = response else { return };
     let response = Transmit { destination: query.addr, src_ip: query.dst_ip, contents, ecn: None, segment_size: None };
@@ -117,6 +119,7 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
             for request in buffer[..meta.len].chunks(meta.stride.max(1)) {
                 match responder.respond(request, arrival) {
                     Ok(response) => send(&udp, meta, response.as_deref()),
+                    // This is no failure: the response needs a lookup first, which must not delay other queries.
                     Err(lookup) => {
                         let udp = Rc::clone(&udp);
                         let responder = Rc::clone(&responder);
@@ -159,6 +162,7 @@ async fn exchange(stream: &mut TcpStream, responder: &Responder, arrival: Arriva
     let length = usize::from(stream.read_u16().await?);
     let mut request = vec![0; length.min(MAX_REQUEST_BYTES)];
     stream.read_exact(&mut request).await?;
+    // Discard the rest of an oversized request, so that the next one starts at its length.
     if length > request.len() {
         tokio::io::copy(&mut stream.take((length - request.len()) as u64), &mut tokio::io::sink()).await?;
     }
@@ -171,6 +175,7 @@ async fn exchange(stream: &mut TcpStream, responder: &Responder, arrival: Arriva
 
     let length = u16::try_from(response.len()).map_err(io::Error::other)?;
     response.splice(..0, length.to_be_bytes());
+    // The response counts against the clients' memory budget until it is written.
     let _charge = responder.charge(&response);
     stream.write_all(&response).await
 }

@@ -1,4 +1,6 @@
 //! Starts the service registry and its front ends. Each has its own thread, so that none can delay another.
+//!
+//! The front ends are xDS, Consul's HTTP API and DNS. Each reaches the member through a [`Gate`], which admits its requests.
 
 use std::{
     rc::Rc,
@@ -131,12 +133,12 @@ pub(super) fn start(
     threads.serve_dns(sockets.dns, config.front_ends.dns.clone())?;
 
     let registry = services.registry();
-    let probes = services.checked();
+    let check_counters = services.check_counters();
     let mut stopping = services.stopping();
     threads.started.push(spawn_runtime("registry", node, |handle| async move {
         tokio::select! {
             () = conclave_consul::run_reaper(&registry, &handle) => {}
-            () = Arc::clone(&registry).run(handle.clone(), probes.unwrap_or_default()) => {}
+            () = Arc::clone(&registry).run(handle.clone(), check_counters.unwrap_or_default()) => {}
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }
     })?);
@@ -181,12 +183,14 @@ impl Threads<'_> {
         name: &str,
         work: impl FnOnce(Gate) -> F + Send + 'static,
     ) -> Result<(), String> {
+        // Each front-end thread has its own call counters, numbered in the order of starting.
         let make_gate = self.services.for_front_end(self.started.len());
         self.started.push(spawn_runtime(name, self.node, move |handle| work(make_gate(handle)))?);
         Ok(())
     }
 
     fn serve_dns(&mut self, sockets: Vec<DnsSockets>, options: conclave_dns::Options) -> Result<(), String> {
+        // A front end has metrics only if it is enabled.
         let Some(metrics) = self.services.http().front_ends.dns.clone() else { return Ok(()) };
         let limits = Arc::clone(self.limits);
         self.spawn("dns", move |gate| async move {
@@ -247,6 +251,7 @@ impl Threads<'_> {
                 let per_connection = move || {
                     let handler = Rc::clone(&handler);
                     move |request: Request<Incoming>| {
+                        // Recording how much the client reads keeps its connection from being closed as stalled.
                         let backlog = request.extensions().get().cloned().unwrap_or_default();
                         handler(request).map(move |response| response.map(|body| body.with_progress(backlog)))
                     }

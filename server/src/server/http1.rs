@@ -3,6 +3,8 @@
 //! The buffers take 16 KiB, several times the query's own memory, and each query needs a connection. So the connection is *parked*:
 //! hyper is dropped, and only the handler and the socket remain. Once the response is ready, a new hyper connection reads a stand-in
 //! for the request, and sends that response.
+//!
+//! A *blocking query* is a GET with `?index=`, which waits until its result changes.
 
 use std::{
     cell::RefCell,
@@ -29,6 +31,7 @@ use super::{
 use crate::transport::{Body, Incoming};
 
 const STAND_IN: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
+/// The stand-in during a shutdown. It makes hyper close the connection after the response.
 const LAST_STAND_IN: &[u8] = b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n";
 
 /// Whether the request is a blocking query whose response is framed like that of [`STAND_IN`].
@@ -118,9 +121,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
     /// Serves requests until the last one is answered. Leaves the stream open.
     pub(super) fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         if self.hyper.is_none() {
+            // The connection is parked, so poll the query without hyper.
             self.stream.release_buffer();
             self.check_client(cx)?;
             let response = ready!(self.responder.query.poll_response(cx));
+
+            // Store the response as a finished query, which hyper picks up when it handles the stand-in.
             self.responder.query.start(Box::pin(ready(response)));
             let stand_in = if self.is_closing { LAST_STAND_IN } else { STAND_IN };
             let unread = std::mem::take(&mut self.unread);
@@ -132,7 +138,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
         {
             return Poll::Ready(Ok(()));
         }
-        // Until hyper flushes, it may hold a part of the previous response.
+
+        // Park if a query is waiting, but not before hyper flushes: it may hold a part of the previous response.
         if self.responder.query.is_pending() && self.stream.is_flushed() {
             self.unread = self.stop_hyper();
             // hyper may have yielded before it polled the handler or the socket.
@@ -149,10 +156,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
         }
     }
 
+    /// Creates a hyper connection that reads `first` before it reads the socket.
     fn start_hyper(&mut self, first: Bytes) {
         let max_bytes = usize::try_from(self.settings.header_bytes).expect("usize has 32 bits at least");
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(self.settings.headers);
+        builder.timer(TokioTimer::new()).header_read_timeout(self.settings.header_timeout);
         builder.max_buf_size(max_bytes).title_case_headers(true);
         let stream = TokioIo::new(Resumed { first, stream: self.stream.clone() });
         self.hyper = Some(Box::new(builder.serve_connection(stream, self.responder.clone())));
@@ -169,7 +177,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
     fn check_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut byte = [0];
         let mut input = ReadBuf::new(&mut byte);
-        if self.unread.is_empty() && Pin::new(&mut self.stream).poll_read(cx, &mut input)?.is_ready() {
+        if !self.unread.is_empty() {
+            return Ok(());
+        }
+        if Pin::new(&mut self.stream).poll_read(cx, &mut input)?.is_ready() {
             if input.filled().is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

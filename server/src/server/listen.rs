@@ -9,7 +9,7 @@ use tokio::{sync::watch::Receiver, task::JoinSet};
 use super::{
     connection::{Settings, ShutdownSignal, Wire},
     socket::Schemes,
-    worker::{DRAIN, Workers},
+    worker::{SHUTDOWN_TIMEOUT, Workers},
 };
 use crate::{
     listener::{Accepted, ListenSocket, Listener, PortKind, Stream},
@@ -74,6 +74,7 @@ pub(super) async fn accept(
             _ = closing.wait_for(|closing| *closing) => break,
         }
     }
+    // Serve the connections that the kernel has already queued. Closing the socket would reset them.
     listener.drain(dispatch);
     Ok(())
 }
@@ -81,6 +82,7 @@ pub(super) async fn accept(
 /// Accepts and serves on this thread until `stop` is set. `make_handler` creates each connection's request handler.
 ///
 /// With `memory`, requests carry the connection's `Origin` and [`Backlog`], and a connection that stalls is closed.
+/// It stalls if it makes no progress while it holds memory that other clients need. The backlog tracks both.
 pub(super) async fn serve_on_this_thread<F, R>(
     port: Port,
     settings: Settings,
@@ -97,7 +99,7 @@ pub(super) async fn serve_on_this_thread<F, R>(
     let shutdown = ShutdownSignal::only(stop.clone());
     loop {
         let Accepted { stream, slot, .. } = tokio::select! {
-            // After the stop, new connections belong to the socket's next user.
+            // After the stop, new connections belong to the socket's next user, such as the workers after start-up.
             biased;
             _ = stop.wait_for(|stop| *stop) => break,
             Some(_) = connections.join_next() => continue,
@@ -111,9 +113,9 @@ pub(super) async fn serve_on_this_thread<F, R>(
         connections.spawn_local(async move {
             let _slot = slot;
             let backlog = Backlog::default();
-            let details = memory.as_ref().map(|_| (wire.origin(), backlog.clone()));
+            let extensions = if memory.is_some() { Some((wire.origin(), backlog.clone())) } else { None };
             let call = move |mut request: http::Request<Incoming>| {
-                if let Some((origin, backlog)) = &details {
+                if let Some((origin, backlog)) = &extensions {
                     request.extensions_mut().insert(backlog.clone());
                     if let Some(origin) = origin {
                         request.extensions_mut().insert(*origin);
@@ -137,5 +139,5 @@ pub(super) async fn serve_on_this_thread<F, R>(
         });
     }
 
-    let _ = tokio::time::timeout(DRAIN, async { while connections.join_next().await.is_some() {} }).await;
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
 }

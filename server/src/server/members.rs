@@ -1,4 +1,8 @@
 //! Starts the `peer` module from the configuration and data directory, and waits for other members on a first start.
+//!
+//! A new data directory may stand in for a wiped one, whose votes and acknowledgements are lost. So each directory has
+//! a random *incarnation*, which the other members record in the handshake. The *gate* (`node::peers::admission`)
+//! collects their replies, and decides whether a first start may run Raft.
 
 use std::{sync::Arc, time::Duration};
 
@@ -73,9 +77,10 @@ pub(super) async fn discover(mut config: Config, stop_signals: &mut StopSignals)
 /// Checks that this member's entry in `--initial-cluster` resolves to the advertised addresses. A name may appear in DNS only after
 /// the member has started, so failed lookups are repeated for 30 seconds, as in etcd.
 async fn check_own_urls(config: &Config) -> Result<(), InitialClusterError> {
+    // An invalid `--initial-cluster` is reported later, where start-up needs the list.
     let Ok(members) = &config.initial_cluster else { return Ok(()) };
-    let listed = urls(&members[&config.name]);
-    let advertised = urls(&config.advertise_peer);
+    let listed = sorted_urls(&members[&config.name]);
+    let advertised = sorted_urls(&config.advertise_peer);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
         match same_urls(&listed, &advertised) {
@@ -120,11 +125,12 @@ pub(super) async fn check_first_start(
         return wait_for_admission(prepared.role(), peers, stop_signals).await;
     }
 
+    // Only a start that would create a cluster of one has a delay. It has no peers to ask, so it listens for former ones.
     let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
     tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
     tokio::select! {
         biased;
-        failure = expel(peers) => return Err(failure),
+        failure = wait_until_expelled(peers) => return Err(failure),
         signal = stop_signals.next() => {
             tracing::info!(signal, "stopping before the first start was finished");
             return Ok(false);
@@ -132,19 +138,21 @@ pub(super) async fn check_first_start(
         () = tokio::time::sleep(delay) => {}
     }
 
-    if prepared.identity().origin.is_none()
-        && let Some(objection) = peers.gate().objection()
-    {
+    // An objection is a refused handshake with a member that has data, which shows that the cluster exists.
+    let began_empty = prepared.identity().origin.is_none();
+    if began_empty && let Some(objection) = peers.gate().objection() {
         return Err(causes::cluster_exists(&objection));
     }
-    // The connection back to that member may have failed, or the member may never have met the old directory.
-    prepared.former_peer().map_or(Ok(true), |peer| {
-        Err(causes::rejected(format!(
+    // A former peer's connection is evidence even without its rejection: the connection back to that member may have
+    // failed, or the member may never have met the old directory.
+    if let Some(peer) = prepared.former_peer() {
+        return Err(causes::rejected(format!(
             "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this member \
              has lost its data directory. Remove it from that cluster and add it again with an empty directory",
             peer.0
-        )))
-    })
+        )));
+    }
+    Ok(true)
 }
 
 /// Waits until enough initial members have admitted this one. Returns false if a signal arrives first.
@@ -172,6 +180,7 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
             .try_start(waited)
             .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?;
         if may_start {
+            // `GRACE_PERIOD` is how long a first start waits for all initial members.
             if !absent.is_empty() && waited >= GRACE_PERIOD {
                 tracing::info!(members, "starting without some initial members; they can join later");
             }
@@ -204,7 +213,7 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
 ///
 /// Applying its own removal does not stop a member: the others need its vote until they learn that the removal is
 /// committed. As in etcd, a short delay lets a leader's final messages go out.
-pub(super) async fn expel(peers: &Peers) -> Failure {
+pub(super) async fn wait_until_expelled(peers: &Peers) -> Failure {
     let mut handshake = peers.handshake_status();
     loop {
         let status = handshake.borrow_and_update().clone();
@@ -219,6 +228,7 @@ pub(super) async fn expel(peers: &Peers) -> Failure {
             HandshakeStatus::All | HandshakeStatus::Waiting(_) => {}
         }
         if handshake.changed().await.is_err() {
+            // The peer thread has stopped, so no report can arrive.
             std::future::pending::<()>().await;
         }
     }
@@ -255,11 +265,12 @@ pub(super) async fn join(
     tls: &Dialer,
     stop_signals: &mut StopSignals,
 ) -> Result<Option<Opening>, Failure> {
+    // Only a member that has yet to join has a claim to make.
     if opening.claim().is_none() {
         return Ok(Some(opening));
     }
 
-    let mut own_urls = urls(&config.advertise_peer);
+    let mut own_urls = sorted_urls(&config.advertise_peer);
     let seed_urls = join_urls(config)?;
     let mut logged_reason = String::new();
     // A member that responds gets the next request too.
@@ -283,9 +294,11 @@ pub(super) async fn join(
             check_same_cluster(own_cluster, *their_cluster, url)?;
         }
         let reason = match response {
+            // Second step: the cluster has accepted the claim.
             Ok((_, JoinResponse::Expected { join_grant, .. })) if claimed.is_some() => {
                 return Ok(Some(opening.record_admission(join_grant)));
             }
+            // First step: the cluster has named this member's ID, which the next request claims.
             Ok((their_cluster, JoinResponse::Expected { member, join_grant })) => {
                 check_initial_cluster(config, &join_grant.members)?;
                 opening = opening.initialize(their_cluster, member)?;
@@ -327,7 +340,7 @@ fn check_same_cluster(own: ClusterId, theirs: ClusterId, url: &str) -> Result<()
     )))
 }
 
-fn urls(urls: &[Endpoint]) -> Vec<String> {
+fn sorted_urls(urls: &[Endpoint]) -> Vec<String> {
     let mut urls: Vec<_> = urls.iter().map(Endpoint::to_string).collect();
     urls.sort_unstable();
     urls
@@ -339,7 +352,7 @@ fn join_urls(config: &Config) -> Result<Vec<String>, Failure> {
         Mode::Join(given) => given.iter().map(Endpoint::to_string).collect(),
         _ => {
             let initial = config.initial_cluster.as_ref().map_err(|reason| Failure::from(reason.to_string()))?;
-            initial.iter().filter(|(name, _)| **name != config.name).flat_map(|(_, list)| urls(list)).collect()
+            initial.iter().filter(|(name, _)| **name != config.name).flat_map(|(_, list)| sorted_urls(list)).collect()
         }
     };
     if seed_urls.is_empty() {
@@ -352,7 +365,7 @@ fn join_urls(config: &Config) -> Result<Vec<String>, Failure> {
 /// membership.
 fn check_initial_cluster(config: &Config, members: &[(MemberId, Vec<String>)]) -> Result<(), Failure> {
     let (Mode::Existing, Ok(initial)) = (&config.mode, &config.initial_cluster) else { return Ok(()) };
-    let mut named: Vec<_> = initial.values().map(|list| urls(list)).collect();
+    let mut named: Vec<_> = initial.values().map(|list| sorted_urls(list)).collect();
     let mut existing: Vec<_> = members
         .iter()
         .map(|(_, list)| {

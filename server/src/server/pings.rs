@@ -31,15 +31,22 @@ const GOAWAY_GRACE: Duration = Duration::from_secs(1);
 /// Size of a frame header: length, type, flags and stream (RFC 9113, 4.1).
 const HEADER_BYTES: usize = 9;
 /// Size of the client preface (RFC 9113, 3.4).
-const PREFACE: usize = 24;
+const PREFACE_BYTES: usize = 24;
+/// The top bit of a header's stream field is reserved.
+const STREAM_ID_MASK: u32 = u32::MAX >> 1;
 
+// Frame types.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
+
+// Frame flags.
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
+
+// The error code and text of the GOAWAY.
 const ENHANCE_YOUR_CALM: u32 = 11;
 const GOAWAY_TEXT: &[u8] = b"too_many_pings";
 
@@ -84,6 +91,7 @@ struct FrameHeader {
 }
 
 impl FrameTracker {
+    /// Creates a tracker for a stream whose first frame starts after this many bytes.
     fn after(bytes: usize) -> Self {
         Self { head: [0; HEADER_BYTES], head_len: 0, remaining: bytes }
     }
@@ -105,7 +113,7 @@ impl FrameTracker {
         let [a, b, c, kind, flags, stream @ ..] = self.head;
         self.head_len = 0;
         self.remaining = u32::from_be_bytes([0, a, b, c]) as usize;
-        Some(FrameHeader { kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
+        Some(FrameHeader { kind, flags, stream: u32::from_be_bytes(stream) & STREAM_ID_MASK })
     }
 
     /// Returns the bytes known to remain in the current frame, or 0 at a frame boundary.
@@ -126,7 +134,7 @@ struct Policy {
 
 impl Policy {
     /// Records a ping. Returns false if it exceeds the limit.
-    fn admits(&mut self, now: Instant) -> bool {
+    fn record_ping(&mut self, now: Instant) -> bool {
         let last = self.last.replace(now);
         if std::mem::take(&mut self.excused) {
             self.strikes = 0;
@@ -161,7 +169,7 @@ struct HeaderDeadline {
 
 impl HeaderDeadline {
     /// Records a new frame, which implies that the previous one is complete.
-    fn next(&mut self, head: &FrameHeader) {
+    fn record_frame(&mut self, head: &FrameHeader) {
         if !self.needs_continuation {
             self.until = None;
         }
@@ -184,42 +192,49 @@ impl HeaderDeadline {
     }
 }
 
-/// A connection whose frames are watched.
-pub(super) struct Watched<S> {
+/// A connection that enforces the ping policy and the header timeout on the frames that pass through it.
+pub(super) struct Monitored<S> {
     stream: S,
     incoming: FrameTracker,
     outgoing: FrameTracker,
-    newest_call: u32,
+    /// The highest stream that the client has opened, which a GOAWAY must name.
+    last_stream_id: u32,
     policy: Policy,
     headers: HeaderDeadline,
     state: State,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Monitored<S> {
     /// Wraps a connection whose preface is still unread. `min_time` is the minimum ping interval, and `timeout` the
     /// header timeout.
     pub(super) fn new(stream: S, min_time: Duration, timeout: Duration, calls: ActiveCalls) -> Self {
         let policy = Policy { min_time, calls, last: None, strikes: 0, excused: false };
         let headers = HeaderDeadline { timeout, in_headers: false, needs_continuation: false, until: None };
-        let incoming = FrameTracker::after(PREFACE);
+        let incoming = FrameTracker::after(PREFACE_BYTES);
         let outgoing = FrameTracker::after(0);
-        Self { stream, incoming, outgoing, newest_call: 0, policy, headers, state: State::Open }
+        Self { stream, incoming, outgoing, last_stream_id: 0, policy, headers, state: State::Open }
     }
 
-    fn received(&mut self, mut bytes: &[u8]) {
+    fn inspect_input(&mut self, mut bytes: &[u8]) {
         while let Some(head) = self.incoming.next(&mut bytes) {
-            self.headers.next(&head);
+            self.headers.record_frame(&head);
             if head.kind == HEADERS {
-                self.newest_call = self.newest_call.max(head.stream);
+                self.last_stream_id = self.last_stream_id.max(head.stream);
             }
-            if head.kind == PING && head.flags & ACK == 0 && !self.policy.admits(Instant::now()) {
-                self.state = State::SendingGoAway(goaway(self.newest_call));
+            let is_ping_request = head.kind == PING && head.flags & ACK == 0;
+            if !is_ping_request {
+                continue;
+            }
+
+            let is_allowed = self.policy.record_ping(Instant::now());
+            if !is_allowed {
+                self.state = State::SendingGoAway(goaway(self.last_stream_id));
                 return;
             }
         }
     }
 
-    fn sent(&mut self, mut bytes: &[u8]) {
+    fn inspect_output(&mut self, mut bytes: &[u8]) {
         while let Some(head) = self.outgoing.next(&mut bytes) {
             self.policy.excused |= matches!(head.kind, DATA | HEADERS);
         }
@@ -259,17 +274,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
     }
 }
 
-fn goaway(newest_call: u32) -> Vec<u8> {
+fn goaway(last_stream_id: u32) -> Vec<u8> {
     // The payload is a stream ID, an error code and the text. The header has no flags, and stream 0.
     let length = 8 + GOAWAY_TEXT.len();
     let mut frame = vec![0, 0, u8::try_from(length).expect("the length is small"), GOAWAY, 0, 0, 0, 0, 0];
-    frame.extend(newest_call.to_be_bytes());
+    frame.extend(last_stream_id.to_be_bytes());
     frame.extend(ENHANCE_YOUR_CALM.to_be_bytes());
     frame.extend(GOAWAY_TEXT);
     frame
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Monitored<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !matches!(self.state, State::Open) {
             ready!(self.poll_send_goaway(cx))?;
@@ -281,12 +296,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<S> {
             let Self { headers, incoming, .. } = &mut *self;
             return headers.poll(incoming, cx);
         }
-        self.received(&buffer.filled()[before..]);
+        self.inspect_input(&buffer.filled()[before..]);
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Monitored<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let missing = self.outgoing.missing();
         let bytes = match self.state {
@@ -299,7 +314,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
             }
         };
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
-        self.sent(&bytes[..written]);
+        self.inspect_output(&bytes[..written]);
         Poll::Ready(Ok(written))
     }
 
@@ -324,7 +339,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         let mut remaining = written;
         for slice in slices {
             let passed = remaining.min(slice.len());
-            self.sent(&slice[..passed]);
+            self.inspect_output(&slice[..passed]);
             remaining -= passed;
         }
         Poll::Ready(Ok(written))
@@ -360,7 +375,7 @@ mod tests {
     /// Whether a policy admits each of the pings at these seconds.
     fn admitted(policy: &mut Policy, seconds: &[u64]) -> Vec<bool> {
         let zero = Instant::now();
-        seconds.iter().map(|second| policy.admits(zero + Duration::from_secs(*second))).collect()
+        seconds.iter().map(|second| policy.record_ping(zero + Duration::from_secs(*second))).collect()
     }
 
     fn policy() -> Policy {
@@ -388,9 +403,9 @@ mod tests {
     #[test]
     fn frame_headers_are_found_at_any_split() {
         let frames = [frame(HEADERS, 4, 5, &[1; 30]), ping(), frame(DATA, 1, 5, &[]), frame(DATA, 0, 7, &[2; 300])];
-        let bytes = [&[0; PREFACE][..], &frames.concat()].concat();
+        let bytes = [&[0; PREFACE_BYTES][..], &frames.concat()].concat();
         for size in 1..bytes.len() {
-            let mut seen = FrameTracker::after(PREFACE);
+            let mut seen = FrameTracker::after(PREFACE_BYTES);
             let mut heads = Vec::new();
             for mut chunk in bytes.chunks(size) {
                 while let Some(head) = seen.next(&mut chunk) {
@@ -402,10 +417,10 @@ mod tests {
         }
     }
 
-    fn watched() -> (DuplexStream, Watched<DuplexStream>) {
+    fn watched() -> (DuplexStream, Monitored<DuplexStream>) {
         // Small, so that a frame does not fit.
         let (client, server) = duplex(64);
-        (client, Watched::new(server, MIN, Duration::from_millis(50), ActiveCalls::default()))
+        (client, Monitored::new(server, MIN, Duration::from_millis(50), ActiveCalls::default()))
     }
 
     /// Headers may be long or fragmented but must complete in time. Other frames have no deadline.
@@ -416,14 +431,14 @@ mod tests {
         let more = [unended.clone(), frame(CONTINUATION, 0, 1, &[1])].concat();
         for bytes in [&half[..], &half[..3], &unended, &more] {
             let (mut client, mut server) = watched();
-            client.write_all(&[&[0; PREFACE][..], bytes].concat()).await.unwrap();
+            client.write_all(&[&[0; PREFACE_BYTES][..], bytes].concat()).await.unwrap();
             let mut received = Vec::new();
             let ended = server.read_to_end(&mut received).await.unwrap_err();
-            assert_eq!((ended.kind(), received.len()), (io::ErrorKind::TimedOut, PREFACE + bytes.len()));
+            assert_eq!((ended.kind(), received.len()), (io::ErrorKind::TimedOut, PREFACE_BYTES + bytes.len()));
         }
         let (mut client, mut server) = watched();
         let whole = [more, frame(CONTINUATION, END_HEADERS, 1, &[1]), frame(DATA, 0, 1, &[1; 9])[..10].to_vec()];
-        client.write_all(&[&[0; PREFACE][..], &whole.concat()].concat()).await.unwrap();
+        client.write_all(&[&[0; PREFACE_BYTES][..], &whole.concat()].concat()).await.unwrap();
         let mut received = Vec::new();
         let timed_out = tokio::time::timeout(Duration::from_millis(200), server.read_to_end(&mut received)).await;
         assert!(timed_out.is_err(), "data may take its time: {timed_out:?}");
@@ -443,7 +458,7 @@ mod tests {
         let client = tokio::spawn(async move {
             let mut received = vec![0; started];
             client.read_exact(&mut received).await.unwrap();
-            client.write_all(&[0; PREFACE]).await.unwrap();
+            client.write_all(&[0; PREFACE_BYTES]).await.unwrap();
             for _ in 0..5 {
                 client.write_all(&ping()).await.unwrap();
             }

@@ -1,4 +1,6 @@
 //! Starts and stops `conclave gateway` and `conclave grpc-proxy`.
+//!
+//! The gateway relays TCP connections to the members, and the gRPC proxy relays calls. Their logic is in `proxy`.
 
 use std::{
     future::Future, net::TcpListener, path::Path, pin::Pin, process::ExitCode, rc::Rc, sync::Arc, time::Duration,
@@ -86,11 +88,11 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
 
     runtime.block_on(LocalSet::new().run_until(async {
         let member_urls = members(&flags.discover, false).await?;
-        let member_urls = match flags.discover {
-            Discover { ref discovery_srv, insecure_discovery: false, .. } if !discovery_srv.is_empty() => {
-                verified_members(member_urls, discovery_srv, &flags.trusted_ca_file).await?
-            }
-            _ => member_urls,
+        let Discover { discovery_srv, insecure_discovery, .. } = &flags.discover;
+        let member_urls = if discovery_srv.is_empty() || *insecure_discovery {
+            member_urls
+        } else {
+            verified_members(member_urls, discovery_srv, &flags.trusted_ca_file).await?
         };
         reject_self_loop(&listener, &member_urls).await?;
 
@@ -130,6 +132,8 @@ fn listen(address: &str) -> Result<TcpListener, String> {
 }
 
 /// Returns the members' priorities and URLs. `tls` applies to endpoints without a scheme.
+///
+/// A priority comes from an SRV record, and the lowest is tried first. All of `--endpoints` have priority 0.
 async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, String> {
     let Discover { endpoints, discovery_srv, discovery_srv_name, insecure_discovery } = discover;
     if !discovery_srv.is_empty() {
@@ -223,7 +227,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
     let mut listeners = vec![Port { socket, tls: client_tls(flags)?, tls_optional: false }];
     if !flags.metrics_addr.is_empty() {
         let endpoint = Endpoint::parse(&flags.metrics_addr)?;
-        let tls = listeners[0].tls.clone().filter(|_| endpoint.tls());
+        let tls = if endpoint.tls() { listeners[0].tls.clone() } else { None };
         listeners.push(Port { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
     }
 
@@ -238,7 +242,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
             when_idle: flags.pings.permit_without_stream,
         });
         // Without TLS flags, `https` endpoints are verified against the system's roots.
-        let tls = tls.map_or_else(|| tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None), Ok).ok();
+        let tls = tls.or_else(|| tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None).ok());
         let proxy =
             Proxy::new(Upstream::new(Endpoints::new(member_urls, ENDPOINT_COOLDOWN), tls, pings), options(flags));
         tokio::task::spawn_local(Rc::clone(&proxy).register());
@@ -308,7 +312,7 @@ fn settings(flags: &ProxyFlags) -> Settings {
         min_ping_time: flags.pings.grpc_keepalive_min_time,
         keepalive_interval: Some(flags.pings.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
         keepalive_timeout: flags.pings.grpc_keepalive_timeout,
-        headers: HEADER_TIMEOUT,
+        header_timeout: HEADER_TIMEOUT,
         header_bytes: HEADER_BYTES,
         pending_resets: PENDING_RESETS,
         error_resets: ERROR_RESETS,
@@ -340,18 +344,21 @@ fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     if tls.is_empty() && tls.trusted_ca_file.as_os_str().is_empty() {
         return Ok(None);
     }
-    Ok(Some(Arc::new(tls::Server::new("client", &tls, false, HEADER_TIMEOUT)?)))
+    let checks_source_address = false;
+    Ok(Some(Arc::new(tls::Server::new("client", &tls, checks_source_address, HEADER_TIMEOUT)?)))
 }
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
 fn member_tls(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
     let member_flags = &flags.members;
-    let cert =
-        (!member_flags.cert.as_os_str().is_empty() || !member_flags.key.as_os_str().is_empty()).then(|| tls::Pair {
-            certificate: tls::File::new("--cert", &member_flags.cert),
-            key: tls::File::new("--key", &member_flags.key),
-        });
-    if let Some(name) = cert.as_ref().map(|pair| pair.certificate.common_name()).transpose()?.flatten() {
+    let has_cert = !member_flags.cert.as_os_str().is_empty() || !member_flags.key.as_os_str().is_empty();
+    let cert = has_cert.then(|| tls::Pair {
+        certificate: tls::File::new("--cert", &member_flags.cert),
+        key: tls::File::new("--key", &member_flags.key),
+    });
+    if let Some(pair) = &cert
+        && let Some(name) = pair.certificate.common_name()?
+    {
         return Err(format!(
             "--cert {}: cert has non empty Common Name ({name}): every client of the proxy would be that user",
             member_flags.cert.display()

@@ -30,7 +30,7 @@ pub(super) async fn recover(
     let outcome = loop {
         tokio::select! {
             outcome = &mut work => break outcome.map_err(|_| "the recovery task panicked".to_owned())?,
-            failure = super::members::expel(peers) => {
+            failure = super::members::wait_until_expelled(peers) => {
                 // The runtime waits for the task before the process can exit.
                 stop.store(true, Release);
                 return Err(failure);

@@ -72,6 +72,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         engine: EngineOptions {
             block_cache_bytes: config.block_cache_bytes,
             memtable_bytes: config.memtable_bytes,
+            // -1 keeps all files open.
             max_open_files: config.max_open_files.map_or(-1, |files| i32::try_from(files).expect("checked by config")),
             format_guard: None,
         },
@@ -183,6 +184,7 @@ fn start_admission(config: &Config, audited: Option<&Arc<AuditCounters>>) -> Res
 /// State shared by all workers.
 pub(super) struct Services {
     common: Common,
+    /// Call metrics of each API thread. Their number decides how many threads start.
     calls: Vec<Arc<Calls>>,
     /// Call metrics of the gateway on a separate HTTP port.
     http_port_calls: Arc<Calls>,
@@ -270,7 +272,7 @@ impl Services {
     }
 
     /// Returns the health check counters, if checks are enabled.
-    pub(super) fn checked(&self) -> Option<Arc<CheckCounters>> {
+    pub(super) fn check_counters(&self) -> Option<Arc<CheckCounters>> {
         self.http.checked.clone()
     }
 
@@ -286,7 +288,7 @@ impl Services {
         self.common.signals.stopping.clone()
     }
 
-    /// Returns the constructor of a front-end thread's gate.
+    /// Returns the constructor of a front-end thread's gate, which admits that thread's requests.
     pub(super) fn for_front_end(&self, thread: usize) -> impl FnOnce(Handle) -> Gate + Send + use<> {
         let common = self.common.clone();
         let calls = Arc::clone(&self.front_end_calls[thread]);
@@ -295,16 +297,18 @@ impl Services {
 
     /// Returns gRPC and HTTP services, one per API thread.
     pub(super) fn for_clients(&self) -> Vec<MakeService> {
-        self.calls.iter().map(|calls| self.api_service(calls, self.endpoint_set, true)).collect()
+        let serves_grpc = true;
+        self.calls.iter().map(|calls| self.api_service(calls, self.endpoint_set, serves_grpc)).collect()
     }
 
     /// Returns the service for the separate HTTP port.
     pub(super) fn for_http(&self) -> Vec<MakeService> {
-        vec![self.api_service(&self.http_port_calls, EndpointSet::Client, false)]
+        let serves_grpc = false;
+        vec![self.api_service(&self.http_port_calls, EndpointSet::Client, serves_grpc)]
     }
 
-    /// Serves the JSON gateway if `endpoint_set` includes it, and gRPC if `grpc` is set.
-    fn api_service(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, grpc: bool) -> MakeService {
+    /// Serves the JSON gateway if `endpoint_set` includes it, and gRPC if `serves_grpc` is set.
+    fn api_service(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, serves_grpc: bool) -> MakeService {
         let common = self.common.clone();
         let calls = Arc::clone(calls);
         let http = Arc::clone(&self.http);
@@ -319,7 +323,7 @@ impl Services {
                 console.map(|settings| Console::new(settings, Rc::clone(&api), handle.clone(), Arc::clone(&readers)));
             let gateway = routes.map(|routes| Gateway::new(Rc::clone(&api), routes, readers));
             let http = Http::new(handle, http).with_registry(Gate::new(Rc::clone(&api)));
-            Service { api: grpc.then_some(api), gateway, console, http, endpoint_set }
+            Service { api: serves_grpc.then_some(api), gateway, console, http, endpoint_set }
         })
     }
 
@@ -359,6 +363,8 @@ impl Services {
     }
 }
 
+/// Starts the thread pools for long reads and for password checks.
+///
 /// By default each pool may occupy half the cores, which leaves the others to short calls and replication.
 fn start_pools(config: &Config) -> std::io::Result<(Arc<Readers>, Arc<Passwords>)> {
     let half_the_cores = std::thread::available_parallelism().map_or(1, usize::from) / 2;

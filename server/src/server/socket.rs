@@ -36,10 +36,12 @@ pub(super) fn bind_all(
 ) -> Result<Vec<(ListenSocket, Schemes)>, String> {
     let mut sockets = Vec::new();
     for endpoint in binding_order(endpoints) {
-        let schemes = match (endpoint.tls(), endpoints.contains(&endpoint.with_other_scheme())) {
+        let has_both_schemes = endpoints.contains(&endpoint.with_other_scheme());
+        let schemes = match (endpoint.tls(), has_both_schemes) {
             (false, false) => Schemes::Plain,
             (true, false) => Schemes::Tls,
             (true, true) => Schemes::Both,
+            // The address is bound for its TLS entry.
             (false, true) => continue,
         };
         sockets.push((bind(endpoint, flag, reuse_port)?, schemes));
@@ -48,6 +50,8 @@ pub(super) fn bind_all(
 }
 
 /// Binds `--listen-peer-urls`, and reports for each socket whether it uses TLS.
+///
+/// Unlike with [`bind`], a Unix socket's file is not removed when the socket closes.
 pub(super) fn bind_peers(endpoints: &[Endpoint], reuse_port: bool) -> Result<Vec<(ListenSocket, bool)>, String> {
     const FLAG: &str = "listen-peer-urls";
     let bind = |endpoint: &Endpoint| match endpoint {
@@ -103,6 +107,7 @@ pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<Tc
     let listener = if address.ip().is_unspecified() {
         listen((Ipv6Addr::UNSPECIFIED, url.port).into()).or_else(|error| match error.kind() {
             io::ErrorKind::AddrInUse if address.is_ipv6() => Err(error),
+            // IPv6 is unavailable, or `0.0.0.0` was asked for and another socket may have only the IPv6 port.
             _ => listen((Ipv4Addr::UNSPECIFIED, url.port).into()),
         })
     } else {

@@ -65,9 +65,9 @@ impl Probes {
         let serve_all = move || {
             let tasks = LocalSet::new();
             let (stopping, stopped) = watch::channel(false);
-            for (port, listeners) in ports {
+            for (role, listeners) in ports {
                 for listener in listeners {
-                    tasks.spawn_local(serve(port, listener, settings, states.clone(), stopped.clone()));
+                    tasks.spawn_local(serve(role, listener, settings, states.clone(), stopped.clone()));
                 }
             }
 
@@ -95,7 +95,9 @@ impl Drop for Probes {
     /// Returns when the thread accepts no more connections, so that it takes none from a member that is ready.
     fn drop(&mut self) {
         let (confirm, confirmed) = mpsc::channel();
-        if self.stop.take().is_some_and(|stop| stop.send(confirm).is_ok()) {
+        let Some(stop) = self.stop.take() else { return };
+        if stop.send(confirm).is_ok() {
+            // Nothing is ever sent: this returns when the thread drops `confirm`.
             let _ = confirmed.recv();
         }
     }
@@ -109,15 +111,16 @@ fn share(sockets: &[(ListenSocket, Schemes)], tls: &Option<Arc<tls::Server>>) ->
 }
 
 async fn serve(
-    port: PortRole,
+    role: PortRole,
     listener: Port,
     settings: Settings,
     mut state: watch::Receiver<Starting>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    if port != PortRole::Metrics {
+    if role != PortRole::Metrics {
         tokio::select! {
             () = tokio::time::sleep(CLIENT_DELAY) => {}
+            // Recovering lost data from the other members is no usual start, so clients are told at once.
             _ = state.wait_for(Starting::is_recovering) => {}
             _ = stopped.wait_for(|stopped| *stopped) => return,
         }
@@ -125,16 +128,16 @@ async fn serve(
 
     let handler = move || {
         let state = state.clone();
-        move |request: http::Request<Incoming>| std::future::ready(respond(port, &state.borrow(), &request))
+        move |request: http::Request<Incoming>| std::future::ready(respond(role, &state.borrow(), &request))
     };
     serve_on_this_thread(listener, settings, non_client_limits(), None, stopped, handler).await;
 }
 
-fn respond(port: PortRole, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {
-    if port == PortRole::Client && for_grpc(request) {
+fn respond(role: PortRole, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {
+    if role == PortRole::Client && for_grpc(request) {
         return transport::unavailable(&state.reason());
     }
-    if port != PortRole::Metrics && gateway::is_path(request.uri().path()) {
+    if role != PortRole::Metrics && gateway::is_path(request.uri().path()) {
         return gateway::unavailable(&state.reason());
     }
     state.call(request).map(Body::full)

@@ -26,7 +26,7 @@ use super::connection::{Ended, Service, Settings, ShutdownSignal, Wire};
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
 
 /// How long active calls may take to finish at shutdown, as in etcd.
-pub(super) const DRAIN: Duration = Duration::from_secs(5);
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the service of one worker, on its thread, from that thread's handle.
 pub(super) type MakeService<S = Service> = Box<dyn FnOnce(Handle) -> S + Send>;
@@ -40,6 +40,8 @@ pub(super) trait Protocol: 'static {
 impl Protocol for Service {
     async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
         let in_flight_writes = InFlightWrites::for_client(wire.origin().map(|origin| origin.0));
+        // This task completes if the connection holds memory that other clients need and makes no progress, which closes
+        // the connection. The set aborts the task on drop, and stays empty on a port without a memory budget.
         let mut stalled = JoinSet::new();
         if let Some(memory) = self.memory() {
             stalled.spawn_local(conclave_api::stalled(
@@ -89,7 +91,8 @@ pub(super) struct Workers {
 
 struct Worker {
     connections: mpsc::Sender<(Wire, ConnectionSlot)>,
-    open: Arc<AtomicUsize>,
+    /// The connections that are queued or being served.
+    connection_count: Arc<AtomicUsize>,
 }
 
 impl Workers {
@@ -103,10 +106,10 @@ impl Workers {
     ) -> io::Result<(Self, Vec<JoinHandle<()>>)> {
         let mut workers = Vec::new();
         let mut threads = Vec::new();
-        for (number, make) in makers.into_iter().enumerate() {
+        for (number, make_service) in makers.into_iter().enumerate() {
             let (connections, handed_over) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
-            let open = Arc::new(AtomicUsize::new(0));
-            workers.push(Worker { connections, open: Arc::clone(&open) });
+            let connection_count = Arc::new(AtomicUsize::new(0));
+            workers.push(Worker { connections, connection_count: Arc::clone(&connection_count) });
 
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
             // The handle's task must run on the worker's runtime.
@@ -119,8 +122,8 @@ impl Workers {
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
                     tokio::task::spawn_local(super::allocator::release_periodically());
-                    let service = Rc::new(make(handle));
-                    serve_connections(handed_over, service, settings, shutdown, open).await;
+                    let service = Rc::new(make_service(handle));
+                    serve_connections(handed_over, service, settings, shutdown, connection_count).await;
                 });
             })?;
             threads.push(thread);
@@ -137,11 +140,14 @@ impl Workers {
 
     /// Passes a connection to the worker with the fewest connections.
     pub(super) fn dispatch(&self, wire: Wire, slot: ConnectionSlot) {
-        let worker =
-            self.workers.iter().min_by_key(|worker| worker.open.load(Relaxed)).expect("there is at least one worker");
-        worker.open.fetch_add(1, Relaxed);
+        let worker = self
+            .workers
+            .iter()
+            .min_by_key(|worker| worker.connection_count.load(Relaxed))
+            .expect("there is at least one worker");
+        worker.connection_count.fetch_add(1, Relaxed);
         if worker.connections.try_send((wire, slot)).is_err() {
-            worker.open.fetch_sub(1, Relaxed);
+            worker.connection_count.fetch_sub(1, Relaxed);
         }
     }
 }
@@ -151,21 +157,21 @@ async fn serve_connections(
     service: Rc<impl Protocol>,
     settings: Settings,
     shutdown: ShutdownSignal,
-    open: Arc<AtomicUsize>,
+    connection_count: Arc<AtomicUsize>,
 ) {
     let mut connections = JoinSet::new();
     let mut stop = shutdown.stopping.clone();
     let serve = |connections: &mut JoinSet<()>, (wire, slot): (Wire, ConnectionSlot)| {
         let service = Rc::clone(&service);
         let shutdown = shutdown.clone();
-        let open = Arc::clone(&open);
+        let connection_count = Arc::clone(&connection_count);
         connections.spawn_local(async move {
             let _slot = slot;
             if let Err(error) = service.serve(wire, settings, shutdown).await {
                 // Client and network errors need no action.
                 tracing::debug!(%error, "connection ended");
             }
-            open.fetch_sub(1, Relaxed);
+            connection_count.fetch_sub(1, Relaxed);
         });
     };
 
@@ -182,7 +188,8 @@ async fn serve_connections(
     while let Some(connection) = handed_over.recv().await {
         serve(&mut connections, connection);
     }
-    let drained = tokio::time::timeout(DRAIN, async { while connections.join_next().await.is_some() {} }).await;
+    let drained =
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
     if drained.is_err() {
         tracing::warn!(connections = connections.len(), "closing connections whose calls did not end in time");
     }

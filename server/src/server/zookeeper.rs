@@ -55,6 +55,8 @@ pub(super) fn start(
     let mut options = config.zookeeper.options.clone();
     options.data_dir.clone_from(&config.data_dir);
     options.handshake_timeout_ms = config.limits.headers.as_millis() as u64;
+    // Decide which clients are served while authentication is off. `--pre-auth-users` admits only gRPC clients, and the
+    // client port's need for a certificate applies here only if ZooKeeper shares its TLS settings.
     options.before_auth = match &config.tls.pre_auth {
         rules if !rules.users.is_empty() => BeforeAuth::Closed,
         rules if rules.needs_certificate && config.tls.zookeeper.is_none() => BeforeAuth::NeedsCertificate,
@@ -62,12 +64,13 @@ pub(super) fn start(
     };
 
     let frontend = Frontend::new(handle, options, services);
-    let make = |thread| -> MakeService<Service> {
+    let service_maker = |thread| -> MakeService<Service> {
         let frontend = Arc::clone(&frontend);
         let memory = common.memory.clone();
         let leader_lost = common.signals.leader_lost.clone();
         let reap_interval = config.zookeeper.reap_interval;
         Box::new(move |handle| {
+            // These tasks run once per member.
             if thread == 0 {
                 tokio::task::spawn_local(track_availability(Arc::clone(&frontend), handle.clone(), leader_lost));
                 tokio::task::spawn_local(reap(handle.clone(), reap_interval));
@@ -75,7 +78,7 @@ pub(super) fn start(
             Service { worker: Worker::new(frontend, handle), memory, started }
         })
     };
-    let makers = (0..super::api_threads(config).min(MAX_THREADS)).map(make).collect();
+    let makers = (0..super::api_threads(config).min(MAX_THREADS)).map(service_maker).collect();
 
     for endpoint in &config.zookeeper.listen {
         let url = ZooKeeperConfig::restore_schemes(endpoint);
@@ -87,7 +90,8 @@ pub(super) fn start(
     for word in &config.zookeeper.unknown_commands {
         tracing::warn!(word, "ignoring an unsupported word in --zookeeper-commands");
     }
-    if !handle.read_view().guarded && !config.zookeeper.options.skip_acl {
+    let is_auth_enabled = handle.read_view().guarded;
+    if !is_auth_enabled && !config.zookeeper.options.skip_acl {
         tracing::warn!("until authentication is enabled, any client of the etcd port can bypass znode ACLs");
     }
     Ok((frontend, makers))
@@ -133,7 +137,7 @@ async fn reap(handle: Handle, interval: Duration) {
 
 impl Protocol for Service {
     async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
-        let (stream, tls) = match wire.detect(settings.headers).await? {
+        let (stream, tls) = match wire.detect(settings.header_timeout).await? {
             Wire::Plain(Stream::Tcp(stream)) => (TcpStream::from_std(stream)?, None),
             Wire::Tls(Stream::Tcp(stream), tls) => (TcpStream::from_std(stream)?, Some(tls)),
             _ => unreachable!("ZooKeeper's listeners are TCP sockets"),
@@ -147,7 +151,8 @@ impl Protocol for Service {
         // Boxed, so that plain connections do not reserve the space.
         Box::pin(async {
             let (stream, caller) = tls.accept(stream, Some(address.ip())).await?;
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let (_, tls_session) = stream.get_ref();
+            let certificate = tls_session.peer_certificates().and_then(<[_]>::first);
             let subject = certificate.and_then(|certificate| certificate_subject(certificate));
             let common_name = caller.map(|caller| caller.common_name.clone());
             driver::run(&self, stream, Peer { address, is_tls: true, subject, common_name }, shutdown).await;

@@ -31,7 +31,7 @@ use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::net::TcpSocket;
 
 use crate::peer::{
-    Peers, PeersConfig, Timing, reach,
+    Peers, PeersConfig, Timing, connect_tcp,
     wire::{self, MAGIC},
 };
 
@@ -410,10 +410,10 @@ fn connections_come_from_the_chosen_address() {
     let (listener, address) = listener();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = "127.0.0.2".parse().unwrap();
-    let stream = runtime.block_on(reach(Some(local), "127.0.0.1", address.port())).unwrap();
+    let stream = runtime.block_on(connect_tcp(Some(local), "127.0.0.1", address.port())).unwrap();
     assert_eq!(listener.accept().unwrap().1, stream.local_addr().unwrap());
     assert_eq!(stream.local_addr().unwrap().ip(), local);
     let other = Some("::1".parse().unwrap());
-    let rejected = runtime.block_on(reach(other, "127.0.0.1", address.port())).unwrap_err();
+    let rejected = runtime.block_on(connect_tcp(other, "127.0.0.1", address.port())).unwrap_err();
     assert_eq!(rejected.kind(), std::io::ErrorKind::AddrNotAvailable);
 }

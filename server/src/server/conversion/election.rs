@@ -7,6 +7,9 @@
 //!
 //! A member blocks etcd before it votes, so the winner's majority can always follow it. No member votes before a majority is
 //! waiting, so a swap that is given up earlier leaves nothing to undo.
+//!
+//! Each member publishes its state as a [`Ballot`], and polls the others'. The winner is the *source*. Its conversion is
+//! *committed* once the new cluster commits its first entry. To *block* etcd is to keep it from starting in the directory.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -30,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
+    /// This member has won, and converts its own data.
     Convert,
     /// Start as a voter without data.
     Follow(ConversionSource),
@@ -49,6 +53,7 @@ struct Round {
     missing: Vec<String>,
 }
 
+/// Whether `members` are a majority of every set. There are several sets if a membership change may be uncommitted.
 fn is_majority(members: &BTreeSet<MemberId>, voter_sets: &[BTreeSet<MemberId>]) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(members).count() > voters.len())
 }
@@ -82,13 +87,16 @@ impl Ballot {
     }
 
     /// How to enter a cluster that other members already run, if this member may.
-    fn enter(&self, round: &Round) -> Option<Outcome> {
+    fn way_to_enter(&self, round: &Round) -> Option<Outcome> {
         let is_voter = |source: &ConversionSource| source.voters.contains(&self.member);
-        // A source that names this member is an attempt that it has abandoned.
         let is_acceptable = |source: &ConversionSource| {
-            source.committed || is_voter(source) && source.log_end >= self.log_end && source.member != self.member
+            let is_up_to_date = source.log_end >= self.log_end;
+            // A source that names this member is an attempt that it has abandoned.
+            let is_abandoned = source.member == self.member;
+            source.committed || (is_voter(source) && is_up_to_date && !is_abandoned)
         };
         let acceptable = round.sources.iter().filter(|(_, source)| is_acceptable(source));
+        // `attempt` is a random number, which breaks ties alike on all members.
         match acceptable.max_by_key(|(_, source)| (source.committed, source.log_end, source.attempt)) {
             Some((_, source)) if is_voter(source) => Some(Outcome::Follow(source.clone())),
             Some((running, _)) => Some(Outcome::Join(*running)),
@@ -119,7 +127,7 @@ impl Election<'_> {
             sees_majority: false,
             vote: self.conversion.vote,
         };
-        // Version 0.1.0 voted without blocking etcd.
+        // Repeat a stored vote, because version 0.1.0 voted without blocking etcd.
         if let Some(member) = own.vote {
             self.vote(member)?;
         }
@@ -128,7 +136,7 @@ impl Election<'_> {
         let mut reported = None;
         loop {
             let round = self.poll_all().await;
-            if let Some(outcome) = own.enter(&round) {
+            if let Some(outcome) = own.way_to_enter(&round) {
                 return Ok(outcome);
             }
 
@@ -170,13 +178,14 @@ impl Election<'_> {
     /// Whether etcd has committed entries that `source` lacks, as when the announcing member has missed a rollback.
     /// A source that `--force-new-cluster` made may lack some on purpose, but this member is not one of its voters.
     fn has_etcd_served_since(&self, source: &ConversionSource) -> bool {
-        let (_, own) = self.etcd.wal.ids();
-        source.voters.contains(&own.0) && self.etcd.wal.committed() > source.log_end.1
+        let (_, own_id) = self.etcd.wal.ids();
+        let (_, source_last_index) = source.log_end;
+        source.voters.contains(&own_id.0) && self.etcd.wal.committed() > source_last_index
     }
 
     async fn poll_all(&self) -> Round {
-        let (cluster, own) = self.etcd.wal.ids();
-        let others = self.etcd.membership.members.iter().filter(|member| member.id != own);
+        let (cluster, own_id) = self.etcd.wal.ids();
+        let others = self.etcd.membership.members.iter().filter(|member| member.id != own_id);
         let responses = join_all(others.clone().map(|member| poll(self.dialer, cluster.0, member))).await;
 
         let mut round = Round::default();
@@ -187,6 +196,7 @@ impl Election<'_> {
                     round.missing.push(format!("{}: etcd has served since its conversion", member.peer_urls.join(",")));
                 }
                 Ok(Some(Announcement::Converted(source))) => {
+                    // This reason is logged only if the source is not acceptable, and a committed one always is.
                     round.missing.push(format!("{}: its conversion has not committed", member.peer_urls.join(",")));
                     round.sources.push((member.id, source));
                 }
@@ -245,7 +255,7 @@ mod tests {
         ] {
             let source = ConversionSource { member, log_end, committed, voters: vec![1, 2, 3], ..Default::default() };
             let round = Round { sources: vec![(MemberId(3), source.clone())], ..Round::default() };
-            assert_eq!(own.enter(&round), follows.then_some(Outcome::Follow(source)));
+            assert_eq!(own.way_to_enter(&round), follows.then_some(Outcome::Follow(source)));
         }
     }
 

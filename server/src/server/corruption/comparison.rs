@@ -80,8 +80,10 @@ impl Comparison {
         }
     }
 
+    /// Requests the hashes of the other members that `is_wanted` selects, concurrently, and adds them to `samples`.
     async fn collect(&mut self, is_wanted: fn(&Voters, MemberId) -> bool) {
         let Self { cluster, revision, timeout, .. } = *self;
+        // A member hashes for one voter and one non-voter at a time, so that a non-voter cannot keep a voter out.
         let role = if self.voters.contains(self.local) { "" } else { "&non-voter" };
         let mut calls = JoinSet::new();
         for member in self.members.iter().filter(|member| member.id != self.local && is_wanted(&self.voters, member.id))
@@ -97,7 +99,9 @@ impl Comparison {
 
         for (id, response) in calls.join_all().await {
             match response {
-                Ok(sample) => self.samples.extend([(id, sample)]),
+                Ok(sample) => {
+                    self.samples.insert(id, sample);
+                }
                 Err(reason) => {
                     tracing::warn!(member = %format_args!("{:x}", id.0), reason, "a member could not be compared");
                 }

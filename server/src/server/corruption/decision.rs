@@ -34,22 +34,23 @@ pub(super) enum Decision {
 
 /// Returns the members whose hashes count.
 pub(super) fn deciders(members: &Members) -> Voters {
+    // A planted defect that the tests must catch (feature `mutants`): every member counts as a voter.
     if mutants::is(Mutant::NonVotersOutvote) {
         return Voters::among(members.iter().map(|member| (member.id, true)));
     }
     members.voters()
 }
 
-/// Judges the members that supplied a sample. `samples` includes `own`.
+/// Judges the members that supplied a sample. `samples` includes `own`, this member's sample.
 pub(super) fn decide(voters: &Voters, own: Sample, samples: &BTreeMap<MemberId, Sample>) -> Decision {
     let hash_of = |id| samples.get(&id).filter(|sample| sample.compacted == own.compacted).map(|sample| sample.hash);
-    let Some(agreed) = voters.agreed(hash_of) else {
+    let Some(majority_hash) = voters.agreed(hash_of) else {
         let is_disputed = voters.iter().filter_map(hash_of).any(|hash| hash != own.hash);
         return if is_disputed { Decision::NoMajority } else { Decision::TooFew };
     };
 
     let differing: Vec<_> =
-        samples.keys().copied().filter(|id| hash_of(*id).is_some_and(|hash| hash != agreed)).collect();
+        samples.keys().copied().filter(|id| hash_of(*id).is_some_and(|hash| hash != majority_hash)).collect();
     if !differing.is_empty() {
         Decision::Corrupt(differing)
     } else if voters.iter().all(|voter| hash_of(voter).is_some()) {

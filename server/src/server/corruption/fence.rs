@@ -13,9 +13,9 @@ use conclave_state::{
     alarm::{Alarm, Kind},
     members,
 };
-use conclave_storage::{engine, types::Revision};
+use conclave_storage::engine;
 
-use super::{Comparison, Decision, REQUEST_TIMEOUT};
+use super::{CURRENT_REVISION, Comparison, Decision, REQUEST_TIMEOUT};
 use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,6 +25,9 @@ const RETRY_MS: std::ops::Range<u64> = 500..1_500;
 /// How long a member that is about to exit tries to clear its alarm.
 const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Starts the task that fences this member if it diverges. With `--self-heal`, the member then exits, and its next start
+/// fetches a snapshot.
+///
 /// Must be called before the client listeners open.
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     let handle = handle.clone();
@@ -32,12 +35,13 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     let marker = diverged_marker(&config.data_dir);
     let heals = config.checks.heals;
 
+    // The log may hold an alarm that is not applied yet, so the data is not trusted until the log is replayed.
     handle.readiness().set_integrity(Integrity::Unverified);
     tokio::task::spawn_local(async move {
-        let gate = handle.readiness();
+        let readiness = handle.readiness();
         tokio::select! {
-            () = gate.wait_for(|now| now.integrity == Integrity::Diverged) => {}
-            () = until_outvoted(&handle, &tls) => gate.set_integrity(Integrity::Diverged),
+            () = readiness.wait_for(|now| now.integrity == Integrity::Diverged) => {}
+            () = until_outvoted(&handle, &tls) => readiness.set_integrity(Integrity::Diverged),
         }
         tracing::error!(marker = %marker.display(), "this member's data differs from the majority's; not serving clients");
         let marked = write_marker(&marker).inspect_err(|error| tracing::error!(%error, "cannot write the marker file"));
@@ -67,30 +71,35 @@ fn own_alarm(handle: &Handle) -> Alarm {
     Alarm { kind: Kind::CORRUPT, member: handle.status().member }
 }
 
+/// Compares this member with the voters whenever it comes under suspicion, and suspends client calls meanwhile.
+/// Completes if it differs from their majority.
 async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
-    let gate = handle.readiness();
+    let readiness = handle.readiness();
     let alarm = own_alarm(handle);
-    gate.wait_for(|now| now.replay == Replay::Done).await;
+    readiness.wait_for(|now| now.replay == Replay::Done).await;
 
     let mut was_named = false;
     let mut is_suspect = false;
     loop {
         let is_named = handle.alarms().contains(&alarm);
-        is_suspect |= gate.take_verification_request() || (is_named && !was_named);
+        let is_requested = readiness.take_verification_request();
+        let is_newly_named = is_named && !was_named;
         was_named = is_named;
-        if is_suspect {
-            // Clearing a voter's alarm ends the doubt. Any other member's is cleared only so that writes resume.
+        if is_suspect || is_requested || is_newly_named {
             let voters = members::all(&handle.read_view().view).voters();
-            is_suspect = voters.has_other_than(alarm.member) && (is_named || !voters.contains(alarm.member));
+            let can_compare = voters.has_other_than(alarm.member);
+            // Clearing a voter's alarm ends the doubt. Any other member's is cleared only so that writes resume.
+            let is_cleared_voter = !is_named && voters.contains(alarm.member);
+            is_suspect = can_compare && !is_cleared_voter;
         }
         if !is_suspect {
-            gate.set_integrity(Integrity::Trusted);
+            readiness.set_integrity(Integrity::Trusted);
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
 
-        gate.set_integrity(Integrity::Unverified);
-        let comparison = Comparison::with_voters(handle, tls, Revision(0), REQUEST_TIMEOUT).await;
+        readiness.set_integrity(Integrity::Unverified);
+        let comparison = Comparison::with_voters(handle, tls, CURRENT_REVISION, REQUEST_TIMEOUT).await;
         match comparison.as_ref().map(Comparison::decision) {
             Some(Decision::Corrupt(members)) if members.contains(&alarm.member) => return,
             Some(Decision::Same | Decision::Partly | Decision::Corrupt(_)) => {
@@ -106,5 +115,6 @@ async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
 
 fn write_marker(path: &Path) -> std::io::Result<()> {
     File::create(path)?.sync_all()?;
+    // Sync the directory too, so that the new file survives a crash.
     File::open(path.with_file_name(""))?.sync_all()
 }

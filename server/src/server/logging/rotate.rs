@@ -16,7 +16,7 @@ use flate2::{Compression, write::GzEncoder};
 use crate::config::Rotation;
 
 /// lumberjack's default maximum size, in MiB.
-const DEFAULT_SIZE: u32 = 100;
+const DEFAULT_SIZE_MIB: u32 = 100;
 
 /// The timestamp format in rotated file names: `etcd-2026-12-17T23-54-11.801.log`.
 const STAMP: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -38,7 +38,7 @@ impl RotatingFile {
         }
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         let size = file.metadata()?.len();
-        let max_bytes = u64::from(if rotation.maxsize == 0 { DEFAULT_SIZE } else { rotation.maxsize }) << 20;
+        let max_bytes = u64::from(if rotation.maxsize == 0 { DEFAULT_SIZE_MIB } else { rotation.maxsize }) << 20;
 
         // One pending wakeup is enough, because the thread scans all files.
         let (cleanup, wakes) = sync_channel(1);
@@ -51,7 +51,7 @@ impl RotatingFile {
         })?;
 
         let rotating = Self { path: path.to_owned(), rotation, max_bytes, file, size, cleanup };
-        rotating.wake();
+        rotating.request_cleanup();
         Ok(rotating)
     }
 
@@ -73,7 +73,7 @@ impl RotatingFile {
         }
         self.file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
         self.size = 0;
-        self.wake();
+        self.request_cleanup();
         Ok(())
     }
 
@@ -83,7 +83,7 @@ impl RotatingFile {
         self.path.with_file_name(format!("{stem}-{}{extension}", now.format(STAMP)))
     }
 
-    fn wake(&self) {
+    fn request_cleanup(&self) {
         // A full channel means that a wakeup is pending.
         let _ = self.cleanup.try_send(());
     }
@@ -103,12 +103,14 @@ struct RotatedFiles {
 }
 
 impl RotatedFiles {
+    /// Removes the files beyond `maxbackups` or older than `maxage` days, and compresses the rest if configured. A limit
+    /// of 0 means none.
     fn clean_up(&self) -> io::Result<()> {
         let Rotation { maxage, maxbackups, localtime, compress, .. } = self.rotation;
         let now = if localtime { Local::now().naive_local() } else { Utc::now().naive_utc() };
         let oldest = now - TimeDelta::days(i64::from(maxage));
-        for (kept, (when, path)) in self.newest_first()?.into_iter().enumerate() {
-            let is_surplus = maxbackups > 0 && kept >= maxbackups as usize;
+        for (newer_files, (when, path)) in self.newest_first()?.into_iter().enumerate() {
+            let is_surplus = maxbackups > 0 && newer_files >= maxbackups as usize;
             let is_expired = maxage > 0 && when < oldest;
             if is_surplus || is_expired {
                 fs::remove_file(path)?;

@@ -1,4 +1,7 @@
 //! Passes ZooKeeper's requests through the member's admission layer.
+//!
+//! All protocols share that layer. Before a request, it applies the user's rate limit and issues a [`Permit`]. Afterwards,
+//! it takes a [`Record`] of the request for metrics, load reports and the audit log.
 
 use std::{
     sync::Arc,
@@ -24,8 +27,11 @@ impl ZooKeeperAdmission {
         Self { admission, member, started: Instant::now() }
     }
 
-    /// A read runs on this thread, right after its admission. A write's work arrives with its result.
-    fn work(&self, record: &Record<'_, '_>) -> Duration {
+    /// Returns the time spent executing the request.
+    ///
+    /// A read runs on this thread, right after its admission, so its time is the permit's age. A write's time arrives with
+    /// its result, in a thread-local counter that `work::take` reads and resets.
+    fn take_work_time(&self, record: &Record<'_, '_>) -> Duration {
         match record.permit.and_then(|permit| permit.issued) {
             Some(issued) if record.is_read && record.opcode != Opcode::Sync => {
                 self.started.elapsed().saturating_sub(issued)
@@ -57,6 +63,7 @@ impl ZooKeeperAdmission {
 }
 
 impl conclave_zookeeper::Admission for ZooKeeperAdmission {
+    /// Returns `None` if the user exceeds its rate limit. Clients without a user have no limit.
     fn admit(&self, user: Option<&str>) -> Option<Permit> {
         if let Some(user) = user {
             self.admission.take_turn(PROTOCOL, user).ok()?;
@@ -66,7 +73,7 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
 
     fn record(&self, record: &Record<'_, '_>) {
         let cost = Cost {
-            work: self.work(record),
+            work: self.take_work_time(record),
             received_bytes: record.request_bytes,
             sent_bytes: record.reply_bytes,
             jobs_ahead: conclave_api::take_jobs_ahead(),
@@ -75,11 +82,13 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
             Some(Ok(())) => (Outcome::Ok, None),
             Some(Err(code)) if record.is_denied() => (Outcome::Denied, Some(format!("{code:?}"))),
             Some(Err(code)) => (Outcome::Failed, Some(format!("{code:?}"))),
+            // The connection closed before the outcome was known.
             None => (Outcome::Failed, Some("ConnectionLoss".to_owned())),
         };
 
         let sender =
             Sender { protocol: PROTOCOL, origin: Some(record.from), user: record.verified_user().unwrap_or_default() };
+        // Listing the paths allocates, so it is done only while load reports are being read.
         let operations = if self.admission.is_reporting() { (record.operations)() } else { Vec::new() };
         let path = operations.first().map(|(_, path)| path.as_bytes());
         if let Some(path) = path {

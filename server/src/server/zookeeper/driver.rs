@@ -74,8 +74,10 @@ struct Driver<'a, S> {
     service: &'a Service,
     stream: S,
     connection: Connection,
+    /// The shares of the memory budget for buffered requests and for unsent replies.
     requests: Charge,
     replies: Charge,
+    /// The bytes that only the client can free. If memory is short and it makes no progress, the connection is closed.
     waiting_for_client: Pending,
 }
 
@@ -92,17 +94,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
 
     /// Reads, executes and writes. Is ready if another round can make progress at once.
     fn poll_round(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<Result<(), Close>> {
-        let is_drained = self.read(cx).is_pending();
+        let is_socket_empty = self.read(cx).is_pending();
         let now_ms = self.service.now_ms();
         if let Poll::Ready(reason) = self.connection.poll(cx, now_ms) {
             return Poll::Ready(Err(reason));
         }
         let is_unblocked = self.write(cx).map_err(|_| Close::Finished)?;
-        self.charge();
+        self.update_charges();
+
         let deadline_ms = self.connection.deadline_ms();
-        if is_unblocked || (!is_drained && self.connection.wants_input()) || deadline_ms == Some(now_ms) {
+        let can_read_more = !is_socket_empty && self.connection.wants_input();
+        if is_unblocked || can_read_more || deadline_ms == Some(now_ms) {
             return Poll::Ready(Ok(()));
         }
+
         let Some(deadline_ms) = deadline_ms else { return Poll::Pending };
         let deadline = self.service.started + Duration::from_millis(deadline_ms);
         if timer.deadline() != deadline {
@@ -128,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         Poll::Ready(())
     }
 
-    /// Returns whether the connection was waiting for space in its output.
+    /// Writes as much as the socket takes. Returns whether that freed output space for which the connection was waiting.
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let mut is_unblocked = false;
         while !self.connection.output().is_empty()
@@ -145,17 +150,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         Ok(is_unblocked)
     }
 
-    /// These bytes are bounded and already exist. The connection reserves the memory for large requests and replies.
-    fn charge(&mut self) {
+    /// Sets the charges to the current sizes of the buffers, even if the budget is full: these bytes are bounded and
+    /// already exist. The connection itself reserves the memory for large requests and replies.
+    fn update_charges(&mut self) {
         self.waiting_for_client.set(self.connection.backlog_bytes());
         self.requests.set(self.connection.request_bytes().saturating_sub(UNCHARGED_BYTES));
         self.replies.set(self.connection.reply_bytes().saturating_sub(UNCHARGED_BYTES));
     }
 
+    /// Sends the last replies, unless the connection is closed to free their memory, and ends the connection.
+    ///
     /// Errors are ignored, because the client may already be gone.
     async fn close(mut self, reason: Close) {
         if reason != OUT_OF_MEMORY {
-            self.charge();
+            self.update_charges();
             let flush = async {
                 while !self.connection.output().is_empty() {
                     self.stream.write_all(self.connection.output()).await?;
