@@ -18,7 +18,7 @@ pub struct SrvDomain {
     pub service: String,
 }
 
-/// `--discovery-endpoints` and its related flags.
+/// `--discovery-endpoints` and its related flags: another cluster, in which the initial members register under `token`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     pub token: String,
@@ -66,8 +66,8 @@ pub(super) fn check(values: &Values<'_>) -> Result<Option<Discovery>, String> {
     let domain = values.text("discovery-srv");
     let endpoints = values.text("discovery-endpoints");
     let token = values.text("discovery-token");
-    let modes = [values.text("initial-cluster").is_empty(), domain.is_empty(), endpoints.is_empty()];
-    if modes.iter().filter(|empty| !**empty).count() > 1 {
+    let is_set = [!values.text("initial-cluster").is_empty(), !domain.is_empty(), !endpoints.is_empty()];
+    if is_set.into_iter().filter(|is_set| *is_set).count() > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                     \"discovery-endpoints\" or \"discovery-srv\""
             .to_owned());

@@ -8,7 +8,7 @@ use std::{fs, io::Read, path::Path};
 use conclave_net::value;
 
 use super::{
-    flags::{FLAGS, Flag, Kind, OWN},
+    flags::{CONCLAVE_GROUP, FLAGS, Flag, Kind},
     legacy::Legacy,
     parse::{self, ProvidedValues},
     yaml::{self, Entry, Value},
@@ -80,7 +80,8 @@ pub(super) fn read(path: &str) -> Result<ProvidedValues, String> {
 
 fn contents(path: &Path) -> std::io::Result<String> {
     let mut bytes = Vec::new();
-    if fs::File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
+    let length = fs::File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
+    if length as u64 > MAX_BYTES {
         return Err(std::io::Error::other("a configuration file must not be larger than 1 MiB"));
     }
 
@@ -88,6 +89,7 @@ fn contents(path: &Path) -> std::io::Result<String> {
         (units, []) => char::decode_utf16(units.iter().copied().map(unit)).collect::<Result<String, _>>().ok(),
         _ => None,
     };
+    // A byte order mark selects UTF-16.
     let text = match &bytes[..] {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
@@ -116,12 +118,14 @@ pub(super) fn parse_text(text: &str) -> Result<ProvidedValues, String> {
     Ok(provided)
 }
 
+/// Applies one entry of the file. `path` is its key, with the names of its sections before it, joined by dots.
 fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> Result<(), String> {
     if value == Value::Nothing {
         return Ok(());
     }
     if let Some(flag) = find(path) {
         let Some(text) = text_of(flag.name, flag.kind, value)? else { return Ok(()) };
+        // Feature gates accumulate, so repeating them loses nothing.
         if provided.is_set(flag.name) && flag.kind != Kind::Gates {
             provided.warn("the setting appears more than once; using the last value", "config-file", path.to_owned());
         }
@@ -132,7 +136,10 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
     if SECTIONS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
         return Err("expected a section of keys and values".to_owned());
     }
-    if let Some(flag) = path.rsplit_once('.').and_then(|(parent, _)| find(parent)).filter(|flag| flag.group != OWN) {
+    if let Some((parent, _)) = path.rsplit_once('.')
+        && let Some(flag) = find(parent)
+        && flag.group != CONCLAVE_GROUP
+    {
         return Err(format!("{} takes a value, not a section", flag.name));
     }
 
@@ -149,9 +156,11 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
 
 /// Returns the flag for a key path. As in etcd, a key that belongs in a section is recognized only there.
 fn find(path: &str) -> Option<&'static Flag> {
-    let name = SECTIONS.iter().find(|(section, _)| *section == path).map(|(_, name)| *name);
-    let in_section = |name: &str| SECTIONS.iter().any(|(_, flag)| *flag == name);
-    let name = name.or(Some(path).filter(|path| !in_section(path)))?;
+    let name = match SECTIONS.iter().find(|(key, _)| *key == path) {
+        Some((_, flag)) => *flag,
+        None if SECTIONS.iter().any(|(_, flag)| *flag == path) => return None,
+        None => path,
+    };
     // These two flags do not configure a member.
     FLAGS.iter().find(|flag| flag.name == name && !matches!(name, "config-file" | "version"))
 }

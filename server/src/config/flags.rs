@@ -46,26 +46,28 @@ impl Flag {
     /// Returns the flag's environment variable, prefixed with `ETCD_` or, for Conclave's own flags, `CONCLAVE_`.
     #[must_use]
     pub(super) fn variable(&self) -> String {
-        let prefix = if self.group == OWN { "CONCLAVE_" } else { "ETCD_" };
+        let prefix = if self.group == CONCLAVE_GROUP { "CONCLAVE_" } else { "ETCD_" };
         format!("{prefix}{}", self.name.to_uppercase().replace('-', "_"))
     }
 }
 
-pub(super) const OWN: &str = "Conclave";
+/// The group of the flags that etcd does not have.
+pub(super) const CONCLAVE_GROUP: &str = "Conclave";
 
-const STORE: &str = "the store is not bbolt and has no such setting";
+const NOT_BBOLT: &str = "the store is not bbolt and has no such setting";
 
 use Kind::{Bool, Choice, Duration, Gates, Number, Origins, Signed, Text, Urls, Word};
 use Support::{NoEffect, Works};
 
 macro_rules! flags {
-    ($($group:literal { $($name:literal $kind:expr, $default:literal, $standing:expr, $help:literal;)* })*) => {
+    ($($group:literal { $($name:literal $kind:expr, $default:literal, $support:expr, $help:literal;)* })*) => {
         pub(super) const FLAGS: &[Flag] = &[$($(
-            Flag { name: $name, kind: $kind, default: $default, group: $group, help: $help, support: $standing },
+            Flag { name: $name, kind: $kind, default: $default, group: $group, help: $help, support: $support },
         )*)*];
     };
 }
 
+// Each row is: "name" kind, "default", support, "help";
 flags! {
     "Member" {
         "name" Text, "default", Works, "Human-readable name of this member.";
@@ -95,9 +97,9 @@ flags! {
         "quota-backend-bytes" Signed, "0", Works,
             "Store size that raises the NOSPACE alarm. 0 means 2 GiB; a negative value disables the quota. The \
              cluster's storage quota, if set, overrides this flag.";
-        "backend-bbolt-freelist-type" Word(&["map", "array"]), "map", NoEffect(STORE), "Type of bbolt's free list.";
-        "backend-batch-interval" Duration, "0s", NoEffect(STORE), "Maximum time before a bbolt commit.";
-        "backend-batch-limit" Number, "0", NoEffect(STORE), "Maximum number of operations before a bbolt commit.";
+        "backend-bbolt-freelist-type" Word(&["map", "array"]), "map", NoEffect(NOT_BBOLT), "Type of bbolt's free list.";
+        "backend-batch-interval" Duration, "0s", NoEffect(NOT_BBOLT), "Maximum time before a bbolt commit.";
+        "backend-batch-limit" Number, "0", NoEffect(NOT_BBOLT), "Maximum number of operations before a bbolt commit.";
         "max-txn-ops" Number, "128", Works,
             "Maximum number of entries in each of a transaction's compare, success and failure lists.";
         "max-request-bytes" Number, "1572864", Works,

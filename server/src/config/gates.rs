@@ -48,7 +48,8 @@ pub(super) fn check(
         });
     }
 
-    let all = GATES.map(|gate| (gate.name, if gate.on { "BETA" } else { "ALPHA" }, gates.on(gate.name))).into();
+    let all =
+        GATES.map(|gate| (gate.name, if gate.on_by_default { "BETA" } else { "ALPHA" }, gates.on(gate.name))).into();
     Ok(GateConfig { all, stop_on_defragment: gates.on("StopGRPCServiceOnDefrag"), local_address })
 }
 
@@ -56,18 +57,18 @@ pub(super) fn check(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Gate {
     pub(super) name: &'static str,
-    /// Enabled by default. `AllBeta` sets these gates, and `AllAlpha` the others.
-    pub(super) on: bool,
+    /// Such gates are in the beta stage, and `AllBeta` sets them. `AllAlpha` sets the others.
+    pub(super) on_by_default: bool,
     pub(super) support: Support,
 }
 
 const fn implemented(name: &'static str) -> Gate {
-    Gate { name, on: false, support: Support::Works }
+    Gate { name, on_by_default: false, support: Support::Works }
 }
 
 /// A gate whose non-default setting requests behaviour that Conclave always has.
-const fn built_in(name: &'static str, on: bool) -> Gate {
-    Gate { name, on, support: Support::Works }
+const fn built_in(name: &'static str, on_by_default: bool) -> Gate {
+    Gate { name, on_by_default, support: Support::Works }
 }
 
 pub(super) const GATES: [Gate; 9] = [
@@ -82,7 +83,11 @@ pub(super) const GATES: [Gate; 9] = [
     built_in("PriorityRequest", false),
     implemented("SetMemberLocalAddr"),
     implemented("StopGRPCServiceOnDefrag"),
-    Gate { name: "TxnModeWriteWithSharedBuffer", on: true, support: Support::NoEffect("the store has no such buffer") },
+    Gate {
+        name: "TxnModeWriteWithSharedBuffer",
+        on_by_default: true,
+        support: Support::NoEffect("the store has no such buffer"),
+    },
 ];
 
 /// The explicitly set gates.
@@ -112,14 +117,14 @@ impl Gates {
 
     /// Returns a gate's value: its own setting, else that of `AllAlpha` or `AllBeta`, else its default.
     pub(super) fn on(&self, name: &str) -> bool {
-        let is_on_by_default = GATES.iter().any(|gate| gate.name == name && gate.on);
+        let is_on_by_default = GATES.iter().any(|gate| gate.name == name && gate.on_by_default);
         let all = if is_on_by_default { "AllBeta" } else { "AllAlpha" };
         *self.0.get(name).or_else(|| self.0.get(all)).unwrap_or(&is_on_by_default)
     }
 
     /// Returns the gates explicitly set to a non-default value.
     pub(super) fn changed(&self) -> impl Iterator<Item = &'static Gate> {
-        GATES.iter().filter(|gate| self.0.get(gate.name).is_some_and(|on| *on != gate.on))
+        GATES.iter().filter(|gate| self.0.get(gate.name).is_some_and(|on| *on != gate.on_by_default))
     }
 }
 

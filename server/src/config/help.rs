@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::{
-    flags::{FLAGS, Flag, Kind, OWN, Support},
+    flags::{CONCLAVE_GROUP, FLAGS, Flag, Kind, Support},
     program,
 };
 
@@ -43,8 +43,8 @@ pub fn usage() -> String {
 pub fn help(topic: &str) -> String {
     let program = program();
     match topic {
-        "" if program != "etcd" => first_screen(&program),
-        "" | "all" => first_screen(&program) + &details(|_| true),
+        "" if program != "etcd" => short_help(&program),
+        "" | "all" => short_help(&program) + &details(|_| true),
         word => {
             let word = word.to_lowercase();
             let word = word.trim_start_matches('-');
@@ -61,7 +61,7 @@ pub fn help(topic: &str) -> String {
     }
 }
 
-fn first_screen(program: &str) -> String {
+fn short_help(program: &str) -> String {
     let mut text = format!(
         "Conclave is a strongly consistent key-value store that implements the etcd v3 API.
 
@@ -81,14 +81,16 @@ Common flags:
         // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
         let short = short.trim_end_matches('.');
+        // Long defaults and placeholders would not fit the flag's single line.
         let default = match display_default(flag) {
             default if matches!(&*default, "" | "0") || default.len() > 24 => String::new(),
             default => format!(" [{default}]"),
         };
         let placeholder = Some(placeholder(flag)).filter(|text| text.len() <= 12).unwrap_or_else(|| "WORD".to_owned());
-        line(&mut text, format_args!("  {:<36} {short}{default}", format!("--{name} {placeholder}")));
+        push_line(&mut text, format_args!("  {:<36} {short}{default}", format!("--{name} {placeholder}")));
     }
 
+    // Count the flags of each group. They are adjacent in the table.
     let mut groups: Vec<(&str, usize)> = Vec::new();
     for flag in FLAGS {
         match groups.last_mut().filter(|(group, _)| *group == flag.group) {
@@ -114,14 +116,14 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
     for flag in FLAGS.iter().filter(|flag| wanted(flag)) {
         if flag.group != group {
             group = flag.group;
-            let remark = if group == OWN { ", not in etcd" } else { "" };
-            line(&mut text, format_args!("\n{group}{remark}:"));
+            let remark = if group == CONCLAVE_GROUP { ", not in etcd" } else { "" };
+            push_line(&mut text, format_args!("\n{group}{remark}:"));
         }
         let default = match display_default(flag) {
             default if default.is_empty() => String::new(),
             default => format!("   [{default}]"),
         };
-        line(&mut text, format_args!("  --{} {}{default}", flag.name, placeholder(flag)));
+        push_line(&mut text, format_args!("  --{} {}{default}", flag.name, placeholder(flag)));
         push_wrapped(&mut text, "      ", flag.help, "      ");
         match flag.support {
             Support::Works => {}
@@ -133,19 +135,19 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
 
 /// Returns the placeholder for a flag's value, showing its unit.
 pub(super) fn placeholder(flag: &Flag) -> String {
-    let unit = |end: &str| flag.name.ends_with(end);
+    let name_ends_with = |end: &str| flag.name.ends_with(end);
     match flag.kind {
         Kind::Bool => "true|false".to_owned(),
         Kind::Choice(words) | Kind::Word(words) => words.join("|").trim_start_matches('|').to_owned(),
         Kind::Duration => "DURATION".to_owned(),
         Kind::Urls | Kind::Origins => "URLS".to_owned(),
         Kind::Gates => "NAME=true,…".to_owned(),
-        Kind::Number | Kind::Signed if unit("bytes") => "BYTES".to_owned(),
-        Kind::Number | Kind::Signed if unit("megabytes") => "MB".to_owned(),
+        Kind::Number | Kind::Signed if name_ends_with("bytes") => "BYTES".to_owned(),
+        Kind::Number | Kind::Signed if name_ends_with("megabytes") => "MB".to_owned(),
         Kind::Number if matches!(flag.name, "heartbeat-interval" | "election-timeout") => "MS".to_owned(),
         Kind::Number | Kind::Signed => "N".to_owned(),
-        Kind::Text if unit("file") => "FILE".to_owned(),
-        Kind::Text if unit("dir") => "DIR".to_owned(),
+        Kind::Text if name_ends_with("file") => "FILE".to_owned(),
+        Kind::Text if name_ends_with("dir") => "DIR".to_owned(),
         Kind::Text => "TEXT".to_owned(),
     }
 }
@@ -157,7 +159,7 @@ fn display_default(flag: &Flag) -> String {
     }
 }
 
-fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
+fn push_line(text: &mut String, line: std::fmt::Arguments<'_>) {
     writeln!(text, "{line}").expect("writing to a String cannot fail");
 }
 
@@ -167,7 +169,7 @@ fn push_wrapped(text: &mut String, first: &str, words: &str, next: &str) {
     let mut has_words = false;
     for word in words.split(' ') {
         if has_words && current.trim_start_matches('\n').chars().count() + 1 + word.chars().count() > WIDTH {
-            line(text, format_args!("{current}"));
+            push_line(text, format_args!("{current}"));
             next.clone_into(&mut current);
             has_words = false;
         }
@@ -177,7 +179,7 @@ fn push_wrapped(text: &mut String, first: &str, words: &str, next: &str) {
         current.push_str(word);
         has_words = true;
     }
-    line(text, format_args!("{current}"));
+    push_line(text, format_args!("{current}"));
 }
 
 /// Returns etcd's four version lines, which tools parse. Adds Conclave's version unless invoked as `etcd`.

@@ -3,7 +3,7 @@
 use conclave_net::value;
 
 use super::{
-    flags::{Flag, Kind, OWN},
+    flags::{CONCLAVE_GROUP, Flag, Kind},
     parse::{self, ProvidedValues},
 };
 
@@ -75,7 +75,8 @@ impl Legacy {
         let current = lookup(RENAMED).or(name.strip_prefix("experimental-")).and_then(parse::find);
         let is_boolean = OBSOLETE_SWITCHES.contains(&name);
         match current {
-            Some(flag) if ![OWN, "Unsafe", "Start"].contains(&flag.group) => Some(Self::Renamed(flag)),
+            // The flags of these groups are not accepted with the prefix `experimental-`.
+            Some(flag) if ![CONCLAVE_GROUP, "Unsafe", "Start"].contains(&flag.group) => Some(Self::Renamed(flag)),
             _ if name == "debug" => Some(Self::Debug),
             _ if is_boolean || OBSOLETE.contains(&name) => Some(Self::Obsolete { is_boolean }),
             _ => lookup(GATES).map(Self::Gate),
@@ -108,7 +109,9 @@ impl Legacy {
             }
             Self::Gate(gate) => {
                 let setting = format!("{gate}={}", enabled()?);
-                if !provided.get("feature-gates").is_some_and(|gates| gates.contains(&format!("{gate}="))) {
+                let is_gate_set =
+                    provided.get("feature-gates").is_some_and(|gates| gates.contains(&format!("{gate}=")));
+                if !is_gate_set {
                     provided.set(flag("feature-gates"), &setting)?;
                 }
                 format!("use --feature-gates={setting}")

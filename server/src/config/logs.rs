@@ -71,7 +71,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LogConfig, String> {
         other => return Err(format!("unknown log format: {other}, supported values json, console")),
     };
     let outputs = outputs(&values.text("log-outputs"))?;
-    let rotation = values.boolean("enable-log-rotation").then(|| rotation(values, &outputs)).transpose()?;
+    let rotation = if values.boolean("enable-log-rotation") { Some(rotation(values, &outputs)?) } else { None };
     // 0 means the default, as in etcd.
     let slow_call = Some(values.duration("warning-unary-request-duration")).filter(|time| !time.is_zero());
     Ok(LogConfig {

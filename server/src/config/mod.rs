@@ -125,7 +125,9 @@ pub struct Config {
     /// How long data sent to another member may remain unacknowledged.
     pub raft_write_timeout: Duration,
     pub termination_log: PathBuf,
+    /// How long a new cluster of one listens for members that it had before losing its data.
     pub bootstrap_delay: Duration,
+    /// A read replica rejects clients while its data may be older than this. Zero means no limit.
     pub read_replica_max_staleness: Duration,
     pub heartbeat: Duration,
     pub election_timeout: Duration,
@@ -156,6 +158,7 @@ pub struct Config {
     pub memtable_bytes: usize,
     /// `None` keeps all files of the store open.
     pub max_open_files: Option<u32>,
+    /// For both thread counts, 0 derives the number from the cores.
     pub api_threads: usize,
     pub reader_threads: usize,
     pub limits: LimitsConfig,
@@ -437,7 +440,7 @@ fn warn_about_unsupported(provided: &ProvidedValues, messages: &mut Vec<Deferred
     }
     let gates = Gates::parse(provided.get("feature-gates").unwrap_or_default())?;
     for gate in gates.changed() {
-        warn_if_ineffective(gate.support, format!("--feature-gates={}={}", gate.name, !gate.on), messages);
+        warn_if_ineffective(gate.support, format!("--feature-gates={}={}", gate.name, !gate.on_by_default), messages);
     }
     if !provided.is_set("name")
         && ["initial-cluster", "discovery-srv", "discovery-token"].iter().any(|flag| provided.is_set(flag))
@@ -534,6 +537,7 @@ fn forced(values: &Values<'_>) -> ForcedConfig {
     }
 }
 
+/// Returns the heartbeat interval and the election timeout.
 fn timing(values: &Values<'_>) -> Result<(Duration, Duration), String> {
     let heartbeat = values.number("heartbeat-interval");
     let election = values.number("election-timeout");
@@ -609,11 +613,11 @@ fn request_bytes(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result
 fn open_files(values: &Values<'_>) -> Result<Option<u32>, String> {
     match values.number("max-open-files") {
         0 => Ok(None),
-        files => u32::try_from(files)
-            .ok()
-            .filter(|files| i32::try_from(*files).is_ok())
-            .map(Some)
-            .ok_or_else(|| format!("--max-open-files[{files}] must be at most {}", i32::MAX)),
+        // The engine takes an `i32`.
+        files => match i32::try_from(files) {
+            Ok(files) => Ok(Some(files.unsigned_abs())),
+            Err(_) => Err(format!("--max-open-files[{files}] must be at most {}", i32::MAX)),
+        },
     }
 }
 
@@ -626,7 +630,8 @@ fn threads(values: &Values<'_>, name: &str) -> Result<usize, String> {
     }
 }
 
-/// Values by name, each of the kind that the table says and that parsing has checked.
+/// Reads flags by name, with the default for one that is not set. Parsing has checked each value against the flag's
+/// kind, so an accessor panics only for a wrong name or kind.
 struct Values<'a>(&'a ProvidedValues);
 
 impl Values<'_> {

@@ -105,8 +105,8 @@ pub(super) fn parse(
 
     let environment: Vec<(String, String)> = environment.into_iter().collect();
     let by_variable = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, value)| &**value);
-    let file =
-        provided.get("config-file").filter(|path| !path.is_empty()).or(by_variable).filter(|path| !path.is_empty());
+    let by_flag = provided.get("config-file").filter(|path| !path.is_empty());
+    let file = by_flag.or(by_variable).filter(|path| !path.is_empty());
     let Some(path) = file.map(str::to_owned) else {
         from_environment(&mut provided, environment)?;
         return Ok(provided);
@@ -117,14 +117,14 @@ pub(super) fn parse(
     for (flag, _) in provided.all().filter(|(flag, _)| flag.name != "config-file") {
         from_file.warn("ignored: the configuration comes from a file", "flag", format!("--{}", flag.name));
     }
-    let is_ignored = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && is_ours(name);
+    let is_ignored = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && has_flag_prefix(name);
     for (variable, _) in environment.iter().filter(is_ignored) {
         from_file.warn("ignored: the configuration comes from a file", "environment-variable", variable.clone());
     }
     Ok(from_file)
 }
 
-fn is_ours(variable: &str) -> bool {
+fn has_flag_prefix(variable: &str) -> bool {
     variable.starts_with("ETCD_") || variable.starts_with("CONCLAVE_")
 }
 
@@ -161,6 +161,7 @@ fn from_arguments(
 
         let value = take_value(name, value, flag.kind == Kind::Bool, &mut arguments)?;
         provided.on_command_line.insert(flag.name);
+        // The wording of Go's `flag` package.
         let description = if flag.kind == Kind::Bool { "invalid boolean value" } else { "invalid value" };
         let preposition = if flag.kind == Kind::Bool { "for" } else { "for flag" };
         provided
@@ -199,8 +200,11 @@ fn take_value(
     is_boolean: bool,
     rest: &mut impl Iterator<Item = String>,
 ) -> Result<String, StartError> {
-    let value = attached.or(is_boolean.then_some("true")).map(str::to_owned).or_else(|| rest.next());
-    value.ok_or_else(|| StartError::usage(format!("flag needs an argument: -{name}")))
+    match attached {
+        Some(value) => Ok(value.to_owned()),
+        None if is_boolean => Ok("true".to_owned()),
+        None => rest.next().ok_or_else(|| StartError::usage(format!("flag needs an argument: -{name}"))),
+    }
 }
 
 fn from_environment(
@@ -208,7 +212,7 @@ fn from_environment(
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<(), StartError> {
     for (variable, value) in environment {
-        if !is_ours(&variable) {
+        if !has_flag_prefix(&variable) {
             continue;
         }
         if variable == "ETCD_VERSION" {
@@ -218,7 +222,11 @@ fn from_environment(
         }
         let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable) else {
             let name = variable.strip_prefix("ETCD_").unwrap_or_default().to_lowercase().replace('_', "-");
-            if Legacy::find(&name).is_none_or(|legacy| legacy.apply(provided, &name, &value).is_err()) {
+            let is_applied = match Legacy::find(&name) {
+                Some(legacy) => legacy.apply(provided, &name, &value).is_ok(),
+                None => false,
+            };
+            if !is_applied {
                 // Never log the value: Bitnami's chart keeps the root password in such a variable.
                 provided.warn("unrecognized environment variable", VARIABLE, variable);
             }
@@ -246,13 +254,15 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-/// Replaces the special values that etcd accepts by what they mean.
+/// Replaces the special values that etcd accepts by what they mean. A negative duration or count means 0, and for some
+/// flags 0 or an empty value means the default.
 fn normalize<'a>(flag: &Flag, text: &'a str) -> &'a str {
     let is_negative = text.strip_prefix('-').is_some_and(|rest| match flag.kind {
         Kind::Duration => value::duration(rest).is_some(),
         _ => SIGNED_COUNTS.contains(&flag.name) && value::number(rest).is_some(),
     });
     let text = if is_negative { "0" } else { text };
+    // A bare `0` is a valid duration, so this covers counts too.
     let is_zero = value::duration(text).is_some_and(|time| time.is_zero());
     if (text.is_empty() && EMPTY_IS_DEFAULT.contains(&flag.name)) || (is_zero && ZERO_IS_DEFAULT.contains(&flag.name)) {
         flag.default

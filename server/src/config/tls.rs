@@ -117,6 +117,7 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
     })
 }
 
+/// Reads the rules for which clients are served while authentication is still off.
 fn pre_auth(values: &Values<'_>, client: &TlsFlags) -> Result<PreAuth, String> {
     let users = list(values, "pre-auth-users");
     if !users.is_empty() && !client.client_cert_auth {
@@ -173,8 +174,8 @@ impl Listeners<'_> {
                 if !tls.can_serve() {
                     return Err(without_certificate(flag, url));
                 }
-                if secure_by_default && flag == "listen-peer-urls" && !url.is_loopback() && !tls.requires_client_cert()
-                {
+                let accepts_any_peer = flag == "listen-peer-urls" && !url.is_loopback() && !tls.requires_client_cert();
+                if secure_by_default && accepts_any_peer {
                     return Err(format!(
                         "--{flag}={url}: any host could connect as a member, and --secure-by-default refuses that: \
                          give --peer-client-cert-auth and --peer-trusted-ca-file"

@@ -51,6 +51,7 @@ pub(super) fn entries(text: &str) -> Result<Vec<Entry>, String> {
 
 struct Reader<'input> {
     parser: Parser<'input, StrInput<'input>>,
+    /// The complete nodes that have an anchor (`&name`), by the parser's ID for it.
     anchors: BTreeMap<usize, Rc<Node>>,
 }
 
@@ -69,6 +70,7 @@ impl Reader<'_> {
         let (node, anchor) = match event {
             Event::StreamStart | Event::DocumentStart(_) => return self.node(depth),
             Event::Alias(anchor) => {
+                // A node is stored only once it is complete, so a missing one encloses this alias.
                 let node =
                     self.anchors.get(&anchor).ok_or_else(|| format!("line {line}: an alias refers to itself"))?;
                 return Ok(Some((Rc::clone(node), line)));
@@ -99,10 +101,12 @@ impl Reader<'_> {
                 }
                 (Node::Mapping(pairs), anchor)
             }
+            // The end of a sequence, mapping, document or stream.
             _ => return Ok(None),
         };
 
         let node = Rc::new(node);
+        // The parser gives ID 0 to a node without an anchor.
         if anchor != 0 {
             self.anchors.insert(anchor, Rc::clone(&node));
         }
@@ -132,6 +136,7 @@ impl Flattened {
             }
             Node::Mapping(pairs) => {
                 return pairs.iter().try_for_each(|(key, line, value)| match (&**key, &**value) {
+                    // The merge key `<<` adds the keys of other mappings to this one.
                     // Of several merged mappings the first takes precedence, so it is added last.
                     ("<<", Node::Sequence(all)) => {
                         all.iter().rev().try_for_each(|mapping| self.add(path, *line, mapping, depth + 1))

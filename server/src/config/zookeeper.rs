@@ -37,7 +37,8 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         urls.iter().map(|text| url(values, text).map_err(|reason| format!("--listen-zookeeper-urls={text}: {reason}")));
     let urls = urls.collect::<Result<BTreeSet<_>, _>>()?;
 
-    let port = |tls| urls.iter().find(|url| url.tls == tls).map(|url| url.port);
+    let port = urls.iter().find(|url| !url.tls).map(|url| url.port);
+    let tls_port = urls.iter().find(|url| url.tls).map(|url| url.port);
     let (commands, unknown_commands) = commands(values);
     let options = Options {
         min_session_timeout_ms: milliseconds(values, "zookeeper-min-session-timeout")?,
@@ -53,10 +54,10 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         sasl_super_users: list(values, "zookeeper-sasl-super-users"),
         x509_super_user: Some(values.text("zookeeper-x509-super-user")).filter(|subject| !subject.is_empty()),
         skip_acl: values.boolean("zookeeper-skip-acl"),
-        required_schemes: required_schemes(values, port(true).is_some())?,
+        required_schemes: required_schemes(values, tls_port.is_some())?,
         commands,
-        port: port(false),
-        tls_port: port(true),
+        port,
+        tls_port,
         ..Options::default()
     };
     if options.min_session_timeout_ms > options.max_session_timeout_ms {
@@ -107,6 +108,7 @@ fn request_bytes(values: &Values<'_>) -> Result<usize, String> {
     const FLAG: &str = "zookeeper-max-request-bytes";
     let bytes = positive(values, FLAG)?;
     let limit = values.size("max-request-bytes")?;
+    // The default may exceed a lowered `--max-request-bytes`, which is not an error.
     if values.0.is_set(FLAG) && bytes > limit {
         return Err(format!("--{FLAG}[{bytes}] must not exceed --max-request-bytes[{limit}]"));
     }
@@ -127,7 +129,7 @@ fn super_digest(values: &Values<'_>) -> Result<Option<String>, String> {
     }
 }
 
-/// Returns the supported words and the others.
+/// Splits the enabled four-letter words, ZooKeeper's admin commands, into the supported and the unknown ones.
 fn commands(values: &Values<'_>) -> (BTreeSet<String>, BTreeSet<String>) {
     let words = list(values, "zookeeper-commands");
     if words.contains("*") {

@@ -65,6 +65,7 @@ pub fn is_path(path: &str) -> bool {
     path.starts_with("/ui/") || path == "/ui"
 }
 
+/// Adapts a call's response to a reverse proxy between the browser and this member.
 fn adapt_to_proxies(mut response: Response<Body>) -> Response<Body> {
     // Otherwise nginx holds back the events of a watch until its buffer is full.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -109,7 +110,8 @@ impl Console {
     }
 
     async fn call(&self, name: &str, parts: &Parts, body: Incoming) -> Response<Body> {
-        let forbidden = |reason| reject(&Status::new(Code::PermissionDenied, reason), false);
+        let streamed = false;
+        let forbidden = |reason| reject(&Status::new(Code::PermissionDenied, reason), streamed);
         if let Err(reason) = guard::check_same_origin(parts) {
             forbidden(reason)
         } else if name == "Info" {
@@ -130,6 +132,7 @@ impl Console {
             serde_json::json!({ "id": member.id.0.to_string(), "connected": connected })
         };
         let info = serde_json::json!({
+            // Whether authentication is enabled.
             "auth": store.guarded,
             "read_only": self.settings.read_only,
             "has_leader": status.leader.is_some(),

@@ -1,4 +1,4 @@
-//! Calls to the discovery cluster. A member makes only a few.
+//! Calls to the discovery cluster, in which the initial members of a new cluster find each other. A member makes only a few.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -32,8 +32,10 @@ impl<'a> Service<'a> {
     /// # Errors
     /// Fails if a TLS file is unusable. The error names the flag and file.
     pub(super) fn new(registry: &'a Registry) -> Result<Self, String> {
-        let secure = registry.endpoints.iter().any(|endpoint| address(registry, endpoint).0);
-        Ok(Self { registry, tls: secure.then(|| connector(&registry.tls)).transpose()? })
+        let mut addresses = registry.endpoints.iter().map(|endpoint| address(registry, endpoint));
+        let needs_tls = addresses.any(|(secure, _)| secure);
+        let tls = if needs_tls { Some(connector(&registry.tls)?) } else { None };
+        Ok(Self { registry, tls })
     }
 
     async fn connect(&self, secure: bool, address: &str) -> io::Result<Box<dyn Wire>> {
@@ -76,7 +78,7 @@ fn connector(flags: &RegistryTls) -> Result<TlsConnector, String> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// Tries each endpoint in turn until a call succeeds.
+/// Tries each endpoint in turn until a call succeeds. `token` is the authentication token, or empty for none.
 pub(super) async fn call<Reply: Message + Default + 'static>(
     service: &Service<'_>,
     token: &str,

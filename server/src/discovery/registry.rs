@@ -14,9 +14,10 @@ use crate::config::{Config, Registry};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_DOUBLINGS: u32 = 8;
 
-/// The registered members, in order of registration.
+/// The key and value of each registered member, in order of registration. A value has the form `name=URL,name=URL`.
 struct Registered(Vec<(String, String)>);
 
+/// Registers this member, waits until the cluster is complete, and returns the members' peer URLs by name.
 pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
     let urls: Vec<String> = config.advertise_peer.iter().map(Endpoint::to_string).collect();
@@ -24,12 +25,12 @@ pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTre
     let own_entries: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
 
     let service = Service::new(registry)?;
-    let token = authenticate(registry, &service).await?;
-    let client = RegistryClient { service, token };
+    let auth_token = authenticate(registry, &service).await?;
+    let client = RegistryClient { service, auth_token };
     let size = client.size(&format!("{prefix}/_config/size")).await?;
 
-    let members = format!("{prefix}/members");
-    client.registered(&members).await.check_capacity_for(&own_key, size)?;
+    let members_prefix = format!("{prefix}/members");
+    client.registered(&members_prefix).await.check_capacity_for(&own_key, size)?;
     let put = pb::PutRequest {
         key: own_key.clone().into(),
         value: own_entries.join(",").into(),
@@ -38,18 +39,19 @@ pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTre
     let _: pb::PutResponse = client.retry("/etcdserverpb.KV/Put", &put).await;
     tracing::info!(key = own_key, "register member itself successfully");
 
-    let mut logged = 0;
+    let mut logged_count = 0;
     loop {
-        let registered = client.registered(&members).await;
+        let registered = client.registered(&members_prefix).await;
+        // Check again: other members may have registered between the first check and the put.
         registered.check_capacity_for(&own_key, size)?;
         if registered.0.len() >= size {
             let all: Vec<_> = registered.0.into_iter().take(size).map(|(_, value)| value).collect();
             tracing::info!(cluster = all.join(","), "discovery joined cluster successfully");
             return Ok(named_members(&all.join(","))?);
         }
-        if logged != registered.0.len() {
-            logged = registered.0.len();
-            tracing::info!(cluster_size = size, found_peers = logged, "waiting for peers from discovery service");
+        if logged_count != registered.0.len() {
+            logged_count = registered.0.len();
+            tracing::info!(cluster_size = size, found_peers = logged_count, "waiting for peers from discovery service");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -76,7 +78,7 @@ impl Registered {
 
 struct RegistryClient<'a> {
     service: Service<'a>,
-    token: String,
+    auth_token: String,
 }
 
 impl RegistryClient<'_> {
@@ -88,7 +90,7 @@ impl RegistryClient<'_> {
     ) -> Reply {
         let mut failures = 0;
         loop {
-            match call(&self.service, &self.token, path, request).await {
+            match call(&self.service, &self.auth_token, path, request).await {
                 Ok(reply) => return reply,
                 Err(reason) => {
                     tracing::warn!(reason, "retry connecting to discovery service");

@@ -98,6 +98,7 @@ impl Gateway {
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
         let user = parts.extensions.get().and_then(tls::PresentedCertificate::user).unwrap_or_default();
+        // The API is guarded while authentication is enabled.
         if !user.is_empty() && self.api.is_guarded() {
             return reject_certificate_user();
         }
@@ -130,6 +131,7 @@ impl Gateway {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
 
+        // The connection's backlog counts the bytes that wait for its client, so that a stalled one can be closed.
         let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
         let in_flight_writes = InFlightWrites::new(backlog.clone());
         let readers = Arc::clone(&self.readers);
@@ -150,6 +152,7 @@ impl Gateway {
         let (messages, _rest) = if route.method.shape() == Shape::BidiStream {
             (Body::other(Stream::new(first, request_body)), None)
         } else {
+            // An empty body stands for an empty message.
             (Body::full(first.unwrap_or_else(|| framed(&()))), Some(request_body))
         };
 
@@ -165,10 +168,11 @@ impl Gateway {
         let streamed = route.method.shape() != Shape::Unary;
         let mut replies = Replies::new(response, route.response_type.clone(), streamed, self.memory().clone(), backlog);
         match replies.next().await {
+            // More follows: further messages, or the rest of a large one.
             Ok(Some(line)) if streamed || replies.is_inside_message() => {
-                Ok(respond(Body::other(Lines::new(line, replies))))
+                Ok(ok_response(Body::other(Lines::new(line, replies))))
             }
-            Ok(whole) => Ok(respond(Body::full(whole.unwrap_or_default()))),
+            Ok(whole) => Ok(ok_response(Body::full(whole.unwrap_or_default()))),
             Err(status) => Ok(reject(&status, streamed)),
         }
     }
@@ -195,6 +199,7 @@ fn grpc_request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, m
     let mut request = Request::new(messages.into());
     request.extensions_mut().clone_from(extensions);
     request.extensions_mut().insert(if is_path(uri.path()) { Protocol::Json } else { Protocol::Console });
+    // Hide the certificate, so that it identifies no user.
     // The lack of a certificate stays visible, because such a client may have to wait for authentication.
     if matches!(extensions.get(), Some(tls::PresentedCertificate(Some(_)))) {
         request.extensions_mut().remove::<tls::PresentedCertificate>();
@@ -219,22 +224,23 @@ fn grpc_request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, m
     request
 }
 
-fn respond(body: Body) -> Response<Body> {
-    let mut response = reply(StatusCode::OK, body);
-    response.headers_mut().insert(GRPC_CONTENT_TYPE_HEADER.0, GRPC_CONTENT_TYPE_HEADER.1);
+fn ok_response(body: Body) -> Response<Body> {
+    let mut response = json_response(StatusCode::OK, body);
+    let (name, value) = GRPC_CONTENT_TYPE_HEADER;
+    response.headers_mut().insert(name, value);
     response
 }
 
-fn reply(status: StatusCode, body: Body) -> Response<Body> {
+fn json_response(status: StatusCode, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-/// A status in JSON, with the HTTP status that goes with it.
+/// A status in JSON, with the HTTP status that goes with it. `streamed` selects the form for a line of a stream.
 pub(crate) fn reject(status: &Status, streamed: bool) -> Response<Body> {
-    let mut response = reply(http_status(status.code), Body::full(json::rejection(status, streamed)));
+    let mut response = json_response(http_status(status.code), Body::full(json::rejection(status, streamed)));
     status.write_limit(response.headers_mut());
     if status.code == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(&status.text)
@@ -247,7 +253,7 @@ pub(crate) fn reject(status: &Status, streamed: bool) -> Response<Body> {
 /// Rejects a client certificate that names a user, with etcd's message.
 fn reject_certificate_user() -> Response<Body> {
     let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
-    let mut response = reply(StatusCode::BAD_REQUEST, Body::full(text));
+    let mut response = json_response(StatusCode::BAD_REQUEST, Body::full(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }

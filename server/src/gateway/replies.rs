@@ -27,11 +27,13 @@ pub(super) struct Replies {
     body: Body,
     /// The error with which the call ended.
     status: Option<Status>,
-    /// The rest of the body's last frame, which carries its charge.
+    /// The rest of the body's last frame, which holds its share of the memory budget (its *charge*) until dropped.
     frame: Bytes,
+    /// gRPC bytes that are not converted yet.
     input: BytesMut,
     transcoder: Transcoder,
     memory: Budget,
+    /// Counts the bytes that wait for this connection's client, so that a stalled connection can be closed.
     backlog: Backlog,
 }
 
@@ -62,10 +64,17 @@ impl Replies {
         while json.len() < CHUNK_BYTES {
             match self.transcoder.step(&mut self.input, &mut json)? {
                 Step::MessageEnded => break,
-                Step::NeedsInput if !self.read().await => return self.status.take().map_or(Ok(None), Err),
-                Step::NeedsInput | Step::Continues => {}
+                Step::Continues => {}
+                Step::NeedsInput => {
+                    let has_more = self.read().await;
+                    if !has_more {
+                        return self.status.take().map_or(Ok(None), Err);
+                    }
+                }
             }
         }
+
+        // Free the buffer, so that an idle stream holds none.
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
@@ -73,7 +82,9 @@ impl Replies {
         if bytes <= UNCHARGED_BYTES {
             return Ok(Some(json.into()));
         }
-        Ok(Some(memory::attach(json.into(), (self.memory.force(Pool::Replies, bytes), self.backlog.add(bytes)))))
+        // The chunk exists already, so it is charged even if the budget is full. The guards live as long as its bytes.
+        let guards = (self.memory.force(Pool::Replies, bytes), self.backlog.add(bytes));
+        Ok(Some(memory::attach(json.into(), guards)))
     }
 
     /// Appends to the input. Returns false at the end of the call.
@@ -94,6 +105,7 @@ impl Replies {
     }
 }
 
+/// A read in progress. It owns the [`Replies`] and hands them back, because a stored future cannot borrow them.
 type Next = Pin<Box<dyn Future<Output = (Replies, Result<Option<Bytes>, Status>)>>>;
 
 /// The body of a stream or of a large response. The call continues only while this is read.
@@ -119,16 +131,25 @@ impl http_body::Body for Lines {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let mut line = self.first.take();
-        if line.is_none()
-            && let Some(coming) = &mut self.next
-        {
-            let (replies, outcome) = ready!(coming.as_mut().poll(cx));
-            // An error gets a line of its own, also after half a message.
-            let newline = if replies.is_inside_message() { "\n" } else { "" };
-            self.next = matches!(outcome, Ok(Some(_))).then(|| -> Next { Box::pin(next(replies)) });
-            line = outcome.unwrap_or_else(|status| Some(format!("{newline}{}", json::rejection(&status, true)).into()));
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(Ok(Frame::data(first))));
         }
-        Poll::Ready(line.map(|line| Ok(Frame::data(line))))
+        let Some(pending) = &mut self.next else { return Poll::Ready(None) };
+        let (replies, outcome) = ready!(pending.as_mut().poll(cx));
+        self.next = None;
+
+        let line = match outcome {
+            Ok(Some(line)) => {
+                self.next = Some(Box::pin(next(replies)));
+                line
+            }
+            Ok(None) => return Poll::Ready(None),
+            Err(status) => {
+                // An error gets a line of its own, also after half a message.
+                let newline = if replies.is_inside_message() { "\n" } else { "" };
+                Bytes::from(format!("{newline}{}", json::rejection(&status, true)))
+            }
+        };
+        Poll::Ready(Some(Ok(Frame::data(line))))
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Requests<B> {
     body: B,
     ended: bool,
     /// Received bytes that are not yet consumed.
-    read: BytesMut,
+    buffer: BytesMut,
     scan: Scan,
     charge: RequestCharge,
     memory: Budget,
@@ -50,7 +50,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         Self {
             body,
             ended: false,
-            read: BytesMut::new(),
+            buffer: BytesMut::new(),
             scan: Scan::default(),
             charge,
             memory,
@@ -68,6 +68,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         if parts.version < Version::HTTP_2 {
             self.charge.reserve(api, bytes).await
         } else {
+            // Over HTTP/2, the body keeps arriving during the wait, until its flow control window is full.
             self.charge.reserve_in_window(api, bytes).await
         }
     }
@@ -75,31 +76,33 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
     /// Returns the next framed message, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let value = self.value().await?;
+        // Keep this value's charge until it is converted, and start an empty one for the next value.
         let _charge = std::mem::replace(&mut self.charge, RequestCharge::new(&self.memory, &self.backlog)).complete();
-        if self.read.is_empty() {
+        if self.buffer.is_empty() {
             // Free the buffer, which may have grown for a large value.
-            self.read = BytesMut::new();
+            self.buffer = BytesMut::new();
         }
         let Some(value) = value else { return Ok(None) };
         let message_type = self.message_type.clone();
         offload(&self.readers, value.len(), move || json::read(&value, &message_type)).await?.map(Some)
     }
 
+    /// Reads the next JSON value. At the end of the body, any rest other than whitespace counts as a value.
     async fn value(&mut self) -> Result<Option<BytesMut>, Status> {
         loop {
-            if let Some(end) = self.scan.end(&self.read) {
-                return Ok(Some(self.read.split_to(end)));
+            if let Some(end) = self.scan.end(&self.buffer) {
+                return Ok(Some(self.buffer.split_to(end)));
             }
             let Some(data) = self.data().await? else {
-                let rest = self.read.split();
+                let rest = self.buffer.split();
                 return Ok((!rest.trim_ascii().is_empty()).then_some(rest));
             };
-            if self.read.len() + data.len() > self.max_bytes {
+            if self.buffer.len() + data.len() > self.max_bytes {
                 return Err(self.too_long().await);
             }
-            self.charge.grow_to(self.read.len() + data.len())?;
+            self.charge.grow_to(self.buffer.len() + data.len())?;
             self.backlog.record_transfer(data.len());
-            self.read.extend_from_slice(&data);
+            self.buffer.extend_from_slice(&data);
         }
     }
 
@@ -137,7 +140,9 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
 /// The state of the scan for a value's end.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
+    /// The number of bytes scanned. The next call continues there.
     seen: usize,
+    /// A byte other than whitespace was seen.
     started: bool,
     depth: usize,
     quoted: bool,
@@ -150,15 +155,19 @@ impl Scan {
     pub(super) fn end(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(&byte) = bytes.get(self.seen) {
             self.seen += 1;
-            if self.is_last(byte) {
-                return Some(std::mem::take(self).seen);
+            let is_last = self.advance(byte);
+            if is_last {
+                let end = self.seen;
+                *self = Self::default();
+                return Some(end);
             }
             self.started |= !byte.is_ascii_whitespace();
         }
         None
     }
 
-    fn is_last(&mut self, byte: u8) -> bool {
+    /// Updates the state with the next byte. Returns whether that byte ends the value.
+    fn advance(&mut self, byte: u8) -> bool {
         match byte {
             _ if self.escaped => self.escaped = false,
             b'\\' if self.quoted => self.escaped = true,
@@ -179,6 +188,7 @@ impl Scan {
     }
 }
 
+/// A read in progress. It owns the [`Requests`] and hands them back, because a stored future cannot borrow them.
 type Next<B> = Pin<Box<dyn Future<Output = (Requests<B>, Result<Option<Bytes>, Status>)>>>;
 
 /// The request body of a streaming call. It ends at the first invalid request.
@@ -211,9 +221,12 @@ impl<B: http_body::Body<Data = Bytes> + Unpin + 'static> http_body::Body for Str
         }
         let Some(pending) = &mut self.next else { return Poll::Ready(None) };
         let (requests, outcome) = ready!(pending.as_mut().poll(cx));
-        let message = outcome.unwrap_or_default();
-        self.next = message.is_some().then(|| -> Next<B> { Box::pin(next(requests)) });
-        Poll::Ready(message.map(|message| Ok(Frame::data(message))))
+        let Ok(Some(message)) = outcome else {
+            self.next = None;
+            return Poll::Ready(None);
+        };
+        self.next = Some(Box::pin(next(requests)));
+        Poll::Ready(Some(Ok(Frame::data(message))))
     }
 }
 

@@ -86,7 +86,6 @@ pub(super) struct Route {
     pub(super) method: Method,
     /// The method's gRPC path.
     pub(super) uri: Uri,
-    /// The request type. `response_type` is the response type.
     pub(super) request_type: MessageDescriptor,
     pub(super) response_type: MessageDescriptor,
 }
@@ -123,10 +122,12 @@ impl Routes {
         self.0.iter().filter(move |route| route.uri.path() == grpc_path).map(|route| route.path)
     }
 
+    /// Looks a route up by a request's full path.
     pub(super) fn find(&self, path: &str) -> Option<&Route> {
         self.get(path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?)
     }
 
+    /// Looks a route up by its path in the table, which has no `/v3/`.
     pub(super) fn get(&self, path: &str) -> Option<&Route> {
         self.0.iter().find(|route| route.path == path)
     }

@@ -15,6 +15,7 @@ use super::json;
 
 pub(super) struct Transcoder {
     message_type: MessageDescriptor,
+    /// Each message is a line of a stream, wrapped in `{"result":…}`.
     streamed: bool,
     /// A message or a run of fields up to this size is converted at once.
     batch_bytes: usize,
@@ -24,11 +25,20 @@ pub(super) struct Transcoder {
     bytes_left: usize,
 }
 
+/// A large message whose JSON object is still open.
 struct Object {
     message_type: MessageDescriptor,
+    /// The encoded bytes of the fields that have not begun.
     remaining: usize,
-    /// The number of the field that was written last, and whether its array is open.
-    last: Option<(u32, bool)>,
+    last: Option<WrittenField>,
+}
+
+/// The field that was written last.
+#[derive(Clone, Copy)]
+struct WrittenField {
+    number: u32,
+    /// The field is repeated, and its `]` is not written yet.
+    is_array_open: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -50,11 +60,12 @@ impl Transcoder {
     /// Moves a bounded part of `input`, which holds length-prefixed messages, to `out`.
     pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
         if self.bytes_left > 0 {
-            return Ok(self.byte_string(input, out));
+            return Ok(self.continue_byte_string(input, out));
         }
-        let Some(object) = self.open.last_mut() else { return self.begin(input, out) };
+        let Some(object) = self.open.last_mut() else { return self.begin_message(input, out) };
         if object.remaining == 0 {
-            out.extend_from_slice(if matches!(object.last, Some((_, true))) { b"]}" } else { b"}" });
+            let is_array_open = object.last.is_some_and(|last| last.is_array_open);
+            out.extend_from_slice(if is_array_open { b"]}" } else { b"}" });
             self.open.pop();
             if self.open.is_empty() && self.streamed {
                 out.extend_from_slice(json::RESULT_END.as_bytes());
@@ -64,8 +75,10 @@ impl Transcoder {
 
         let available = &input[..input.len().min(object.remaining)];
         let Some((number, header_bytes, mut length)) = field_at(available) else { return Ok(Step::NeedsInput) };
-        let field =
-            object.message_type.get_field(number).filter(|_| length <= object.remaining).ok_or_else(malformed)?;
+        if length > object.remaining {
+            return Err(malformed());
+        }
+        let field = object.message_type.get_field(number).ok_or_else(malformed)?;
 
         // Open a large value now. Later steps convert its contents.
         if length - header_bytes > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
@@ -94,7 +107,7 @@ impl Transcoder {
         }
         object.remaining -= length;
 
-        // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value.
+        // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value. Only the values are copied.
         let field_json = json::write(input.split_to(length).freeze(), &object.message_type, false)?;
         let brackets = usize::from(field.is_list());
         let values_start = r#"{"":"#.len() + field.name().len() + brackets;
@@ -105,7 +118,9 @@ impl Transcoder {
         Ok(Step::Continues)
     }
 
-    fn begin(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
+    /// Converts a small message whole, or opens a large one.
+    fn begin_message(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
+        /// gRPC's compression flag and length.
         const PREFIX: usize = 5;
         let Some(&[_, length @ ..]) = input.first_chunk::<PREFIX>() else { return Ok(Step::NeedsInput) };
         let length = u32::from_be_bytes(length) as usize;
@@ -127,9 +142,9 @@ impl Transcoder {
         Ok(Step::MessageEnded)
     }
 
-    fn byte_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Step {
+    fn continue_byte_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Step {
         let max = input.len().min(self.batch_bytes);
-        // Only the last part may need padding.
+        // Base64 encodes groups of three bytes, and only the last part may be padded.
         let length = if self.bytes_left <= max { self.bytes_left } else { max - max % 3 };
         out.extend_from_slice(BASE64_STANDARD.encode(input.split_to(length)).as_bytes());
         self.bytes_left -= length;
@@ -143,10 +158,12 @@ impl Transcoder {
 impl Object {
     /// Writes the punctuation and name before a value of `field`.
     fn begin_value(&mut self, field: &prost_reflect::FieldDescriptor, out: &mut Vec<u8>) {
-        let separator = match self.last.replace((field.number(), field.is_list())) {
-            Some((number, true)) if number == field.number() => return out.push(b','),
-            Some((_, true)) => "],",
-            Some((_, false)) => ",",
+        let previous = self.last.replace(WrittenField { number: field.number(), is_array_open: field.is_list() });
+        let separator = match previous {
+            // A further element of the open array needs no name.
+            Some(last) if last.is_array_open && last.number == field.number() => return out.push(b','),
+            Some(last) if last.is_array_open => "],",
+            Some(_) => ",",
             None => "",
         };
         let bracket = if field.is_list() { "[" } else { "" };
@@ -160,6 +177,7 @@ fn field_at(bytes: &[u8]) -> Option<(u32, usize, usize)> {
     let (number, wire_type) = decode_key(&mut rest).ok()?;
     let payload = match wire_type {
         WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+        // Decoding consumes the value, so it counts as part of the header.
         WireType::Varint => decode_varint(&mut rest).map(|_| 0).ok()?,
         WireType::SixtyFourBit => 8,
         WireType::ThirtyTwoBit => 4,

@@ -39,6 +39,8 @@ use crate::transport::Body;
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// Holds the stream to which a connection is forwarded after a protocol upgrade.
+///
+/// An HTTP/1 connection adds this to its requests. After the last response, it takes the stream and relays its bytes.
 #[derive(Clone, Default)]
 pub struct Upgrade(Arc<Mutex<Option<DuplexStream>>>);
 
@@ -107,9 +109,10 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
     let config = config.max_message_size(max_bytes).max_frame_size(max_bytes);
     let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
 
+    // Messages flow from the socket through `request_tx` to the call, and return through `response_rx`.
     let (request_tx, request_rx) = mpsc::channel(1);
     let (response_tx, mut response_rx) = mpsc::channel(1);
-    let mut call = pin!(call(&gateway, &head, Chunks { from: request_rx, ends_line: false }, response_tx));
+    let mut call = pin!(call(&gateway, &head, Chunks { from: request_rx, needs_newline: false }, response_tx));
     let mut is_in_progress = true;
     // The socket is not read while a message waits here, which slows a client that sends too fast.
     let mut pending_input = None;
@@ -118,6 +121,7 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
             () = &mut call, if is_in_progress => is_in_progress = false,
             line = response_rx.recv() => match line {
                 Some(line) => if socket.send(Message::Frame(line)).await.is_err() { return },
+                // The call has ended, and all its responses were sent.
                 None => break,
             },
             message = socket.next(), if pending_input.is_none() => match message {
@@ -145,8 +149,8 @@ async fn call(gateway: &Gateway, head: &Parts, chunks: Chunks, response_tx: mpsc
         let Ok(chunk) = frame.into_data() else { continue };
         let ends_line = chunk.ends_with(b"\n");
         let is_final = ends_line || http_body::Body::is_end_stream(&body);
-        let fragment =
-            Fragment::message(chunk.slice(..chunk.len() - usize::from(ends_line)), OpCode::Data(kind), is_final);
+        let without_newline = chunk.slice(..chunk.len() - usize::from(ends_line));
+        let fragment = Fragment::message(without_newline, OpCode::Data(kind), is_final);
         kind = if is_final { Data::Text } else { Data::Continue };
         if response_tx.send(fragment).await.is_err() {
             return;
@@ -163,7 +167,7 @@ async fn call(gateway: &Gateway, head: &Parts, chunks: Chunks, response_tx: mpsc
 struct Chunks {
     from: mpsc::Receiver<Bytes>,
     /// The last message still needs its newline.
-    ends_line: bool,
+    needs_newline: bool,
 }
 
 impl http_body::Body for Chunks {
@@ -171,11 +175,11 @@ impl http_body::Body for Chunks {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if std::mem::take(&mut self.ends_line) {
+        if std::mem::take(&mut self.needs_newline) {
             return Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"\n")))));
         }
         let chunk = std::task::ready!(self.from.poll_recv(cx));
-        self.ends_line = chunk.is_some();
+        self.needs_newline = chunk.is_some();
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }

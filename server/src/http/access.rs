@@ -28,7 +28,7 @@ impl Access {
         if let Some(rejected) = self.reject_host(parts) {
             return rejected.map(T::from);
         }
-        let mut response = match self.respond(parts) {
+        let mut response = match self.intercept_cors(parts) {
             Some(instead) => instead.map(T::from),
             None => response.await,
         };
@@ -41,7 +41,7 @@ impl Access {
     pub fn reject_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
         let host = authority(parts);
         let host = without_port(&host);
-        // With TLS, the certificate already restricts the host names.
+        // With TLS, the certificate already restricts the host names. Every TLS request has this extension.
         let plain_text = parts.extensions.get::<tls::PresentedCertificate>().is_none();
         if plain_text && !self.hosts.is_empty() && !self.hosts.contains(host) {
             tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
@@ -51,19 +51,19 @@ impl Access {
     }
 
     /// Returns the response for a rejected origin or a preflight request.
-    fn respond(&self, Parts { method, headers, .. }: &Parts) -> Option<Response<Bytes>> {
+    fn intercept_cors(&self, Parts { method, headers, .. }: &Parts) -> Option<Response<Bytes>> {
         // Browsers only restrict reading the response. The server must block cross-origin side effects and WebSockets
         // (CVE-2018-1098).
         let has_side_effects = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);
         let origin = headers.get(header::ORIGIN);
-        if has_side_effects && origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists(origin)) {
+        if has_side_effects && origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists_origin(origin)) {
             return Some(plain(StatusCode::FORBIDDEN, "This origin is not allowed by --cors.\n"));
         }
         // A CORS preflight request.
         (method == Method::OPTIONS).then(|| reply(StatusCode::OK, "text/plain; charset=utf-8", ""))
     }
 
-    fn lists(&self, origin: &HeaderValue) -> bool {
+    fn lists_origin(&self, origin: &HeaderValue) -> bool {
         origin.to_str().is_ok_and(|origin| self.origins.contains(origin))
     }
 
@@ -71,7 +71,7 @@ impl Access {
     fn add_cors_headers(&self, origin: Option<&HeaderValue>, response: &mut HeaderMap) {
         let origin = match origin {
             _ if self.origins.is_empty() => HeaderValue::from_static("*"),
-            Some(origin) if self.lists(origin) => origin.clone(),
+            Some(origin) if self.lists_origin(origin) => origin.clone(),
             _ => return,
         };
         response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);

@@ -1,4 +1,6 @@
 //! The metrics of gRPC calls, summed over the per-thread counters at each scrape.
+//!
+//! `Shared::calls` has one entry per thread. A method's `number`, its position in `Shared::methods`, indexes the counters.
 
 use conclave_node::metrics::{API_VERSIONS, Calls, Durations, HANDLING_MS, Kind, MethodCounts, Text};
 use prometheus::{
@@ -55,11 +57,13 @@ impl Collector for CallCollector<'_> {
 }
 
 fn calls(text: &mut Text, shared: &Shared) {
-    let (received, sent) = shared
-        .calls
-        .iter()
-        .map(|calls| calls.read_bytes())
-        .fold((0, 0), |sum, bytes| (sum.0 + bytes.0, sum.1 + bytes.1));
+    let mut received = 0_u64;
+    let mut sent = 0_u64;
+    for calls in &shared.calls {
+        let (thread_received, thread_sent) = calls.read_bytes();
+        received += thread_received;
+        sent += thread_sent;
+    }
     let help = "The total number of bytes received from grpc clients.";
     text.single("etcd_network_client_grpc_received_bytes_total", Kind::Counter, help, received);
     let help = "The total number of bytes sent to grpc clients.";
@@ -142,12 +146,14 @@ fn requests(text: &mut Text, shared: &Shared) {
     text.single("etcd_debugging_lease_renewed_total", Kind::Counter, help, sum(&|calls| calls.renewals.get()));
     if let Some(promote) = shared.methods.iter().position(|method| method.name == "MemberPromote") {
         let help = "Learners promoted by calls to this member.";
+        // Index 0 counts the code OK.
         let promoted = sum(&|calls| calls.read_handled(promote)[0]);
         text.single("etcd_server_learner_promote_successes", Kind::Counter, help, promoted);
     }
 }
 
 pub(super) fn durations(text: &mut Text, shared: &Shared) {
+    /// The indexes of the histograms for failed and successful calls, each with its `success` label.
     const OUTCOMES: [(usize, &str); 2] = [(0, "false"), (1, "true")];
     let threads = || shared.calls.iter();
     text.family("etcd_server_request_duration_seconds", Kind::Histogram, "Duration of unary calls, by request type.");

@@ -17,6 +17,7 @@ use super::{Http, plain, reply};
 /// One check under `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Probe {
+    /// `livez` or `readyz`.
     pub(super) kind: &'static str,
     pub(super) name: &'static str,
     check: Check,
@@ -57,11 +58,12 @@ impl Selection {
     pub(super) fn parse(path: &str) -> Option<Self> {
         let (kind, name) = path.split_once('/').map_or((path, None), |(kind, name)| (kind, Some(name)));
         let probe = PROBES.iter().find(|probe| probe.kind == kind && name.is_none_or(|name| name == probe.name))?;
-        Some(Self { kind: probe.kind, name: name.map(|_| probe.name) })
+        Some(Self { kind: probe.kind, name: if name.is_some() { Some(probe.name) } else { None } })
     }
 }
 
 impl Http {
+    /// Serves `/livez` or `/readyz`. `?exclude=NAME` skips a check, unless the path names a single one.
     pub(super) async fn probe(&self, selection: Selection, query: &str) -> Response<Bytes> {
         let excluded: BTreeSet<&str> =
             if selection.name.is_none() { values(query, "exclude").collect() } else { BTreeSet::new() };
@@ -74,6 +76,7 @@ impl Http {
             }
 
             let counts = &self.shared.health.probes[number];
+            // An obstacle is a reason why clients are not served. The reads below bypass that check, so apply it here.
             let obstacle = if probe.kind == "readyz" { self.handle.readiness().get().obstacle() } else { None };
             let checked = match (obstacle, probe.check) {
                 (Some(reason), Check::SerializableRead | Check::LinearizableRead) => Err(reason.to_owned()),
@@ -139,7 +142,7 @@ impl Http {
         } else if !serializable && self.handle.status().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
         } else if !serializable && let Some(cause) = self.handle.readiness().get().obstacle() {
-            // The serializable form is used as a liveness probe.
+            // The serializable form is used as a liveness probe, so it ignores whether clients are served.
             Some(cause.to_owned())
         } else {
             self.read(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))

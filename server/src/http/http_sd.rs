@@ -39,6 +39,7 @@ impl Metrics {
 
 /// The endpoint of one runtime.
 pub(super) struct HttpSd {
+    /// Admits requests. Only an admitted request can read the registry.
     pub(super) gate: Gate,
     pub(super) metrics: Arc<Metrics>,
 }
@@ -48,6 +49,7 @@ impl HttpSd {
         match self.serve(parts).await {
             Ok(body) => {
                 self.metrics.succeeded.fetch_add(1, Relaxed);
+                // The body counts as waiting for the client until it is dropped, so that a stalled client can be detected.
                 let pending = parts.extensions.get::<Backlog>().map(|backlog| backlog.add(body.len()));
                 reply(StatusCode::OK, "application/json", attach(body, pending))
             }
@@ -66,29 +68,29 @@ impl HttpSd {
     async fn serve(&self, parts: &Parts) -> Result<Bytes, Status> {
         let operation =
             Operation { protocol: Protocol::Prometheus, name: "targets", kind: OperationKind::Read, key: &"" };
-        let access = self.gate.admit(&Credentials::from_request(parts), operation).await?;
-        let reply = access.serve(pin!(Self::targets(&access, parts))).await;
+        let admitted = self.gate.admit(&Credentials::from_request(parts), operation).await?;
+        let reply = admitted.serve(pin!(Self::targets(&admitted, parts))).await;
 
-        access.sent(reply.as_ref().map_or(0, Bytes::len));
-        access.end(reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
+        admitted.sent(reply.as_ref().map_or(0, Bytes::len));
+        admitted.end(reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
         reply
     }
 
-    async fn targets(access: &Admitted, parts: &Parts) -> Result<Bytes, Status> {
-        let principal = access.principal();
+    async fn targets(admitted: &Admitted, parts: &Parts) -> Result<Bytes, Status> {
+        let principal = admitted.principal();
         let filter = Filter::parse(parts.uri.query().unwrap_or_default())?;
         if let Some(name) = filter.services.iter().find(|name| !principal.may_read(name)) {
             let text = format!("conclave: listing this service needs read permission on the key prefix \"{name}/\"");
             return Err(Status::with(Code::PermissionDenied, text));
         }
-        let catalog = access.catalog()?;
+        let catalog = admitted.catalog()?;
         let services = if filter.services.is_empty() {
             catalog.services().into_iter().filter(|service| principal.may_read(service.name())).collect()
         } else {
             filter.services.iter().filter_map(|name| catalog.service(name)).collect()
         };
         let groups = Groups { services, filter };
-        access.json_reply(move |out| out.encode(&groups)).await
+        admitted.json_reply(move |out| out.encode(&groups)).await
     }
 }
 
@@ -114,6 +116,7 @@ impl Filter {
                 "service" => filter.services.extend(given),
                 "tag" => filter.tags.extend(given),
                 "passing" => {
+                    // A bare `?passing` means true.
                     filter.passing = given.is_none() || conclave_net::value::boolean(&value).ok_or_else(invalid)?
                 }
                 _ => return Err(invalid()),
@@ -149,8 +152,9 @@ struct Group {
 impl Group {
     fn of(instance: &Instance) -> Self {
         let address = instance.address();
+        // The outer commas let a relabeling rule match `,tag,` at any position.
         let tags = format!(",{},", instance.tags.join(","));
-        let own: [(&str, &str); 6] = [
+        let built_in: [(&str, &str); 6] = [
             ("service", &instance.service),
             ("id", &instance.id),
             ("node", &instance.node),
@@ -158,7 +162,8 @@ impl Group {
             ("health", instance.health().as_str()),
             ("tags", &tags),
         ];
-        let mut labels = BTreeMap::from(own.map(|(name, value)| (format!("__meta_conclave_{name}"), value.to_owned())));
+        let mut labels =
+            BTreeMap::from(built_in.map(|(name, value)| (format!("__meta_conclave_{name}"), value.to_owned())));
         for (key, value) in &instance.meta {
             // One invalid label name makes Prometheus reject the whole list.
             let name = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");

@@ -28,6 +28,8 @@ pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<B
     respond(handle, shared, query, || local_sample(handle, shared))
 }
 
+/// Describes this member's clients that use the given lock keys. A key is named by its lease and its token, a revision.
+///
 /// The caller must know each key's lease ID, which takes permission to read the key.
 pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
     let (query, keys) = query.split_once("&keys=").unwrap_or((query, ""));
@@ -41,6 +43,7 @@ pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) 
     respond(handle, shared, query, || LockClients { clients: shared.lock_clients.find(&keys) })
 }
 
+/// Responds with `body` if status sharing is enabled and `query` names this member.
 fn respond<M: Message>(handle: &Handle, shared: &Shared, query: &str, body: impl FnOnce() -> M) -> Response<Bytes> {
     let status = handle.status();
     if !shared.shares_status {
@@ -88,7 +91,10 @@ impl MemberProbe for StatusProbe {
             let keys: Vec<_> = keys.iter().map(|(lease, token)| format!("{}.{}", lease.0, token.0)).collect();
             let query = query_for(handle.status().cluster, member.id);
             let path = format!("{LOCK_CLIENTS_PATH}?{query}&keys={}", keys.join(","));
-            self.get::<LockClients>(member, &path).await.ok().flatten().unwrap_or_default().clients
+            match self.get::<LockClients>(member, &path).await {
+                Ok(Some(response)) => response.clients,
+                Ok(None) | Err(_) => Vec::new(),
+            }
         })
     }
 }
@@ -96,14 +102,14 @@ impl MemberProbe for StatusProbe {
 impl StatusProbe {
     /// Returns `None` if the member does not serve the page.
     async fn get<M: Message + Default>(&self, member: &Member, path: &str) -> Result<Option<M>, String> {
-        let mut last = "the member has no address".to_owned();
+        let mut last_error = "the member has no address".to_owned();
         for url in &member.peer_urls {
             match http_get(&self.dialer, url, path).await.and_then(|response| parse(&response)) {
                 Ok(body) => return Ok(body),
-                Err(error) => last = format!("peer URL {url}: {error}"),
+                Err(error) => last_error = format!("peer URL {url}: {error}"),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
         audit_log(&mut text, counts);
     }
     if let Some(counts) = &shared.checked {
-        health_probes(&mut text, counts);
+        service_health_checks(&mut text, counts);
     }
     shared.registry.write_metrics(&mut text);
     if let Some(frontend) = shared.zookeeper.get() {
@@ -79,7 +79,9 @@ fn member(text: &mut Text, handle: &Handle) {
     let status = handle.status();
     let is_leader = status.leader == Some(status.member);
     let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
-    gauge(RECOVERING.0, RECOVERING.1, 0);
+    // A member that serves this page is not recovering. During a recovery, `starting` serves the gauge.
+    let (recovering_name, recovering_help) = RECOVERING;
+    gauge(recovering_name, recovering_help, 0);
     gauge("conclave_leases", "Number of leases, including sessions.", handle.stats().leases.load(Relaxed));
     gauge(
         "etcd_server_has_leader",
@@ -221,6 +223,7 @@ fn peers(text: &mut Text, handle: &Handle) {
         handle.stats().traffic().into_iter().map(|(id, traffic)| (format!("{:x}", id.0), traffic)).collect();
 
     type Value = fn(&Traffic) -> &AtomicU64;
+    // Name, help, the label that holds the peer's ID, and the counter.
     let counters: [(&str, &str, &str, Value); 4] = [
         ("etcd_network_peer_sent_bytes_total", "The total number of bytes sent to peers.", "To", |t| &t.sent_bytes),
         ("etcd_network_peer_received_bytes_total", "The total number of bytes received from peers.", "From", |t| {
@@ -270,6 +273,7 @@ pub(super) fn seconds(us: u64) -> f64 {
 }
 
 fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
+    // etcd's metrics report the size as the quota counts it, because tools compare the two.
     let size = handle.logical_size();
     let position = handle.read_view().position;
     text.single(
@@ -409,7 +413,7 @@ fn audit_log(text: &mut Text, counts: &AuditCounters) {
     }
 }
 
-fn health_probes(text: &mut Text, counts: &CheckCounters) {
+fn service_health_checks(text: &mut Text, counts: &CheckCounters) {
     let [running, passed, failed] = counts.read();
     text.single("conclave_health_checks", Kind::Gauge, "Service instances that this member probes.", running);
     let help = "Probes of service instances, by result.";

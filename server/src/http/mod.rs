@@ -201,6 +201,7 @@ impl Http {
         reply(StatusCode::OK, "application/json", body)
     }
 
+    /// Tells a member that still has etcd's data which member's data this cluster was converted from.
     fn conversion(&self) -> Response<Bytes> {
         let source = Conversion::read(&self.shared.data_dir).ok().flatten().and_then(|conversion| conversion.source);
         // A forced recovery keeps the record, but creates another cluster.
@@ -215,8 +216,10 @@ impl Http {
         reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
     }
 
-    /// Returns this member's hash at a revision to a peer. It reads all keys, so [`HashLocks`] limits it. With
-    /// `verify`, the leader instead reports that the last hash differed from the voters'.
+    /// Returns this member's hash at a revision to a peer. It reads all keys, so [`HashLocks`] limits it.
+    ///
+    /// With `?verify`, no hash is returned. The leader sends that to a member whose hash differed, which then compares
+    /// itself with the voters.
     async fn hash_kv(&self, query: &str) -> Response<Bytes> {
         let has = |parameter| health::values(query, parameter).next().is_some();
         if has("verify") {
@@ -236,7 +239,7 @@ impl Http {
         }
         let locks = &self.shared.hashing;
         let lock = if has("non-voter") { &locks.for_non_voter } else { &locks.for_voter };
-        let Ok(_alone) = lock.try_lock() else {
+        let Ok(_hashing) = lock.try_lock() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "another hash is in progress\n");
         };
         let published = self.handle.published().clone();

@@ -142,7 +142,8 @@ mod proto {
     }
 }
 
-fn encode(spent: &BTreeMap<String, Duration>, over: Duration) -> Vec<u8> {
+/// Encodes a gzipped pprof profile that lasted `duration`. Each thread name appears as a function with one sample.
+fn encode(spent: &BTreeMap<String, Duration>, duration: Duration) -> Vec<u8> {
     let nanoseconds = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
     // Strings are indexes into the string table, whose first entry is empty.
     let cpu = proto::ValueType { kind: 1, unit: 2 };
@@ -150,7 +151,7 @@ fn encode(spent: &BTreeMap<String, Duration>, over: Duration) -> Vec<u8> {
         sample_type: vec![cpu],
         string_table: ["", "cpu", "nanoseconds"].map(str::to_owned).into(),
         time_nanos: nanoseconds(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
-        duration_nanos: nanoseconds(over),
+        duration_nanos: nanoseconds(duration),
         period_type: Some(cpu),
         period: 1,
         ..proto::Profile::default()
