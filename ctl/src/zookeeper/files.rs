@@ -1,4 +1,11 @@
 //! Rebuilds the tree from a server's newest valid snapshot and the transaction logs after it.
+//!
+//! A zxid numbers a transaction. Its upper half is the leader's epoch, and its lower half counts within that epoch. The
+//! file `log.ZXID` starts with that transaction. The file `snapshot.ZXID` holds every change up to that transaction,
+//! and possibly later ones, because the server kept working while it wrote the file.
+//!
+//! An older snapshot can stand in for an unreadable one only if the logs have the transaction in the unreadable one's
+//! name. A snapshot can hold changes that no log does, such as those that a follower received from its leader.
 
 use std::{
     fs,
@@ -14,6 +21,8 @@ pub(crate) const VERSION_DIR: &str = "version-2";
 
 /// The first transaction of a standalone server, and that of an ensemble's first leader.
 const FIRST_ZXIDS: [Zxid; 2] = [1, (1 << 32) + 1];
+/// Selects the counter in a zxid.
+const COUNTER_MASK: Zxid = 0xffff_ffff;
 
 /// Files with the zxid in their name, oldest first.
 type Listing = Vec<(Zxid, PathBuf)>;
@@ -21,38 +30,48 @@ type Listing = Vec<(Zxid, PathBuf)>;
 /// Reads the snapshots in `data_dir`, and the transaction logs in `log_dir` unless that is `None`.
 pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree, SourceError> {
     let snapshots = list(data_dir, "snapshot.")?;
+    let has_logs = log_dir.is_some();
+    // The znodes stay in `replay` until the end. Meanwhile `tree` holds only the warnings and the zxid reached.
     let mut tree = SourceTree::default();
-    let mut replay = match read_snapshot(data_dir, &snapshots, log_dir.is_some(), &mut tree) {
+    let mut replay = match read_snapshot(data_dir, &snapshots, has_logs, &mut tree) {
         Ok(replay) => replay,
         // ZooKeeper 3.4 writes its first snapshot only after tens of thousands of transactions.
         Err(error @ SourceError::NoSnapshot(_)) => {
-            let logs = log_dir.map(|dir| list(dir, "log.")).transpose()?.unwrap_or_default();
-            if !logs.first().is_some_and(|(start, _)| FIRST_ZXIDS.contains(start)) {
+            let Some(log_dir) = log_dir else { return Err(error) };
+            let logs = list(log_dir, "log.")?;
+            let has_first_transaction = logs.first().is_some_and(|(start, _)| FIRST_ZXIDS.contains(start));
+            if !has_first_transaction {
                 return Err(error);
             }
             tree.warnings.push("there is no snapshot; replaying the logs from their first transaction".to_owned());
             Replay::of_new_server()
         }
-        // A snapshot can hold changes that no log does, such as those that a follower received from its leader.
+        // There are snapshots, but none is usable. The logs alone may lack some of their changes.
         Err(error) => return Err(error),
     };
 
     if let Some(log_dir) = log_dir {
-        // The logs must reach every change that a snapshot holds, including the newer snapshots that could not be read.
-        let needed = replay.last_zxid().max(snapshots.last().map_or(1, |(zxid, _)| *zxid));
-        let mut unreadable: Listing = snapshots.iter().filter(|(zxid, _)| *zxid > tree.zxid).cloned().collect();
-        replay_logs(log_dir, &mut replay, &mut tree, &mut unreadable)?;
-        if tree.zxid < needed {
+        // The logs must reach every change that a snapshot holds, including the snapshots that could not be read.
+        // Without a snapshot, they must have at least one transaction.
+        let newest_snapshot_zxid = snapshots.last().map_or(1, |(zxid, _)| *zxid);
+        let required_zxid = replay.last_zxid().max(newest_snapshot_zxid);
+        // Any snapshot after the one that was loaded is unreadable.
+        let mut unreadable_snapshots: Listing =
+            snapshots.iter().filter(|(zxid, _)| *zxid > tree.zxid).cloned().collect();
+
+        replay_logs(log_dir, &mut replay, &mut tree, &mut unreadable_snapshots)?;
+        if tree.zxid < required_zxid {
             return Err(SourceError::Gap(tree.zxid));
         }
-        if let Some((_, path)) = unreadable.pop() {
+        // `replay_logs` has removed those that the logs make up for.
+        if let Some((_, path)) = unreadable_snapshots.pop() {
             return Err(SourceError::SnapshotNotInLogs(path));
         }
     }
     replay.finish(tree)
 }
 
-/// Reads the newest usable snapshot, and sets `tree.zxid` to its start.
+/// Reads the newest usable snapshot, and sets `tree.zxid` to the zxid in its name.
 fn read_snapshot(
     dir: &Path,
     snapshots: &Listing,
@@ -60,22 +79,27 @@ fn read_snapshot(
     tree: &mut SourceTree,
 ) -> Result<Replay, SourceError> {
     let (newest, older) = snapshots.split_last().ok_or_else(|| SourceError::NoSnapshot(dir.to_owned()))?;
-    let load = |(zxid, path): &(Zxid, PathBuf)| in_file(path, snapshot::read(path)).map(|replay| (*zxid, replay));
+    let load = |(zxid, path): &(Zxid, PathBuf)| with_path(path, snapshot::read(path)).map(|replay| (*zxid, replay));
     let (zxid, replay) = load(newest).or_else(|error| {
         // A server that stops while it writes a snapshot leaves it incomplete. The logs then make up for it.
         tree.warnings.push(format!("looking for an older snapshot instead of {error}"));
-        older.iter().rev().filter(|_| has_logs).find_map(|file| load(file).ok()).ok_or(error)
+        if !has_logs {
+            return Err(error);
+        }
+        older.iter().rev().find_map(|file| load(file).ok()).ok_or(error)
     })?;
     tree.zxid = zxid;
     Ok(replay)
 }
 
-/// Applies the transactions after `tree.zxid`, and advances it. Removes the `snapshots` whose last transaction it finds.
+/// Applies the transactions after `tree.zxid`, and advances it.
+///
+/// Removes a file from `unreadable_snapshots` on applying the transaction in its name.
 fn replay_logs(
     dir: &Path,
     replay: &mut Replay,
     tree: &mut SourceTree,
-    snapshots: &mut Listing,
+    unreadable_snapshots: &mut Listing,
 ) -> Result<(), SourceError> {
     let logs = list(dir, "log.")?;
     if logs.is_empty() {
@@ -85,19 +109,20 @@ fn replay_logs(
     // Start with the last log that begins at or before the snapshot.
     let first = logs.partition_point(|(start, _)| *start <= tree.zxid).saturating_sub(1);
     for (_, path) in &logs[first..] {
-        let file = in_file(path, fs::read(path))?;
-        let log = in_file(path, log::parse(&file))?;
+        let file = with_path(path, fs::read(path))?;
+        let log = with_path(path, log::parse(&file))?;
         for transaction in log.transactions {
             if transaction.zxid <= tree.zxid {
                 continue;
             }
-            // A new leader's epoch, in the upper half, restarts the counter in the lower half.
-            if transaction.zxid != tree.zxid + 1 && transaction.zxid & Zxid::from(u32::MAX) > 1 {
+            let is_consecutive = transaction.zxid == tree.zxid + 1;
+            let starts_epoch = transaction.zxid & COUNTER_MASK <= 1;
+            if !is_consecutive && !starts_epoch {
                 return Err(SourceError::Gap(tree.zxid));
             }
-            in_file(path, replay.apply(transaction))?;
+            with_path(path, replay.apply(transaction))?;
             tree.zxid = transaction.zxid;
-            snapshots.retain(|(zxid, _)| *zxid != transaction.zxid);
+            unreadable_snapshots.retain(|(zxid, _)| *zxid != transaction.zxid);
         }
         if log.is_torn {
             tree.warnings.push(format!("ignoring an incomplete transaction at the end of {}", path.display()));
@@ -108,22 +133,26 @@ fn replay_logs(
 
 /// Lists the files named `PREFIX` `ZXID`, with or without the extension of a compression method.
 fn list(dir: &Path, prefix: &str) -> Result<Listing, SourceError> {
+    // The user may name the subdirectory or its parent.
     let inner = dir.join(VERSION_DIR);
     let dir = if inner.is_dir() { inner } else { dir.to_owned() };
-    let zxid = |name: &str| {
+    let zxid_in_name = |name: &str| {
         let digits = name.strip_prefix(prefix)?.trim_end_matches(".gz").trim_end_matches(".snappy");
         Zxid::from_str_radix(digits, 16).ok()
     };
     let mut files = Listing::new();
-    for entry in in_file(&dir, fs::read_dir(&dir))? {
-        let entry = in_file(&dir, entry)?;
-        files.extend(entry.file_name().to_str().and_then(zxid).map(|zxid| (zxid, entry.path())));
+    for entry in with_path(&dir, fs::read_dir(&dir))? {
+        let entry = with_path(&dir, entry)?;
+        if let Some(zxid) = entry.file_name().to_str().and_then(zxid_in_name) {
+            files.push((zxid, entry.path()));
+        }
     }
     files.sort();
     Ok(files)
 }
 
-fn in_file<T>(path: &Path, result: Result<T, impl Into<FileError>>) -> Result<T, SourceError> {
+/// Adds the file's path to an error.
+fn with_path<T>(path: &Path, result: Result<T, impl Into<FileError>>) -> Result<T, SourceError> {
     result.map_err(|reason| SourceError::File { path: path.to_owned(), reason: reason.into() })
 }
 

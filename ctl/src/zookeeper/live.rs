@@ -26,12 +26,12 @@ pub(crate) fn read(servers: &str, credentials: &[String]) -> Result<SourceTree, 
     let first = Session::open(servers.next().unwrap_or_default());
     let mut session = servers.fold(first, |session, server| session.or_else(|_| Session::open(server)))?;
     for credential in credentials {
-        session.send(Opcode::Auth, |out| out.i32(0).string("digest").string(credential));
+        session.enqueue(Opcode::Auth, |out| out.i32(0).string("digest").string(credential));
         session.receive("/")?;
     }
 
     let tree = read_twice(&mut session);
-    session.send(Opcode::CloseSession, |out| out);
+    session.enqueue(Opcode::CloseSession, |out| out);
     // If this fails, the session expires.
     let _ = session.receive("/");
     tree
@@ -57,7 +57,9 @@ struct Session {
     server: String,
     stream: BufReader<TcpStream>,
     unsent: Vec<u8>,
+    /// The number of the last request.
     xid: i32,
+    /// The highest zxid of any reply.
     zxid: Zxid,
 }
 
@@ -68,16 +70,17 @@ impl Session {
         // Protocol version, last zxid seen, timeout, session and password.
         Writer(&mut unsent).frame(|out| out.i32(0).i64(0).i32(TIMEOUT_MS.into()).i64(0).buffer(Some(&[0; 16])));
         let mut session = Self { server: server.to_owned(), stream: BufReader::new(stream), unsent, xid: 0, zxid: 0 };
-        session.next_frame()?;
+        session.flush_and_read()?;
         Ok(session)
     }
 
-    fn send(&mut self, opcode: Opcode, body: impl for<'w, 'b> FnOnce(&'w mut Writer<'b>) -> &'w mut Writer<'b>) {
+    fn enqueue(&mut self, opcode: Opcode, body: impl for<'w, 'b> FnOnce(&'w mut Writer<'b>) -> &'w mut Writer<'b>) {
         self.xid += 1;
         Writer(&mut self.unsent).frame(|out| body(out.i32(self.xid).i32(opcode.number())));
     }
 
-    fn next_frame(&mut self) -> Result<Vec<u8>, SourceError> {
+    /// Sends the queued requests, and reads one frame.
+    fn flush_and_read(&mut self) -> Result<Vec<u8>, SourceError> {
         let sent = self.stream.get_mut().write_all(&std::mem::take(&mut self.unsent));
         sent.and_then(|()| read_frame(&mut self.stream)).map_err(|error| {
             let reason = match error.kind() {
@@ -93,9 +96,11 @@ impl Session {
 
     /// Returns the body of the next reply, which is about `path`.
     fn receive(&mut self, path: &str) -> Result<Vec<u8>, SourceError> {
-        let frame = self.next_frame()?;
+        let frame = self.flush_and_read()?;
         let mut fields = Reader::new(&frame);
-        let (_xid, zxid, code) = (fields.i32()?, fields.i64()?, fields.i32()?);
+        let _xid = fields.i32()?;
+        let zxid = fields.i64()?;
+        let code = fields.i32()?;
         self.zxid = self.zxid.max(zxid);
         match code {
             0 => Ok(fields.rest().to_vec()),
@@ -107,22 +112,24 @@ impl Session {
 
     /// Visits each znode after its parent, with whether it is ephemeral.
     fn walk(&mut self, mut visit: impl FnMut(Record, bool) -> Result<(), SourceError>) -> Result<(), SourceError> {
-        self.send(Opcode::Sync, |out| out.string("/"));
+        // Make the server catch up with its leader first.
+        self.enqueue(Opcode::Sync, |out| out.string("/"));
         self.receive("/")?;
 
         let mut unread = vec!["/".to_owned()];
         while !unread.is_empty() {
             let window = unread.split_off(unread.len().saturating_sub(WINDOW));
+            let set_watch = false;
             for path in &window {
-                self.send(Opcode::GetChildren2, |out| out.string(path).bool(false));
-                self.send(Opcode::GetAcl, |out| out.string(path));
-                self.send(Opcode::GetData, |out| out.string(path).bool(false));
+                self.enqueue(Opcode::GetChildren2, |out| out.string(path).bool(set_watch));
+                self.enqueue(Opcode::GetAcl, |out| out.string(path));
+                self.enqueue(Opcode::GetData, |out| out.string(path).bool(set_watch));
             }
             for path in window {
                 let reply = self.receive(&path)?;
                 let mut fields = Reader::new(&reply);
                 unread.extend(fields.list(Reader::string)?.iter().map(|name| child_path(&path, name)));
-                // The first of the three Stats, so that the second walk notices a change between the replies.
+                // All three replies have a Stat. Keep the first, so that the second walk notices a change between them.
                 let stat = fields.stat()?;
                 visit(self.receive_record(path, stat)?, stat.ephemeral_owner != 0)?;
             }
@@ -130,6 +137,7 @@ impl Session {
         Ok(())
     }
 
+    /// Reads the replies to `GetAcl` and `GetData`.
     fn receive_record(&mut self, path: String, stat: Stat) -> Result<Record, SourceError> {
         let Stat { czxid, mzxid, pzxid, ctime, mtime, version, aversion, .. } = stat;
         let acl = Reader::new(&self.receive(&path)?).acls()?;
@@ -138,7 +146,7 @@ impl Session {
         if acl.iter().any(|entry| entry.scheme == "digest" && entry.id.ends_with(":x")) {
             return Err(SourceError::Denied(path));
         }
-        // `cversion` counts creations and deletions.
+        // `cversion` is creations plus deletions, and `num_children` is creations minus deletions.
         let children_created = (stat.cversion.wrapping_add(stat.num_children).cast_unsigned() / 2).cast_signed();
         let record = Record { path, data, acl, children_created, ..Record::default() };
         Ok(Record { czxid, mzxid, pzxid, ctime, mtime, version, aversion, ..record })

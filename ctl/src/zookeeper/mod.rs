@@ -29,14 +29,14 @@ pub(crate) struct SourceTree {
 }
 
 impl SourceTree {
-    /// Adds a znode after its parent.
+    /// Adds a znode, whose parent must have been added before. An ephemeral znode is only counted.
     fn add(&mut self, mut record: Record, is_ephemeral: bool) -> Result<(), SourceError> {
         let has_parent = split_path(&record.path).is_some_and(|(parent, _)| self.nodes.contains_key(parent));
         if !is_valid_path(&record.path) || !(has_parent || record.path == "/") {
             return Err(SourceError::Detached(record.path));
         }
         if record.path == CONFIG {
-            // Curator would connect to the servers that it lists.
+            // This znode lists the old servers. Clients that use the Curator library would connect to them.
             record.data = Some(bytes::Bytes::new());
         }
         if is_ephemeral {

@@ -25,6 +25,7 @@ struct Node {
     record: Record,
     /// `None` if the ACL is newer than the snapshot's table.
     acl: Option<Vec<Acl>>,
+    /// The session of an ephemeral znode.
     owner: Option<SessionId>,
 }
 
@@ -48,7 +49,10 @@ impl Replay {
     }
 
     fn remove(&mut self, path: &str) {
-        if let Some(paths) = self.nodes.remove(path).and_then(|node| self.ephemerals.get_mut(&node.owner?)) {
+        let Some(node) = self.nodes.remove(path) else { return };
+        if let Some(session) = node.owner
+            && let Some(paths) = self.ephemerals.get_mut(&session)
+        {
             paths.remove(path);
         }
     }
@@ -109,6 +113,7 @@ impl Replay {
                 let owned = self.ephemerals.remove(&session).unwrap_or_default();
                 listed.iter().chain(&owned).for_each(|path| self.delete(path, zxid));
             }
+            // These change no znode. The guard excludes unknown numbers, which `from_number` also maps to `Error`.
             Opcode::CreateSession | Opcode::Check | Opcode::Error if opcode.number() == number => {}
             _ => return Err(FileError::UnknownTransaction(number)),
         }
@@ -121,6 +126,7 @@ impl Replay {
         let path = fields.string()?;
         let data = fields.buffer()?.map(Bytes::copy_from_slice);
         let acl = fields.acls()?;
+        // The transactions for containers and TTL nodes lack this field.
         let is_ephemeral = matches!(opcode, Opcode::Create | Opcode::Create2) && fields.bool()?;
         let siblings_created = fields.i32()?;
         let ttl_ms = if opcode == Opcode::CreateTtl { fields.i64()? } else { 0 };
@@ -144,6 +150,7 @@ impl Replay {
     }
 
     fn parent(&mut self, path: &str) -> Option<&mut Record> {
-        self.nodes.get_mut(split_path(path)?.0).map(|node| &mut node.record)
+        let (parent_path, _) = split_path(path)?;
+        self.nodes.get_mut(parent_path).map(|node| &mut node.record)
     }
 }

@@ -11,18 +11,18 @@ const DURATIONS_MS: RangeInclusive<u64> = 10..=500 * 3_600_000;
 const MAX_REQUEST_BYTES: u64 = 3 << 19;
 const REQUEST_OVERHEAD_BYTES: u64 = 128 << 10;
 
-const LOGS: &str = "not needed: Conclave manages its log and snapshots itself";
-const ELECTIONS: &str = "not needed: see --heartbeat-interval and --election-timeout";
-const MEMBERSHIP: &str = "not needed: members can always be added and removed";
-const USERS: &str = "list the users of the JAAS file in --zookeeper-sasl-users-file; Kerberos is not supported";
+const LOGS_NOTE: &str = "not needed: Conclave manages its log and snapshots itself";
+const ELECTIONS_NOTE: &str = "not needed: see --heartbeat-interval and --election-timeout";
+const MEMBERSHIP_NOTE: &str = "not needed: members can always be added and removed";
+const USERS_NOTE: &str = "list the users of the JAAS file in --zookeeper-sasl-users-file; Kerberos is not supported";
 
 /// Notes by the starts of keys. The first match counts.
 const NOTES: [(&[&str], &str); 14] = [
     (&["dataDir"], "import this directory, and give Conclave a new --data-dir"),
     (&["dataLogDir"], "pass this directory to the import with --log-dir"),
-    (&["autopurge.", "snap", "preAllocSize", "txnLogSizeLimitInKb", "commitLogCount"], LOGS),
-    (&["initLimit", "syncLimit", "cnxTimeout", "electionAlg", "electionPortBindRetry"], ELECTIONS),
-    (&["reconfigEnabled", "standaloneEnabled"], MEMBERSHIP),
+    (&["autopurge.", "snap", "preAllocSize", "txnLogSizeLimitInKb", "commitLogCount"], LOGS_NOTE),
+    (&["initLimit", "syncLimit", "cnxTimeout", "electionAlg", "electionPortBindRetry"], ELECTIONS_NOTE),
+    (&["reconfigEnabled", "standaloneEnabled"], MEMBERSHIP_NOTE),
     (&["extendedTypesEnabled", "serverCnxnFactory"], "not needed: TTL nodes and TLS are always available"),
     (&["quorumListenOnAllIPs"], "set --listen-peer-urls"),
     (&["peerType"], "an observer corresponds to a read replica"),
@@ -49,32 +49,38 @@ pub(crate) struct Translation {
     pub(crate) notes: BTreeMap<String, String>,
 }
 
+/// The address for clients at the end of a `server.N` line.
+struct ClientAddress {
+    host: Option<String>,
+    port: u16,
+}
+
 struct Translator {
-    /// The settings that are not translated yet.
-    rest: BTreeMap<String, String>,
+    /// Each step removes the settings that it handles. Those that remain get a note.
+    untranslated: BTreeMap<String, String>,
     result: Translation,
 }
 
 /// `own_id` is the content of the server's `myid` file.
 pub(crate) fn translate(settings: BTreeMap<String, String>, own_id: Option<&str>) -> Result<Translation, SettingError> {
-    let mut translator = Translator { rest: settings, result: Translation::default() };
+    let mut translator = Translator { untranslated: settings, result: Translation::default() };
     translator.remove_trailing_comments();
-    let server_address = translator.servers(own_id)?;
-    translator.listeners(server_address)?;
-    translator.limits()?;
-    translator.access()?;
-    translator.commands();
+    let server_address = translator.translate_servers(own_id)?;
+    translator.translate_listeners(server_address)?;
+    translator.translate_limits()?;
+    translator.translate_access()?;
+    translator.translate_commands();
 
-    for (key, value) in std::mem::take(&mut translator.rest) {
+    for (key, value) in std::mem::take(&mut translator.untranslated) {
         let known = NOTES.iter().find(|(starts, _)| starts.iter().any(|start| key.starts_with(start)));
         let note = match known {
             Some((_, note)) => *note,
-            None if value.ends_with(".SASLAuthenticationProvider") => USERS,
+            None if value.ends_with(".SASLAuthenticationProvider") => USERS_NOTE,
             None if value.ends_with(".X509AuthenticationProvider") => "not needed: the x509 scheme is built in",
             None if key.starts_with("zookeeper.") => "ignored, as in ZooKeeper: in zoo.cfg, keys lack this prefix",
             None => "no equivalent",
         };
-        translator.note(&key, note);
+        translator.add_note(&key, note);
     }
     Ok(translator.result)
 }
@@ -92,26 +98,27 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Translator {
-    fn flag(&mut self, name: &str, value: impl std::fmt::Display) {
+    fn add_flag(&mut self, name: &str, value: impl std::fmt::Display) {
         self.result.flags.push(format!("--{name}={value}"));
     }
 
-    /// Operators write 0 or the largest integer to turn a limit off.
-    fn duration_flag(&mut self, key: &str, name: &str, given_ms: u64) {
+    /// Adds a flag with the nearest accepted duration. Operators write 0 or the largest integer to turn a limit off.
+    fn add_duration_flag(&mut self, key: &str, name: &str, given_ms: u64) {
         let accepted_ms = given_ms.clamp(*DURATIONS_MS.start(), *DURATIONS_MS.end());
         if accepted_ms != given_ms {
-            self.note(key, &format!("changed to the nearest value that --{name} accepts"));
+            self.add_note(key, &format!("changed to the nearest value that --{name} accepts"));
         }
-        self.flag(name, format_args!("{accepted_ms}ms"));
+        self.add_flag(name, format_args!("{accepted_ms}ms"));
     }
 
-    fn note(&mut self, key: &str, note: &str) {
+    fn add_note(&mut self, key: &str, note: &str) {
         self.result.notes.insert(key.to_owned(), note.to_owned());
     }
 
-    /// The format has no such comments, but people write them. No translated value can contain one.
+    /// Removes ` # …` from the values. The format has no such comments, but people write them. Of the values that are
+    /// translated, only a super user's name can contain that text.
     fn remove_trailing_comments(&mut self) {
-        for (key, value) in self.rest.iter_mut().filter(|(key, _)| !key.contains("superUser")) {
+        for (key, value) in self.untranslated.iter_mut().filter(|(key, _)| !key.contains("superUser")) {
             if let Some(start) = [" #", "\t#"].iter().filter_map(|mark| value.find(mark)).min() {
                 *value = value[..start].trim_end().to_owned();
                 let note = "the comment after its value was ignored; ZooKeeper reads it as part of the value";
@@ -120,9 +127,9 @@ impl Translator {
         }
     }
 
-    /// ZooKeeper uses -1 for a default.
-    fn number(&mut self, key: &str) -> Result<Option<u32>, SettingError> {
-        let value = self.rest.remove(key).filter(|value| value != "-1");
+    /// Returns `None` if the setting is absent or -1, which ZooKeeper uses for a default.
+    fn take_number(&mut self, key: &str) -> Result<Option<u32>, SettingError> {
+        let value = self.untranslated.remove(key).filter(|value| value != "-1");
         let read = |value: String| match value.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) {
             Some(number) => Ok(number),
             None => parse(key, &value, "a whole number"),
@@ -130,115 +137,131 @@ impl Translator {
         value.map(read).transpose()
     }
 
-    fn port(&mut self, key: &str) -> Result<Option<u16>, SettingError> {
-        let port = self.rest.remove(key).map(|value| parse::<u16>(key, &value, "a port")).transpose()?;
+    fn take_port(&mut self, key: &str) -> Result<Option<u16>, SettingError> {
+        let port = self.untranslated.remove(key).map(|value| parse::<u16>(key, &value, "a port")).transpose()?;
         Ok(port.filter(|port| *port != 0))
     }
 
-    fn switch(&mut self, key: &str) -> Result<bool, SettingError> {
-        self.rest.remove(key).map_or(Ok(false), |value| parse(key, &value, "true or false"))
+    fn take_switch(&mut self, key: &str) -> Result<bool, SettingError> {
+        self.untranslated.remove(key).map_or(Ok(false), |value| parse(key, &value, "true or false"))
     }
 
-    /// Returns the client address in this server's line. Without its ID, only the port of the first line counts.
-    fn servers(&mut self, own_id: Option<&str>) -> Result<Option<(Option<String>, u16)>, SettingError> {
-        let servers: Vec<_> = self.rest.extract_if(.., |key, _| key.starts_with("server.")).collect();
+    /// Turns the `server.N` lines into `--initial-cluster`, and returns the client address in this server's line.
+    ///
+    /// If that line is unknown or has none, the first line that has one supplies the port, and its host if that is a
+    /// loopback address.
+    fn translate_servers(&mut self, own_id: Option<&str>) -> Result<Option<ClientAddress>, SettingError> {
+        let servers: Vec<_> = self.untranslated.extract_if(.., |key, _| key.starts_with("server.")).collect();
         let mut voters = Vec::new();
         let mut own_address = None;
         for (key, value) in &servers {
             let id = &key["server.".len()..];
             // The value is `HOST:PORT:PORT[:ROLE][;[HOST:]CLIENT_PORT]`. An IPv6 host is in brackets.
             let (quorum, client) = value.split_once(';').unwrap_or((value, ""));
-            let host_end = quorum.find(']').filter(|_| quorum.starts_with('[')).map(|at| at + 1).or(quorum.find(':'));
+            let host_end = match quorum.find(']') {
+                Some(bracket) if quorum.starts_with('[') => Some(bracket + 1),
+                _ => quorum.find(':'),
+            };
             let host = &quorum[..host_end.ok_or_else(|| invalid(key, value, "HOST:PORT:PORT"))?];
             if quorum.trim().to_ascii_lowercase().ends_with(":observer") {
-                self.note(key, "add this observer as a read replica once the cluster runs");
+                self.add_note(key, "add this observer as a read replica once the cluster runs");
             } else {
                 voters.push((id, host));
             }
             if matches!(host, "0.0.0.0" | "[::]") {
-                self.note(key, "in --initial-cluster, replace the wildcard with an address that the others can reach");
+                self.add_note(
+                    key,
+                    "in --initial-cluster, replace the wildcard with an address that the others can reach",
+                );
             }
 
             let is_own = own_id == Some(id);
             if !client.is_empty() && (is_own || own_address.is_none()) {
                 let (host, port) = client.rsplit_once(':').map_or((None, client), |(host, port)| (Some(host), port));
                 let host = host.filter(|host| is_own || matches!(*host, "localhost" | "127.0.0.1" | "[::1]"));
-                own_address = Some((host.map(str::to_owned), parse(key, port.trim(), "a port")?));
+                let port = parse(key, port.trim(), "a port")?;
+                own_address = Some(ClientAddress { host: host.map(str::to_owned), port });
             }
         }
 
         if voters.len() > 1 {
             // Servers that share a host need different ports.
             let shares_host = |host: &str| voters.iter().filter(|(_, other)| *other == host).count() > 1;
-            let scheme = if self.rest.get("sslQuorum").is_some_and(|on| on == "true") { "https" } else { "http" };
+            let scheme =
+                if self.untranslated.get("sslQuorum").is_some_and(|on| on == "true") { "https" } else { "http" };
             let members = voters.iter().enumerate().map(|(index, (id, host))| {
                 format!("zk{id}={scheme}://{host}:{}", if shares_host(host) { 2380 + 10 * index } else { 2380 })
             });
-            self.flag("initial-cluster", members.collect::<Vec<_>>().join(","));
+            self.add_flag("initial-cluster", members.collect::<Vec<_>>().join(","));
             let note = "give each member its --name, --listen-peer-urls and --initial-advertise-peer-urls";
-            self.note("server.N", note);
+            self.add_note("server.N", note);
         }
         Ok(own_address)
     }
 
-    fn listeners(&mut self, server_address: Option<(Option<String>, u16)>) -> Result<(), SettingError> {
-        let (server_host, server_port) = server_address.unzip();
+    fn translate_listeners(&mut self, server_address: Option<ClientAddress>) -> Result<(), SettingError> {
+        let server_port = server_address.as_ref().map(|address| address.port);
+        let server_host = server_address.and_then(|address| address.host);
         let mut urls = Vec::new();
-        if let Some(port) = self.port("clientPort")?.or(server_port) {
-            let host = self.host("clientPortAddress", server_host.flatten());
+        if let Some(port) = self.take_port("clientPort")?.or(server_port) {
+            let host = self.take_host("clientPortAddress", server_host);
             urls.push(format!("zk://{host}:{port}"));
-            urls.extend(self.switch("client.portUnification")?.then(|| format!("zks://{host}:{port}")));
+            // With port unification, the same port also accepts TLS.
+            if self.take_switch("client.portUnification")? {
+                urls.push(format!("zks://{host}:{port}"));
+            }
         }
-        if let Some(port) = self.port("secureClientPort")? {
-            urls.push(format!("zks://{}:{port}", self.host("secureClientPortAddress", None)));
+        if let Some(port) = self.take_port("secureClientPort")? {
+            urls.push(format!("zks://{}:{port}", self.take_host("secureClientPortAddress", None)));
         }
         if urls.is_empty() {
             return Err(SettingError::NoPort);
         }
-        self.flag("listen-zookeeper-urls", urls.join(","));
+        self.add_flag("listen-zookeeper-urls", urls.join(","));
 
         if urls.iter().any(|url| url.starts_with("zks")) {
-            let client_auth = self.rest.remove("ssl.clientAuth").unwrap_or_default().to_ascii_lowercase();
+            let client_auth = self.untranslated.remove("ssl.clientAuth").unwrap_or_default().to_ascii_lowercase();
             if client_auth == "want" {
-                self.flag("zookeeper-client-cert-optional", true);
+                self.add_flag("zookeeper-client-cert-optional", true);
             }
-            let verb = if client_auth == "none" { "but not" } else { "and" };
-            let note = format!("set --zookeeper-cert-file, --zookeeper-key-file {verb} --zookeeper-trusted-ca-file");
-            self.note("secureClientPort", &note);
+            let conjunction = if client_auth == "none" { "but not" } else { "and" };
+            let note =
+                format!("set --zookeeper-cert-file, --zookeeper-key-file {conjunction} --zookeeper-trusted-ca-file");
+            self.add_note("secureClientPort", &note);
         }
         Ok(())
     }
 
-    fn host(&mut self, key: &str, otherwise: Option<String>) -> String {
-        let host = self.rest.remove(key).or(otherwise).unwrap_or_else(|| "0.0.0.0".to_owned());
+    fn take_host(&mut self, key: &str, otherwise: Option<String>) -> String {
+        let host = self.untranslated.remove(key).or(otherwise).unwrap_or_else(|| "0.0.0.0".to_owned());
         match host.trim_matches(['[', ']']).parse() {
             Ok(IpAddr::V6(address)) => format!("[{address}]"),
             Err(_) if host != "localhost" => {
-                self.note(key, "in --listen-zookeeper-urls, replace the host name with its IP address");
+                self.add_note(key, "in --listen-zookeeper-urls, replace the host name with its IP address");
                 host
             }
             _ => host,
         }
     }
 
-    fn limits(&mut self) -> Result<(), SettingError> {
-        let tick_ms = u64::from(self.number("tickTime")?.unwrap_or(DEFAULT_TICK_MS));
-        for (key, flag, ticks) in [
+    fn translate_limits(&mut self) -> Result<(), SettingError> {
+        let tick_ms = u64::from(self.take_number("tickTime")?.unwrap_or(DEFAULT_TICK_MS));
+        for (key, flag, default_ticks) in [
             ("minSessionTimeout", "zookeeper-min-session-timeout", 2),
             ("maxSessionTimeout", "zookeeper-max-session-timeout", 20),
         ] {
-            let timeout_ms = self.number(key)?.map_or(ticks * tick_ms, u64::from);
-            self.duration_flag(key, flag, timeout_ms);
+            let timeout_ms = self.take_number(key)?.map_or(default_ticks * tick_ms, u64::from);
+            self.add_duration_flag(key, flag, timeout_ms);
         }
 
-        if let Some(interval_ms) = self.number("znode.container.checkIntervalMs")? {
-            self.duration_flag("znode.container.checkIntervalMs", "zookeeper-reap-interval", interval_ms.into());
+        if let Some(interval_ms) = self.take_number("znode.container.checkIntervalMs")? {
+            self.add_duration_flag("znode.container.checkIntervalMs", "zookeeper-reap-interval", interval_ms.into());
         }
-        if let Some(bytes) = self.number("jute.maxbuffer")? {
-            self.flag("zookeeper-max-request-bytes", bytes);
+        if let Some(bytes) = self.take_number("jute.maxbuffer")? {
+            self.add_flag("zookeeper-max-request-bytes", bytes);
             let needed = u64::from(bytes) + REQUEST_OVERHEAD_BYTES;
             if needed > MAX_REQUEST_BYTES {
-                self.flag("max-request-bytes", needed);
+                self.add_flag("max-request-bytes", needed);
             }
         }
         for (key, flag) in [
@@ -246,82 +269,86 @@ impl Translator {
             ("maxClientCnxns", "max-connections-per-address"),
             ("globalOutstandingLimit", "zookeeper-max-writes-per-connection"),
         ] {
-            match self.number(key)? {
-                Some(0) => self.note(key, &format!("the default of --{flag} applies")),
+            match self.take_number(key)? {
+                Some(0) => self.add_note(key, &format!("the default of --{flag} applies")),
                 Some(limit) => {
-                    self.flag(flag, limit);
+                    self.add_flag(flag, limit);
                     if flag.starts_with("max-connections") {
-                        self.note(key, &format!("--{flag} also counts the clients of other protocols"));
+                        self.add_note(key, &format!("--{flag} also counts the clients of other protocols"));
                     }
                 }
                 None => {}
             }
         }
-        if self.switch("enforceQuota")? {
-            self.flag("zookeeper-enforce-quotas", true);
+        if self.take_switch("enforceQuota")? {
+            self.add_flag("zookeeper-enforce-quotas", true);
         }
         Ok(())
     }
 
-    fn access(&mut self) -> Result<(), SettingError> {
-        match self.rest.remove("skipACL").as_deref() {
-            Some("yes") => self.flag("zookeeper-skip-acl", true),
+    fn translate_access(&mut self) -> Result<(), SettingError> {
+        match self.untranslated.remove("skipACL").as_deref() {
+            Some("yes") => self.add_flag("zookeeper-skip-acl", true),
             Some("no") | None => {}
-            Some(_) => self.note("skipACL", "ignored, as in ZooKeeper: only the value yes means --zookeeper-skip-acl"),
+            Some(_) => {
+                self.add_note("skipACL", "ignored, as in ZooKeeper: only the value yes means --zookeeper-skip-acl")
+            }
         }
-        let super_users = self.rest.extract_if(.., |key, _| key == "superUser" || key.starts_with("superUser."));
+        let super_users =
+            self.untranslated.extract_if(.., |key, _| key == "superUser" || key.starts_with("superUser."));
         let super_users: Vec<_> = super_users.map(|(_, user)| user).collect();
         if !super_users.is_empty() {
-            self.flag("zookeeper-sasl-super-users", super_users.join(","));
+            self.add_flag("zookeeper-sasl-super-users", super_users.join(","));
         }
-        if let Some(subject) = self.rest.remove("X509AuthenticationProvider.superUser") {
-            self.flag("zookeeper-x509-super-user", subject);
+        if let Some(subject) = self.untranslated.remove("X509AuthenticationProvider.superUser") {
+            self.add_flag("zookeeper-x509-super-user", subject);
         }
 
-        let listed = self.rest.remove("enforce.auth.schemes").unwrap_or_default();
-        let is_enforced = self.switch("enforce.auth.enabled")?;
-        if self.switch("sessionRequireClientSASLAuth")? {
-            self.flag("zookeeper-require-auth", "sasl");
-            self.note("sessionRequireClientSASLAuth", USERS);
+        let listed = self.untranslated.remove("enforce.auth.schemes").unwrap_or_default();
+        let is_enforced = self.take_switch("enforce.auth.enabled")?;
+        if self.take_switch("sessionRequireClientSASLAuth")? {
+            self.add_flag("zookeeper-require-auth", "sasl");
+            self.add_note("sessionRequireClientSASLAuth", USERS_NOTE);
         } else if is_enforced {
             let (schemes, others): (Vec<_>, Vec<_>) =
                 items(&listed).partition(|scheme| matches!(*scheme, "sasl" | "digest" | "x509"));
             if schemes.is_empty() {
                 return Err(invalid("enforce.auth.schemes", &listed, "a list with sasl, digest or x509"));
             }
-            self.flag("zookeeper-require-auth", schemes.join(","));
+            self.add_flag("zookeeper-require-auth", schemes.join(","));
             if schemes != ["x509"] {
-                self.note("enforce.auth.enabled", USERS);
+                self.add_note("enforce.auth.enabled", USERS_NOTE);
             }
             if !others.is_empty() {
-                self.note("enforce.auth.schemes", &format!("no equivalent for {}", others.join(", ")));
+                self.add_note("enforce.auth.schemes", &format!("no equivalent for {}", others.join(", ")));
             }
         }
-        if self.rest.remove("requireClientAuthScheme").is_some() {
-            self.note(
+        if self.untranslated.remove("requireClientAuthScheme").is_some() {
+            self.add_note(
                 "requireClientAuthScheme",
                 "ignored, as in ZooKeeper: to require SASL, set --zookeeper-require-auth",
             );
         }
-        if self.switch("audit.enable")? {
-            self.flag("audit-log", "stderr");
+        if self.take_switch("audit.enable")? {
+            self.add_flag("audit-log", "stderr");
         }
         Ok(())
     }
 
-    fn commands(&mut self) {
+    /// Translates the list of enabled four-letter commands, such as `ruok`.
+    fn translate_commands(&mut self) {
         const KEY: &str = "4lw.commands.whitelist";
-        let Some(list) = self.rest.remove(KEY) else { return };
+        let Some(list) = self.untranslated.remove(KEY) else { return };
         if items(&list).any(|word| word == "*") {
-            return self.flag("zookeeper-commands", COMMANDS.join(","));
+            return self.add_flag("zookeeper-commands", COMMANDS.join(","));
         }
 
         // ZooKeeper always enables `srvr`.
         let enabled = COMMANDS.into_iter().filter(|word| *word == "srvr" || items(&list).any(|item| item == *word));
-        self.flag("zookeeper-commands", enabled.collect::<Vec<_>>().join(","));
+        self.add_flag("zookeeper-commands", enabled.collect::<Vec<_>>().join(","));
         let others: Vec<_> = items(&list).filter(|word| !COMMANDS.contains(word)).collect();
         if !others.is_empty() {
-            self.note(KEY, &format!("no equivalent for {}", others.join(", ")));
+            self.add_note(KEY, &format!("no equivalent for {}", others.join(", ")));
         }
     }
 }

@@ -14,8 +14,10 @@ use conclave_zookeeper::codec::{Malformed, Reader, Writer};
 
 use super::{FileError, after_header, checksum, replay::Replay};
 
-/// The ID of the ACL that permits everything. It is not in the table.
+/// The ID of the ACL that permits everything. It is not in the table, and a `Record` has an empty list for it.
 const OPEN_ACL: i64 = -1;
+
+// A znode's owner field also encodes its kind. It is 0 for a persistent znode, and the session for an ephemeral one.
 /// The stored owner of a container.
 const CONTAINER_OWNER: i64 = i64::MIN;
 /// The stored owner of a TTL node is this plus its TTL.
@@ -53,6 +55,7 @@ fn decompress_snappy(file: &[u8]) -> Result<Vec<u8>, FileError> {
 
 fn parse(file: &[u8]) -> Result<Replay, FileError> {
     let mut fields = Reader::new(after_header(file, b"ZKSN")?);
+    // Each session has an ID and a timeout.
     let _sessions = fields.list(|session| Ok((session.i64()?, session.i32()?)))?;
     let acls = fields.list(|entry| Ok((entry.i64()?, entry.acls()?)))?;
     let acls: BTreeMap<_, _> = acls.into_iter().chain([(OPEN_ACL, Vec::new())]).collect();
@@ -66,6 +69,7 @@ fn parse(file: &[u8]) -> Result<Replay, FileError> {
             path => path.to_owned(),
         };
         let data = fields.buffer()?.map(Bytes::copy_from_slice);
+        // An ACL that was created after the table was written is missing here. The logs supply it.
         let acl = acls.get(&fields.i64()?).cloned();
         let (record, owner) = read_stat(&mut fields)?;
         replay.insert(Record { path, data, ..record }, acl, owner);
@@ -98,6 +102,7 @@ fn read_stat(fields: &mut Reader<'_>) -> Result<(Record, Option<i64>), Malformed
 
 /// Returns a snapshot without sessions. Each record must follow its parent.
 pub(crate) fn encode(records: &[Record]) -> Vec<u8> {
+    // Equal ACLs share one entry of the table. The key is the encoded ACL.
     let mut acl_ids = BTreeMap::<Vec<u8>, i64>::new();
     let mut nodes = Vec::new();
     for record in records {

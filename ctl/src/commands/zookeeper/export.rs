@@ -38,7 +38,7 @@ pub(super) async fn run(session: &Session, data_dir: &Path) -> Result<(), Failur
     }
     let (summary, records) = download(session).await?;
 
-    // A new epoch has its whole counter left.
+    // Give the snapshot the first zxid of the next epoch, which has its whole counter left.
     let zxid = ((summary.zxid >> COUNTER_BITS) + 1) << COUNTER_BITS;
     let path = dir.join(format!("snapshot.{zxid:x}"));
     let unwritable = |error| failed(format_args!("cannot write {}: {error}", path.display()));
@@ -67,13 +67,14 @@ fn failed(reason: impl Display) -> Failure {
 
 async fn download(session: &Session) -> Result<(Summary, Vec<Record>), Failure> {
     let mut client = session.client();
-    // This read is linearizable, and a snapshot is not.
+    // This read is linearizable, and a snapshot is not. Its zxid reveals a stale snapshot below.
     let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
     let acknowledged = rpc!(client, Repeat::Yes, AdminClient.znodes, root)?;
     if acknowledged.total_nodes == 0 {
         return Err(failed("the cluster has no znodes"));
     }
 
+    // Load the snapshot's znodes into a store in memory, from which they can be read as a tree.
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     let mut keep_znodes = |block: Records| {

@@ -1,4 +1,8 @@
 //! `zookeeper import`: reads an ensemble's whole tree, then sends it to the cluster in batches.
+//!
+//! An import is a `Begin` step, the batches and a `Finish` step, all under one random ID. The cluster either builds the
+//! tree in place, and refuses ZooKeeper clients until the end, or *stages* the batches: it stores them beside the old
+//! tree, and builds the new one in the last step. An import below `--chroot` is always staged.
 
 use std::{collections::BTreeMap, iter::Peekable, path::Path};
 
@@ -55,7 +59,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
 
     if !args.dry_run {
         let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
-        let is_protected = tree.nodes.values().any(is_protected);
+        let has_protected_nodes = tree.nodes.values().any(is_protected);
         if args.abort {
             upload.abort().await?;
         } else if let Some(chroot) = &args.chroot {
@@ -63,7 +67,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
         } else {
             upload.import(tree, args.replace).await?;
         }
-        if is_protected && upload.is_auth_off().await {
+        if has_protected_nodes && upload.is_auth_off().await {
             warn("until authentication is enabled, any client of the etcd port can bypass the ACLs of these znodes");
         }
     }
@@ -73,6 +77,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
 /// Whether the znode's ACL keeps an anonymous client from reading or writing it.
 fn is_protected(node: &Record) -> bool {
     let is_open = [perms::READ, perms::WRITE].into_iter().all(|permission| permits(&node.acl, permission, &[]));
+    // An empty list stands for the ACL that permits everything.
     !is_open && !node.acl.is_empty() && node.path != CONFIG
 }
 
@@ -100,6 +105,7 @@ fn warn_about_acls(tree: &SourceTree) {
 }
 
 fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Failure> {
+    // SOURCE is a list of HOST:PORT if it has a colon and is not an existing path.
     let servers = source.to_str().filter(|text| text.contains(':') && !source.exists());
     let tree = match (servers, &args.log_dir, args.snapshot_only) {
         (Some(servers), None, false) => {
@@ -126,7 +132,7 @@ fn with_password(credentials: &str) -> Result<String, Failure> {
     }
 }
 
-fn explain_level(failure: Failure) -> Failure {
+fn with_feature_level_hint(failure: Failure) -> Failure {
     if failure.text().contains(Error::NotCapable.text()) {
         return failure.hint("Znodes need feature level 3: upgrade and start every member.");
     }
@@ -175,10 +181,11 @@ impl Upload {
             // The staged copy is reclaimed only after the new tree has been built from it.
             let copies = if old_znodes > 0 { 2 } else { 1 };
             let checked = self.check_fit(&batches, copies).await;
-            checked.map_err(|failure| explain_level(failure).hint("No znode was deleted or imported."))?;
+            checked.map_err(|failure| with_feature_level_hint(failure).hint("No znode was deleted or imported."))?;
         }
 
-        let is_staged = self.send(Step::Begin(ZnodeImportBegin { replace })).await.map_err(explain_level)?.staging;
+        let is_staged =
+            self.send(Step::Begin(ZnodeImportBegin { replace })).await.map_err(with_feature_level_hint)?.staging;
         if old_znodes > 0 && !is_staged {
             warn(
                 "the old znodes were deleted first; only a complete tree in a finalized cluster is kept until the end",
@@ -201,11 +208,12 @@ impl Upload {
             failure.hint(hint)
         };
         // The staged copy and the subtree that is built from it exist at the same time.
-        self.check_fit(&batches, 2).await.map_err(explain_level)?;
+        self.check_fit(&batches, 2).await.map_err(with_feature_level_hint)?;
 
         let begun = self.send(Step::BeginSubtree(ZnodeImportBeginSubtree { chroot: chroot.to_owned() })).await;
         begun.map_err(|failure| explain(failure, "Nothing was imported. --chroot needs a finalized cluster."))?;
-        self.upload(batches, finish.total, true).await?;
+        let is_staged = true;
+        self.upload(batches, finish.total, is_staged).await?;
         let finished = self.finish(Step::FinishSubtree(finish), finish.total / ZNODES_PER_ATTEMPT).await;
         finished
             .map_err(|failure| explain(failure, "If the chroot exists, the import has finished. If not, run it again."))
@@ -243,7 +251,8 @@ impl Upload {
         }
 
         // Nothing is staged. An import that builds the tree in place ends when an empty one takes over.
-        match self.import(SourceTree::default(), false).await {
+        let replace = false;
+        match self.import(SourceTree::default(), replace).await {
             Err(failure) if failure.text().contains(Error::ZnodesExist.text()) => {
                 Err(Failure::new(code::ERROR, "no import is unfinished, and the cluster already holds znodes"))
             }
@@ -263,7 +272,9 @@ impl Upload {
             let text = format!("the tree needs {}, but the storage quota leaves {}", humanize(needed), humanize(free));
             return Err(Failure::new(code::ERROR, text).hint("Raise the storage quota of the members."));
         }
-        // Size limits and alarms are checked before the cluster finds that this import has not begun.
+
+        // Try the largest batch. The cluster checks size limits and alarms first, and only then rejects the batch as
+        // superseded, because this import has not begun.
         match self.send(Step::Batch(largest.clone())).await {
             Err(failure) if failure.text().contains(Error::ZnodeImportSuperseded.text()) => Ok(()),
             other => other.map(drop),
