@@ -1,4 +1,8 @@
 //! Translates the rules of Consul's ACL policies into permissions. A rule without an equivalent is left out, not widened.
+//!
+//! A permission grants access to a range of keys, and cannot deny any. Consul's keys are stored under `KEY_PREFIX`.
+//! Access to a service is a permission on the prefix `NAME/`, where two reserved names stand for all services and all
+//! nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +96,7 @@ impl Rules {
         // Of the rules that cover a key, the most specific is last.
         let rules: Vec<_> = prefixes.chain(keys).collect();
 
+        // No rule starts or ends between two neighbouring bounds, so the first key decides for that whole range.
         let bounds: BTreeSet<&Bytes> = rules.iter().flat_map(|(range, _)| [&range.start, &range.end]).collect();
         let permission = |(&from, &to): (&&Bytes, &&Bytes)| {
             let (_, policy) = rules.iter().rfind(|(range, _)| range.contains(from))?;
@@ -110,10 +115,12 @@ impl Rules {
             ("node_prefix", &self.node_prefixes, on_all_nodes, "a permission covers all nodes"),
             ("node", &self.nodes, on_all_nodes, "a permission covers all nodes"),
         ] {
+            // A rule is unmet if it grants more than the access that all names get.
             let unmet = rules.iter().filter(|(_, policy)| ![Policy::Deny, common].contains(*policy));
             self.left_out.extend(unmet.map(|(name, _)| format!("{resource} {name:?}: {reason}")));
         }
 
+        // The permission on all services also covers the nodes, so it can exceed a stricter rule for a node.
         let mut node_rules = self.nodes.values().chain(self.node_prefixes.values());
         let is_exceeded = |policy: &Policy| ![Policy::Write, on_all_services].contains(policy);
         if on_all_services != Policy::Deny && node_rules.any(is_exceeded) {
@@ -142,6 +149,8 @@ impl Rules {
 }
 
 /// Returns the access that the rules allow for every name.
+///
+/// Only a rule for the empty prefix covers every name, and the strictest rule then limits it.
 fn common_policy(names: &BTreeMap<String, Policy>, prefixes: &BTreeMap<String, Policy>) -> Policy {
     let occurs = |policy: Policy| names.values().chain(prefixes.values()).any(|other| *other == policy);
     if !prefixes.contains_key("") || occurs(Policy::Deny) {
@@ -153,6 +162,7 @@ fn common_policy(names: &BTreeMap<String, Policy>, prefixes: &BTreeMap<String, P
     }
 }
 
+/// Returns a rule's policy, or `None` if it is missing or invalid. If the rule is repeated, precedence decides.
 fn policy_of(settings: &Value) -> Option<Policy> {
     let parse = |settings: Value| {
         let (_, policy) = settings.as_object()?.iter().find(|(field, _)| field.eq_ignore_ascii_case("policy"))?;

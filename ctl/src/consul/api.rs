@@ -50,6 +50,7 @@ impl From<ApiError> for Failure {
 pub(crate) struct Api {
     http: reqwest::Client,
     origins: Vec<String>,
+    /// The index of the origin that the next request goes to.
     current: Cell<usize>,
     token: Option<String>,
     has_hidden_results: Cell<bool>,
@@ -205,11 +206,13 @@ fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<
     let mut named = dialled.clone();
     match (named.set_host(Some(name)), named.domain()) {
         (Ok(()), Some(domain)) => Ok((builder.resolve_to_addrs(domain, &sockets), named.to_string())),
+        // The name is an IP address, which cannot be resolved to another, so it must be that of `origin`.
         (Ok(()), None) if named == dialled => Ok((builder, named.to_string())),
         _ => Err(Failure::bad_args(format!("CONSUL_TLS_SERVER_NAME {name:?} is not a host name"))),
     }
 }
 
+/// Normalizes an address to `SCHEME://HOST[:PORT]`.
 fn origin(address: &str, default_scheme: &str) -> Result<String, Failure> {
     let url = if address.contains("://") { address.to_owned() } else { format!("{default_scheme}://{address}") };
     Url::parse(&url)

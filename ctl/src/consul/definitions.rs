@@ -82,12 +82,12 @@ impl Definitions {
     fn add_file(&mut self, file: &Path, settings: Value) -> Result<(), String> {
         let mut ignored = Vec::new();
         for (name, value) in object(settings, "the file")? {
-            match folded(&name).as_str() {
+            match normalized_name(&name).as_str() {
                 "service" | "services" => as_list(value).into_iter().try_for_each(|one| self.add_service(file, one))?,
                 "check" | "checks" => {
                     as_list(value)
                         .into_iter()
-                        .try_for_each(|one| self.add(Kind::Check, file, fields(one, "a check")?))?;
+                        .try_for_each(|one| self.add(Kind::Check, file, normalized_fields(one, "a check")?))?;
                 }
                 "nodename" => self.node_name = Some(value.as_str().ok_or("node_name must be a string")?.to_owned()),
                 "nodemeta" => self.node_meta.extend(object(simplified(value), "node_meta")?),
@@ -102,7 +102,7 @@ impl Definitions {
     }
 
     fn add_service(&mut self, file: &Path, given: Value) -> Result<(), String> {
-        let mut service = fields(given, "a service")?;
+        let mut service = normalized_fields(given, "a service")?;
         let id = id_of(&service, Kind::Service)?;
         if !text(&service, "kind").is_empty() {
             self.warn(file, &format!("ignoring service {id:?}, which is part of the service mesh"));
@@ -112,13 +112,13 @@ impl Definitions {
             self.warn(file, &format!("ignoring connect in service {id:?}: there is no service mesh"));
         }
 
-        // Consul numbers the checks in this order.
+        // A check without an ID is named after its service. If there are several, Consul numbers them in this order.
         let mut given = ["checks", "check"].map(|field| as_list(remove(&mut service, field))).concat();
         given.retain(|check| !check.as_object().is_some_and(Map::is_empty));
         let is_numbered = given.len() > 1;
         let mut checks = Vec::new();
         for (number, check) in (1..).zip(given) {
-            let mut check = fields(check, "a check")?;
+            let mut check = normalized_fields(check, "a check")?;
             if check["id"].is_null() || check["id"] == "" {
                 check["id"] =
                     if is_numbered { format!("service:{id}:{number}") } else { format!("service:{id}") }.into();
@@ -144,6 +144,7 @@ impl Definitions {
 
     /// Moves checks into the service that they name, so that it is never registered without them.
     fn attach_checks(&mut self) {
+        // Checks sort after services, so this takes out all checks. Those without a known service are put back.
         for (key, check) in self.entries.split_off(&(Kind::Check, String::new())) {
             let service = self.entries.get_mut(&(Kind::Service, text(&check.body, "serviceid").to_owned()));
             if let Some(checks) = service.and_then(|service| service.body["checks"].as_array_mut()) {
@@ -180,6 +181,7 @@ fn parse(file: &Path) -> Result<Value, String> {
     if is_named_json || source.trim_start().starts_with('{') { super::json::parse(source) } else { hcl::parse(source) }
 }
 
+/// Returns the `id` field, which defaults to `name`.
 fn id_of(body: &Value, kind: Kind) -> Result<String, String> {
     let id = [&body["id"], &body["name"]].into_iter().find(|id| !id.is_null() && **id != "");
     id.and_then(Value::as_str)
@@ -188,10 +190,10 @@ fn id_of(body: &Value, kind: Kind) -> Result<String, String> {
 }
 
 /// Returns the object of a service or check with uniform field names.
-fn fields(given: Value, description: &str) -> Result<Value, String> {
+fn normalized_fields(given: Value, description: &str) -> Result<Value, String> {
     let mut fields = Map::new();
     for (given_name, value) in object(given, description)? {
-        let name = folded(&given_name);
+        let name = normalized_name(&given_name);
         let repeated = match name.as_str() {
             // Requests carry the command's credentials.
             "token" => None,
@@ -229,7 +231,7 @@ pub(super) fn remove(object: &mut Value, field: &str) -> Value {
     object.as_object_mut().and_then(|fields| fields.remove(field)).unwrap_or_default()
 }
 
-fn folded(name: &str) -> String {
+fn normalized_name(name: &str) -> String {
     name.replace('_', "").to_ascii_lowercase()
 }
 

@@ -52,11 +52,13 @@ fn require(input: &mut &str, symbol: char, description: &'static str) -> ModalRe
     cut_err((symbol, gap)).void().context(expected(description)).parse_next(input)
 }
 
+/// Reads the attributes and blocks of a file, or those between a pair of braces.
 fn body(input: &mut &str, depth: usize) -> ModalResult<Value> {
     let mut fields = Map::new();
     gap(input)?;
     while let Some(field) = opt(name).parse_next(input)? {
         let labels: Vec<String> = repeat(0..=MAX_LABELS, name).parse_next(input)?;
+        // Unless a block follows, this is an attribute. An attribute has no labels, so with labels this fails.
         if !input.starts_with('{') {
             require(input, if labels.is_empty() { '=' } else { '{' }, "`NAME =` or `NAME {`")?;
         }

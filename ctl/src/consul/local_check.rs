@@ -33,6 +33,9 @@ const MAX_OUTPUT_BYTES: u64 = 4096;
 /// Added to the TTL, so that a report can move on from a member that does not respond.
 const REPORT_ALLOWANCE: Duration = Duration::from_secs(15);
 
+/// A check's status (`PASSING`, `WARNING` or `CRITICAL`) and its output.
+type CheckResult = (&'static str, String);
+
 enum Probe {
     Http(Box<RequestBuilder>),
     Tcp(String),
@@ -51,7 +54,8 @@ pub(crate) struct LocalCheck {
 impl LocalCheck {
     /// Takes the probe out of a check's definition, and leaves a TTL check. Returns `None` for other kinds of check.
     pub(crate) fn extract(check: &mut Value, allows_scripts: bool) -> Result<Option<Self>, String> {
-        // These fields select a check that cannot run here.
+        // These fields select a check that cannot run here. `definitions` has put all field names in lower case and
+        // removed their underscores.
         let is_set = |field: &&str| !text(check, field).is_empty() || check[*field] == true;
         if ["ttl", "tlsservername", "tcpusetls", "dockercontainerid"].iter().any(is_set) {
             return Ok(None);
@@ -73,8 +77,8 @@ impl LocalCheck {
             return Ok(None);
         };
 
-        let interval = duration(check, "interval")?.ok_or("interval is required")?.max(MIN_INTERVAL);
-        let timeout = duration(check, "timeout")?.unwrap_or(default_timeout);
+        let interval = take_duration(check, "interval")?.ok_or("interval is required")?.max(MIN_INTERVAL);
+        let timeout = take_duration(check, "timeout")?.unwrap_or(default_timeout);
         let critical = take(check, "failuresbeforecritical")?;
         let thresholds = Thresholds {
             passing: take(check, "successbeforepassing")?,
@@ -82,14 +86,14 @@ impl LocalCheck {
             critical,
             ..Thresholds::default()
         };
-        // After a restart, the first report waits for a threshold.
+        // After a restart, nothing is reported until enough runs have passed, so the TTL must outlast those runs.
         let ttl = interval * u32::from(thresholds.passing.max(1)) + timeout + REPORT_ALLOWANCE;
         check["ttl"] = format!("{}s", ttl.as_secs()).into();
         Ok(Some(Self { id: text(check, "id").to_owned(), interval, timeout, probe, thresholds }))
     }
 
     /// Runs the check once. Returns its status and output, once any threshold has been reached.
-    pub(crate) async fn run(&self) -> Option<(&'static str, String)> {
+    pub(crate) async fn run(&self) -> Option<CheckResult> {
         let outcome = match &self.probe {
             Probe::Http(request) => self.request(request).await,
             Probe::Tcp(address) => self.connect(address).await,
@@ -100,7 +104,7 @@ impl LocalCheck {
         Some((self.thresholds.record(status)?, output))
     }
 
-    async fn request(&self, request: &RequestBuilder) -> io::Result<(&'static str, String)> {
+    async fn request(&self, request: &RequestBuilder) -> io::Result<CheckResult> {
         let request = request.try_clone().ok_or(io::ErrorKind::InvalidInput)?;
         let mut response = request.timeout(self.timeout).send().await.map_err(io::Error::other)?;
         // An unread body would reset the application's connection.
@@ -113,24 +117,27 @@ impl LocalCheck {
         Ok((status, format!("HTTP {}", response.status())))
     }
 
-    async fn connect(&self, address: &str) -> io::Result<(&'static str, String)> {
+    async fn connect(&self, address: &str) -> io::Result<CheckResult> {
         timeout(self.timeout, TcpStream::connect(address)).await??;
         Ok((PASSING, format!("connected to {address}")))
     }
 
     /// As in Consul, silence passes. A closed port makes the receive fail.
-    async fn send_datagram(&self, address: &str) -> io::Result<(&'static str, String)> {
+    async fn send_datagram(&self, address: &str) -> io::Result<CheckResult> {
         let found = timeout(self.timeout, lookup_host(address)).await??;
+        // Prefer IPv4.
         let target = found.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::AddrNotAvailable)?;
         let socket = UdpSocket::bind(if target.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }).await?;
         socket.connect(target).await?;
 
         socket.send(&[]).await?;
-        timeout(self.timeout, socket.recv(&mut [0])).await.unwrap_or(Ok(0))?;
+        if let Ok(received) = timeout(self.timeout, socket.recv(&mut [0])).await {
+            received?;
+        }
         Ok((PASSING, format!("{address} did not refuse a datagram")))
     }
 
-    async fn execute(&self, words: &[OsString]) -> io::Result<(&'static str, String)> {
+    async fn execute(&self, words: &[OsString]) -> io::Result<CheckResult> {
         let (reader, stdout) = io::pipe()?;
         let stderr = stdout.try_clone()?;
         let mut reader = pipe::Receiver::from_owned_fd(reader.into())?;
@@ -141,6 +148,7 @@ impl LocalCheck {
         let mut output = Vec::new();
         let finished = async {
             (&mut reader).take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
+            // Discard the rest, so that the script does not block on a full pipe.
             tokio::io::copy(&mut reader, &mut tokio::io::sink()).await?;
             tree.wait().await
         };
@@ -161,15 +169,20 @@ impl LocalCheck {
 /// Changes the status only after enough results in a row.
 #[derive(Default)]
 struct Thresholds {
+    /// The successes in a row that make the check pass.
     passing: u16,
+    /// The failures in a row that make a passing check warn.
     warning: u16,
+    /// The failures in a row that make the check critical.
     critical: u16,
     successes: Cell<u16>,
     failures: Cell<u16>,
+    /// `None` until a threshold has been reached.
     status: Cell<Option<&'static str>>,
 }
 
 impl Thresholds {
+    /// Counts a result, and returns the status to report. A warning counts as a success.
     fn record(&self, result: &'static str) -> Option<&'static str> {
         let has_failed = result == CRITICAL;
         let (streak, broken_streak) =
@@ -205,6 +218,7 @@ fn http_request(check: &mut Value) -> Result<RequestBuilder, String> {
     Ok(RequestBuilder::from_parts(client, request))
 }
 
+/// Removes a field and parses it. An absent field gives the default value.
 fn take<T: DeserializeOwned + Default>(check: &mut Value, field: &str) -> Result<T, String> {
     let given = serde_json::from_value::<Option<T>>(remove(check, field));
     given.map(Option::unwrap_or_default).map_err(|error| format!("invalid {field}: {error}"))
@@ -216,7 +230,7 @@ fn take_address(check: &mut Value, field: &str) -> Result<String, String> {
 }
 
 /// Returns `None` if the field is absent or zero.
-fn duration(check: &mut Value, field: &str) -> Result<Option<Duration>, String> {
+fn take_duration(check: &mut Value, field: &str) -> Result<Option<Duration>, String> {
     let given: String = take(check, field)?;
     match value::duration(&given) {
         None if !given.is_empty() => Err(format!("invalid {field}: {given:?} is not a duration such as \"10s\"")),

@@ -1,4 +1,7 @@
 //! `consul register`: keeps the definitions of a machine's Consul files registered, and reports their checks.
+//!
+//! Each round compares the definitions with what the cluster lists for this machine, and registers those that are
+//! missing or differ. Each check that runs locally has its own task, which ends when a reload drops its definition.
 
 use std::{
     collections::BTreeSet,
@@ -56,6 +59,7 @@ pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), 
                 Ok(next) => machine.replace_with(next),
                 Err(failure) => warn(format_args!("{}; keeping the previous definitions", failure.text())),
             },
+            // `Stop` may also receive SIGHUP, which only means a reload here.
             signal = stop.next() => if signal != rustix::process::Signal::HUP {
                 return Ok(());
             },
@@ -97,12 +101,13 @@ impl Machine {
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
         for entry in &entries {
             for (check, wake) in &entry.local_checks {
-                tokio::task::spawn_local(report(Rc::clone(api), Rc::downgrade(check), Rc::clone(wake)));
+                tokio::task::spawn_local(run_and_report(Rc::clone(api), Rc::downgrade(check), Rc::clone(wake)));
             }
         }
         Ok(Self { node_name, node_meta, entries, removed: BTreeSet::new() })
     }
 
+    /// Switches to reloaded definitions, and marks those that `next` lacks for deregistration.
     fn replace_with(&mut self, mut next: Self) {
         self.removed.extend(self.entries.iter().map(Entry::key));
         next.removed = &self.removed - &next.entries.iter().map(Entry::key).collect();
@@ -125,8 +130,9 @@ impl Machine {
         let caller: Value = api.get("agent/self").await?;
         let services: Value = api.get("agent/services").await?;
         let checks: Value = api.get("agent/checks").await?;
-        let is_empty = services == json!({}) && checks == json!({});
-        let mut refused = count_refusal(self.describe_node(api, &caller, is_empty).await, "node_name and node_meta")?;
+        let has_no_registrations = services == json!({}) && checks == json!({});
+        let mut refused =
+            count_refusal(self.describe_node(api, &caller, has_no_registrations).await, "node_name and node_meta")?;
         for entry in &mut self.entries {
             if !entry.is_registered(&services, &checks) {
                 refused += count_refusal(entry.register(api, &checks).await, &entry.label())?;
@@ -136,11 +142,13 @@ impl Machine {
     }
 
     /// Names the node only while it is new, because registrations would stay behind under its previous name.
-    async fn describe_node(&mut self, api: &Api, caller: &Value, is_empty: bool) -> Result<(), ApiError> {
+    async fn describe_node(&mut self, api: &Api, caller: &Value, has_no_registrations: bool) -> Result<(), ApiError> {
         let address = text(&caller["Member"], "Addr");
         let current = text(&caller["Config"], "NodeName");
-        let is_new = is_empty && current == address;
-        if let Some(wanted) = self.node_name.take_if(|wanted| !is_new && wanted != current) {
+        // A node that has not been named is listed under its address.
+        let is_new = has_no_registrations && current == address;
+        // Forget a name that cannot be applied, so that the warning appears once.
+        if !is_new && let Some(wanted) = self.node_name.take_if(|wanted| wanted != current) {
             warn(format_args!("ignoring node_name {wanted:?}: this machine is already the node {current:?}"));
         }
         if self.node_name.is_none() && self.node_meta.is_empty() {
@@ -184,12 +192,13 @@ fn is_running(check: &Value) -> bool {
     !text(check, "Type").is_empty()
 }
 
+/// A service or a separate check, with the state of its registration.
 struct Entry {
     definition: Definition,
     check_ids: Vec<String>,
-    /// Each with the means to run it at once.
+    /// The checks that run in this process, each with the signal that makes its task run it at once.
     local_checks: Vec<(Rc<LocalCheck>, Rc<Notify>)>,
-    /// The service as the cluster listed it after its registration. Null for a check.
+    /// The result of `listing` right after the last registration, or `None` if there was none or it was not listed.
     registered: Option<Value>,
 }
 
@@ -220,7 +229,8 @@ impl Entry {
         format!("{}: {} {id:?}", file.display(), kind.name())
     }
 
-    /// Registering without need would renew the TTL check of a dead instance.
+    /// Whether the cluster still lists the entry as it was registered. Registering without need would renew the TTL
+    /// check of a dead instance.
     fn is_registered(&self, services: &Value, checks: &Value) -> bool {
         self.registered == Some(self.listing(services)) && self.check_ids.iter().all(|id| is_running(&checks[id]))
     }
@@ -231,6 +241,7 @@ impl Entry {
             return Value::Null;
         }
         let service = &services[&self.definition.id];
+        // With tag override, other clients may change the tags.
         let tags = (self.definition.body["enabletagoverride"] != true).then_some("Tags");
         let fields = ["Service", "Address", "Port", "Meta", "Weights"].into_iter().chain(tags);
         fields.map(|field| service[field].clone()).collect()
@@ -262,7 +273,7 @@ impl Entry {
 }
 
 /// Runs a check and reports its results, until its definition is dropped.
-async fn report(api: Rc<Api>, check: Weak<LocalCheck>, wake: Rc<Notify>) {
+async fn run_and_report(api: Rc<Api>, check: Weak<LocalCheck>, wake: Rc<Notify>) {
     while let Some(interval) = check.upgrade().map(|check| check.interval) {
         // A registration ends the wait early.
         let _ = timeout(interval, wake.notified()).await;

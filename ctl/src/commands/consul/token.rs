@@ -1,4 +1,8 @@
 //! `consul token`: manages the tokens of Consul's clients. Each step can be repeated, and a token becomes valid in the last.
+//!
+//! A token is stored as a role without permissions, whose name holds the secret's digest and the user (`FixedToken`).
+//! It is valid while that user has the role. Consul's rules become the permissions of another role,
+//! `consul-rules:USER`.
 
 use std::path::PathBuf;
 
@@ -71,6 +75,7 @@ fn check_secret(secret: &str) -> Result<&str, Failure> {
     Ok(secret)
 }
 
+/// Merges the files of `--rules`. Returns `None` if there are none.
 fn read_rules(paths: &[PathBuf]) -> Result<Option<Rules>, Failure> {
     let mut rules = Rules::default();
     for path in paths {
@@ -155,6 +160,7 @@ impl Tokens {
         Ok(roles.iter().filter_map(|role| FixedToken::from_role(role)).collect())
     }
 
+    /// Returns `None` if the user does not exist.
     async fn roles_of(&mut self, user: &str) -> Result<Option<Vec<String>>, Failure> {
         let request = pb::AuthUserGetRequest { name: user.to_owned() };
         let found = ignoring(Error::UserNotFound, rpc!(self.client, Repeat::Yes, AuthClient.user_get, request))?;
@@ -190,6 +196,7 @@ impl Tokens {
         Ok(())
     }
 
+    /// Makes the token valid. Without `rules`, its user must exist, and keeps its permissions.
     async fn issue(&mut self, token: &FixedToken, rules: Option<Rules>) -> Result<(), Failure> {
         let user = &token.user;
         for other in self.all().await? {

@@ -21,7 +21,10 @@ use crate::{
 const CONCURRENT_NODES: usize = 16;
 /// The service that lists the servers, on both sides.
 const SERVERS: &str = "consul";
+/// The check with which Consul reports whether a node's agent is alive.
 const AGENT_CHECK: &str = "serfHealth";
+/// The instance ID that stands for the node itself, whose own checks have an empty `ServiceID`.
+const NODE_ITSELF: &str = "";
 /// The field that marks a copy. Any other registration of the instance removes it.
 const IMPORTED: &str = "Imported";
 
@@ -55,6 +58,7 @@ impl Node {
         let later: Vec<Value> = api.get(&health).await?;
 
         let checks = earlier.into_iter().chain(later).map(|check| (text(&check, "CheckID").to_owned(), check));
+        // A member lists a placeholder check, `_registered:ID`, for an instance that has none.
         let mut checks: BTreeMap<_, _> = checks.filter(|(id, _)| !id.starts_with("_registered:")).collect();
         node.has_failed = checks.remove(AGENT_CHECK).is_some_and(|check| check["Status"] == "critical");
         node.checks = checks.into_values().collect();
@@ -67,7 +71,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Returns the checks of an instance, or those of the node itself for the empty ID.
+    /// Returns the checks of an instance, or those of the node itself for `NODE_ITSELF`.
     fn checks_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Value> {
         self.checks.iter().filter(move |check| text(check, "ServiceID") == id)
     }
@@ -76,6 +80,7 @@ impl Node {
         self.checks_of(id).map(|check| (text(check, "CheckID"), text(check, "Status"))).collect()
     }
 
+    /// Whether an import created the instance, and it has not registered itself since.
     fn has_copy(&self, id: &str) -> bool {
         self.services.get(id).is_some_and(|service| service[IMPORTED] == true) && !self.runs_checks_of(id)
     }
@@ -119,12 +124,15 @@ impl NodeCopy<'_> {
             import.leave_out("node", name, "its agent has failed");
         } else if in_source.is_server && in_source.services.is_empty() {
             import.leave_out("node", name, "it only runs a Consul server");
-        } else if !in_source.record.is_null() && !self.copy_record().await? {
-            // Without the node's checks, its instances could seem healthy.
-            for id in in_source.services.keys() {
-                import.record(Item::Instance, &self.label(id), Outcome::Failed("its node was refused".to_owned()));
+        } else if !in_source.record.is_null() {
+            let is_accepted = self.copy_record().await?;
+            if !is_accepted {
+                // Without the node's checks, its instances could seem healthy.
+                for id in in_source.services.keys() {
+                    import.record(Item::Instance, &self.label(id), Outcome::Failed("its node was refused".to_owned()));
+                }
+                return Ok(());
             }
-            return Ok(());
         }
 
         for id in in_source.services.keys().chain(in_cluster.services.keys()).collect::<BTreeSet<_>>() {
@@ -152,14 +160,19 @@ impl NodeCopy<'_> {
         let present = select(&in_cluster.record, &NODE_FIELDS);
         // A member fills in some fields that the source leaves empty.
         let is_equal = NODE_FIELDS.iter().all(|field| wanted[field].is_null() || wanted[field] == present[field]);
-        let change = match self.change("", !in_cluster.record.is_null(), is_equal) {
+        let exists = !in_cluster.record.is_null();
+        let change = match self.plan_change(NODE_ITSELF, exists, is_equal) {
             // The cluster lists a member's machine without anyone having described it.
             Change::Replace if in_cluster.is_server => Change::Copy,
             change => change,
         };
 
         let mut is_accepted = true;
-        let write = async { self.register("", json!({})).await.inspect_err(|_| is_accepted = false) };
+        let write = async {
+            let registered = self.register(NODE_ITSELF, json!({})).await;
+            is_accepted = registered.is_ok();
+            registered
+        };
         import.apply(Item::Node, name, change, write).await?;
         Ok(is_accepted)
     }
@@ -191,7 +204,7 @@ impl NodeCopy<'_> {
             "its agent has failed"
         } else {
             let mut wanted = select(service, &SERVICE_FIELDS);
-            let change = self.change(id, present.is_some(), present.as_ref() == Some(&wanted));
+            let change = self.plan_change(id, present.is_some(), present.as_ref() == Some(&wanted));
             wanted[IMPORTED] = true.into();
             wanted["Locality"] = service["Locality"].clone();
             let body = json!({ "SkipNodeUpdate": true, "Service": wanted });
@@ -202,12 +215,14 @@ impl NodeCopy<'_> {
     }
 
     /// Decides what an instance or the node needs, and names the checks that lose their definition.
-    fn change(&self, id: &str, exists: bool, is_equal: bool) -> Change {
+    fn plan_change(&self, id: &str, exists: bool, is_equal: bool) -> Change {
         let copies_health = !self.in_cluster.runs_checks_of(id);
         let is_defined = |check: &&Value| is_running(check) || !is_empty(&check["Definition"]);
-        for check in self.in_source.checks_of(id).filter(|_| copies_health).filter(is_defined) {
-            let reason = "only its current status is copied; register the check again";
-            self.import.leave_out("definition of check", &self.label(text(check, "CheckID")), reason);
+        if copies_health {
+            for check in self.in_source.checks_of(id).filter(is_defined) {
+                let reason = "only its current status is copied; register the check again";
+                self.import.leave_out("definition of check", &self.label(text(check, "CheckID")), reason);
+            }
         }
 
         if exists && !is_equal {
@@ -220,22 +235,27 @@ impl NodeCopy<'_> {
     }
 
     /// Registers an instance or the node together with its checks, and then removes the checks that it has lost.
+    ///
+    /// Checks that run in the cluster are left alone. Returns true, which tells `Import::apply` that no race was lost.
     async fn register(&self, id: &str, mut body: Value) -> Result<bool, ApiError> {
         let copies_health = !self.in_cluster.runs_checks_of(id);
-        let checks = self.in_source.checks_of(id).filter(|_| copies_health);
         body["Node"] = self.name.into();
         // An instance's request describes the node too, because the cluster may list a node that it has not stored.
         for field in NODE_FIELDS {
             body[if field == "Meta" { "NodeMeta" } else { field }] = self.in_source.record[field].clone();
         }
-        body["Checks"] = checks.map(|check| select(check, &CHECK_FIELDS)).collect();
+        body["Checks"] = if copies_health {
+            self.in_source.checks_of(id).map(|check| select(check, &CHECK_FIELDS)).collect()
+        } else {
+            json!([])
+        };
         self.import.cluster.put("catalog/register", &body).await?;
 
-        let wanted = self.in_source.statuses(id);
-        for check_id in
-            self.in_cluster.statuses(id).into_keys().filter(|check_id| copies_health && !wanted.contains_key(check_id))
-        {
-            self.deregister("CheckID", check_id).await?;
+        if copies_health {
+            let wanted = self.in_source.statuses(id);
+            for check_id in self.in_cluster.statuses(id).into_keys().filter(|check_id| !wanted.contains_key(check_id)) {
+                self.deregister("CheckID", check_id).await?;
+            }
         }
         Ok(true)
     }
@@ -259,6 +279,7 @@ fn normalize_address(entry: &mut Value) {
     }
 }
 
+/// Whether something runs the check. A copied status has no type, and maintenance is only listed as a check.
 fn is_running(check: &Value) -> bool {
     !["", "maintenance"].contains(&text(check, "Type"))
 }

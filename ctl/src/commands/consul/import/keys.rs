@@ -1,4 +1,6 @@
 //! Copies keys with their flags. A locked key is copied as the end of its session would leave it.
+//!
+//! Throughout, `wanted` is a key's entry in the source, and `present` its entry in the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +30,7 @@ struct Entry {
     #[serde(deserialize_with = "from_base64")]
     value: Bytes,
     flags: u64,
+    /// The session that has locked the key, or empty.
     #[serde(default)]
     session: String,
     modify_index: u64,
@@ -83,10 +86,10 @@ impl Import<'_> {
 
             let mut writes = Vec::new();
             for &name in batch {
-                match (
-                    wanted.get(name).map(Result::as_ref).transpose(),
-                    present.get(name).map(Result::as_ref).transpose(),
-                ) {
+                // `Ok(None)` means that the side lacks the key, and `Err` that it could not be read.
+                let in_source = wanted.get(name).map(Result::as_ref).transpose();
+                let in_cluster = present.get(name).map(Result::as_ref).transpose();
+                match (in_source, in_cluster) {
                     (Err(reason), _) | (_, Err(reason)) => {
                         self.record(Item::Key, name, Outcome::Failed(reason.clone()))
                     }
@@ -117,6 +120,7 @@ impl Import<'_> {
             (Some(_), None) => Change::Copy,
             (None, Some(_)) => Change::Delete,
         };
+        // A compare-and-swap with index 0 requires that the key does not exist.
         let index = present.map_or(0, |present| present.modify_index);
         self.apply(Item::Key, name, change, write(&self.cluster, name, wanted, index)).await
     }
@@ -156,7 +160,7 @@ async fn compare_and_swap(api: &Api, name: &str, wanted: Option<&Entry>, index: 
 /// Returns an entry or an error for each of the keys that still exists.
 async fn read(api: &Api, mut names: Vec<&str>) -> Result<BTreeMap<String, Result<Entry, String>>, ApiError> {
     let mut found = BTreeMap::new();
-    // One missing key fails the whole transaction.
+    // One missing key fails the whole transaction, so remove the failed key and try the rest again.
     while !names.is_empty() {
         let operations: Value = names.iter().map(|name| json!({ "KV": { "Verb": "get", "Key": name } })).collect();
         let reply: TxnReply = api.send(Method::PUT, "txn?consistent", operations.to_string().into()).await?;

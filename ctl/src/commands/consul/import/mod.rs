@@ -62,6 +62,7 @@ pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Fa
         report: RefCell::default(),
     };
     import.compare_datacenters().await?;
+    // A token that may not list the tokens is not a management token, so other entries may be hidden from it too.
     if let Err(ApiError::Refused { status: 403, .. }) = import.source.get::<Value>("acl/tokens").await {
         import.report_hidden_entries()?;
     }
@@ -96,12 +97,12 @@ impl Import<'_> {
 
     async fn compare_datacenters(&self) -> Result<(), ApiError> {
         // An agent lists its own datacenter first.
-        let theirs: Vec<String> = self.source.get("catalog/datacenters").await?;
-        let ours: Vec<String> = self.cluster.get("catalog/datacenters").await?;
-        if let Some(name) = theirs.first().filter(|name| !ours.contains(name)) {
+        let source_datacenters: Vec<String> = self.source.get("catalog/datacenters").await?;
+        let cluster_datacenters: Vec<String> = self.cluster.get("catalog/datacenters").await?;
+        if let Some(name) = source_datacenters.first().filter(|name| !cluster_datacenters.contains(name)) {
             self.leave_out("datacenter name", name, "the members have another --datacenter");
         }
-        for name in theirs.iter().skip(1) {
+        for name in source_datacenters.iter().skip(1) {
             self.leave_out("datacenter", name, "each datacenter needs its own cluster");
         }
         Ok(())
@@ -124,7 +125,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Call it between listing the source and pruning.
+    /// Handles any reply so far that omitted entries. Call it between listing the source and pruning.
     fn check_visibility(&self) -> Result<(), Failure> {
         if self.source.has_hidden_results() { self.report_hidden_entries() } else { Ok(()) }
     }
@@ -151,6 +152,8 @@ impl Import<'_> {
     }
 
     /// Makes a change if the flags allow it, and records the outcome. `write` returns false if it lost a race.
+    ///
+    /// `write` is awaited, and so sends its request, only if the change is made.
     async fn apply(
         &self,
         item: Item,
@@ -179,6 +182,7 @@ impl Import<'_> {
     }
 }
 
+/// What the cluster needs to match the source. `Replace` requires `--overwrite`, and `Delete` requires `--prune`.
 #[derive(Clone, Copy)]
 enum Change {
     None,
