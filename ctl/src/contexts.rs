@@ -187,21 +187,25 @@ impl File {
 
     /// Applies the context to settings that neither flags nor the environment set.
     fn fill(&self, globals: &mut Globals) -> Result<(), Failure> {
+        // `globals.sources` has an entry for each flag that the command line or the environment set.
         let name = if globals.sources.contains_key("context") { Some(&globals.context) } else { self.current.as_ref() };
         let Some(name) = name.filter(|name| !name.is_empty()).cloned() else { return Ok(()) };
         let Context { endpoints, cacert, cert, key, user, password } = self.get(&name)?.clone();
 
         // Credentials and endpoints from different sources are combined only on explicit request.
         let context_endpoints = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
-        let source = globals.sources.get(if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" });
-        let is_explicit = source == Some(&FlagSource::CommandLine)
+        let endpoints_flag = if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" };
+        let endpoints_source = globals.sources.get(endpoints_flag);
+        let is_explicit = endpoints_source == Some(&FlagSource::CommandLine)
             && globals.sources.get("context") == Some(&FlagSource::CommandLine);
-        if source.is_none() {
+        if endpoints_source.is_none() {
+            // The context supplies the endpoints. `globals` still has the default one, which etcdctl would use.
             if !is_subset(&context_endpoints, &globals.endpoints) {
                 drop_etcdctl_credentials(globals, &name);
             }
             globals.endpoints = context_endpoints;
         } else if !is_explicit && !is_subset(&globals.endpoints, &context_endpoints) {
+            // The user chose other endpoints, so nothing of the context applies.
             if user.is_some() || cert.is_some() || cacert.is_some() {
                 warn(format_args!(
                     "the credentials of context {name:?} are not used for other endpoints; pass both --context and --endpoints to use them"

@@ -7,6 +7,9 @@
 //! [`read`] uses environment values as defaults for global flags, runs clap, rejects conflicts, translates errors and
 //! returns a [`Cli`]. Execution is in `commands`, and output in `print`.
 //!
+//! Many commands take their positional arguments as a plain `args` list, hidden if they expect none. The command checks
+//! the count itself, so that the error is etcdctl's and not clap's.
+//!
 //! *Invariants*
 //!
 //! - Every etcdctl flag exists with its default, or is listed as missing in `docs/conclavectl.md`

@@ -99,6 +99,7 @@ fn variable(flag: &str) -> String {
     flag.to_uppercase().replace('-', "_")
 }
 
+/// Returns the full name and the value of the first variable for `name` that is set and not empty.
 fn lookup<'a>(environment: &'a [(OsString, OsString)], name: &str) -> Option<(String, &'a OsStr)> {
     PREFIXES.iter().find_map(|prefix| {
         let full = format!("{prefix}{name}");
@@ -131,9 +132,9 @@ fn check_environment(
     let flags: Vec<(String, &Arg)> =
         command.get_arguments().filter_map(|arg| Some((variable(arg.get_long()?), arg))).collect();
     for (name, argument) in &flags {
-        let given = matches.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
+        let is_on_command_line = matches.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
         if let Some((variable, _)) = lookup(environment, name)
-            && given
+            && is_on_command_line
         {
             return Err(Failure::new(
                 code::ERROR,
@@ -144,13 +145,13 @@ fn check_environment(
             ));
         }
 
-        let source = |variable: &str| {
-            if variable.starts_with("ETCDCTL_") { FlagSource::EtcdEnvironment } else { FlagSource::Environment }
+        let source = match lookup(environment, name) {
+            Some((variable, _)) if variable.starts_with("ETCDCTL_") => FlagSource::EtcdEnvironment,
+            Some(_) => FlagSource::Environment,
+            None if is_on_command_line => FlagSource::CommandLine,
+            None => continue,
         };
-        let set_by = lookup(environment, name)
-            .map(|(variable, _)| source(&variable))
-            .or(given.then_some(FlagSource::CommandLine));
-        sources.extend(set_by.map(|set_by| (argument.get_long().unwrap_or_default().to_owned(), set_by)));
+        sources.insert(argument.get_long().unwrap_or_default().to_owned(), source);
     }
 
     for (variable, _) in environment {
@@ -163,7 +164,7 @@ fn check_environment(
     Ok(sources)
 }
 
-/// Translates a clap error to etcdctl's message and exit code.
+/// Translates a clap error to etcdctl's message and exit code. clap also reports a request for help as an error.
 fn explain(error: &clap::Error) -> Result<Read, Failure> {
     let text = |kind| error.get(kind).map(|value| value.to_string()).unwrap_or_default();
     let failure = match error.kind() {

@@ -154,6 +154,7 @@ pub(crate) struct ManagedOptions {
 }
 
 impl ServiceInstance {
+    /// Whether any option for managed instances was given.
     pub(crate) fn is_managed(&self) -> bool {
         self.managed != ManagedOptions::default()
     }

@@ -127,6 +127,7 @@ impl Fault {
         }
     }
 
+    /// Whether a long-running command can continue with a new session.
     fn is_retryable(&self) -> bool {
         // etcd's lock services report every error with the code `Unknown`.
         const TRANSIENT_ERRORS: [&str; 8] = [
@@ -148,9 +149,10 @@ impl Fault {
         }
     }
 
+    /// Whether the member or the connection failed, so that another member may succeed.
     pub(crate) fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Status(status) if matches!(status.code(), Code::Unavailable | Code::Internal))
-            || matches!(self, Self::Status(status) if is_broken(status))
+        let Self::Status(status) = self else { return false };
+        matches!(status.code(), Code::Unavailable | Code::Internal) || is_transport_failure(status)
     }
 }
 
@@ -158,8 +160,8 @@ impl Fault {
 pub(crate) fn status_text(status: &Status) -> String {
     let code = status.code();
     let message = status.message();
-    if is_broken(status) {
-        return format!("rpc error: code = Unavailable desc = {}", broken_text(status));
+    if is_transport_failure(status) {
+        return format!("rpc error: code = Unavailable desc = {}", transport_failure_text(status));
     }
     if message.starts_with("etcdserver: ") && message != "etcdserver: request timed out, leader transfer took too long"
     {
@@ -173,11 +175,11 @@ pub(crate) fn status_text(status: &Status) -> String {
 }
 
 /// Returns whether the status is a transport failure rather than a server response.
-fn is_broken(status: &Status) -> bool {
+fn is_transport_failure(status: &Status) -> bool {
     status.source().is_some() && status.code() != Code::OutOfRange
 }
 
-fn broken_text(status: &Status) -> String {
+fn transport_failure_text(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -185,6 +187,16 @@ fn broken_text(status: &Status) -> String {
         cause = error.source();
     }
     format!("connection lost: {text}")
+}
+
+/// The outcome of one attempt to connect and log in.
+enum ConnectAttempt {
+    Connected,
+    /// A transient failure.
+    Failed {
+        endpoint: String,
+        reason: String,
+    },
 }
 
 impl Client {
@@ -237,7 +249,7 @@ impl Client {
             }
             has_renewed_token = false;
 
-            let is_member_down = is_broken(&status) || status.code() == Code::Unavailable;
+            let is_member_down = is_transport_failure(&status) || status.code() == Code::Unavailable;
             if is_member_down {
                 self.disconnect();
             }
@@ -258,7 +270,7 @@ impl Client {
         tokio::select! {
             biased;
             response = response => response,
-            _ = self.config.links.failover(&self.config.targets, self.current, channel) => {
+            _ = self.config.transport.failover(&self.config.targets, self.current, channel) => {
                 Err(Status::unavailable("the member does not respond or has no leader"))
             }
         }
@@ -293,9 +305,13 @@ impl Client {
             if let Some(channel) = &self.channel {
                 return Ok(channel.clone());
             }
-            let Some((endpoint, reason)) = Box::pin(self.dial(deadline)).await? else { continue };
+            let (endpoint, reason) = match Box::pin(self.try_connect(deadline)).await? {
+                ConnectAttempt::Connected => continue,
+                ConnectAttempt::Failed { endpoint, reason } => (endpoint, reason),
+            };
 
             self.debug(|| format!("{endpoint}: {reason}"));
+            // A command without a deadline could wait forever, so say once what it waits for.
             if self.connect_error.is_none() && deadline.remaining().is_none() {
                 eprintln!("Waiting for {endpoint}: {}", escaped(&reason));
             }
@@ -307,11 +323,13 @@ impl Client {
         }
     }
 
-    /// Connects and logs in. After a transient failure, returns the endpoint and the reason.
-    async fn dial(&mut self, deadline: Deadline) -> Result<Option<(String, String)>, Fault> {
-        let dialed = deadline.limit(self.config.links.dial_any(&self.config.targets, self.current)).await;
+    /// Connects to any endpoint, logs in, and sets `self.channel`.
+    async fn try_connect(&mut self, deadline: Deadline) -> Result<ConnectAttempt, Fault> {
+        let dialed = deadline.limit(self.config.transport.dial_any(&self.config.targets, self.current)).await;
         let (current, channel) = match dialed.ok_or_else(|| self.deadline_fault())? {
-            Err(conclave_client::Error::Unreachable { endpoint, why }) => return Ok(Some((endpoint, why))),
+            Err(conclave_client::Error::Unreachable { endpoint, why }) => {
+                return Ok(ConnectAttempt::Failed { endpoint, reason: why });
+            }
             dialed => dialed?,
         };
         self.current = current;
@@ -320,14 +338,15 @@ impl Client {
         let config = self.config.clone();
         let login = tokio::select! {
             login = self.authenticate(&channel, deadline) => login,
-            _ = config.links.failover(&config.targets, current, &channel) => {
+            _ = config.transport.failover(&config.targets, current, &channel) => {
                 Err(Fault::Login(Status::unavailable("no response to the login")))
             }
         };
         match login {
-            Err(Fault::Login(status)) if is_broken(&status) || status.code() == Code::Unavailable => {
+            Err(Fault::Login(status)) if is_transport_failure(&status) || status.code() == Code::Unavailable => {
                 self.disconnect();
-                return Ok(Some((config.targets[current].text.clone(), status_text(&status))));
+                let endpoint = config.targets[current].text.clone();
+                return Ok(ConnectAttempt::Failed { endpoint, reason: status_text(&status) });
             }
             login => login?,
         }
@@ -335,7 +354,7 @@ impl Client {
         config.preferred.store(current, Relaxed);
         self.channel = Some(channel);
         self.connect_error = None;
-        Ok(None)
+        Ok(ConnectAttempt::Connected)
     }
 
     fn deadline_fault(&self) -> Fault {
@@ -379,7 +398,7 @@ impl Client {
     }
 
     /// Prepares to reopen a broken stream: the next request connects and logs in again.
-    pub(crate) fn leave(&mut self) {
+    pub(crate) fn reset_connection(&mut self) {
         self.token = None;
         self.disconnect();
     }

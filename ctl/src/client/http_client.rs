@@ -38,19 +38,20 @@ impl Config {
     pub(crate) fn http_client(&self, target: &Endpoint) -> Result<HttpClient, String> {
         let tls = match target.tls {
             Encryption::Never => None,
-            Encryption::Always | Encryption::IfConfigured => self.links.tls.as_deref(),
+            Encryption::Always | Encryption::IfConfigured => self.transport.tls.as_deref(),
         };
-        HttpClient::new(target, tls.cloned(), self.links.dial_timeout)
+        HttpClient::new(target, tls.cloned(), self.transport.dial_timeout)
     }
 
     /// Returns `https` or `http` if the member uses that scheme instead of the configured one.
     pub(crate) async fn detect_other_scheme(&self, target: &Endpoint) -> Option<&'static str> {
         let encrypted = match target.tls {
             Encryption::Never => false,
-            Encryption::Always | Encryption::IfConfigured => self.links.tls.is_some(),
+            Encryption::Always | Encryption::IfConfigured => self.transport.tls.is_some(),
         };
+        // Try the opposite of the configured scheme.
         let tls = if encrypted { None } else { Some(super::tls::skip_verification()?) };
-        let response = HttpClient::new(target, tls, self.links.dial_timeout).ok()?.get("/health").await;
+        let response = HttpClient::new(target, tls, self.transport.dial_timeout).ok()?.get("/health").await;
         match (encrypted, response) {
             (true, Ok(_)) => Some("http"),
             // A TLS alert, such as for a missing client certificate, also proves TLS.
@@ -84,6 +85,7 @@ impl HttpClient {
             response.headers().get(reqwest::header::DATE).and_then(|date| clock_offset(date.to_str().ok()?, started));
         let certificate =
             response.extensions().get::<TlsInfo>().and_then(|tls_info| validity(tls_info.peer_certificate()?));
+        // `/health` is fetched only to detect the scheme, for which any status will do.
         if !response.status().is_success() && path == METRICS {
             return Err(format!("{path} returned {}", response.status()));
         }

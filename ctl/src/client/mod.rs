@@ -56,7 +56,7 @@ const MAX_SEND: usize = 2 << 20;
 #[derive(Clone)]
 pub(crate) struct Config {
     pub(crate) targets: Vec<Endpoint>,
-    links: TransportOptions,
+    transport: TransportOptions,
     pub(crate) command_timeout: Duration,
     max_send: usize,
     pub(crate) max_recv: usize,
@@ -96,7 +96,7 @@ impl Config {
 
         Ok(Self {
             targets,
-            links: TransportOptions {
+            transport: TransportOptions {
                 tls: tls::config(globals)?,
                 dial_timeout: globals.dial_timeout,
                 keepalive: (globals.keepalive_time.max(MIN_KEEPALIVE), globals.keepalive_timeout),
@@ -115,7 +115,7 @@ impl Config {
         let endpoints = self.targets.iter().cycle().skip(self.preferred.load(Relaxed)).take(self.targets.len());
         let endpoints = endpoints.map(|target| target.text.clone());
         let options =
-            conclave_client::Options::new(endpoints).transport(self.links.clone()).deadline(self.command_timeout);
+            conclave_client::Options::new(endpoints).transport(self.transport.clone()).deadline(self.command_timeout);
         match self.credentials.clone() {
             None => options,
             Some(Credentials::Password { user, password }) => options.user(user, password),
@@ -124,7 +124,7 @@ impl Config {
     }
 
     pub(crate) fn tls(&self) -> Option<&rustls::ClientConfig> {
-        self.links.tls.as_deref()
+        self.transport.tls.as_deref()
     }
 
     /// Returns the credentials in the form that a member's Consul port accepts.
@@ -136,7 +136,7 @@ impl Config {
     }
 
     /// Returns the same settings with different endpoints.
-    pub(crate) fn to(&self, targets: Vec<Endpoint>) -> Self {
+    pub(crate) fn with_targets(&self, targets: Vec<Endpoint>) -> Self {
         Self { targets, preferred: Arc::default(), ..self.clone() }
     }
 }

@@ -108,9 +108,9 @@ async fn oversized_requests_are_not_sent() {
 #[test]
 fn without_flags_there_is_no_tls() {
     let config = Config::new(&globals("")).unwrap();
-    assert!(config.links.tls.is_none());
+    assert!(config.transport.tls.is_none());
     for line in ["--insecure-transport=false", "--insecure-skip-tls-verify", "--endpoints=https://a:1"] {
-        assert!(Config::new(&globals(line)).unwrap().links.tls.is_some(), "{line}");
+        assert!(Config::new(&globals(line)).unwrap().transport.tls.is_some(), "{line}");
     }
 }
 

@@ -27,6 +27,10 @@ const PERF: [(&str, f64, usize); 4] =
 /// Key and client counts of each load.
 const DATASCALE: [(&str, u64, usize); 4] =
     [("s", 10_000, 50), ("m", 100_000, 200), ("l", 1_000_000, 500), ("xl", 3_000_000, 1_000)];
+const PERF_KEY_BYTES: usize = 256;
+const PERF_VALUE_BYTES: usize = 1024;
+const DATASCALE_KEY_BYTES: usize = 512;
+const DATASCALE_VALUE_BYTES: usize = 512;
 const PERF_DURATION: Duration = Duration::from_secs(60);
 /// More connections would use file descriptors without adding throughput.
 const MAX_CONNECTIONS: usize = 200;
@@ -80,7 +84,7 @@ impl Writer {
 }
 
 impl Worker for Writer {
-    async fn once(&mut self) -> Result<(), Fault> {
+    async fn send_one(&mut self) -> Result<(), Fault> {
         let key = format!("{}{:0size$x}", self.prefix, rand::random::<u64>(), size = self.key_size);
         let request = pb::PutRequest { key: key.into(), value: self.value.clone(), ..Default::default() };
         rpc!(self.client, Repeat::No, KvClient.put, request).map(drop)
@@ -102,16 +106,16 @@ async fn require_empty_prefix(client: &mut Client, prefix: &str) -> Result<(), F
 }
 
 async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Failure> {
-    let (rate, clients) = find_load(PERF, &run.load)?;
+    let (rate, client_count) = find_load(PERF, &run.load)?;
     let mut stop = Stop::new()?;
-    let clients = load::clients(session, clients, clients.min(MAX_CONNECTIONS)).await?;
+    let clients = load::connect_clients(session, client_count, client_count.min(MAX_CONNECTIONS)).await?;
     let mut client = clients[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
 
-    let writers = Writer::all(clients, prefix, 256, 1024);
+    let writers = Writer::all(clients, prefix, PERF_KEY_BYTES, PERF_VALUE_BYTES);
     let load = load::run(Pacer::new(Some(rate), Some(PERF_DURATION), None), writers, &mut stop).await;
-    match load::clean(&mut client, prefix.as_bytes()).await {
-        Ok(revision) => clean_up(session, &mut client, run, revision).await?,
+    match load::delete_prefix(&mut client, prefix.as_bytes()).await {
+        Ok(revision) => compact_and_defragment(session, &mut client, run, revision).await?,
         Err(fault) => emit(format!("FAIL: Cleanup failed during key deletion: ERROR({})\n", fault.text()).as_bytes())?,
     }
     if load.stopped {
@@ -138,8 +142,8 @@ fn evaluate(load: &Load, rate: f64) -> (String, bool) {
     };
 
     let rounded_up = per_second as u64 + 1;
-    let slowest = load.service.max();
-    let deviation = load.service.deviation();
+    let slowest = load.service_time.max();
+    let deviation = load.service_time.deviation();
     report_check(
         per_second / rate > MIN_THROUGHPUT,
         format!("PASS: Throughput is {rounded_up} writes/s\n"),
@@ -166,7 +170,12 @@ fn errors(load: &Load) -> String {
 }
 
 /// Applies `--auto-compact` and `--auto-defrag`.
-async fn clean_up(session: &Session, client: &mut Client, run: &CheckRun, revision: i64) -> Result<(), Failure> {
+async fn compact_and_defragment(
+    session: &Session,
+    client: &mut Client,
+    run: &CheckRun,
+    revision: i64,
+) -> Result<(), Failure> {
     if run.auto_compact {
         emit(format!("Compacting with revision {revision}\n").as_bytes())?;
         let request = pb::CompactionRequest { revision, physical: true };
@@ -197,7 +206,7 @@ async fn datascale(
     let mut stop = Stop::new()?;
     // Measure one member: the first metrics URL, or else the first endpoint.
     let endpoint = metrics_endpoints.first().unwrap_or(&session.config.targets[0]).clone();
-    let clients = load::clients(session, client_count, client_count.min(MAX_CONNECTIONS)).await?;
+    let clients = load::connect_clients(session, client_count, client_count.min(MAX_CONNECTIONS)).await?;
     let mut client = clients[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
 
@@ -207,15 +216,17 @@ async fn datascale(
          clients].\n"
     );
     emit(text.as_bytes())?;
-    let load = load::run(Pacer::new(None, None, Some(keys)), Writer::all(clients, prefix, 512, 512), &mut stop).await;
+    let writers = Writer::all(clients, prefix, DATASCALE_KEY_BYTES, DATASCALE_VALUE_BYTES);
+    let load = load::run(Pacer::for_count(keys), writers, &mut stop).await;
+    // Delete the keys even if this measurement fails.
     let after = memory(session, &endpoint, "after").await;
-    let revision = load::clean(&mut client, prefix.as_bytes()).await?;
+    let revision = load::delete_prefix(&mut client, prefix.as_bytes()).await?;
     if load.stopped {
         return Err(interrupted());
     }
 
     let used = (after? - before) / f64::from(1 << 20);
-    clean_up(session, &mut client, run, revision).await?;
+    compact_and_defragment(session, &mut client, run, revision).await?;
     if !load.errors.is_empty() {
         emit(errors(&load).as_bytes())?;
         return Err(Failure::silent(code::ERROR));
@@ -246,8 +257,8 @@ mod tests {
 
     fn load(count: u64, slowest: Duration) -> Load {
         let mut load = Load { seconds: 10.0, ..Default::default() };
-        (1..count).for_each(|_| load.service.add(Duration::from_millis(2)));
-        load.service.add(slowest);
+        (1..count).for_each(|_| load.service_time.add(Duration::from_millis(2)));
+        load.service_time.add(slowest);
         load
     }
 

@@ -19,9 +19,9 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
     match command {
         Cluster::Progress => progress(&session(globals)?).await,
         Cluster::CanRemove { args } => {
-            let id = member::id(&args)?;
+            let id = member::parse_id(&args)?;
             let session = session(globals)?;
-            let mut leader = leader(&session).await?;
+            let mut leader = connect_to_leader(&session).await?;
             require_safe(
                 rpc!(leader, Repeat::Yes, AdminClient.can_remove, admin::CanRemoveRequest { id })?,
                 id,
@@ -29,9 +29,9 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
             )
         }
         Cluster::CanStop { args } => {
-            let id = member::id(&args)?;
+            let id = member::parse_id(&args)?;
             let session = session(globals)?;
-            let mut leader = leader(&session).await?;
+            let mut leader = connect_to_leader(&session).await?;
             require_safe(rpc!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?, id, "stopped")
         }
         Cluster::Replace { args } => replace(globals, &args).await,
@@ -53,10 +53,11 @@ pub(super) fn session(globals: &Globals) -> Result<Session, Failure> {
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects to the leader, found through any endpoint. Only it knows the followers' progress.
-async fn leader(session: &Session) -> Result<Client, Failure> {
+async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
     let until = Instant::now() + ELECTION_TIMEOUT;
     loop {
-        for target in endpoint::targets(session, true).await? {
+        let whole_cluster = true;
+        for target in endpoint::targets(session, whole_cluster).await? {
             let mut client = endpoint::member_client(session, target);
             let deadline = client.deadline();
             let Ok(status) = endpoint::status(&mut client, deadline).await else { continue };
@@ -73,7 +74,7 @@ async fn leader(session: &Session) -> Result<Client, Failure> {
 }
 
 async fn progress(session: &Session) -> Result<(), Failure> {
-    let mut leader = leader(session).await?;
+    let mut leader = connect_to_leader(session).await?;
     let response = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
     let replicas = member::read_replicas(&mut leader).await?;
 
@@ -109,8 +110,8 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
             "cluster replace needs 2 arguments: the id of the old member and of the new one",
         ));
     };
-    let old_id = member::id(std::slice::from_ref(old))?;
-    let new_id = member::id(std::slice::from_ref(new))?;
+    let old_id = member::parse_id(std::slice::from_ref(old))?;
+    let new_id = member::parse_id(std::slice::from_ref(new))?;
     let session = session(globals)?;
     let request = admin::ReplaceRequest { old_id, new_id };
     let response = rpc!(session.client(), Repeat::No, AdminClient.replace, request)?;
@@ -147,6 +148,7 @@ async fn certificates(session: &Session) -> Result<(), Failure> {
             let expiry = chrono::DateTime::from_timestamp(certificate.not_after, 0);
             let expiry = expiry.map_or_else(String::new, |expiry| expiry.format("%Y-%m-%d %H:%M UTC").to_string());
             let fingerprint: Vec<_> = certificate.sha256.iter().map(|byte| format!("{byte:02X}")).collect();
+            // An authority is a CA that the member trusts. `door` names the port that uses the certificate.
             let usage = if certificate.authority { "trusted" } else { "shown" };
             if !certificate.trouble.is_empty() && !certificate.authority {
                 warnings += &format!(

@@ -27,6 +27,7 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
     })?;
     let text = contexts::text(&path)?;
     let file = File::parse(&path, &text)?;
+    // `file` is for lookups. Edits go to `document`, which keeps the user's comments and layout.
     let mut document: DocumentMut = text.parse().expect("it was parsed before");
 
     match command {
@@ -34,6 +35,7 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
         Context::Show { args } => return emit(show(&file, &args, &document, format)?.as_bytes()),
         Context::Use { args } => {
             let name = context_name(args)?;
+            // Fail if there is no such context.
             file.get(&name)?;
             document["current"] = value(name);
         }
@@ -45,6 +47,7 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
         }
         Context::Delete { args } => {
             let name = context_name(args)?;
+            // Fail if there is no such context.
             file.get(&name)?;
             document["contexts"].as_table_like_mut().expect("the context exists").remove(&name);
             if file.current.as_ref() == Some(&name) {

@@ -17,7 +17,10 @@ pub(super) fn run(globals: &Globals, command: Conversion) -> Result<(), Failure>
             let dry_run = DryRun { paths: paths(dirs), snapshot, scratch_dir, drop_v2_keys: v2_deprecation.is_some() };
             check(&dry_run, Format::parse(&globals.write_out)?)
         }
-        Conversion::Abandon { dirs } => return_to_etcd(dirs, false),
+        Conversion::Abandon { dirs } => {
+            let discard_writes = false;
+            return_to_etcd(dirs, discard_writes)
+        }
         Conversion::Rollback { dirs, discard_writes } => return_to_etcd(dirs, discard_writes),
         Conversion::Cleanup { dirs, discard_writes } => {
             paths(dirs).delete_etcd_files(discard_writes).map_err(|error| failure(&error))?;

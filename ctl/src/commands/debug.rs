@@ -95,14 +95,15 @@ fn hard_state(stopped: &StoppedMember) -> Result<(), Failure> {
 
 fn log(stopped: &StoppedMember, from: u64, to: u64) -> Result<(), Failure> {
     let log = stopped.log().map_err(failed)?;
-    let mut displayed = Ok(());
+    let mut print_result = Ok(());
+    // The callback returns whether to continue.
     inspect::entries(&log, LogIndex(from), LogIndex(to), &mut |entry| {
         let text = inspect::describe(entry);
-        displayed = emit(format!("{}\tterm {}\t{text}\n", entry.index.0, entry.term.0).as_bytes());
-        displayed.is_ok()
+        print_result = emit(format!("{}\tterm {}\t{text}\n", entry.index.0, entry.term.0).as_bytes());
+        print_result.is_ok()
     })
     .map_err(failed)?;
-    displayed
+    print_result
 }
 
 fn store(stopped: &StoppedMember, family_name: &str, limit: u64, values: bool) -> Result<(), Failure> {
@@ -137,7 +138,7 @@ fn with_state(
 
 fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> Result<(), Failure> {
     let mut count = 0;
-    let mut displayed = Ok(());
+    let mut print_result = Ok(());
     state.records(family, &mut |key, value| {
         count += 1;
         let key = inspect::key(family, key);
@@ -146,8 +147,8 @@ fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> 
         } else {
             format!("{} bytes", value.len())
         };
-        displayed = emit(format!("{}\t{key}\t{value}\n", family.name()).as_bytes());
-        displayed.is_ok() && (limit == 0 || count < limit)
+        print_result = emit(format!("{}\t{key}\t{value}\n", family.name()).as_bytes());
+        print_result.is_ok() && (limit == 0 || count < limit)
     });
-    displayed
+    print_result
 }

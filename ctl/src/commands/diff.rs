@@ -35,7 +35,8 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     }
 
     let span = Span::Prefix.range(args.prefix, None)?;
-    let side = |revision| Pages::new(&session, span.clone(), revision, true);
+    let keys_only = true;
+    let side = |revision| Pages::new(&session, span.clone(), revision, keys_only);
     let mut sides = Sides::new(side(old), side(new)).await?;
     let mut client = session.client();
     let palette = Palette::new();
@@ -55,6 +56,7 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the old and the new revision. The new one defaults to 0, which means the current revision.
 fn revisions(words: &[String]) -> Result<(i64, i64), Failure> {
     let revision = |text: &String| match int64_in(text, 10) {
         Ok(revision) if revision > 0 => Ok(revision),
@@ -132,6 +134,7 @@ impl Change {
         &self.old.as_ref().or(self.new.as_ref()).expect("the key exists at one of the revisions").key
     }
 
+    /// Returns the change's name in JSON, and its sign and colour in text.
     fn kind(&self) -> (&'static str, &'static str, Paint) {
         match (&self.old, &self.new) {
             (None, _) => ("added", "+", Paint::Green),
@@ -141,6 +144,7 @@ impl Change {
     }
 
     fn json(&self) -> Value {
+        let (kind, _, _) = self.kind();
         let side = |kv: &KeyValue| {
             json!({
                 "create_revision": kv.create_revision,
@@ -152,7 +156,7 @@ impl Change {
         };
         json!({
             "key": STANDARD.encode(self.key()),
-            "change": self.kind().0,
+            "change": kind,
             "old": self.old.as_ref().map(side),
             "new": self.new.as_ref().map(side),
         })

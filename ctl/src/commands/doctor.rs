@@ -31,7 +31,9 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
 
     // A member that rejects the request is reachable, but needs credentials.
     let is_reachable = |probe: &EndpointProbe| probe.response.as_ref().err().is_none_or(|error| error.is_rejection());
-    if let Some(failure) = failure.filter(|_| cluster_report.inspection.probes.iter().any(is_reachable)) {
+    if let Some(failure) = failure
+        && cluster_report.inspection.probes.iter().any(is_reachable)
+    {
         return Err(failure);
     }
 
@@ -82,10 +84,12 @@ fn report(report: &ClusterReport, findings: &[Finding]) -> String {
 
 #[derive(Serialize)]
 struct Report<'a> {
+    /// Whether no finding requires action.
     well: bool,
     /// In hexadecimal, as everywhere else.
     cluster: String,
     members: usize,
+    /// The number of members that respond.
     answer: usize,
     findings: &'a [Finding],
     not_looked_at: &'a [String],

@@ -42,11 +42,11 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let value = old.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
     let form = if session.printer.hex { Form::Hex } else { Form::Text { has_newline: value.ends_with(b"\n") } };
     let name = display(&key, false);
-    let text = form.write(&value).ok_or_else(|| {
+    let text = form.encode(&value).ok_or_else(|| {
         Failure::new(code::ERROR, format!("the value of {name} is not text")).hint("--hex edits it in hexadecimal.")
     })?;
 
-    let file = file(&key, &text)
+    let file = create_temp_file(&key, &text)
         .map_err(|error| Failure::new(code::ERROR, format!("cannot create a temporary file: {error}")))?;
     let edited = async {
         run_editor(file.path())?;
@@ -56,8 +56,9 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
         if written == text {
             return emit(b"Nothing was changed.\n");
         }
-        let new =
-            form.read(written).map_err(|reason| Failure::new(code::ERROR, format!("invalid hexadecimal: {reason}")))?;
+        let new = form
+            .decode(written)
+            .map_err(|reason| Failure::new(code::ERROR, format!("invalid hexadecimal: {reason}")))?;
         // Reconnect: the old connection may have closed during editing.
         let response = put(&mut session.client(), key, old.as_ref(), new).await?;
         session.print(&Printable::Put(response))
@@ -89,6 +90,7 @@ async fn put(
         // An absent key has revision 0.
         target_union: Some(TargetUnion::ModRevision(old.map_or(0, |kv| kv.mod_revision))),
     };
+    // With `ignore_lease`, an existing key keeps its lease.
     let put = pb::PutRequest { key: key.clone(), value, ignore_lease: old.is_some(), ..Default::default() };
     let request = pb::TxnRequest {
         compare: vec![compare],
@@ -109,6 +111,7 @@ async fn put(
 enum Form {
     /// Editors add a final newline, which most values lack.
     Text {
+        /// Whether the original value ends with a newline. If not, the file's final newline is not stored.
         has_newline: bool,
     },
     Hex,
@@ -116,7 +119,7 @@ enum Form {
 
 impl Form {
     /// Returns `None` if the value cannot be represented in this form.
-    fn write(self, value: &[u8]) -> Option<Vec<u8>> {
+    fn encode(self, value: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Text { has_newline } => {
                 let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
@@ -130,7 +133,7 @@ impl Form {
         }
     }
 
-    fn read(self, mut written: Vec<u8>) -> Result<Bytes, String> {
+    fn decode(self, mut written: Vec<u8>) -> Result<Bytes, String> {
         match self {
             Self::Text { has_newline } => {
                 if !has_newline && written.ends_with(b"\n") {
@@ -145,7 +148,10 @@ impl Form {
                     let text = String::from_utf8_lossy(pair);
                     // `from_str_radix` alone would also accept a sign or a single digit.
                     let is_hex_pair = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
-                    u8::from_str_radix(&text, 16).ok().filter(|_| is_hex_pair).ok_or_else(|| format!("{text:?}"))
+                    match u8::from_str_radix(&text, 16) {
+                        Ok(byte) if is_hex_pair => Ok(byte),
+                        _ => Err(format!("{text:?}")),
+                    }
                 };
                 written.chunks(2).map(byte).collect()
             }
@@ -154,7 +160,7 @@ impl Form {
 }
 
 /// Creates a private temporary file, named so that editors can detect its type.
-fn file(key: &[u8], text: &[u8]) -> io::Result<NamedTempFile> {
+fn create_temp_file(key: &[u8], text: &[u8]) -> io::Result<NamedTempFile> {
     let last = String::from_utf8_lossy(key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()).into_owned();
     let is_plain = last.len() <= 64 && last.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     let suffix = if is_plain { format!("-{last}") } else { String::new() };
@@ -189,28 +195,28 @@ mod tests {
     fn text_keeps_its_trailing_newline_state() {
         for (value, in_file) in [("a", "a\n"), ("a\n", "a\n"), ("", ""), ("a\nb", "a\nb\n")] {
             let form = Form::Text { has_newline: value.ends_with('\n') };
-            assert_eq!(form.write(value.as_bytes()).unwrap(), in_file.as_bytes());
-            assert_eq!(form.read(in_file.as_bytes().to_vec()).unwrap(), value.as_bytes());
+            assert_eq!(form.encode(value.as_bytes()).unwrap(), in_file.as_bytes());
+            assert_eq!(form.decode(in_file.as_bytes().to_vec()).unwrap(), value.as_bytes());
         }
         let form = Form::Text { has_newline: false };
-        assert_eq!(form.read(b"new\n".to_vec()).unwrap(), &b"new"[..]);
-        assert!(form.write(b"\xff").is_none() && form.write(b"a\0").is_none());
+        assert_eq!(form.decode(b"new\n".to_vec()).unwrap(), &b"new"[..]);
+        assert!(form.encode(b"\xff").is_none() && form.encode(b"a\0").is_none());
     }
 
     #[test]
     fn hex_round_trips() {
         let value: Vec<u8> = (0..=20).collect();
-        let text = Form::Hex.write(&value).unwrap();
+        let text = Form::Hex.encode(&value).unwrap();
         assert!(text.starts_with(b"00 01 02") && text.iter().filter(|byte| **byte == b'\n').count() == 2);
-        assert_eq!(Form::Hex.read(text).unwrap(), value);
+        assert_eq!(Form::Hex.decode(text).unwrap(), value);
         for broken in ["0", "0g", "00 +1"] {
-            assert!(Form::Hex.read(broken.into()).is_err(), "{broken}");
+            assert!(Form::Hex.decode(broken.into()).is_err(), "{broken}");
         }
     }
 
     #[test]
     fn files_are_named_as_the_last_part_of_the_key() {
-        let named = |key: &str| file(key.as_bytes(), b"x").unwrap().path().to_string_lossy().into_owned();
+        let named = |key: &str| create_temp_file(key.as_bytes(), b"x").unwrap().path().to_string_lossy().into_owned();
         assert!(named("/app/web.yaml").ends_with("-web.yaml") && !named("/a/b c").contains("b c"));
     }
 }

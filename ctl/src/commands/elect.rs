@@ -69,7 +69,7 @@ async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
         if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) {
             return Err(fault.into());
         }
-        client.leave();
+        client.reset_connection();
         warn(format_args!("{}; reconnecting", fault.text()));
         backoff.wait().await;
     }

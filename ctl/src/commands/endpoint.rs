@@ -31,7 +31,8 @@ pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endp
     }
     let mut client = session.client();
     let deadline = client.deadline();
-    let members = member::list(&mut client, deadline, true).await.map_err(|fault| {
+    let linearizable = true;
+    let members = member::list(&mut client, deadline, linearizable).await.map_err(|fault| {
         fault
             .failure(code::ERROR)
             .within(code::ERROR, |text| format!("failed to fetch endpoints from etcd cluster member list: {text}"))
@@ -42,7 +43,7 @@ pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endp
 
 /// Returns a client for a single member.
 pub(super) fn member_client(session: &Session, target: Endpoint) -> Client {
-    Client::new(session.config.to(vec![target]))
+    Client::new(session.config.with_targets(vec![target]))
 }
 
 /// Checks endpoints concurrently, so that timeouts do not add up.
@@ -74,6 +75,7 @@ async fn check_health(mut client: Client) -> Health {
     let read = rpc!(client, by deadline, Repeat::Yes, KvClient.range, request);
     let elapsed = duration(started.elapsed());
 
+    // As in etcdctl, a denied read counts as a success. An empty text means healthy.
     let error = match read {
         Err(fault) if fault.text() != "etcdserver: permission denied" => fault.text(),
         _ => match alarms(&mut client, deadline).await {

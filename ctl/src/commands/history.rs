@@ -46,12 +46,12 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     let mut reader = HistoryReader { client: session.client(), key: bytes(key), remaining: args.limit };
     let end = match reader.print_since_creation(&style).await? {
         Reached::End(end) => end,
-        Reached::Beginning { until } => {
+        Reached::Absent { until } => {
             let mut entries = VecDeque::new();
             let end = reader.collect_earlier(until, &mut entries).await?;
             entries.iter().rev().try_for_each(|entry| style.show(entry))?;
             let is_empty = entries.is_empty() && reader.remaining == args.limit;
-            if is_empty && end == End::Complete { End::Never } else { end }
+            if is_empty && end == End::Complete { End::NeverExisted } else { end }
         }
     };
 
@@ -60,7 +60,7 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
         match end {
             End::Limit => "There may be more versions; raise --limit to see them.",
             End::Compacted => "Earlier history is compacted.",
-            End::Never => "The key has never existed.",
+            End::NeverExisted => "The key has never existed.",
             End::Complete => "This is the key's complete history.",
         }
     );
@@ -80,14 +80,14 @@ enum End {
     Limit,
     Compacted,
     Complete,
-    Never,
+    NeverExisted,
 }
 
 /// Where the walk back through a key's versions stopped.
 enum Reached {
     End(End),
-    /// The key was not there at `until`.
-    Beginning {
+    /// The key did not exist at revision `until`. It may have existed and been deleted before.
+    Absent {
         until: i64,
     },
 }
@@ -123,6 +123,7 @@ impl HistoryReader {
             if self.remaining == 0 {
                 return Ok(Reached::End(End::Limit));
             }
+            // This put created the key.
             if version == 1 {
                 break;
             }
@@ -132,13 +133,14 @@ impl HistoryReader {
                 Err(fault) => return Err(fault.into()),
             };
         }
-        Ok(Reached::Beginning { until })
+        Ok(Reached::Absent { until })
     }
 
     /// Collects the latest entries up to `until`, oldest first.
     async fn collect_earlier(&mut self, until: i64, entries: &mut VecDeque<HistoryEntry>) -> Result<End, Failure> {
         let mut end = End::Complete;
         let mut from = 1;
+        // A watch from a compacted revision is cancelled. Start again at the compaction revision that it reports.
         while let Some(compacted) = self.collect_events(from, until, entries).await? {
             end = End::Compacted;
             if compacted > until {
@@ -262,10 +264,11 @@ impl Style {
         if value.len() <= MAX_DISPLAY_BYTES {
             return display(value, self.hex);
         }
-        // Not in the middle of a character.
+        // Do not cut inside a UTF-8 character, which has up to three continuation bytes.
+        let is_continuation = |byte: u8| byte & 0xc0 == 0x80;
         let cut = (MAX_DISPLAY_BYTES - 3..=MAX_DISPLAY_BYTES)
             .rev()
-            .find(|at| value[*at] & 0xc0 != 0x80)
+            .find(|at| !is_continuation(value[*at]))
             .unwrap_or(MAX_DISPLAY_BYTES);
         format!("{} … ({})", display(&value[..cut], self.hex), humanize(value.len() as u64))
     }

@@ -16,7 +16,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
     let Import::EtcdSnapshot { file, data_dir, name, initial_cluster, initial_cluster_token, skip_hash_check } =
         command;
     RestoreDir::may_begin(&data_dir).map_err(|error| restore::failure(&error.into()))?;
-    let source = restore::check(&file, skip_hash_check)?;
+    let source = restore::verify_file(&file, skip_hash_check)?;
     // A snapshot in etcd's format has no cluster ID.
     if source.held.meta.cluster.0 != 0 {
         return Err(Failure::new(code::ERROR, format!("{} is a snapshot in Conclave's format", file.display()))
@@ -29,7 +29,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
     let member_list = initial_cluster.unwrap_or_else(|| named.collect::<Vec<_>>().join(","));
     let (name, initial) = members(&member_list, name)?;
     let options = Restore { file, data_dir, name, initial, token: initial_cluster_token, ..Restore::default() };
-    restore::make(globals, &options, Some(source))
+    restore::create_data_dir(globals, &options, Some(source))
 }
 
 /// Returns this member's name, which is optional for a single member, and the member list.
@@ -42,7 +42,7 @@ fn members(member_list: &str, name: Option<String>) -> Result<(String, Vec<Initi
         return Err(Failure::bad_args(format!("--name must be one of these members: {member_list}"))
             .hint("To use different members than those in the file, set --initial-cluster."));
     }
-    let initial = restore::initial(&name, member_list, &own_urls.join(","))?;
+    let initial = restore::initial_members(&name, member_list, &own_urls.join(","))?;
     Ok((name, initial))
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn run(globals: &Globals, command: Lease) -> Result<(), Failure
     }
 }
 
-fn id(text: &str) -> Result<i64, Failure> {
+fn parse_id(text: &str) -> Result<i64, Failure> {
     int64_in(text, 16).map_err(|reason| Failure::bad_args(format!("bad lease ID arg ({reason}), expecting ID in Hex")))
 }
 
@@ -46,7 +46,7 @@ async fn grant(globals: &Globals, args: &[String]) -> Result<(), Failure> {
 
 async fn revoke(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease revoke command needs 1 argument")) };
-    let id = id(text)?;
+    let id = parse_id(text)?;
     let session = Session::new(globals)?;
     // Do not retry: a second revoke would fail with "not found".
     let response = rpc!(session.client(), Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id })
@@ -59,7 +59,7 @@ async fn revoke(globals: &Globals, args: &[String]) -> Result<(), Failure> {
 async fn time_to_live(globals: &Globals, args: &[String], keys: bool) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease timetolive command needs lease ID as argument")) };
     let session = Session::new(globals)?;
-    let id = id(text)?;
+    let id = parse_id(text)?;
     let response =
         rpc!(session.client(), Repeat::Yes, LeaseClient.lease_time_to_live, pb::LeaseTimeToLiveRequest { id, keys })
             .map_err(|fault| fault.failure(code::BAD_CONNECTION))?;
@@ -75,7 +75,7 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
 
 async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease keep-alive command needs lease ID as argument")) };
-    let id = id(text)?;
+    let id = parse_id(text)?;
     let session = Session::new(globals)?;
     let mut client = session.client();
     if once {
@@ -101,6 +101,7 @@ async fn renew_until_expired(
     id: i64,
     on_renewal: &mut dyn FnMut(pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    // Every wait ends at this time, so a missed deadline counts as the lease's expiry.
     let mut expiry = Instant::now() + FIRST_TTL;
     loop {
         let mut renewals =
@@ -112,8 +113,10 @@ async fn renew_until_expired(
 
         loop {
             let remaining = Deadline::after(expiry.saturating_duration_since(Instant::now()));
+            // The outer error says that another member should be used. The inner result is that of the renewal.
             let renewal = client.with_failover(async { Ok(renewals.renew(id, remaining).await) }).await;
             match renewal.unwrap_or_else(|status| Err(Fault::Status(status))) {
+                // The lease has expired or was revoked.
                 Ok(response) if response.ttl <= 0 => return Ok(()),
                 Ok(response) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
@@ -129,7 +132,7 @@ async fn renew_until_expired(
                 Err(_) => break,
             }
         }
-        client.leave();
+        client.reset_connection();
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

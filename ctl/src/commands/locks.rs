@@ -1,4 +1,7 @@
 //! `locks`: shows who holds locks, and who waits for them.
+//!
+//! A lock is a queue of the keys under `NAME/`. Its first `holders` entries hold it, and the others wait. A response
+//! may list fewer entries than the queue's `length`, which is itself only a lower bound if `truncated` is set.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -49,7 +49,7 @@ pub(super) async fn read_replicas(client: &mut Client) -> Result<Vec<u64>, Fault
     }
 }
 
-pub(super) fn id(args: &[String]) -> Result<u64, Failure> {
+pub(super) fn parse_id(args: &[String]) -> Result<u64, Failure> {
     let [text] = args else { return Err(Failure::bad_args("member ID is not provided")) };
     uint64_in(text, 16)
         .map_err(|reason| Failure::bad_args(format!("bad member ID arg ({reason}), expecting ID in Hex")))
@@ -73,6 +73,7 @@ fn check_peer_url(url: &str) -> Result<(), Failure> {
         "http" | "https" => {
             let authority = rest.split('/').next().unwrap_or_default();
             let port = authority.rsplit_once(':').map(|(_, port)| port);
+            // A bracket means that the last colon was inside an IPv6 address.
             if port.is_none_or(|port| port.contains(']')) {
                 return fail("URL address does not have the form \"host:port\"");
             }
@@ -143,14 +144,14 @@ async fn add(
 }
 
 async fn remove(globals: &Globals, args: &[String]) -> Result<(), Failure> {
-    let id = id(args)?;
+    let id = parse_id(args)?;
     let session = Session::new(globals)?;
     let response = rpc!(session.client(), Repeat::No, ClusterClient.member_remove, pb::MemberRemoveRequest { id })?;
     session.print(&Printable::MemberRemove(id, response))
 }
 
 async fn update(globals: &Globals, args: &[String], peer_urls: &str) -> Result<(), Failure> {
-    let id = id(args)?;
+    let id = parse_id(args)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls(peer_urls)? };
     let session = Session::new(globals)?;
     let response = rpc!(session.client(), Repeat::No, ClusterClient.member_update, request)?;
@@ -158,7 +159,7 @@ async fn update(globals: &Globals, args: &[String], peer_urls: &str) -> Result<(
 }
 
 async fn promote(globals: &Globals, args: &[String]) -> Result<(), Failure> {
-    let id = id(args)?;
+    let id = parse_id(args)?;
     let session = Session::new(globals)?;
     let response = rpc!(session.client(), Repeat::No, ClusterClient.member_promote, pb::MemberPromoteRequest { id })?;
     session.print(&Printable::MemberPromote(id, response))

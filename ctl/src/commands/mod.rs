@@ -102,7 +102,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Txn(args) => txn::run(globals, &args).await,
         Command::Watch(args) => watch::run(globals, args).await,
         Command::Mirror(args) => mirror::run(globals, args).await,
-        Command::MakeMirror(args) => mirror::make(globals, args).await,
+        Command::MakeMirror(args) => mirror::run_make_mirror(globals, args).await,
         Command::Compaction(args) => compaction::run(globals, &args).await,
         Command::Lease(command) => lease::run(globals, command).await,
         Command::Lock(args) => lock::run(globals, args).await,
@@ -217,6 +217,8 @@ macro_rules! stub {
 use stub;
 
 /// Sends a request to any of the client's endpoints, within the command timeout or the given deadline.
+///
+/// `rpc!(client, Repeat::Yes, KvClient.range, request)` awaits the response, and gives a `Result<_, Fault>`.
 macro_rules! rpc {
     ($client:ident, by $deadline:expr, $repeat:expr, $service:ident.$method:ident, $request:expr) => {{
         let limit = $client.config.max_recv;
@@ -269,6 +271,7 @@ impl Span {
                 "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
             ));
         }
+        // A zero byte is the smallest key. As a range's end, it means no upper bound.
         let zero = Bytes::from_static(b"\0");
         Ok(match self {
             Self::Given => (key, end.map(bytes).unwrap_or_default()),

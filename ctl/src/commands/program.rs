@@ -23,9 +23,11 @@ use crate::{
 };
 
 /// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a hundredth before.
-pub(super) const TERM_FRACTION: u32 = 10;
-const KILL_FRACTION: u32 = 100;
+pub(super) const SIGTERM_TTL_DIVISOR: u32 = 10;
+const SIGKILL_TTL_DIVISOR: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The polls after the program's exit until its remaining processes are reported.
+const POLLS_BEFORE_WARNING: u64 = 10;
 
 /// Runs a program until all its processes have exited. Signals are forwarded, and followed by SIGKILL after `kill_after`.
 /// It starts once the previous program for the same `resource` has ended.
@@ -40,13 +42,14 @@ pub(super) async fn supervise(
     kill_after: Duration,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
-    // Lease IDs are not namespaced.
+    // The marker is a lease that exists while a program runs. Its ID is a hash of the resource, which must include the
+    // session's key prefix, because lease IDs are not namespaced.
     let resource = [&holder.session().key_prefix()[..], resource].concat();
-    let mut marker = RunMarker::new(&holder.term.client, &resource, holder.term.ttl);
+    let mut marker = RunMarker::new(&holder.current.client, &resource, holder.current.ttl);
     tokio::select! {
         biased;
         signal = holder.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),
-        () = holder.term.at_risk(holding, TERM_FRACTION) => return Err(unprotected(words, "not started")),
+        () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(words, "not started")),
         () = marker.acquire() => {}
     }
 
@@ -69,10 +72,11 @@ async fn run(
     let to_failure = |error: io::Error| Failure::new(code::ERROR, format!("cannot run {name}: {error}"));
     let mut tree = Tree::spawn(words, prepare).map_err(to_failure)?;
 
-    let mut at_risk = pin!(holder.term.at_risk(holding, TERM_FRACTION));
+    let mut at_risk = pin!(holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR));
     let mut signalled_at = None::<Instant>;
     let mut polls_since_exit = 0_u64;
     loop {
+        // A signal stays queued until there is a program to forward it to.
         let has_started = tree.has_started();
         tokio::select! {
             biased;
@@ -92,8 +96,10 @@ async fn run(
         }
 
         // Warn once, and not about background processes that end right after the program.
-        polls_since_exit += u64::from(tree.program_has_exited());
-        if polls_since_exit == 10 {
+        if tree.program_has_exited() {
+            polls_since_exit += 1;
+        }
+        if polls_since_exit == POLLS_BEFORE_WARNING {
             warn(format_args!("{name} has exited; waiting for its background processes"));
         }
     }
@@ -102,9 +108,9 @@ async fn run(
     tree.signal(Signal::TERM);
     let outcome = tokio::select! {
         _ = tree.wait() => "stopped",
-        () = holder.term.at_risk(holding, KILL_FRACTION) => "killed",
+        () = holder.current.at_risk(holding, SIGKILL_TTL_DIVISOR) => "killed",
         // The session may recover, but the decision to stop stands.
-        () = sleep(holder.term.ttl / TERM_FRACTION) => "killed",
+        () = sleep(holder.current.ttl / SIGTERM_TTL_DIVISOR) => "killed",
     };
     tree.kill().await.map_err(to_failure)?;
     Err(unprotected(words, outcome))

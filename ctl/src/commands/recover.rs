@@ -17,7 +17,8 @@ use crate::{
 
 /// Timeout for probing another member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Not a flag, because the operator also sets it for older images, which reject unknown flags.
+/// The variable with the old cluster's ID. If the directory was already recovered from that cluster, the command does
+/// nothing. Not a flag, because the operator also sets it for older images, which reject unknown flags.
 const LOST_CLUSTER_ID: &str = "CONCLAVECTL_LOST_CLUSTER_ID";
 
 pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure> {
@@ -27,19 +28,22 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
         );
     };
 
-    let lost = lost_cluster()?;
+    let lost_cluster_id = lost_cluster()?;
     let mut recovery = Recovery::open(data_dir).map_err(|error| failure(&error))?;
     let old = recovery.identity().clone();
     let indexes = recovery.indexes();
 
+    let was_recovered =
+        old.origin.is_some_and(|origin| origin.how == OriginKind::Recovered && Some(origin.cluster) == lost_cluster_id);
     if recovery.is_resumed() {
         eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");
-    } else if old.origin.is_some_and(|origin| origin.how == OriginKind::Recovered && Some(origin.cluster) == lost) {
+    } else if was_recovered {
         return emit(
             format!("already recovered: this is a member of the new cluster {:x}\n", old.cluster.0).as_bytes(),
         );
     } else {
         let peer_states = statuses(globals, recovery.members(), old.member).await?;
+        // This fails if the old cluster has a leader, or could elect one with this member.
         let peers = recovery.check_peers(&peer_states).map_err(|error| failure(&error))?;
         if !peers.is_empty() && !args.yes_the_others_are_gone {
             let failure = Failure::new(code::ERROR, format!("no leader of cluster {:x} is reachable", old.cluster.0));
@@ -56,12 +60,15 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
         "member {:x} of cluster {:x} is now member {:x}, the only one of the new cluster {:x}\n",
         old.member.0, old.cluster.0, member.0, cluster.0
     );
-    if let Some((last, applied)) = indexes.filter(|(last, applied)| last > applied) {
+    if let Some((last, applied)) = indexes
+        && last > applied
+    {
         text += &format!(
             "log entries {} to {last} were applied, although they were not known to be committed\n",
             applied.next()
         );
     }
+    // The new cluster begins at a higher revision only with `--bump-revision`.
     if origin.began == origin.revision {
         text += &format!("revision {}, with its history\n", origin.began);
     } else {
@@ -111,7 +118,7 @@ async fn statuses(
         let id = member.id;
         let config = session.config.clone();
         tasks.spawn_local(async move {
-            let mut client = Client::new(config.to(targets));
+            let mut client = Client::new(config.with_targets(targets));
             let deadline = client.deadline();
             let status =
                 tokio::time::timeout(PROBE_TIMEOUT, endpoint::status(&mut client, deadline)).await.ok()?.ok()?;

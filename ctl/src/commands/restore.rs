@@ -1,4 +1,7 @@
 //! `snapshot restore`, and the options and reports that `backup restore` and `import` share with it.
+//!
+//! A restore creates the data directory of one member of a new cluster. By default it *bumps* the revision: it adds
+//! `--bump-revision` and compacts the history, so that watchers of the old cluster get a compaction error.
 
 use std::path::Path;
 
@@ -19,11 +22,14 @@ pub(super) fn run(globals: &Globals, flags: &cli::Restore) -> Result<(), Failure
     let [file] = flags.args.as_slice() else {
         return Err(Failure::bad_args("snapshot restore requires exactly one argument"));
     };
-    make(globals, &Restore { file: file.clone(), bare: flags.skip_hash_check, ..work(&flags.member)? }, None)
+    // A bare file is one without the final digest.
+    let options = Restore { file: file.clone(), bare: flags.skip_hash_check, ..member_options(&flags.member)? };
+    create_data_dir(globals, &options, None)
 }
 
-/// Builds the restore options, except for the source.
-pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
+/// Builds the restore options that describe the new member. The caller sets the file to restore.
+pub(super) fn member_options(member: &NewMember) -> Result<Restore, Failure> {
+    // A bump always compacts, so etcdutl's `--mark-compacted` adds nothing. Without a bump it cannot be honoured.
     if member.bump_revision == 0 && member.mark_compacted {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
             .hint("Set --bump-revision above 0, or omit --mark-compacted to keep the history."));
@@ -31,7 +37,7 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
     Ok(Restore {
         data_dir: member.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", member.name).into()),
         name: member.name.clone(),
-        initial: initial(&member.name, &member.initial_cluster, &member.initial_advertise_peer_urls)?,
+        initial: initial_members(&member.name, &member.initial_cluster, &member.initial_advertise_peer_urls)?,
         token: member.initial_cluster_token.clone(),
         bump: member.bump_revision,
         ..Restore::default()
@@ -39,7 +45,7 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
 }
 
 /// Parses `--initial-cluster`, checking that member `name` has the URLs `own_urls`.
-pub(super) fn initial(name: &str, members: &str, own_urls: &str) -> Result<Vec<InitialMember>, Failure> {
+pub(super) fn initial_members(name: &str, members: &str, own_urls: &str) -> Result<Vec<InitialMember>, Failure> {
     let members = initial_cluster::parse(name, members, own_urls).map_err(Failure::bad_args)?.into_iter();
     Ok(members
         .map(|(name, urls)| InitialMember { name, peer_urls: urls.iter().map(ToString::to_string).collect() })
@@ -47,7 +53,7 @@ pub(super) fn initial(name: &str, members: &str, own_urls: &str) -> Result<Vec<I
 }
 
 /// Verifies a whole file. With `skip_hash_check`, it may lack the final digest.
-pub(super) fn check(file: &Path, skip_hash_check: bool) -> Result<Source, Failure> {
+pub(super) fn verify_file(file: &Path, skip_hash_check: bool) -> Result<Source, Failure> {
     let mut progress = Progress::new();
     let checked = Source::check(file, skip_hash_check, &mut |bytes_read, total| {
         progress.show(bytes_read, total.saturating_sub(bytes_read))
@@ -56,12 +62,16 @@ pub(super) fn check(file: &Path, skip_hash_check: bool) -> Result<Source, Failur
     checked.map_err(|error| failure(&error.into()))
 }
 
-/// Creates the member's data directory. `verified_source` is the source, if already verified.
-pub(super) fn make(globals: &Globals, options: &Restore, verified_source: Option<Source>) -> Result<(), Failure> {
+/// Restores `options.file` and prints the report. A `verified_source` from [`verify_file`] saves verifying it again.
+pub(super) fn create_data_dir(
+    globals: &Globals,
+    options: &Restore,
+    verified_source: Option<Source>,
+) -> Result<(), Failure> {
     let format = report_format(globals)?;
-    let restored = with_progress(|show| match verified_source {
-        Some(source) => options.make(source, show),
-        None => options.run(show),
+    let restored = with_progress(|show_progress| match verified_source {
+        Some(source) => options.make(source, show_progress),
+        None => options.run(show_progress),
     })?;
     report(format, &options.file.to_string_lossy(), options, &restored)
 }
@@ -73,7 +83,7 @@ pub(super) fn report_format(globals: &Globals) -> Result<Format, Failure> {
     }
 }
 
-/// Runs a restore, and shows its progress.
+/// Runs `restore` with a callback that shows its stage, the bytes done and the total bytes.
 pub(super) fn with_progress(
     restore: impl FnOnce(&mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed>,
 ) -> Result<Restored, Failure> {
@@ -88,11 +98,12 @@ pub(super) fn with_progress(
 /// Prints the result. `source` is the name by which the user knows the input.
 pub(super) fn report(format: Format, source: &str, options: &Restore, restored: &Restored) -> Result<(), Failure> {
     match format {
-        Format::Json => emit(json(restored).as_bytes()),
+        Format::Json => emit(json_report(restored).as_bytes()),
         _ => emit(text_report(source, restored, options).as_bytes()),
     }
 }
 
+/// Converts an error, and adds a hint where the user can correct it.
 pub(super) fn failure(error: &RestoreFailed) -> Failure {
     let failure = Failure::new(code::ERROR, error.to_string());
     match error {
@@ -114,20 +125,21 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
 }
 
 fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
+    // `snapshot` describes the file. `origin` has the old cluster's ID and the point that was restored, and
+    // `origin.began` is the new cluster's first revision.
     let Restored { cluster, member, members, origin, held: snapshot } = restored;
+    // etcd's format does not record the cluster ID.
+    let is_etcd_snapshot = origin.cluster.0 == 0;
+    let old_cluster =
+        if is_etcd_snapshot { String::new() } else { format!("; the backup was of cluster {:x}", origin.cluster.0) };
     let mut text = format!(
-        "Restored {source} ({} keys, {}, {}) to {}\nmember {:x} of the new cluster {:x}{}\n",
+        "Restored {source} ({} keys, {}, {}) to {}\nmember {:x} of the new cluster {:x}{old_cluster}\n",
         snapshot.keys,
         snapshot.counts,
         humanize(snapshot.bytes),
         options.data_dir.display(),
         member.0,
         cluster.0,
-        if origin.cluster.0 == 0 {
-            String::new()
-        } else {
-            format!("; the backup was of cluster {:x}", origin.cluster.0)
-        },
     );
 
     // The new cluster begins at a higher revision than the backup only after a revision bump.
@@ -137,6 +149,7 @@ fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
         text +=
             &format!("revision {} (the backup had {}); earlier history is compacted\n", origin.began, origin.revision);
     }
+    // `backup restore` can apply later log entries on top of the snapshot.
     if origin.index > snapshot.point.index {
         text += &format!(
             "{} entries were applied after revision {}, up to index {}\n",
@@ -160,7 +173,8 @@ fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
     text
 }
 
-fn json(restored: &Restored) -> String {
+/// The outer fields describe the new cluster, and `restored` the data that it started from.
+fn json_report(restored: &Restored) -> String {
     let Restored { cluster, member, origin, held: snapshot, .. } = restored;
     format!(
         "{{\"cluster_id\":{},\"member_id\":{},\"revision\":{},\"compact_revision\":{},\"restored\":{{\"cluster_id\":{},\

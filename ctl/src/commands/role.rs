@@ -47,7 +47,7 @@ pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure>
             }
             let session = Session::new(globals)?;
             let response = rpc!(session.client(), Repeat::Yes, AuthClient.role_list, pb::AuthRoleListRequest {})?;
-            (session, Users::Roles(response))
+            (session, Users::RoleList(response))
         }
         Role::GrantPermission { args, span } => grant(globals, args, span).await?,
         Role::RevokePermission { args, span } => revoke(globals, args, span).await?,
@@ -123,7 +123,9 @@ fn range(words: Vec<Bytes>, span: RoleSpan) -> Result<(Bytes, Bytes), Failure> {
         if prefix && from_key {
             return Err(Failure::bad_args(conflict));
         }
-        return Ok((open_end.clone(), if prefix || from_key { open_end } else { Bytes::new() }));
+        // The empty key stands for the smallest one, a zero byte. As a range's end, that byte means no upper bound.
+        let smallest_key = Bytes::from_static(b"\0");
+        return Ok((smallest_key, if prefix || from_key { open_end } else { Bytes::new() }));
     }
 
     let range_end = match end {

@@ -1,4 +1,7 @@
 //! The session of a command that holds a lock, a job or leadership, and the loop that replaces a lost session.
+//!
+//! "Session" here means the client library's: a lease that heartbeats keep alive. The `Session` of the parent module
+//! holds only the command's settings.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, pl
 use conclave_wire::etcdserverpb as pb;
 use tokio::time::{sleep, timeout};
 
-use super::{Session, locks, program::TERM_FRACTION};
+use super::{Session, locks, program::SIGTERM_TTL_DIVISOR};
 pub(super) use crate::supervisor::Stop;
 use crate::{
     failure::{Failure, code},
@@ -26,12 +29,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A command's current session, and the signals that stop it.
 pub(super) struct Holder {
-    pub(super) term: Term,
+    pub(super) current: OpenSession,
     pub(super) stop: Stop,
 }
 
 /// One session, from its start until it is lost or closed.
-pub(super) struct Term {
+pub(super) struct OpenSession {
     pub(super) client: conclave_client::Client,
     session: conclave_client::Session,
     pub(super) ttl: Duration,
@@ -45,32 +48,34 @@ pub(super) enum Holding<'a> {
     Shard(&'a Shard),
 }
 
-impl Term {
+impl OpenSession {
     async fn begin(client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
-        // Members renew a session after a third of its TTL, so they can promise no more than the rest.
+        // `grace` is the longest that the holder can rely on the session without a response. Members renew a session
+        // after a third of its TTL, so they can promise no more than the rest.
         let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
         Ok(Self { session: conclave_client::Session::begin(&client, options).await?, client, ttl })
     }
 
-    /// Completes when `holding` is lost, or can expire within this fraction of the TTL.
-    pub(super) async fn at_risk(&self, holding: &Holding<'_>, fraction: u32) {
+    /// Completes when `holding` is lost, or can expire within the TTL divided by `ttl_divisor`.
+    pub(super) async fn at_risk(&self, holding: &Holding<'_>, ttl_divisor: u32) {
         let holding_lost = async {
             match holding {
                 Holding::Lock(guard) => guard.lost().await,
-                Holding::Job(claim, visibility) => claim.unprotected_within(*visibility / fraction).await,
+                Holding::Job(claim, visibility) => claim.unprotected_within(*visibility / ttl_divisor).await,
                 Holding::Shard(shard) => shard.unprotected().await,
             }
         };
         tokio::select! {
-            () = self.session.unprotected_within(self.ttl / fraction) => {}
+            () = self.session.unprotected_within(self.ttl / ttl_divisor) => {}
             () = holding_lost => {}
         }
     }
 
-    /// Waits until a program would not be stopped at once, as it would just after an outage.
-    async fn recovered(&self) {
+    /// Waits until the session is not close to expiry. Just after an outage it can be, and a program that started then
+    /// would get SIGTERM at once.
+    async fn wait_until_protected(&self) {
         // A timeout of zero tests the condition without waiting for it.
-        while timeout(Duration::ZERO, self.session.unprotected_within(self.ttl / TERM_FRACTION)).await.is_ok() {
+        while timeout(Duration::ZERO, self.session.unprotected_within(self.ttl / SIGTERM_TTL_DIVISOR)).await.is_ok() {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -95,6 +100,7 @@ impl Term {
     }
 }
 
+/// Whether a key under `NAME/` is not a lock key. A lock key has a lease, and starts with `NAME/LEASE_ID`.
 fn is_foreign(name: &[u8], kv: &KeyValue) -> bool {
     kv.lease == 0 || !kv.key.starts_with(&[name, format!("/{:x}", kv.lease).as_bytes()].concat())
 }
@@ -116,11 +122,14 @@ impl Holder {
         // First, so that a signal never leaves a session behind.
         let stop = Stop::new()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
-        Ok(Self { term: Term::begin(session.config.options().connect().await?, ttl.min(MAX_TTL)).await?, stop })
+        Ok(Self {
+            current: OpenSession::begin(session.config.options().connect().await?, ttl.min(MAX_TTL)).await?,
+            stop,
+        })
     }
 
     pub(super) fn session(&self) -> &conclave_client::Session {
-        &self.term.session
+        &self.current.session
     }
 
     /// Runs `work`, and again with a new session after each retryable failure. Returns `None` if a signal arrives in between.
@@ -136,20 +145,20 @@ impl Holder {
                 Err(failure) => failure,
             };
 
-            self.term = loop {
+            self.current = loop {
                 if !failure.is_retryable {
                     return Err(failure);
                 }
                 let reopen = async {
                     warn(format_args!("{}; reconnecting", failure.text()));
                     backoff.wait().await;
-                    Term::begin(self.term.client.clone(), self.term.ttl).await
+                    OpenSession::begin(self.current.client.clone(), self.current.ttl).await
                 };
                 tokio::select! {
                     biased;
                     () = stop.requested() => return Ok(None),
                     reopened = reopen => match reopened {
-                        Ok(term) => break term,
+                        Ok(opened) => break opened,
                         Err(next) => failure = next,
                     },
                 }
@@ -166,26 +175,28 @@ impl Holder {
         value: Bytes,
     ) -> Result<(Guard, pb::RangeResponse), Failure> {
         let lost = || Failure::new(code::ERROR, "session expired").retryable(true);
-        let attempt = async |Self { term, stop }: &mut Self| {
+        let attempt = async |Self { current, stop }: &mut Self| {
             let granted = async {
-                let guard = match term.session.lock_with_etcd_key(name.clone(), value.clone()).await {
+                let guard = match current.session.lock_with_etcd_key(name.clone(), value.clone()).await {
                     Err(Error::SessionLost) => return Err(lost()),
                     granted => granted?,
                 };
                 let found =
-                    term.client.range(pb::RangeRequest { key: guard.key().clone(), ..Default::default() }).await?;
-                term.recovered().await;
+                    current.client.range(pb::RangeRequest { key: guard.key().clone(), ..Default::default() }).await?;
+                current.wait_until_protected().await;
+                // The fencing token is the key's creation revision, so this checks that the granted key is still there.
                 let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == guard.token());
                 if exists { Ok(Some((guard, found))) } else { Err(lost()) }
             };
             tokio::select! {
                 biased;
                 () = stop.requested() => Ok(None),
-                () = term.session.ended() => Err(lost()),
+                () = current.session.ended() => Err(lost()),
                 granted = granted => granted,
-                never = term.explain_wait(command, name) => match never {},
+                never = current.explain_wait(command, name) => match never {},
             }
         };
+        // Either `None` means that a signal arrived: during an attempt, or between two.
         self.rejoining(attempt).await?.flatten().ok_or_else(|| Failure::new(code::ERROR, "context canceled"))
     }
 
@@ -197,7 +208,7 @@ impl Holder {
         tokio::select! {
             biased;
             () = self.stop.requested() => Ok(()),
-            () = self.term.session.unprotected() => Err(Failure::new(code::ERROR, expired)),
+            () = self.current.session.unprotected() => Err(Failure::new(code::ERROR, expired)),
             () = guard.lost() => {
                 Err(Failure::new(code::ERROR, expired).hint("Its key was deleted, or its lease was revoked."))
             }
@@ -206,7 +217,7 @@ impl Holder {
 
     /// Ends the session, which releases everything that it holds. If no member responds, it expires instead.
     pub(super) async fn close(self) {
-        let session = self.term.session;
+        let session = self.current.session;
         if session.state() == State::Alive {
             let _ = timeout(Duration::from_secs(5), session.close()).await;
         }

@@ -77,6 +77,7 @@ impl<'p> Part<'p> {
 
 impl Drop for Part<'_> {
     fn drop(&mut self) {
+        // After the rename in `finish`, there is nothing to remove.
         let _ = fs::remove_file(&self.part);
     }
 }
@@ -103,7 +104,7 @@ async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Fa
     emit(text.as_bytes())
 }
 
-/// Returns the server's version.
+/// Downloads the snapshot into `file`, checks its digest, and returns the server's version.
 async fn fetch(session: &Session, as_archive: bool, file: &mut File) -> Result<String, Failure> {
     let mut client = session.client();
     // The command timeout covers connecting, but not the download.
@@ -180,18 +181,22 @@ impl<'a> HashingWriter<'a> {
     }
 }
 
+/// Checks a whole file, and prints the report of `snapshot verify` or, without `verify`, that of `snapshot status`.
 fn show(globals: &Globals, args: &[PathBuf], verify: bool) -> Result<(), Failure> {
     let [path] = args else {
         let name = if verify { "verify" } else { "status" };
         return Err(Failure::bad_args(format!("snapshot {name} requires exactly one argument")));
     };
-    let SnapshotSummary { meta, keys, counts, bytes, hash, version, .. } = restore::check(path, false)?.held;
+    let skip_hash_check = false;
+    let SnapshotSummary { meta, keys, counts, bytes, hash, version, .. } =
+        restore::verify_file(path, skip_hash_check)?.held;
     let revision = meta.revision.0;
     let size = humanize(bytes);
     if verify {
         let index = meta.index.0;
         let term = meta.term.0;
         let path = path.display();
+        // etcd's format does not record the cluster ID.
         let origin = if meta.cluster.0 == 0 {
             "in etcd's format".to_owned()
         } else {

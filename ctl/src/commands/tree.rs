@@ -34,8 +34,9 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
 
     let depth = if args.depth == 0 { MAX_DEPTH } else { args.depth.min(MAX_DEPTH) };
     let mut builder = TreeBuilder::new(depth, args.limit);
+    let keys_only = !args.sizes;
     let mut pages =
-        Pages::new(&session, Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), !args.sizes);
+        Pages::new(&session, Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), keys_only);
     let prefix = bytes(prefix);
     while let Some(kv) = pages.next().await? {
         builder.add(&kv.key[prefix.len()..], &separator, kv.value.len() as u64);
@@ -70,6 +71,7 @@ struct Branch {
     branches: Vec<Branch>,
     /// Keys omitted because of the line limit.
     unlisted: u64,
+    /// Whether this is a key's last component, which has no branches.
     is_key: bool,
 }
 
@@ -95,18 +97,22 @@ impl TreeBuilder {
         let mut rest = Some(path);
         for _ in 0..self.depth {
             let Some(path) = rest else { break };
-            let end = path.windows(separator.len()).position(|window| window == separator);
-            let (name, tail) = path.split_at(end.map_or(path.len(), |end| end + separator.len()));
+            let separator_at = path.windows(separator.len()).position(|window| window == separator);
+            let (name, tail) = path.split_at(separator_at.map_or(path.len(), |at| at + separator.len()));
+            let is_key = separator_at.is_none();
             // A key that ends with a separator is a nameless one in its own branch.
-            rest = end.map(|_| tail);
-            if branch.branches.last().is_none_or(|last| last.name != name || last.is_key) {
+            rest = if is_key { None } else { Some(tail) };
+
+            // Keys are sorted, so only the last branch can match.
+            let needs_new_branch = branch.branches.last().is_none_or(|last| last.name != name || last.is_key);
+            if needs_new_branch {
                 if self.lines_left == 0 {
                     branch.unlisted += 1;
                     self.is_truncated = true;
                     return;
                 }
                 self.lines_left -= 1;
-                branch.branches.push(Branch { name: name.to_owned(), is_key: end.is_none(), ..Branch::default() });
+                branch.branches.push(Branch { name: name.to_owned(), is_key, ..Branch::default() });
             }
             branch = branch.branches.last_mut().expect("the node was inserted above");
             branch.keys += 1;

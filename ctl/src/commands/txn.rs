@@ -27,16 +27,18 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
     let prompt = |text: &str| if args.interactive { emit(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let mut input = io::stdin().lock();
     prompt("compares:")?;
-    let compare = list(&mut input, compare)?;
+    let compare = read_list(&mut input, compare)?;
     prompt("success requests (get, put, del):")?;
-    let success = list(&mut input, operation)?;
+    let success = read_list(&mut input, operation)?;
     prompt("failure requests (get, put, del):")?;
-    let failure = list(&mut input, operation)?;
+    let failure = read_list(&mut input, operation)?;
     drop(input);
 
     let request = pb::TxnRequest { compare, success, failure };
-    let reads = |ops: &[pb::RequestOp]| ops.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
-    let repeat = if reads(&request.success) && reads(&request.failure) { Repeat::Yes } else { Repeat::No };
+    let is_read_only =
+        |ops: &[pb::RequestOp]| ops.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
+    let repeat =
+        if is_read_only(&request.success) && is_read_only(&request.failure) { Repeat::Yes } else { Repeat::No };
     let response = rpc!(session.client(), repeat, KvClient.txn, request)?;
     session.print(&Printable::Txn(response))
 }
@@ -46,7 +48,7 @@ fn invalid(text: impl Into<String>) -> Failure {
 }
 
 /// The lines up to an empty one.
-fn list<T>(input: &mut dyn BufRead, parse: impl Fn(&[u8]) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
+fn read_list<T>(input: &mut dyn BufRead, parse: impl Fn(&[u8]) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut found = Vec::new();
     loop {
         let mut line = Vec::new();
@@ -85,9 +87,9 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Failure> {
         return Err(invalid(format!("malformed comparison: {text}")));
     };
     let target = String::from_utf8_lossy(&line[..open]).into_owned();
-    let (key, op, value) = match operands(&line[open + 1..]) {
+    let Operands { key, op, value } = match operands(&line[open + 1..]) {
         Ok(operands) => operands,
-        Err([key, op, value]) => {
+        Err(Operands { key, op, value }) => {
             let [key, value] = [key, value].map(|part| quote(&part));
             let op = String::from_utf8_lossy(&op).into_owned();
             return Err(invalid(format!("malformed comparison: {text}; got {target}({key}) {op} {value}"))
@@ -123,21 +125,27 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Failure> {
     })
 }
 
-type Operands = (Vec<u8>, Vec<u8>, Vec<u8>);
+#[derive(Default)]
+struct Operands {
+    key: Vec<u8>,
+    op: Vec<u8>,
+    value: Vec<u8>,
+}
 
 /// Parses the key, operator and value after the parenthesis. On error, returns the parts parsed so far.
-fn operands(text: &[u8]) -> Result<Operands, [Vec<u8>; 3]> {
-    let mut parsed = [Vec::new(), Vec::new(), Vec::new()];
+fn operands(text: &[u8]) -> Result<Operands, Operands> {
+    let mut parsed = Operands::default();
     let Some((key, length)) = words::quoted(text.trim_ascii_start()) else { return Err(parsed) };
     let rest = &text.trim_ascii_start()[length..];
-    parsed[0] = key;
+    parsed.key = key;
+
     let Some(rest) = rest.strip_prefix(b")") else { return Err(parsed) };
     let rest = rest.trim_ascii_start();
     let length = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    parsed[1] = rest[..length].to_vec();
+    parsed.op = rest[..length].to_vec();
+
     let Some((value, _)) = words::quoted(rest[length..].trim_ascii_start()) else { return Err(parsed) };
-    let [key, op, _] = parsed;
-    Ok((key, op, value))
+    Ok(Operands { value, ..parsed })
 }
 
 #[cfg(test)]
@@ -168,9 +176,9 @@ mod tests {
     #[test]
     fn an_unterminated_list_is_rejected() {
         assert_eq!(
-            list(&mut &b"a\n b \n\nrest\n"[..], |line| Ok(line.to_vec())).unwrap(),
+            read_list(&mut &b"a\n b \n\nrest\n"[..], |line| Ok(line.to_vec())).unwrap(),
             [b"a".to_vec(), b"b".to_vec()]
         );
-        assert!(list(&mut &b"a\n"[..], |line| Ok(line.to_vec())).is_err());
+        assert!(read_list(&mut &b"a\n"[..], |line| Ok(line.to_vec())).is_err());
     }
 }

@@ -40,11 +40,11 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             }
             let session = Session::new(globals)?;
             let response = rpc!(session.client(), Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
-            (session, Users::All(response))
+            (session, Users::UserList(response))
         }
         User::Passwd { args, interactive } => {
             let name = single_argument(args, "user passwd command requires user name as its argument")?;
-            let password = password(&name, interactive)?;
+            let password = read_password(&name, interactive)?;
             let session = Session::new(globals)?;
             let mut client = session.client();
             ensure_accepts_password(&mut client, &name).await?;
@@ -74,7 +74,8 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
     session.print(&Printable::Users(output))
 }
 
-/// As in etcd, the server reports success for a user without a password, and changes nothing.
+/// Fails for a user that was added with `--no-password`. As in etcd, the server would report a change of that user's
+/// password as a success, and change nothing.
 async fn ensure_accepts_password(client: &mut Client, name: &str) -> Result<(), Failure> {
     let request = pb::AuthUserGetRequest { name: name.to_owned() };
     match rpc!(*client, Repeat::Yes, AdminClient.user_options, request) {
@@ -110,14 +111,14 @@ fn new_user(
         }
         (name.to_owned(), password.to_owned())
     } else {
-        let password = password(&name, interactive)?;
+        let password = read_password(&name, interactive)?;
         (name, password)
     };
     let options = Some(UserAddOptions { no_password });
     Ok(pb::AuthUserAddRequest { name, password, options, ..Default::default() })
 }
 
-fn password(name: &str, interactive: bool) -> Result<String, Failure> {
+fn read_password(name: &str, interactive: bool) -> Result<String, Failure> {
     let ask = |prompt: &str| {
         prompt_password(prompt).map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
     };

@@ -32,6 +32,7 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
         return watcher::follow(&session, queue).await;
     }
 
+    // etcdctl rejects a `--` with no command after it, which the parsed arguments do not show.
     let ends_with_separator = std::env::args_os().next_back().is_some_and(|last| last == "--");
     let options = watch_options(args, &environment, ends_with_separator).map_err(Failure::bad_args)?;
     let session = Session::new(globals)?;
@@ -39,6 +40,7 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     commands.send(WatchCommand::Watch(Box::new(options))).await.expect("the queue has capacity for one request");
     drop(commands);
     watcher::follow(&session, queue).await?;
+    // `follow` succeeds only once the server has cancelled the watch.
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))
 }
 

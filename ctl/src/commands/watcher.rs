@@ -109,7 +109,8 @@ struct Watch {
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
-    /// Indices of watches awaiting creation. The first has been requested.
+    /// Indices into `watches` of those that await creation. Only the first has been requested, so the next create
+    /// response belongs to it.
     waiting: VecDeque<usize>,
 }
 
@@ -137,6 +138,7 @@ impl WatchSession<'_> {
             // A server may not respond before the first request.
             requests.send(self.watches[0].request()).await.expect("the queue is new");
             let mut request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
+            // Ask the member to end the stream if it has no leader.
             request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
             let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
             match self.client.with_failover(stub.watch(request)).await {
@@ -146,6 +148,7 @@ impl WatchSession<'_> {
                     return Ok(());
                 }
                 Err(status) => {
+                    // After an error that is not transient, this cancels all watches.
                     self.on_disconnect(&status).await?;
                     if self.watches.is_empty() {
                         return Ok(());
@@ -158,7 +161,9 @@ impl WatchSession<'_> {
     async fn add_watch(&mut self, options: WatchOptions) {
         let next_revision = options.revision;
         self.watches.push(Watch { options, next_revision, id: None });
+
         let index = self.watches.len() - 1;
+        // Without a stream, `open` creates this watch with the others.
         let Some(stream) = &mut self.stream else { return };
         stream.waiting.push_back(index);
         if stream.waiting.len() == 1 {
@@ -176,6 +181,7 @@ impl WatchSession<'_> {
 
     /// Prints a response for each watch that it concerns, and advances their resume points.
     async fn on_response(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
+        // The auth token is stale. Reconnecting logs in again.
         if response.canceled && self.client.can_reauthenticate(&response.cancel_reason) {
             return self.on_disconnect(&Status::unauthenticated(response.cancel_reason)).await;
         }
@@ -254,7 +260,7 @@ impl WatchSession<'_> {
         let fault = Fault::Status(status.clone());
         if fault.is_unavailable() || self.client.can_reauthenticate(status.message()) {
             warn(format_args!("{}; reconnecting", fault.text()));
-            self.client.leave();
+            self.client.reset_connection();
             self.backoff.wait().await;
             return Ok(());
         }

@@ -12,8 +12,8 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
     while let Some(first) = rest.first() {
         // The word's length in the line, and its content unless an escape is invalid.
         let scanned = match first {
-            b'"' => quoted_length(rest, true).map(|length| (length, unquote(&rest[..length]))),
-            b'\'' => quoted_length(rest, false).map(|length| (length, Some(rest[1..length - 1].to_vec()))),
+            b'"' => quoted_length(rest).map(|length| (length, unquote(&rest[..length]))),
+            b'\'' => quoted_length(rest).map(|length| (length, Some(rest[1..length - 1].to_vec()))),
             byte if byte.is_ascii_whitespace() => None,
             _ => {
                 let length = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
@@ -33,12 +33,14 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
 }
 
 /// The length of the quoted text that begins here, with its quotes.
-fn quoted_length(text: &[u8], escapes: bool) -> Option<usize> {
+/// Returns `None` if the closing quote is missing.
+fn quoted_length(text: &[u8]) -> Option<usize> {
     let quote = text[0];
+    let has_escapes = quote == b'"';
     let mut at = 1;
     while at < text.len() {
         match text[at] {
-            b'\\' if escapes => at += 2,
+            b'\\' if has_escapes => at += 2,
             byte if byte == quote => return Some(at + 1),
             _ => at += 1,
         }
@@ -51,7 +53,7 @@ pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, usize)> {
     if text.first() != Some(&b'"') {
         return None;
     }
-    let length = quoted_length(text, true)?;
+    let length = quoted_length(text)?;
     Some((unquote(&text[..length])?, length))
 }
 
@@ -67,6 +69,7 @@ fn unquote(text: &[u8]) -> Option<Vec<u8>> {
             continue;
         }
 
+        // An escape is a letter, `\xHH`, three octal digits, `\uHHHH` or `\UHHHHHHHH`.
         let number = |from: usize, digits: usize, radix: u32| {
             let text = inner.get(from..from + digits)?;
             u32::from_str_radix(std::str::from_utf8(text).ok()?, radix).ok()

@@ -1,5 +1,7 @@
 //! Converts responses to JSON with Go's field names: from etcd's client for leases and watches, and from the protobuf
 //! messages otherwise.
+//!
+//! `Object::with` always adds a field. The other methods omit a zero or empty value, like Go's `omitempty`.
 
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 
@@ -8,6 +10,7 @@ use super::{
     json::{Json, Object},
 };
 
+/// With `hex`, the responses of `member` commands have their IDs in hexadecimal.
 pub(super) fn json(hex: bool, reply: &Printable) -> Json {
     Json::Object(match reply {
         Printable::Get(response) => range(response),
@@ -15,18 +18,18 @@ pub(super) fn json(hex: bool, reply: &Printable) -> Json {
         Printable::Del(response) => delete(response),
         Printable::Txn(response) => txn(response),
         Printable::Watch(watched) => watch(watched),
-        Printable::Grant(response) => embedded(&response.header)
+        Printable::Grant(response) => inline_header(&response.header)
             .with("ID", Json::number(response.id))
             .with("TTL", Json::number(response.ttl))
             .with("Error", Json::Text(response.error.clone())),
         Printable::Revoke(_, response) => Object::default().maybe("header", header(&response.header)),
-        Printable::KeepAlive(response) => {
-            embedded(&response.header).with("ID", Json::number(response.id)).with("TTL", Json::number(response.ttl))
-        }
+        Printable::KeepAlive(response) => inline_header(&response.header)
+            .with("ID", Json::number(response.id))
+            .with("TTL", Json::number(response.ttl)),
         Printable::TimeToLive { response, .. } => time_to_live(response),
         Printable::Leases(response) => {
             let leases = response.leases.iter().map(|lease| Object::default().with("id", Json::number(lease.id)));
-            embedded(&response.header).with("leases", Json::List(leases.map(Json::Object).collect()))
+            inline_header(&response.header).with("leases", Json::List(leases.map(Json::Object).collect()))
         }
         Printable::MemberAdd(response) if hex => Object::default()
             .with("header", hex_header(&response.header))
@@ -40,20 +43,20 @@ pub(super) fn json(hex: bool, reply: &Printable) -> Json {
         Printable::MemberUpdate(_, response) => members(hex, &response.header, &response.members),
         Printable::MemberPromote(_, response) => members(hex, &response.header, &response.members),
         Printable::MemberList(response) => members(hex, &response.header, &response.members),
-        Printable::Health(all) => return nullable(all.iter().map(health).collect()),
+        Printable::Health(all) => return list_or_null(all.iter().map(health).collect()),
         Printable::Status(all) => {
             let each = |(endpoint, response): &(String, pb::StatusResponse)| {
                 let object = Object::default().with("Endpoint", Json::Text(endpoint.clone()));
                 Json::Object(object.with("Status", Json::Object(status(response))))
             };
-            return nullable(all.iter().map(each).collect());
+            return list_or_null(all.iter().map(each).collect());
         }
         Printable::HashKv(all) => {
             let each = |(endpoint, response): &(String, pb::HashKvResponse)| {
                 let object = Object::default().with("Endpoint", Json::Text(endpoint.clone()));
                 Json::Object(object.with("HashKV", Json::Object(hash_kv(response))))
             };
-            return nullable(all.iter().map(each).collect());
+            return list_or_null(all.iter().map(each).collect());
         }
         Printable::MoveLeader { response, .. } => Object::default().maybe("header", header(&response.header)),
         Printable::Downgrade { response, .. } => {
@@ -67,7 +70,7 @@ pub(super) fn json(hex: bool, reply: &Printable) -> Json {
 }
 
 /// Go encodes a nil slice as null.
-fn nullable(values: Vec<Json>) -> Json {
+fn list_or_null(values: Vec<Json>) -> Json {
     if values.is_empty() { Json::Null } else { Json::List(values) }
 }
 
@@ -84,7 +87,7 @@ fn header_fields(header: &pb::ResponseHeader) -> Object {
 }
 
 /// Inlines the header's fields into the response.
-fn embedded(header: &Option<pb::ResponseHeader>) -> Object {
+fn inline_header(header: &Option<pb::ResponseHeader>) -> Object {
     Object::default().embed(header.as_ref().map(header_fields).unwrap_or_default())
 }
 
@@ -174,11 +177,11 @@ fn watch(watched: &Watched) -> Object {
 }
 
 fn time_to_live(response: &pb::LeaseTimeToLiveResponse) -> Object {
-    embedded(&response.header)
+    inline_header(&response.header)
         .with("id", Json::number(response.id))
         .with("ttl", Json::number(response.ttl))
         .with("granted-ttl", Json::number(response.granted_ttl))
-        .with("keys", nullable(response.keys.iter().map(|key| Json::bytes(key)).collect()))
+        .with("keys", list_or_null(response.keys.iter().map(|key| Json::bytes(key)).collect()))
 }
 
 fn texts(values: &[String]) -> impl Iterator<Item = Json> {

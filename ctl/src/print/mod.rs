@@ -73,6 +73,7 @@ pub(crate) enum Printable {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watched {
     pub(crate) header: pb::ResponseHeader,
+    /// `None` if there are no events, which JSON shows as null.
     pub(crate) events: Option<Vec<conclave_wire::mvccpb::Event>>,
     pub(crate) compact_revision: i64,
     pub(crate) canceled: bool,
@@ -145,7 +146,7 @@ impl Printer {
     /// Fails if the format does not support the response, or the output is closed.
     pub(crate) fn print(self, response: &Printable) -> Result<(), Failure> {
         let mut out = Vec::new();
-        let displayed = match self.format {
+        let is_supported = match self.format {
             Format::Simple => {
                 simple::write(self, response, &mut out);
                 true
@@ -158,7 +159,7 @@ impl Printer {
             Format::Protobuf => protobuf(response, &mut out),
             Format::Table => table::write(response, &mut out),
         };
-        if !displayed {
+        if !is_supported {
             return Err(self.format.not_supported());
         }
         emit(&out)
@@ -174,6 +175,7 @@ pub(crate) fn emit(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Writes the raw message. For lease responses, writes only the header, as etcdctl does.
+/// Returns false if the format does not support the response.
 fn protobuf(reply: &Printable, out: &mut Vec<u8>) -> bool {
     let header = |header: &Option<pb::ResponseHeader>| header.unwrap_or_default().encode_to_vec();
     let bytes = match reply {
@@ -233,7 +235,7 @@ fn status_rows(statuses: &[(String, pb::StatusResponse)]) -> Vec<Vec<String>> {
             let member = status.header.unwrap_or_default().member_id;
             let size = |bytes: i64| humanize(u64::try_from(bytes).unwrap_or(u64::MAX));
             // A store that is empty has nothing unused.
-            let used =
+            let used_percent =
                 if status.db_size == 0 { 100 } else { status.db_size_in_use.saturating_mul(100) / status.db_size };
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             vec![
@@ -243,7 +245,7 @@ fn status_rows(statuses: &[(String, pb::StatusResponse)]) -> Vec<Vec<String>> {
                 status.storage_version.clone(),
                 size(status.db_size),
                 size(status.db_size_in_use),
-                format!("{}%", 100 - used),
+                format!("{}%", 100 - used_percent),
                 size(status.db_size_quota),
                 (status.leader == member).to_string(),
                 status.is_learner.to_string(),

@@ -14,7 +14,7 @@ pub(super) fn write(printer: Printer, reply: &Printable, out: &mut Vec<u8>) {
         Printable::Txn(response) => txn(printer, response, out),
         Printable::Watch(watched) => {
             for event in watched.events.iter().flatten() {
-                line(event_type(event), out);
+                write_line(event_type(event), out);
                 event.prev_kv.iter().for_each(|kv| key_value(printer, kv, out));
                 key_value(printer, &event.kv.clone().unwrap_or_default(), out);
             }
@@ -23,28 +23,28 @@ pub(super) fn write(printer: Printer, reply: &Printable, out: &mut Vec<u8>) {
             for health in all {
                 if health.error.is_empty() {
                     let text = "is healthy: successfully committed proposal: took =";
-                    line(&format!("{} {text} {}", health.endpoint, health.elapsed), out);
+                    write_line(&format!("{} {text} {}", health.endpoint, health.elapsed), out);
                 } else {
                     eprintln!("{} is unhealthy: failed to commit proposal: {}", health.endpoint, health.error);
                 }
             }
         }
-        Printable::MemberList(response) => rows(&member_rows(&response.members), out),
-        Printable::Status(all) => rows(&status_rows(all), out),
-        Printable::HashKv(all) => rows(&hash_rows(all), out),
-        Printable::Alarm(response) => response.alarms.iter().for_each(|alarm| line(&alarm_text(alarm), out)),
+        Printable::MemberList(response) => write_rows(&member_rows(&response.members), out),
+        Printable::Status(all) => write_rows(&status_rows(all), out),
+        Printable::HashKv(all) => write_rows(&hash_rows(all), out),
+        Printable::Alarm(response) => response.alarms.iter().for_each(|alarm| write_line(&alarm_text(alarm), out)),
         Printable::Users(users) => out.extend_from_slice(users.simple().as_bytes()),
-        other => line(&sentence(other), out),
+        other => write_line(&sentence(other), out),
     }
 }
 
-fn line(text: &str, out: &mut Vec<u8>) {
+fn write_line(text: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(text.as_bytes());
     out.push(b'\n');
 }
 
-fn rows(rows: &[Vec<String>], out: &mut Vec<u8>) {
-    rows.iter().for_each(|row| line(&row.join(", "), out));
+fn write_rows(rows: &[Vec<String>], out: &mut Vec<u8>) {
+    rows.iter().for_each(|row| write_line(&row.join(", "), out));
 }
 
 fn key_value(printer: Printer, kv: &mvccpb::KeyValue, out: &mut Vec<u8>) {
@@ -63,20 +63,20 @@ fn key_value(printer: Printer, kv: &mvccpb::KeyValue, out: &mut Vec<u8>) {
 }
 
 fn put(printer: Printer, response: &pb::PutResponse, out: &mut Vec<u8>) {
-    line("OK", out);
+    write_line("OK", out);
     response.prev_kv.iter().for_each(|kv| key_value(printer, kv, out));
 }
 
 fn delete(printer: Printer, response: &pb::DeleteRangeResponse, out: &mut Vec<u8>) {
-    line(&response.deleted.to_string(), out);
+    write_line(&response.deleted.to_string(), out);
     response.prev_kvs.iter().for_each(|kv| key_value(printer, kv, out));
 }
 
 fn txn(printer: Printer, response: &pb::TxnResponse, out: &mut Vec<u8>) {
     use pb::response_op::Response;
-    line(if response.succeeded { "SUCCESS" } else { "FAILURE" }, out);
+    write_line(if response.succeeded { "SUCCESS" } else { "FAILURE" }, out);
     for op in &response.responses {
-        line("", out);
+        write_line("", out);
         match &op.response {
             Some(Response::ResponseRange(response)) => {
                 response.kvs.iter().for_each(|kv| key_value(printer, kv, out));
@@ -150,6 +150,7 @@ fn sentence(reply: &Printable) -> String {
     }
 }
 
+/// With `keys`, also lists the keys that are attached to the lease.
 fn time_to_live(response: &pb::LeaseTimeToLiveResponse, keys: bool) -> String {
     if response.granted_ttl == 0 && response.ttl == -1 {
         return format!("lease {:016x} already expired", response.id);

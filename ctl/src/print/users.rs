@@ -14,14 +14,15 @@ use super::{
     quote,
 };
 
+/// The response to an `auth`, `user` or `role` command. `User` and `Role` also hold the name that was requested.
 #[derive(Clone, Debug)]
 pub(crate) enum Users {
     /// A change's response header and confirmation message.
     Changed(Option<pb::ResponseHeader>, String),
     User(String, pb::AuthUserGetResponse),
-    All(pb::AuthUserListResponse),
+    UserList(pb::AuthUserListResponse),
     Role(String, pb::AuthRoleGetResponse),
-    Roles(pb::AuthRoleListResponse),
+    RoleList(pb::AuthRoleListResponse),
     Status(pb::AuthStatusResponse),
 }
 
@@ -30,9 +31,9 @@ impl Users {
         match self {
             Self::Changed(header, _) => header,
             Self::User(_, response) => &response.header,
-            Self::All(response) => &response.header,
+            Self::UserList(response) => &response.header,
             Self::Role(_, response) => &response.header,
-            Self::Roles(response) => &response.header,
+            Self::RoleList(response) => &response.header,
             Self::Status(response) => &response.header,
         }
     }
@@ -46,9 +47,9 @@ impl Users {
                 let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
                 format!("User: {name}\nRoles:{roles}\n")
             }
-            Self::All(response) => lines(&response.users),
+            Self::UserList(response) => lines(&response.users),
             Self::Role(name, response) => role(name, &response.perm),
-            Self::Roles(response) => lines(&response.roles),
+            Self::RoleList(response) => lines(&response.roles),
             Self::Status(response) => {
                 format!("Authentication Status: {}\nAuthRevision: {}\n", response.enabled, response.auth_revision)
             }
@@ -67,11 +68,11 @@ impl Users {
                 let _ = write!(text, "\"PermType\" :  {kind}\n\"Key\" : {key}\n\"RangeEnd\" : {end}\n");
                 text
             })),
-            Self::Roles(response) => {
+            Self::RoleList(response) => {
                 let roles: String = response.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
                 Some(format!("\"Roles\" :{roles}\n"))
             }
-            Self::User(..) | Self::All(_) | Self::Status(_) => None,
+            Self::User(..) | Self::UserList(_) | Self::Status(_) => None,
         }
     }
 
@@ -81,8 +82,8 @@ impl Users {
         match self {
             Self::Changed(..) => object,
             Self::User(_, response) => object.list("roles", texts(&response.roles)),
-            Self::All(response) => object.list("users", texts(&response.users)),
-            Self::Roles(response) => object.list("roles", texts(&response.roles)),
+            Self::UserList(response) => object.list("users", texts(&response.users)),
+            Self::RoleList(response) => object.list("roles", texts(&response.roles)),
             Self::Role(_, response) => object.list(
                 "perm",
                 response.perm.iter().map(|permission| {
@@ -102,9 +103,9 @@ impl Users {
             // All change responses have the same encoding.
             Self::Changed(header, _) => pb::AuthEnableResponse { header: *header }.encode_to_vec(),
             Self::User(_, response) => response.encode_to_vec(),
-            Self::All(response) => response.encode_to_vec(),
+            Self::UserList(response) => response.encode_to_vec(),
             Self::Role(_, response) => response.encode_to_vec(),
-            Self::Roles(response) => response.encode_to_vec(),
+            Self::RoleList(response) => response.encode_to_vec(),
             Self::Status(response) => response.encode_to_vec(),
         }
     }
@@ -121,6 +122,7 @@ fn role(name: &str, permissions: &[Permission]) -> String {
     text
 }
 
+/// Formats a permission's keys. In etcd's API, an empty `end` means one key, and a zero byte means no upper bound.
 fn range(key: &[u8], end: &[u8]) -> String {
     let displayed = String::from_utf8_lossy(key);
     let range = match end {

@@ -77,6 +77,7 @@ pub(crate) struct Tree {
 impl Tree {
     /// Starts `words` as a command line. `prepare` sets its environment and input.
     pub(crate) fn spawn(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Self> {
+        // If the watchdog dies, this process adopts the tree.
         set_child_subreaper(Some(getpid()))?;
         let child_exited = unix::signal(SignalKind::child())?;
         let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_TREE, words, prepare)?;
@@ -101,6 +102,7 @@ impl Tree {
                 None => self.child_exited.recv().await,
             };
         };
+        // A watchdog that failed or was killed may have left processes behind.
         if !watchdog.success() {
             processes::kill_all().await;
         }

@@ -41,23 +41,29 @@ impl Report {
         file.write_all_at(&[&[tag][..], &number.to_ne_bytes()].concat(), 0)
     }
 
+    /// Returns `None` until the watchdog has written its first report.
     pub(super) fn read(file: &File) -> Option<Self> {
         let mut bytes = [0; 5];
         file.read_exact_at(&mut bytes, 0).ok()?;
         let [tag, number @ ..] = bytes;
         let number = i32::from_ne_bytes(number);
-        [Self::Running, Self::NotStarted(number), Self::Exited(number)].get(usize::from(tag)).copied()
+        match tag {
+            0 => Some(Self::Running),
+            1 => Some(Self::NotStarted(number)),
+            2 => Some(Self::Exited(number)),
+            _ => None,
+        }
     }
 }
 
 pub(crate) async fn run(args: &[OsString]) -> Result<(), Failure> {
-    // The parent decides what a signal means.
+    // Catch the terminating signals and ignore them. The parent decides what a signal means.
     let _signals = Stop::new()?;
     watch(args).await.map_err(|error| Failure::new(code::ERROR, format!("cannot supervise the program: {error}")))
 }
 
 async fn watch(args: &[OsString]) -> io::Result<()> {
-    let [mode, parent, report, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
+    let [mode, parent, report_fd, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
     let parent_id = parent.to_string_lossy().parse::<i32>().map_err(io::Error::other)?;
     let parent_lives = || Pid::as_raw(getppid()) == parent_id;
 
@@ -70,8 +76,8 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
         return Ok(());
     }
 
-    let report = File::options().write(true).open(format!("/proc/{}/fd/{}", parent.display(), report.display()))?;
-    let program = match Command::new(program).args(args).spawn() {
+    let report = File::options().write(true).open(format!("/proc/{}/fd/{}", parent.display(), report_fd.display()))?;
+    let program_pid = match Command::new(program).args(args).spawn() {
         Ok(child) => Pid::from_child(&child),
         Err(error) => {
             return Report::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error())).write(&report);
@@ -86,7 +92,7 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     let mut state = Report::Running;
     while parent_lives() {
         let has_children = processes::reap(|pid, status| {
-            if pid == program && matches!(state, Report::Running) {
+            if pid == program_pid && matches!(state, Report::Running) {
                 state = Report::Exited(status.as_raw());
             }
         });
@@ -98,6 +104,7 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     }
 
     // The parent has died, and the program must not outlive it.
+    // A whole tree gets no grace period, because it may run under a lock that is no longer renewed.
     if mode == WAIT_FOR_PROGRAM {
         processes::signal_descendants(getpid(), Signal::TERM);
         let all_exited = async {

@@ -1,6 +1,9 @@
 //! `backup create`: chooses a member, and uploads its snapshot stream.
 
-use std::time::{Duration, Instant};
+use std::{
+    cmp::Reverse,
+    time::{Duration, Instant},
+};
 
 use chrono::Utc;
 use conclave_backup::{BackupUpload, Location, Manifest, Source};
@@ -74,7 +77,7 @@ impl CompletedBackup {
     }
 }
 
-/// Takes one backup atomically.
+/// Takes one backup atomically. `chain` names the series of increments that continues it, if there is one.
 pub(super) async fn create(
     session: &Session,
     location: &Location,
@@ -120,6 +123,7 @@ fn interrupted() -> Failure {
 struct SnapshotStream {
     endpoint: String,
     source: Source,
+    /// The first message, which was read early for its header and is still to be uploaded.
     first: Option<pb::SnapshotResponse>,
     rest: Streaming<pb::SnapshotResponse>,
     /// Keeps the connection open.
@@ -151,7 +155,7 @@ async fn open_snapshot_stream(session: &Session, allow_stale: bool) -> Result<Sn
     let targets = ranked_endpoints(session).await;
     let mut failure = None;
     for target in targets {
-        match open_stream(session, target, allow_stale).await {
+        match open_on_member(session, target, allow_stale).await {
             Ok(stream) => return Ok(stream),
             Err(error) => failure = Some(error),
         }
@@ -164,6 +168,15 @@ async fn open_snapshot_stream(session: &Session, allow_stale: bool) -> Result<Sn
     } else {
         failure.hint("If the cluster has no quorum, --consistency=s backs up one member's possibly stale state.")
     })
+}
+
+/// In order of preference as the source of a backup.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Follower,
+    Leader,
+    Learner,
+    Unresponsive,
 }
 
 /// Orders --endpoints: followers (most up to date first), the leader, learners, then unresponsive members, for their
@@ -187,19 +200,27 @@ async fn ranked_endpoints(session: &Session) -> Vec<Endpoint> {
     let mut ranked = Vec::new();
     for task in tasks {
         let (target, status) = task.await.expect("the task neither panics nor is aborted");
-        // The rank is the position in that order, and then the inverted index, so that the highest sorts first.
-        let rank = status.map_or((3, 0), |status| {
-            let is_leader = status.header.unwrap_or_default().member_id == status.leader;
-            let class = if status.is_learner { 2 } else { u8::from(is_leader) };
-            (class, u64::MAX - status.raft_applied_index)
-        });
+        let rank = match status {
+            Some(status) => {
+                let is_leader = status.header.unwrap_or_default().member_id == status.leader;
+                let role = if status.is_learner {
+                    Role::Learner
+                } else if is_leader {
+                    Role::Leader
+                } else {
+                    Role::Follower
+                };
+                (role, Reverse(status.raft_applied_index))
+            }
+            None => (Role::Unresponsive, Reverse(0)),
+        };
         ranked.push((rank, target));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, target)| target).collect()
 }
 
-async fn open_stream(session: &Session, target: Endpoint, allow_stale: bool) -> Result<SnapshotStream, Failure> {
+async fn open_on_member(session: &Session, target: Endpoint, allow_stale: bool) -> Result<SnapshotStream, Failure> {
     let mut client = endpoint::member_client(session, target);
     let endpoint = client.endpoint().to_owned();
     let deadline = client.deadline();
@@ -217,6 +238,7 @@ async fn open_stream(session: &Session, target: Endpoint, allow_stale: bool) -> 
         }
     }
 
+    // `rpc!` would drop the response's metadata, which has the lineage: fingerprints of the cluster's data directories.
     let limit = client.config.max_recv;
     let requested = client.call(Repeat::Yes, Deadline::NEVER, pb::SnapshotRequest {}, async |channel, request| {
         let response = stub!(AdminClient, channel, limit).archive(request).await?;

@@ -30,10 +30,10 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
     match command {
         Backup::Create { args, to, taken, manifest } => {
             require_no_args("create", &args)?;
-            let location = open("create", "--to", &to.to, &to.store)?;
+            let location = open_location("create", "--to", &to.to, &to.store)?;
             let session = Session::new(globals)?;
             // Create the file first, so that a bad path cannot fail a backup that is already stored.
-            let manifest_file = (!manifest.is_empty()).then(|| File::create(&manifest)).transpose()?;
+            let manifest_file = if manifest.is_empty() { None } else { Some(File::create(&manifest)?) };
             let created = create(&session, &location, &taken, None, &mut Stop::new()?).await?;
             if let Some(mut manifest_file) = manifest_file {
                 manifest_file.write_all(&created.manifest.encode())?;
@@ -43,21 +43,21 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
         Backup::Run { args, to, taken, schedule, keep } => {
             require_no_args("run", &args)?;
             let rules = rules(&keep)?;
-            let location = open("run", "--to", &to.to, &to.store)?;
+            let location = open_location("run", "--to", &to.to, &to.store)?;
             run::run(&Session::new(globals)?, &location, &taken, &schedule, rules).await
         }
         Backup::List { args, from } => {
             require_no_args("list", &args)?;
             let format = Format::parse(&globals.write_out)?;
-            let location = open("list", "--from", &from.from, &from.store)?;
+            let location = open_location("list", "--from", &from.from, &from.store)?;
             list::run(format, &Inventory::read(&location).await?)
         }
         Backup::Verify { args, from, all, test_restore_dir } => {
-            let location = open("verify", "--from", &from.from, &from.store)?;
+            let location = open_location("verify", "--from", &from.from, &from.store)?;
             verify(&location, &args, all, test_restore_dir.as_deref()).await
         }
         Backup::Fetch { args, from, allow_incomplete } => {
-            let location = open("fetch", "--from", &from.from, &from.store)?;
+            let location = open_location("fetch", "--from", &from.from, &from.store)?;
             let (name, file) = match args.as_slice() {
                 [file] => (None, file),
                 [name, file] => (Some(name.as_str()), file),
@@ -73,8 +73,8 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
                 [name] => Some(name.as_str()),
                 _ => return Err(Failure::bad_args("backup restore expects at most one name")),
             };
-            let location = open("restore", "--from", &from.from, &from.store)?;
-            restore::run(globals, &location, (name, &moment), &member, once).await
+            let location = open_location("restore", "--from", &from.from, &from.store)?;
+            restore::run(globals, &location, name, &moment, &member, once).await
         }
         Backup::Prune { args, from, keep, cluster_id, all_clusters, dry_run, verify } => {
             require_no_args("prune", &args)?;
@@ -82,7 +82,7 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
                 Failure::bad_args("backup prune expects --keep-last, --keep-days or both")
                     .hint("Backups that neither rule keeps are deleted. Preview the result with --dry-run.")
             })?;
-            let location = open("prune", "--from", &from.from, &from.store)?;
+            let location = open_location("prune", "--from", &from.from, &from.store)?;
             prune(&location, rules, cluster_id, all_clusters, dry_run, verify).await
         }
     }
@@ -105,7 +105,7 @@ fn rules(keep: &cli::Keep) -> Result<Option<Rules>, Failure> {
     Ok((last > 0 || days > 0).then_some(Rules { last, days }))
 }
 
-fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Location, Failure> {
+fn open_location(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Location, Failure> {
     if url.is_empty() {
         return Err(Failure::bad_args(format!("backup {command} expects {flag}"))
             .hint("Use file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix."));

@@ -35,14 +35,16 @@ struct Choice {
     furthest: Option<Base>,
 }
 
+/// With `once`, the command runs unattended, as in an init container, and succeeds if the directory holds a member.
 pub(super) async fn run(
     globals: &Globals,
     location: &Location,
-    (name, target): (Option<&str>, &RestoreTarget),
+    name: Option<&str>,
+    target: &RestoreTarget,
     member: &NewMember,
     once: bool,
 ) -> Result<(), Failure> {
-    let mut options = restore::work(member)?;
+    let mut options = restore::member_options(member)?;
     let format = restore::report_format(globals)?;
     match RestoreDir::may_begin(&options.data_dir) {
         Err(DataDirError::Occupied(_)) if once => {
@@ -61,7 +63,8 @@ pub(super) async fn run(
     }
 
     // A named backup is restored without increments, unless a point is given too.
-    let until = requested_point(target).or(name.is_none().then_some(Until::End));
+    let default_point = if name.is_some() { None } else { Some(Until::End) };
+    let until = requested_point(target).or(default_point);
     let Choice { backup, furthest } = match name {
         Some(name) => choose_by_name(location, name, until).await?,
         None => choose_by_point(location, target, once).await?,
@@ -99,7 +102,7 @@ async fn choose_by_name(location: &Location, name: &str, until: Option<Until>) -
     let backup = by_name(location, name).await?;
     let Some(until) = until else { return Ok(Choice { backup, furthest: None }) };
 
-    // The inventory's manifest lacks a chain that belongs to another history.
+    // Use the inventory's copy of the manifest, which names no chain of increments that belongs to another history.
     let inventory = Inventory::read(location).await?;
     let choice = inventory.histories.iter().find_map(|history| {
         let base = history.bases.iter().find(|base| base.backup.name == backup.name && backup.is_before(until))?;
@@ -111,7 +114,8 @@ async fn choose_by_name(location: &Location, name: &str, until: Option<Until>) -
     })
 }
 
-/// A revision can span any number of other writes, which its user may expect to get.
+/// Warns if a restore to `revision`, which ended at `index`, leaves out writes that created no revision. The user may
+/// expect the revision to include them.
 fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
     let end = furthest.end();
     // The later entries, less one for each later revision.
@@ -149,8 +153,10 @@ async fn download(
         Input::SnapshotFile(name) => location.download_snapshot(name, &options.file).await?,
         Input::Backup(backup, until) => {
             location.may_read(backup)?;
-            // A backup without a chain is its own end.
-            if let Some(until) = until.filter(|until| *until != Until::End || backup.chain.is_some()) {
+            // A backup without a chain of increments is its own end, so `Until::End` needs no download.
+            if let Some(until) = until
+                && (until != Until::End || backup.chain.is_some())
+            {
                 let increments = options.increments.insert(Increments { file: dir.join("increments"), until });
                 download_increments(location, backup, increments).await?;
             }
@@ -196,6 +202,7 @@ pub(super) async fn test_restore(location: &Location, backup: &Manifest, within:
     let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
         let origin = options.run_in(restore_dir, &mut |_, _, _| {})?.origin;
         let stopped = StoppedMember::open(&options.data_dir)?;
+        // Check that the log can be read, too.
         stopped.log()?;
         let census = stopped.state(&options.data_dir)?.census();
         Ok(format!("revision {}, {} keys, {}, index {}", origin.began, census.keys, census.counts(), origin.index))

@@ -2,6 +2,10 @@
 //!
 //! Timestamped logs go to standard error, and completed backups to standard output. For monitoring, use the exit code
 //! and `--status-file`.
+//!
+//! One loop takes full backups. With `--increments-every`, a second one *ships* increments: it stores the log entries
+//! since the previous increment. An unbroken series of increments is a *chain*, and restoring it needs a full backup as
+//! its *base*. So a full backup is taken at once when a new chain starts or the base is lost.
 
 use std::{cell::RefCell, fs, ops::RangeInclusive, path::Path, time::Duration};
 
@@ -46,7 +50,9 @@ struct Runner<'r> {
     snapshot_args: &'r SnapshotArgs,
     schedule: &'r Schedule,
     rules: Option<Rules>,
+    /// The content of `--status-file`.
     metrics: RefCell<BackupMetrics>,
+    /// The restorable span, which is served over HTTP for the Kubernetes operator.
     progress: watch::Sender<Progress>,
     /// The chain being written.
     chain: watch::Sender<Option<String>>,
@@ -91,7 +97,11 @@ pub(super) async fn run(
         Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
         Err(_) => None,
     };
-    let (newest, end) = resumed.filter(|(backup, _)| location.may_read(backup).is_ok()).unzip();
+    // A backup counts only if it is encrypted exactly when this run's backups are.
+    let (newest, chain_end) = match resumed {
+        Some((backup, chain_end)) if location.may_read(&backup).is_ok() => (Some(backup), chain_end),
+        _ => (None, None),
+    };
     log(&match &newest {
         Some(backup) => {
             format!("the newest backup in {} started at {}", location.display(), format_time(backup.created))
@@ -111,18 +121,20 @@ pub(super) async fn run(
         base: RefCell::default(),
         base_lost: watch::Sender::new(false),
     };
-    newest.iter().for_each(|backup| runner.record_backup(backup, Duration::ZERO));
+    if let Some(backup) = &newest {
+        runner.record_backup(backup, Duration::ZERO);
+    }
     let Some(every) = schedule.increments_every else { return runner.take_backups(newest, &mut stop).await };
 
     // Store an increment first, so that the next full backup can name its chain.
-    let end = end.flatten();
-    runner.chain.send_replace(end.map(|end| end.chain()));
-    runner.progress.send_modify(|progress| progress.end = end);
+    runner.chain.send_replace(chain_end.map(|end| end.chain()));
+    runner.progress.send_modify(|progress| progress.end = chain_end);
     if let Some(backup) = &newest {
         runner.publish_base(backup).await;
     }
-    let mut shipper = Shipper::new(session, location, end);
+    let mut shipper = Shipper::new(session, location, chain_end);
     runner.ship(&mut shipper).await?;
+
     let increments = async {
         loop {
             tokio::time::sleep(every).await;
@@ -149,7 +161,8 @@ async fn resume_point(
         return None;
     }
 
-    // Ask any member for the cluster's ID and position, and choose the last history that is not ahead of it.
+    // A history is the backups of one Raft log. Ask any member for the cluster's ID and position, and choose the last
+    // history that is not ahead of it. If no member responds, choose the last one.
     let mut position = None;
     for target in &session.config.targets {
         let mut client = endpoint::member_client(session, target.clone());
@@ -166,11 +179,12 @@ async fn resume_point(
             *cluster == format!("{:016x}", header.cluster_id) && *revision <= header.revision && *index <= committed
         })
     })?;
-    // Among equal keys the last one wins, so without increments this is the newest backup.
-    let base = history
-        .bases
-        .iter()
-        .max_by_key(|base| if with_increments { base.chain_end.map(|end| end.last) } else { None })?;
+    let base = if with_increments {
+        // The backup whose chain reaches furthest, and the newest of several such.
+        history.bases.iter().max_by_key(|base| base.chain_end.map(|end| end.last))?
+    } else {
+        history.bases.last()?
+    };
     Some((base.backup.clone(), base.chain_end))
 }
 
@@ -179,7 +193,7 @@ fn format_time(time: DateTime<Utc>) -> String {
 }
 
 impl Runner<'_> {
-    fn set_status(&self, change: impl FnOnce(&mut BackupMetrics)) {
+    fn update_status(&self, change: impl FnOnce(&mut BackupMetrics)) {
         change(&mut self.metrics.borrow_mut());
         write_status(&self.schedule.status_file, &self.metrics.borrow());
     }
@@ -188,7 +202,7 @@ impl Runner<'_> {
     fn record_backup(&self, backup: &Manifest, elapsed: Duration) {
         self.base.replace(Some(backup.parsed_name()));
         self.base_lost.send_replace(false);
-        self.set_status(|metrics| {
+        self.update_status(|metrics| {
             metrics.last_success = Some(backup.created);
             metrics.revision = backup.revision;
             metrics.index = backup.index;
@@ -200,23 +214,25 @@ impl Runner<'_> {
 
     /// Stores the writes since the last increment, and publishes the new end of the chain.
     async fn ship(&self, shipper: &mut Shipper<'_>) -> Result<(), Failure> {
-        let before = shipper.end.map(|end| end.last);
+        let previous_index = shipper.end.map(|end| end.last);
         shipper.ship().await?;
         let chain = shipper.end.map(|end| end.chain());
-        if self.chain.send_replace(chain.clone()).is_some_and(|before| Some(before) != chain) {
+        let previous_chain = self.chain.send_replace(chain.clone());
+        if previous_chain.is_some() && previous_chain != chain {
             log("no member's log continues from the last increment; starting a new chain with a full backup");
         }
 
-        self.set_status(|metrics| metrics.shipped = shipper.end.map(|end| end.time));
+        self.update_status(|metrics| metrics.shipped = shipper.end.map(|end| end.time));
         self.progress.send_modify(|progress| {
             progress.current_at = shipper.end.map(|end| end.time);
+            // The time of `shipper.end` advances even without writes, but `progress.end` names a stored increment.
             let position = |end: Increment| (end.chain(), end.last);
             if progress.end.map(position) != shipper.end.map(position) {
                 progress.end = shipper.end;
             }
         });
 
-        if shipper.end.map(|end| end.last) != before {
+        if shipper.end.map(|end| end.last) != previous_index {
             self.check_base().await;
         }
         Ok(())
@@ -224,6 +240,7 @@ impl Runner<'_> {
 
     /// Publishes the oldest backup in the chain of `newest`, or `newest` itself if the location cannot be listed.
     async fn publish_base(&self, newest: &Manifest) {
+        // Without a status port, nothing reads the progress.
         if self.progress.is_closed() {
             return;
         }
@@ -236,9 +253,12 @@ impl Runner<'_> {
     /// Requests a full backup if the one that the increments need is gone, for example through a lifecycle rule.
     async fn check_base(&self) {
         let Some(base) = self.base.borrow().clone() else { return };
+        // The manifest is missing or damaged. A failed request to the store proves nothing.
         let is_lost = matches!(named(self.location, &base).await, Ok(None | Some(Err(_))));
         // A newer backup may have replaced it during the check.
-        if is_lost && self.base.borrow_mut().take_if(|current| *current == base).is_some() {
+        let is_still_base = self.base.borrow().as_ref() == Some(&base);
+        if is_lost && is_still_base {
+            self.base.replace(None);
             log(&format!("the base of the increments is missing or damaged; taking a full backup to replace {base}"));
             self.base_lost.send_replace(true);
             self.progress.send_modify(|progress| progress.base = None);
@@ -251,10 +271,11 @@ impl Runner<'_> {
         let mut started = newest.as_ref().map(|backup| backup.created);
         let mut chain = newest.as_ref().and_then(|backup| backup.chain.clone());
         let mut has_succeeded = false;
-        while self.wait(started, &chain, stop).await {
+        while self.wait_until_due(started, &chain, stop).await {
             started = Some(Utc::now());
             chain.clone_from(&self.chain.borrow());
-            if self.base_lost.send_replace(false) {
+            let was_base_lost = self.base_lost.send_replace(false);
+            if was_base_lost {
                 newest = None;
             }
 
@@ -264,11 +285,10 @@ impl Runner<'_> {
                     self.record_backup(&created.manifest, created.elapsed);
                     emit(created.text(self.location).as_bytes())?;
                     // Test the previous backup, so that its increments are tested too.
-                    let previous = newest
-                        .replace(created.manifest.clone())
-                        .filter(|previous| chain.is_some() && previous.chain == chain);
+                    let previous = newest.replace(created.manifest.clone());
+                    let previous_in_chain = previous.filter(|previous| chain.is_some() && previous.chain == chain);
                     self.test_and_prune(
-                        previous.as_ref().unwrap_or(&created.manifest),
+                        previous_in_chain.as_ref().unwrap_or(&created.manifest),
                         Scope::HistoryOf(&created.manifest.name),
                     )
                     .await;
@@ -280,7 +300,8 @@ impl Runner<'_> {
                 }
                 Err(failure) => {
                     log(&format!("backup failed: {}", one_line(&failure)));
-                    self.set_status(|metrics| metrics.missed += 1);
+                    self.update_status(|metrics| metrics.missed += 1);
+                    // The count is at least 1 here, so `--max-missed=0` never matches.
                     if !has_succeeded || i64::from(self.metrics.borrow().missed) == self.schedule.max_missed {
                         // Exit code 5 is reserved for a requested stop.
                         return Err(failure.within(code::ERROR, |text| text));
@@ -293,7 +314,7 @@ impl Runner<'_> {
     }
 
     /// Waits until a backup is due or a chain needs a base. Returns false on a stop signal.
-    async fn wait(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
+    async fn wait_until_due(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
         let mut chains = self.chain.subscribe();
         let mut base_lost = self.base_lost.subscribe();
         while !stop.was_requested() {
@@ -344,21 +365,18 @@ impl Runner<'_> {
                     return log(&format!("test restore failed; skipping pruning: {}", one_line(&failure)));
                 }
             }
-            self.set_status(|metrics| metrics.last_test_restore = Some(Utc::now()));
+            self.update_status(|metrics| metrics.last_test_restore = Some(Utc::now()));
         }
 
+        // Without retention rules, nothing is pruned.
         let Some(rules) = self.rules else { return };
         let log_deletion = |description| {
             log(&format!("deleted {description}"));
             Ok::<_, Failure>(())
         };
         let pruned = async {
-            sweep(
-                self.location,
-                &plan_prune(self.location, rules, scope, self.snapshot_args.verify).await?,
-                log_deletion,
-            )
-            .await
+            let plan = plan_prune(self.location, rules, scope, self.snapshot_args.verify).await?;
+            sweep(self.location, &plan, log_deletion).await
         };
         if let Err(failure) = pruned.await {
             log(&format!("pruning failed: {}", one_line(&failure)));

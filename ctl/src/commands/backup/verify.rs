@@ -1,4 +1,7 @@
 //! `backup verify`: reads backups and their increments, and checks them against their manifests.
+//!
+//! An increment holds the log entries since the previous one. A chain is an unbroken series of increments, which
+//! several full backups can share.
 
 use std::path::Path;
 
@@ -38,7 +41,8 @@ pub(super) async fn verify(
             let mut manifests = vec![selection.base.backup.clone(), selection.history.newest().clone()];
             manifests.dedup();
             verify_all(location, &manifests, 0, test_restore_dir).await?;
-            selection.confirm(false)?.iter().for_each(warn);
+            let allow_incomplete = false;
+            selection.confirm(allow_incomplete)?.iter().for_each(warn);
             Ok(())
         }
         ([name], false) => verify_all(location, &[by_name(location, name).await?], 0, test_restore_dir).await,
@@ -99,6 +103,7 @@ async fn verify_all(
         };
         match verified {
             Ok(text) => emit((text + "\n").as_bytes())?,
+            // With a single backup, its own error says more than a count.
             Err(failure) if manifests.len() == 1 && failures == 0 => return Err(failure),
             Err(failure) => {
                 eprint!("{failure}");

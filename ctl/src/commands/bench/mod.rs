@@ -34,15 +34,15 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     }
     let shared = Shared::new(args, serializable(&args.consistency)?);
     let mut stop = Stop::new()?;
-    let clients = load::clients(&session, args.clients, args.connections).await?;
+    let clients = load::connect_clients(&session, args.clients, args.connections).await?;
     let mut cleaner = clients[0].clone();
     eprintln!("Test keys are written under {} and deleted at the end.", shared.prefix);
 
     let mut leases = Vec::new();
     let load = async {
+        // Reads need keys. If writing them fails or is stopped, that run is reported instead.
         if kind == Kind::Get {
-            let fill =
-                load::run(Pacer::new(None, None, Some(args.keys)), Fill::all(&clients, &shared), &mut stop).await;
+            let fill = load::run(Pacer::for_count(args.keys), Fill::all(&clients, &shared), &mut stop).await;
             if fill.stopped || fill.failed() > 0 {
                 return Ok(fill);
             }
@@ -56,7 +56,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
 
     // Clean up even if the load failed, and print the report even if the clean-up failed.
     let revoked = workload::end_leases(&mut cleaner, leases).await;
-    let cleaned = load::clean(&mut cleaner, shared.prefix.as_bytes()).await.map_err(|fault| {
+    let cleaned = load::delete_prefix(&mut cleaner, shared.prefix.as_bytes()).await.map_err(|fault| {
         Failure::from(fault)
             .hint(format!("Test keys remain; delete them with `conclavectl del --prefix {}`", shared.prefix))
     });
@@ -65,7 +65,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     emit(if session.printer.format == Format::Json { report.json() } else { report.text() }.as_bytes())?;
     cleaned?;
     revoked?;
-    match (load.stopped, load.service.count()) {
+    match (load.stopped, load.service_time.count()) {
         (true, _) => Err(Failure::silent(code::INTERRUPTED)),
         (false, 0) => Err(Failure::new(code::ERROR, "no request succeeded")),
         _ => Ok(()),
@@ -151,7 +151,7 @@ impl<'a> Report<'a> {
             connections: args.connections.min(args.clients),
             rate: (args.rate > 0.0).then_some(args.rate),
             seconds: round_to_thousandths(load.seconds),
-            requests: load.service.count(),
+            requests: load.service_time.count(),
             per_second: round_to_thousandths(load.per_second()),
             failed: load.failed(),
             errors: &load.errors,
@@ -223,7 +223,7 @@ mod tests {
         let mut load = Load { seconds: 2.0, ..Default::default() };
         for millis in 1..=1_000 {
             load.latency.add(Duration::from_millis(millis));
-            load.service.add(Duration::from_millis(1));
+            load.service_time.add(Duration::from_millis(1));
         }
         load.errors.insert("too slow".to_owned(), 3);
         let args = args();

@@ -109,8 +109,9 @@ impl Fill {
 }
 
 impl Worker for Fill {
-    async fn once(&mut self) -> Result<(), Fault> {
-        let number = self.next.replace(self.next.get() + 1);
+    async fn send_one(&mut self) -> Result<(), Fault> {
+        let number = self.next.get();
+        self.next.set(number + 1);
         self.shared.put(&mut self.client, self.shared.key(number)).await.map(drop)
     }
 }
@@ -126,7 +127,7 @@ enum Workload {
     Put,
     Get,
     Txn,
-    /// The client's own key, and its received events.
+    /// The client's own key, the watch on it, and the count of its events with the last revision seen.
     Watch(Bytes, Box<(Traffic, Tally)>),
     Lease,
     /// The lease that holds its locks.
@@ -156,8 +157,9 @@ impl BenchClient {
                 }
                 Kind::Lease => Workload::Lease,
                 Kind::Lock => {
-                    leases.push(grant(&mut client, i64::from(seconds) + LEASE_TTL_S).await?);
-                    Workload::Lock(leases[leases.len() - 1])
+                    let lease = grant(&mut client, i64::from(seconds) + LEASE_TTL_S).await?;
+                    leases.push(lease);
+                    Workload::Lock(lease)
                 }
             };
             all.push(Self { client, shared: shared.clone(), workload });
@@ -184,7 +186,7 @@ pub(super) async fn end_leases(client: &mut Client, leases: Vec<i64>) -> Result<
 }
 
 impl Worker for BenchClient {
-    async fn once(&mut self) -> Result<(), Fault> {
+    async fn send_one(&mut self) -> Result<(), Fault> {
         let client = &mut self.client;
         let shared = &*self.shared;
         match &mut self.workload {
@@ -200,7 +202,8 @@ impl Worker for BenchClient {
                 let revision = shared.put(client, key.clone()).await?;
                 let arrived = client.deadline().limit(async {
                     while tally.revision < revision {
-                        if !traffic.next(tally).await {
+                        let is_open = traffic.next(tally).await;
+                        if !is_open {
                             return false;
                         }
                     }

@@ -17,8 +17,12 @@ fn authority(url: &str) -> Option<String> {
     Endpoint::parse(url).ok().map(|endpoint| endpoint.authority())
 }
 
+/// Reports endpoints that belong to different clusters.
 fn clusters(report: &ClusterReport) -> Vec<Finding> {
-    let responded = report.inspection.probes.iter().filter_map(|probe| Some((probe, probe.response.as_ref().ok()?.0)));
+    let responded = report.inspection.probes.iter().filter_map(|probe| {
+        let (cluster, _member) = probe.response.as_ref().ok()?;
+        Some((probe, *cluster))
+    });
     let clusters: BTreeSet<u64> = responded.clone().map(|(_, cluster)| cluster).collect();
     if clusters.len() < 2 {
         return Vec::new();
@@ -74,6 +78,7 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
     report.inspection.probes.iter().filter_map(diagnose).collect()
 }
 
+/// Reports `bare` endpoints: those with `http://`, although certificates were given.
 fn unused_certificates(report: &ClusterReport) -> Vec<Finding> {
     let plaintext: Vec<_> =
         report.inspection.probes.iter().filter(|probe| probe.bare).map(|probe| probe.endpoint.as_str()).collect();

@@ -46,6 +46,8 @@ impl ClusterPoller {
                 (member::list(&mut self.client, deadline, false).await?, false)
             }
         };
+
+        // The member list shows a read replica as a learner.
         let has_learners = list.members.iter().any(|member| member.is_learner);
         let read_replicas =
             if has_learners { member::read_replicas(&mut self.client).await.unwrap_or_default() } else { Vec::new() };
@@ -57,7 +59,7 @@ impl ClusterPoller {
             let known = known_clients.remove(&member.client_ur_ls);
             let client = match known {
                 Some(client) => Ok(client),
-                None => targets(&member).map(|targets| Client::new(self.config.to(targets))),
+                None => targets(&member).map(|targets| Client::new(self.config.with_targets(targets))),
             };
             tasks.push(tokio::task::spawn_local(async move {
                 match client {

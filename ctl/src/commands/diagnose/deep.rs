@@ -72,7 +72,7 @@ async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointPr
     let has_certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
     let mut tasks = Vec::new();
     for target in session.config.targets.clone() {
-        let config = session.config.to(vec![target.clone()]);
+        let config = session.config.with_targets(vec![target.clone()]);
         tasks.push(tokio::task::spawn_local(async move {
             let mut client = Client::new(config.clone());
             let deadline = client.deadline();
@@ -83,8 +83,8 @@ async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointPr
                 (header.cluster_id, header.member_id)
             });
             let other_scheme = if response.is_err() { config.detect_other_scheme(&target).await } else { None };
-            let bare = has_certificates && target.text.starts_with("http://");
-            EndpointProbe { endpoint: target.text, response, other_scheme, bare }
+            let ignores_certificates = has_certificates && target.text.starts_with("http://");
+            EndpointProbe { endpoint: target.text, response, other_scheme, bare: ignores_certificates }
         }));
     }
 
@@ -95,7 +95,7 @@ async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointPr
     probes
 }
 
-/// An old revision, if it can still be read.
+/// Returns the revision that is `LONG_HISTORY` before `newest`, or `None` if it has been compacted.
 async fn old_revision(session: &Session, newest: i64) -> Result<Option<i64>, Fault> {
     let revision = (newest - LONG_HISTORY).max(1);
     let request = pb::RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
@@ -130,6 +130,7 @@ async fn keys(session: &Session) -> Result<Keys, Fault> {
         };
         let response = rpc!(client, Repeat::Yes, KvClient.range, request)?;
 
+        // `count` includes all keys from this page on, regardless of the limit.
         keys.all = keys.read + u64::try_from(response.count).unwrap_or_default();
         for kv in &response.kvs {
             keys.read += 1;

@@ -28,6 +28,7 @@ pub(in crate::commands) struct Scrape {
 struct ScrapedMetrics {
     member: u64,
     page: Page,
+    /// Lower and upper bounds on how far the member's clock is ahead, in seconds.
     clock_offset: Option<(f64, f64)>,
     certificate: Option<Validity>,
 }
@@ -79,7 +80,7 @@ async fn scrape(endpoint: MetricsEndpoint) -> Scrape {
     Scrape { endpoint: endpoint.text, member: endpoint.member, metrics: metrics.await }
 }
 
-/// Attaches scrape results to their members.
+/// Attaches scrape results to their members. A failed scrape goes to `unseen`, the list of checks that were not made.
 pub(in crate::commands) fn attach_pages(report: &mut ClusterReport, scrapes: Vec<Scrape>) {
     for Scrape { endpoint, member, metrics } in scrapes {
         let reason = match metrics {

@@ -46,7 +46,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Sends requests sequentially.
 pub(super) trait Worker {
     /// Sends one request and waits for its response.
-    async fn once(&mut self) -> Result<(), Fault>;
+    async fn send_one(&mut self) -> Result<(), Fault>;
 }
 
 /// The results of a run.
@@ -55,7 +55,7 @@ pub(super) struct Load {
     /// From when a request was due.
     pub(super) latency: Times,
     /// From when it was sent.
-    pub(super) service: Times,
+    pub(super) service_time: Times,
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) seconds: f64,
     /// The run was interrupted.
@@ -67,12 +67,12 @@ impl Load {
         match response {
             Ok(()) => {
                 self.latency.add(due.elapsed());
-                self.service.add(sent.elapsed());
+                self.service_time.add(sent.elapsed());
             }
             Err(fault) => {
                 let text = fault.text();
-                let known = self.errors.len() < MAX_ERRORS || self.errors.contains_key(&text);
-                *self.errors.entry(if known { text } else { "others".to_owned() }).or_default() += 1;
+                let is_tracked = self.errors.len() < MAX_ERRORS || self.errors.contains_key(&text);
+                *self.errors.entry(if is_tracked { text } else { "others".to_owned() }).or_default() += 1;
             }
         }
     }
@@ -82,7 +82,7 @@ impl Load {
     }
 
     pub(super) fn per_second(&self) -> f64 {
-        if self.seconds > 0.0 { self.service.count() as f64 / self.seconds } else { 0.0 }
+        if self.seconds > 0.0 { self.service_time.count() as f64 / self.seconds } else { 0.0 }
     }
 }
 
@@ -92,8 +92,10 @@ pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop
     let load = Rc::new(RefCell::new(Load::default()));
     let started = Instant::now();
     pacer.borrow_mut().begin(started);
-    let tasks: Vec<_> =
-        workers.into_iter().map(|worker| tokio::task::spawn_local(work(worker, pacer.clone(), load.clone()))).collect();
+    let tasks: Vec<_> = workers
+        .into_iter()
+        .map(|worker| tokio::task::spawn_local(run_worker(worker, pacer.clone(), load.clone())))
+        .collect();
     let all_finished = async {
         for task in tasks {
             task.await.expect("the task neither panics nor is aborted");
@@ -113,7 +115,7 @@ pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop
             _ = ticks.tick() => progress.report(|| {
                 let load = load.borrow();
                 let position = pacer.borrow().progress(started.elapsed());
-                let done = load.service.count();
+                let done = load.service_time.count();
                 format!("{position}, {done} done, {} failed", load.failed())
             }),
         }
@@ -125,24 +127,25 @@ pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop
     load
 }
 
-async fn work<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: Rc<RefCell<Load>>) {
+async fn run_worker<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: Rc<RefCell<Load>>) {
     loop {
         let next = pacer.borrow_mut().next(Instant::now());
         let Some(mut due) = next else { return };
         let was_idle = due > Instant::now();
         // Sleep in steps, to notice when the run is stopped.
-        while due > Instant::now() && !pacer.borrow().is_finished() {
+        while due > Instant::now() && !pacer.borrow().was_stopped() {
             tokio::time::sleep_until(due.min(Instant::now() + PROGRESS_INTERVAL).into()).await;
         }
+        // The worker was ready in time, so a slightly late timer is not the cluster's latency.
         if was_idle && due.elapsed() < TIMER_SLACK {
             due = Instant::now();
         }
-        if pacer.borrow().is_finished() {
+        if pacer.borrow().was_stopped() {
             return;
         }
 
         let sent = Instant::now();
-        let response = worker.once().await;
+        let response = worker.send_one().await;
         load.borrow_mut().add(due, sent, response);
     }
 }
@@ -151,13 +154,17 @@ async fn work<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: Rc<RefC
 ///
 /// # Errors
 /// If one of the connections cannot be made.
-pub(super) async fn clients(session: &Session, clients: usize, connections: usize) -> Result<Vec<Client>, Failure> {
+pub(super) async fn connect_clients(
+    session: &Session,
+    clients: usize,
+    connections: usize,
+) -> Result<Vec<Client>, Failure> {
     let mut created: Vec<Client> = Vec::new();
     for number in 0..connections.min(clients) {
         let mut targets = session.config.targets.clone();
         let first = number % targets.len();
         targets.rotate_left(first);
-        let mut client = Client::new(session.config.to(targets));
+        let mut client = Client::new(session.config.with_targets(targets));
         let deadline = client.deadline();
         client.connected(deadline).await?;
         created.push(client);
@@ -166,7 +173,7 @@ pub(super) async fn clients(session: &Session, clients: usize, connections: usiz
 }
 
 /// Deletes all keys with `prefix` and returns the revision.
-pub(super) async fn clean(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
+pub(super) async fn delete_prefix(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
     let key = Bytes::copy_from_slice(prefix);
     let request = pb::DeleteRangeRequest { range_end: state::prefix_end(&key), key, prev_kv: false };
     let deadline = Deadline::after(CLEANUP_TIMEOUT);
@@ -185,7 +192,7 @@ mod tests {
     struct Stalls(u32);
 
     impl Worker for Stalls {
-        async fn once(&mut self) -> Result<(), Fault> {
+        async fn send_one(&mut self) -> Result<(), Fault> {
             self.0 += 1;
             if self.0 == 10 {
                 let _ = tokio::time::timeout(Duration::from_millis(200), std::future::pending::<()>()).await;
@@ -205,8 +212,8 @@ mod tests {
         let load = load(Pacer::new(Some(500.0), None, Some(250))).await;
         assert_eq!((load.latency.count(), load.failed(), load.errors["no"]), (249, 1, 1));
         assert!(load.latency.quantile(0.8) > 0.05, "{}", load.latency.quantile(0.8));
-        assert!(load.service.quantile(0.8) < 0.05, "{}", load.service.quantile(0.8));
-        assert!(load.latency.max() >= 0.2 && load.service.max() >= 0.2);
+        assert!(load.service_time.quantile(0.8) < 0.05, "{}", load.service_time.quantile(0.8));
+        assert!(load.latency.max() >= 0.2 && load.service_time.max() >= 0.2);
     }
 
     #[tokio::test]

@@ -5,17 +5,22 @@ use std::time::{Duration, Instant};
 pub(in crate::commands) struct Pacer {
     /// Requests per second, or `None` to send whenever a worker is free.
     rate: Option<f64>,
-    time: Option<Duration>,
-    max: Option<u64>,
+    duration: Option<Duration>,
+    max_requests: Option<u64>,
     started: Instant,
     issued: u64,
     ended: bool,
 }
 
 impl Pacer {
-    /// Creates a schedule that ends after `time` or `max` requests, whichever comes first.
-    pub(in crate::commands) fn new(rate: Option<f64>, time: Option<Duration>, max: Option<u64>) -> Self {
-        Self { rate, time, max, started: Instant::now(), issued: 0, ended: false }
+    /// Creates a schedule that ends after `duration` or `max_requests` requests, whichever comes first.
+    pub(in crate::commands) fn new(rate: Option<f64>, duration: Option<Duration>, max_requests: Option<u64>) -> Self {
+        Self { rate, duration, max_requests, started: Instant::now(), issued: 0, ended: false }
+    }
+
+    /// Creates a schedule that sends `count` requests as fast as possible.
+    pub(in crate::commands) fn for_count(count: u64) -> Self {
+        Self::new(None, None, Some(count))
     }
 
     pub(super) fn begin(&mut self, now: Instant) {
@@ -29,8 +34,9 @@ impl Pacer {
             Some(rate) => self.started.checked_add(Duration::try_from_secs_f64(self.issued as f64 / rate).ok()?)?,
             None => now,
         };
-        let late = self.time.is_some_and(|time| due.max(now) >= self.started + time);
-        if self.ended || late || self.max.is_some_and(|max| self.issued >= max) {
+        let is_past_end = self.duration.is_some_and(|duration| due.max(now) >= self.started + duration);
+        let is_all_issued = self.max_requests.is_some_and(|max_requests| self.issued >= max_requests);
+        if self.ended || is_past_end || is_all_issued {
             return None;
         }
         self.issued += 1;
@@ -42,15 +48,16 @@ impl Pacer {
         self.ended = true;
     }
 
-    pub(super) fn is_finished(&self) -> bool {
+    /// Whether [`Self::end`] was called. Reaching the duration or the count does not set this.
+    pub(super) fn was_stopped(&self) -> bool {
         self.ended
     }
 
     /// Describes the progress.
     pub(super) fn progress(&self, elapsed: Duration) -> String {
-        match (self.time, self.max) {
-            (Some(time), _) => format!("{} of {} s", elapsed.as_secs().min(time.as_secs()), time.as_secs()),
-            (None, Some(max)) => format!("{} of {max}", self.issued),
+        match (self.duration, self.max_requests) {
+            (Some(duration), _) => format!("{} of {} s", elapsed.as_secs().min(duration.as_secs()), duration.as_secs()),
+            (None, Some(max_requests)) => format!("{} of {max_requests}", self.issued),
             (None, None) => format!("{} s", elapsed.as_secs()),
         }
     }
@@ -95,6 +102,6 @@ mod tests {
         let mut pacer = Pacer::new(None, None, None);
         assert!(pacer.next(started).is_some());
         pacer.end();
-        assert!(pacer.next(started).is_none() && pacer.is_finished());
+        assert!(pacer.next(started).is_none() && pacer.was_stopped());
     }
 }

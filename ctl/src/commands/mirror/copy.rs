@@ -1,4 +1,6 @@
 //! Reading the source: all keys at one revision, a page at a time, and then their changes.
+//!
+//! Both commands use this code. The destination has a checkpoint under `mirror`, and none under `make-mirror`.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
@@ -12,7 +14,7 @@ use conclave_wire::{
 
 use super::{
     back_off,
-    destination::{Changes, Destination},
+    destination::{Changes, Destination, Put},
 };
 use crate::{
     client::{self, Fault, Repeat},
@@ -30,7 +32,7 @@ pub(super) struct Mirror {
     pub(super) destination: Destination,
     pub(super) prefix: Bytes,
     /// The prefix at the destination.
-    pub(super) renamed: Bytes,
+    pub(super) dest_prefix: Bytes,
 }
 
 fn first_page(prefix: &Bytes) -> RangeRequest {
@@ -51,22 +53,24 @@ impl Mirror {
     pub(super) async fn observe(&self) -> Result<(pb::ResponseHeader, bool), Error> {
         let count = |prefix| RangeRequest { count_only: true, ..first_page(prefix) };
         let header = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
-        Ok((header, self.destination.client.range(count(&self.renamed)).await?.count > 0))
+        Ok((header, self.destination.client.range(count(&self.dest_prefix)).await?.count > 0))
     }
 
     /// `make-mirror` repeats the step that failed. `mirror` starts again from its checkpoint, which it validates first.
     fn retries_in_place(&self, error: &Error) -> bool {
-        error.is_transient() && !self.destination.is_claimed()
+        error.is_transient() && !self.destination.has_checkpoint()
     }
 
     fn destination_key(&self, key: &[u8]) -> Bytes {
-        [&self.renamed[..], &key[self.prefix.len()..]].concat().into()
+        [&self.dest_prefix[..], &key[self.prefix.len()..]].concat().into()
     }
 
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
+    ///
+    /// Keys keep their leases only if `leases` is given. `make-mirror` only writes, and deletes no stray key.
     pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
         let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
-        let mut destination_range = first_page(&self.renamed);
+        let mut destination_range = first_page(&self.dest_prefix);
         let mut progress = Progress::new();
         // Without changes, this only sets the checkpoint.
         self.destination.write(Changes::new(), revision).await?;
@@ -81,6 +85,7 @@ impl Mirror {
                 page => page?,
             };
             progress.report(|| format!("{} keys to go", page.count));
+            // Read the later pages at the revision of the first.
             if source_range.revision == 0 {
                 source_range.revision = page.header.unwrap_or_default().revision;
             }
@@ -90,7 +95,7 @@ impl Mirror {
             let mut wanted = page
                 .kvs
                 .into_iter()
-                .map(|kv| (self.destination_key(&kv.key), Some((kv.value, lease(kv.lease)))))
+                .map(|kv| (self.destination_key(&kv.key), Some(Put { value: kv.value, lease: lease(kv.lease) })))
                 .collect();
             if let Some(leases) = &mut leases {
                 let rejected = |fault: Fault| Error::Refused { code: tonic::Code::Unknown, text: fault.text() };
@@ -100,11 +105,14 @@ impl Mirror {
             // Compare this page with the part of the destination that it covers, and write the differences.
             let range_end =
                 next.as_ref().map_or_else(|| destination_range.range_end.clone(), |next| self.destination_key(next));
-            if self.destination.is_claimed() {
+            if self.destination.has_checkpoint() {
                 self.compare(RangeRequest { range_end: range_end.clone(), ..destination_range.clone() }, &mut wanted)
                     .await?;
             }
-            self.destination.write(wanted, if next.is_some() { revision } else { source_range.revision }).await?;
+            // The copy is complete only with the last page, so the checkpoint stays until then.
+            let checkpoint_revision = if next.is_some() { revision } else { source_range.revision };
+            self.destination.write(wanted, checkpoint_revision).await?;
+
             let Some(next) = next else { break };
             source_range.key = next;
             destination_range.key = range_end;
@@ -121,8 +129,12 @@ impl Mirror {
             let mut stray = Changes::new();
             for kv in page.kvs {
                 match wanted.get(&kv.key) {
-                    None => drop(stray.insert(kv.key, None)),
-                    Some(Some(same)) if *same == (kv.value, kv.lease) => drop(wanted.remove(&kv.key)),
+                    None => {
+                        stray.insert(kv.key, None);
+                    }
+                    Some(Some(put)) if put.value == kv.value && put.lease == kv.lease => {
+                        wanted.remove(&kv.key);
+                    }
                     Some(_) => {}
                 }
             }
@@ -135,7 +147,8 @@ impl Mirror {
     /// Copies changes from revision `from`. `report` formats the count and revision for progress lines.
     pub(super) async fn follow(&mut self, from: i64, report: fn(u64, i64) -> String) -> Result<Infallible, Error> {
         let mut watcher = self.source.watch(Keys::prefix(self.prefix.clone()), from);
-        if self.destination.is_claimed() {
+        if self.destination.has_checkpoint() {
+            // The source may come back with another history, so `mirror` compares all keys before it continues.
             watcher = watcher.fail_on_disconnect();
         }
         let mut backoff = Backoff::default();
@@ -178,12 +191,14 @@ impl Mirror {
         for same_revision in events.chunk_by(|a, b| revision(a) == revision(b)) {
             let change = |event: &Event| {
                 let kv = event.kv.as_ref()?;
-                Some((self.destination_key(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
+                let put = (event.r#type() == EventType::Put).then(|| Put { value: kv.value.clone(), lease: 0 });
+                Some((self.destination_key(&kv.key), put))
             };
             // The last change to a key wins.
             let mut changes = same_revision.iter().filter_map(change).collect();
-            if !self.destination.is_claimed() || !self.destination.fits(&buffered, &changes) {
-                self.destination.write(std::mem::take(&mut buffered), revision(&same_revision[0]) - 1).await?;
+            if !self.destination.has_checkpoint() || !self.destination.fits(&buffered, &changes) {
+                let previous_revision = revision(&same_revision[0]) - 1;
+                self.destination.write(std::mem::take(&mut buffered), previous_revision).await?;
             }
             buffered.append(&mut changes);
         }
@@ -200,11 +215,11 @@ pub(super) struct Leases {
 impl Leases {
     /// Grants the keys' leases at the destination with the same IDs, and drops keys whose lease has expired.
     async fn grant(&mut self, wanted: &mut Changes) -> Result<(), Fault> {
-        for id in wanted.values().flatten().map(|(_, id)| *id).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
+        for id in wanted.values().flatten().map(|put| put.lease).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
             let request = pb::LeaseTimeToLiveRequest { id, keys: false };
             let ttl = rpc!(self.source, Repeat::Yes, LeaseClient.lease_time_to_live, request)?.granted_ttl;
             if ttl <= 0 {
-                wanted.retain(|_, change| change.as_ref().is_none_or(|(_, lease)| *lease != id));
+                wanted.retain(|_, change| change.as_ref().is_none_or(|put| put.lease != id));
             } else if let Err(fault) =
                 rpc!(self.destination, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id })
                 && fault.text() != "etcdserver: lease already exists"

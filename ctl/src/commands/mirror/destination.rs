@@ -1,5 +1,10 @@
-//! Writes to the destination cluster. Each transaction compares and advances the checkpoint, so a delayed one cannot
-//! undo a later one, and the older of two mirrors stops.
+//! Writes to the destination cluster.
+//!
+//! `mirror` keeps a *checkpoint* there: a key that says up to which source revision the copy is complete. Each
+//! transaction requires the checkpoint's last value and writes a new one. So a delayed transaction cannot undo a later
+//! one, and once a second mirror has claimed the checkpoint, the first one stops.
+//!
+//! `make-mirror` has no checkpoint, and its transactions are unconditional.
 
 use std::collections::BTreeMap;
 
@@ -17,26 +22,35 @@ const MAX_BYTES: usize = 1 << 20;
 /// Maximum attempts of a transaction with an unknown outcome.
 const MAX_ATTEMPTS: usize = 10;
 
-/// Value and lease by destination key, or `None` for a deletion.
-pub(super) type Changes = BTreeMap<Bytes, Option<(Bytes, i64)>>;
+/// The new state of a key.
+pub(super) struct Put {
+    pub(super) value: Bytes,
+    /// 0 for no lease.
+    pub(super) lease: i64,
+}
+
+/// Changes by destination key. `None` deletes the key.
+pub(super) type Changes = BTreeMap<Bytes, Option<Put>>;
 
 /// The value of the checkpoint, as JSON (`docs/disk-format.md`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     version: u32,
+    /// The source's cluster ID, in hexadecimal.
     cluster: String,
     prefix: String,
     dest_prefix: String,
     /// All changes of the source up to here are copied; 0 while keys are compared.
     revision: i64,
-    /// Random run ID. `writes` counts the run's transactions.
+    /// A random ID of the process that owns the checkpoint.
     run: u32,
+    /// The number of that run's transactions. It makes each value differ from the last, even at the same revision.
     writes: u64,
 }
 
 impl Checkpoint {
-    pub(super) fn new(cluster: u64, prefix: &[u8], renamed: &[u8]) -> Self {
-        let [prefix, dest_prefix] = [prefix, renamed].map(|bytes| bytes.escape_ascii().to_string());
+    pub(super) fn new(cluster: u64, prefix: &[u8], dest_prefix: &[u8]) -> Self {
+        let [prefix, dest_prefix] = [prefix, dest_prefix].map(|bytes| bytes.escape_ascii().to_string());
         Self {
             version: 1,
             cluster: format!("{cluster:x}"),
@@ -48,14 +62,21 @@ impl Checkpoint {
         }
     }
 
-    /// Resumes a stored checkpoint, if it matches this source and is not past revision `now`.
-    pub(super) fn resumed(&self, stored: &[u8], now: i64) -> Option<Self> {
-        let found = Self { run: self.run, writes: self.writes, ..serde_json::from_slice(stored).ok()? };
-        let acceptable = Self { revision: found.revision.clamp(0, now), ..self.clone() };
-        (found == acceptable).then_some(found)
+    /// Returns this checkpoint at the revision of the `stored` one. Returns `None` if that is invalid, belongs to
+    /// another source or prefix, or is ahead of the source.
+    pub(super) fn resumed(&self, stored: &[u8], source_revision: i64) -> Option<Self> {
+        let stored: Self = serde_json::from_slice(stored).ok()?;
+        let is_same_mirror = stored.version == self.version
+            && stored.cluster == self.cluster
+            && stored.prefix == self.prefix
+            && stored.dest_prefix == self.dest_prefix;
+        if !is_same_mirror || !(0..=source_revision).contains(&stored.revision) {
+            return None;
+        }
+        Some(Self { revision: stored.revision, ..self.clone() })
     }
 
-    fn value(&self) -> Bytes {
+    fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("strings and numbers serialize to JSON").into()
     }
 }
@@ -66,16 +87,17 @@ pub(super) struct Destination {
     max_changes: usize,
     /// The checkpoint's key and last known value. `make-mirror` has none.
     checkpoint: Option<(Bytes, Checkpoint)>,
+    /// The number of puts and deletions written so far.
     pub(super) copied: u64,
 }
 
-fn change_bytes((key, change): (&Bytes, &Option<(Bytes, i64)>)) -> usize {
-    key.len() + change.as_ref().map_or(0, |(value, _)| value.len())
+fn change_bytes((key, change): (&Bytes, &Option<Put>)) -> usize {
+    key.len() + change.as_ref().map_or(0, |put| put.value.len())
 }
 
-fn operation((key, change): (Bytes, Option<(Bytes, i64)>)) -> RequestOp {
+fn operation((key, change): (Bytes, Option<Put>)) -> RequestOp {
     let request = match change {
-        Some((value, lease)) => Request::RequestPut(PutRequest { key, value, lease, ..Default::default() }),
+        Some(Put { value, lease }) => Request::RequestPut(PutRequest { key, value, lease, ..Default::default() }),
         None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
     };
     RequestOp { request: Some(request) }
@@ -88,7 +110,7 @@ impl Destination {
 
     /// Takes ownership of the checkpoint and returns its new value.
     pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
-        let value = checkpoint.value();
+        let value = checkpoint.encode();
         self.client.put(key.clone(), value.clone()).await?;
         self.checkpoint = Some((key, checkpoint));
         // From now on, one operation of each transaction writes the checkpoint.
@@ -96,16 +118,18 @@ impl Destination {
         Ok(value)
     }
 
+    /// Deletes the checkpoint.
     pub(super) async fn release(&mut self) -> Result<(), Error> {
         let Some((key, _)) = self.checkpoint.take() else { return Ok(()) };
         self.client.delete(&Keys::one(key)).await.map(drop)
     }
 
-    pub(super) fn is_claimed(&self) -> bool {
+    /// True for `mirror`, and false for `make-mirror`.
+    pub(super) fn has_checkpoint(&self) -> bool {
         self.checkpoint.is_some()
     }
 
-    /// See [`Checkpoint::revision`].
+    /// Returns the source revision up to which the copy is complete, or 0 if there is none.
     pub(super) fn revision(&self) -> i64 {
         self.checkpoint.as_ref().map_or(0, |(_, checkpoint)| checkpoint.revision)
     }
@@ -119,31 +143,48 @@ impl Destination {
     /// Writes changes in as few transactions as possible. The last sets the checkpoint to `revision`.
     pub(super) async fn write(&mut self, mut changes: Changes, revision: i64) -> Result<(), Error> {
         // A key of the source must not overwrite the checkpoint.
-        changes.retain(|key, _| self.checkpoint.as_ref().is_none_or(|(checkpoint_key, _)| key != checkpoint_key));
-        while !changes.is_empty() || (self.is_claimed() && self.revision() != revision) {
-            let mut success = Vec::new();
-            let mut size = 0;
-            while let Some(next) = changes.first_key_value().map(change_bytes)
-                && (success.is_empty() || (success.len() < self.max_changes && size + next <= MAX_BYTES))
-            {
-                size += next;
-                success.extend(changes.pop_first().map(operation));
-            }
-            let count = success.len() as u64;
-            self.commit(success, if changes.is_empty() { revision } else { self.revision() }).await?;
+        if let Some((checkpoint_key, _)) = &self.checkpoint {
+            changes.remove(checkpoint_key);
+        }
+
+        // Even without changes, it takes a transaction to move the checkpoint.
+        while !changes.is_empty() || (self.has_checkpoint() && self.revision() != revision) {
+            let operations = self.take_batch(&mut changes);
+            let count = operations.len() as u64;
+            let checkpoint_revision = if changes.is_empty() { revision } else { self.revision() };
+            self.commit(operations, checkpoint_revision).await?;
             self.copied += count;
         }
         Ok(())
     }
 
-    async fn commit(&mut self, success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
-        let mut attempts = 1..MAX_ATTEMPTS;
+    /// Removes as many changes as fit in one transaction. The first is taken even if it exceeds the limits.
+    fn take_batch(&self, changes: &mut Changes) -> Vec<RequestOp> {
+        let mut operations = Vec::new();
+        let mut bytes = 0;
+        while let Some(next_bytes) = changes.first_key_value().map(change_bytes) {
+            let fits = operations.len() < self.max_changes && bytes + next_bytes <= MAX_BYTES;
+            if !fits && !operations.is_empty() {
+                break;
+            }
+            bytes += next_bytes;
+            operations.extend(changes.pop_first().map(operation));
+        }
+        operations
+    }
+
+    /// Sends one transaction, with retries. Repeating its puts and deletions is harmless.
+    async fn commit(&mut self, operations: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
+        let mut attempts = 1;
         let mut backoff = Backoff::default();
         loop {
-            match self.attempt(success.clone(), revision).await {
+            match self.try_commit(operations.clone(), revision).await {
                 // `make-mirror` has no checkpoint to resume from, so it must not lose this write.
-                Err(error) if error.is_transient() && !self.is_claimed() => super::back_off(&mut backoff, &error).await,
-                Err(Error::Unknown(reason)) if attempts.next().is_some() => {
+                Err(error) if error.is_transient() && !self.has_checkpoint() => {
+                    super::back_off(&mut backoff, &error).await
+                }
+                Err(Error::Unknown(reason)) if attempts < MAX_ATTEMPTS => {
+                    attempts += 1;
                     eprintln!("Warning: retrying a write with an unknown outcome: {reason}");
                 }
                 done => return done,
@@ -151,26 +192,32 @@ impl Destination {
         }
     }
 
-    async fn attempt(&mut self, mut success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
+    /// Sends a transaction once. Fails with `Error::Conflict` if this run no longer owns the checkpoint.
+    async fn try_commit(&mut self, mut operations: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
         let Some((key, checkpoint)) = &mut self.checkpoint else {
-            return self.client.txn(TxnRequest { success, ..Default::default() }).await.map(drop);
+            return self.client.txn(TxnRequest { success: operations, ..Default::default() }).await.map(drop);
         };
 
         let next = Checkpoint { revision, writes: checkpoint.writes + 1, ..checkpoint.clone() };
-        success.push(operation((key.clone(), Some((next.value(), 0)))));
+        operations.push(operation((key.clone(), Some(Put { value: next.encode(), lease: 0 }))));
         let target = CompareTarget::Value.into();
-        let target_union = Some(TargetUnion::Value(checkpoint.value()));
+        let target_union = Some(TargetUnion::Value(checkpoint.encode()));
         let compare = vec![Compare { key: key.clone(), target, target_union, ..Default::default() }];
-        if self.client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?.succeeded {
+        if self.client.txn(TxnRequest { compare, success: operations, failure: Vec::new() }).await?.succeeded {
             *checkpoint = next;
             return Ok(());
         }
 
         // The checkpoint has moved: through a delayed attempt of this run, or through another mirror.
-        let found =
-            self.client.get(key.clone()).await?.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok());
-        *checkpoint = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
-        Err(Error::Unknown("an earlier attempt succeeded after all".to_owned()))
+        let stored = self.client.get(key.clone()).await?;
+        match stored.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok()) {
+            Some(stored) if stored.run == next.run => {
+                *checkpoint = stored;
+                // This error makes `commit` send the operations again, against the stored checkpoint.
+                Err(Error::Unknown("an earlier attempt succeeded after all".to_owned()))
+            }
+            _ => Err(Error::Conflict),
+        }
     }
 }
 
@@ -183,7 +230,7 @@ mod tests {
         let golden =
             r#"{"version":1,"cluster":"c1","prefix":"a\\xff","dest_prefix":"b","revision":7,"run":5,"writes":0}"#;
         let fresh = Checkpoint { run: 5, ..Checkpoint::new(0xc1, b"a\xff", b"b") };
-        assert_eq!(fresh.resumed(golden.as_bytes(), 7).map(|found| found.value()), Some(golden.into()));
+        assert_eq!(fresh.resumed(golden.as_bytes(), 7).map(|found| found.encode()), Some(golden.into()));
         for (is, other) in [("c1", "c2"), (":1", ":2"), (":7", ":8"), ("\"b\"", "\"\""), ("}", "")] {
             assert_eq!(fresh.resumed(golden.replace(is, other).as_bytes(), 7), None, "{other}");
         }

@@ -26,6 +26,9 @@ use crate::{
 use copy::{Leases, Mirror};
 use destination::{Checkpoint, Destination};
 
+/// As in etcd's API, revision 0 stands for the current one.
+const CURRENT_REVISION: i64 = 0;
+
 /// Reports a transient error and waits before the next attempt.
 async fn back_off(backoff: &mut Backoff, error: &Error) {
     warn(format_args!("{error}; reconnecting"));
@@ -54,7 +57,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
     let destination = Destination::new(destination_config.options().connect().await.map_err(Fault::from)?, max_txn_ops);
 
     let prefix = bytes(ends.prefix);
-    let renamed = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
+    let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
         (true, _) => Bytes::new(),
         (false, other) if other.is_empty() => prefix.clone(),
         (false, other) => other,
@@ -62,7 +65,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
 
     let mut leases = Leases { source: Client::new(source_config), destination: Client::new(destination_config) };
     warn_of_znodes(&mut leases.source).await;
-    Ok((Mirror { source, destination, prefix, renamed }, leases))
+    Ok((Mirror { source, destination, prefix, dest_prefix }, leases))
 }
 
 /// Stays silent if the source is etcd, or the user may not see the tree.
@@ -75,11 +78,11 @@ async fn warn_of_znodes(source: &mut Client) {
     }
 }
 
-pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {
+pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {
     let (mut mirror, _) = connect(globals, "make-mirror", args.ends).await?;
     let mut stop = Stop::new()?;
     let work = async {
-        let from = if args.rev > 0 { args.rev } else { mirror.copy(0, None).await? + 1 };
+        let from = if args.rev > 0 { args.rev } else { mirror.copy(CURRENT_REVISION, None).await? + 1 };
         mirror.follow(from, |copied, _| copied.to_string()).await
     };
     tokio::select! {
@@ -90,10 +93,12 @@ pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(),
 
 pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Failure> {
     let (mut mirror, mut leases) = connect(globals, "mirror", args.ends).await?;
-    let key = args.checkpoint_key.map_or_else(|| [b"__conclave/mirror/", &mirror.renamed[..]].concat().into(), bytes);
+    let key =
+        args.checkpoint_key.map_or_else(|| [b"__conclave/mirror/", &mirror.dest_prefix[..]].concat().into(), bytes);
     take_over(&mut mirror, key, args.overwrite).await?;
+    // `--finish` makes one last copy, this time with the leases, and removes the checkpoint.
     if args.finish {
-        let revision = mirror.copy(0, Some(&mut leases)).await.map_err(failure)?;
+        let revision = mirror.copy(CURRENT_REVISION, Some(&mut leases)).await.map_err(failure)?;
         mirror.destination.release().await.map_err(failure)?;
         return emit(format!("the destination has the keys and leases of revision {revision}\n").as_bytes());
     }
@@ -110,10 +115,10 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
     // it look foreign.
     let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
     let (source, has_keys) = mirror.observe().await.map_err(failure)?;
-    let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.renamed);
+    let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let resumed = stored.as_ref().and_then(|stored| fresh.resumed(&stored.value, source.revision));
     if resumed.is_none() && (has_keys || stored.is_some()) && !overwrite {
-        let prefix = quote(&mirror.renamed);
+        let prefix = quote(&mirror.dest_prefix);
         return Err(Failure::new(
             code::ERROR,
             format!("the destination's keys under {prefix} are not a mirror of this source"),
@@ -124,8 +129,9 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
     }
 
     let claimed = mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(failure)?;
-    // Cluster IDs are not enough: clusters started with the same flags share one.
-    let overlap = mirror.prefix.starts_with(&mirror.renamed) || mirror.renamed.starts_with(&mirror.prefix);
+    // If the source shows the checkpoint just written, both are one cluster. Cluster IDs cannot tell, because clusters
+    // started with the same flags share one.
+    let overlap = mirror.prefix.starts_with(&mirror.dest_prefix) || mirror.dest_prefix.starts_with(&mirror.prefix);
     if overlap && mirror.source.get(key).await.is_ok_and(|seen| seen.is_some_and(|seen| seen.value == claimed)) {
         mirror.destination.release().await.map_err(failure)?;
         return Err(Failure::bad_args(
@@ -139,6 +145,7 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
 async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
     let mut backoff = Backoff::default();
     let mut is_compacted = false;
+    // The highest revision that the checkpoint has had. A full copy resets the checkpoint itself to 0.
     let mut reached = 0;
     loop {
         reached = mirror.destination.revision().max(reached);
@@ -166,17 +173,20 @@ async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
 }
 
 /// Compares all keys, and then follows changes until the connection to the source ends.
+///
+/// The comparison is at the checkpoint's revision. If there is none or the source has compacted it, a full copy at the
+/// current revision takes its place, and clears `is_compacted`.
 async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
-    let has_checkpoint = !*is_compacted && mirror.destination.revision() > 0;
-    if !has_checkpoint {
-        mirror.copy(0, None).await?;
+    let can_resume = !*is_compacted && mirror.destination.revision() > 0;
+    if !can_resume {
+        mirror.copy(CURRENT_REVISION, None).await?;
         *is_compacted = false;
     }
 
     let revision = mirror.destination.revision();
     let copied_before = mirror.destination.copied;
     let _ = emit(format!("following from revision {revision}\n").as_bytes());
-    if has_checkpoint {
+    if can_resume {
         mirror.copy(revision, None).await?;
         let repaired = mirror.destination.copied - copied_before;
         if repaired > 0 {

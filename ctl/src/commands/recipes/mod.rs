@@ -139,16 +139,21 @@ async fn each_batch(
     }
 }
 
+/// Whether another line may join a batch that has one. Only the first line is waited for, so later ones must already be
+/// buffered. A first line as large as the buffer is sent alone.
+fn can_extend_batch(batch: &[Bytes], input: &BufReader<io::Stdin>) -> bool {
+    batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n')
+}
+
 /// Reads a batch of lines, without blank ones. An overlong line is returned still over the limit, so it is rejected later.
 fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
     let mut batch: Vec<Bytes> = Vec::new();
-    // Only the first line is waited for. Later ones must already be buffered.
-    while batch.is_empty()
-        || (batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n'))
-    {
+    while batch.is_empty() || can_extend_batch(&batch, input) {
         let mut line = Vec::new();
         // The limit leaves space for a byte order mark and CRLF.
-        if input.take((MAX_BATCH_BYTES + BOM.len() + 2) as u64).read_until(b'\n', &mut line)? == 0 || line == BOM {
+        let bytes_read = input.take((MAX_BATCH_BYTES + BOM.len() + 2) as u64).read_until(b'\n', &mut line)?;
+        let is_at_end = bytes_read == 0 || line == BOM;
+        if is_at_end {
             break;
         }
         let line = content(&line);

@@ -36,7 +36,9 @@ pub(super) async fn next<T>(
     }
 }
 
-/// Runs `work` in one session after another until it has counted `count` down to 0 or a signal arrives.
+/// Runs `work`, and again with a new session after each retryable failure, until it succeeds or a signal arrives.
+///
+/// `work` gets the number of runs that remain of `count`, and decrements it. `None` means no limit.
 pub(super) async fn serve(
     context: &RecipeContext,
     ttl: i64,
@@ -47,6 +49,7 @@ pub(super) async fn serve(
     let mut holder = Holder::new(&context.session, ttl).await?;
     let mut remaining = count.unwrap_or(u64::MAX);
     let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
+        // No run is left, so a new session would have nothing to do.
         Err(failure) if remaining == 0 => Err(failure.retryable(false)),
         outcome => outcome,
     };
@@ -62,6 +65,7 @@ pub(super) async fn work(
     retry_in: Duration,
     program: &Program,
 ) -> Result<(), Failure> {
+    // A claim on a job lasts this long unless it is extended.
     let visibility = Duration::from_millis(queue.options().visibility_ms.into());
     serve(context, program.ttl, program.count, async |holder, stop, remaining| {
         let mut worker = queue.worker(holder.session());
@@ -127,6 +131,7 @@ pub(super) async fn cron(
         while *remaining > 0 {
             let Some(run) = next(stop, async || scheduler.next().await).await? else { break };
             *remaining -= 1;
+            // The previous run was never marked as done.
             if let Some(time_s) = run.interrupted {
                 warn(format_args!("the run of {time_s} was interrupted"));
             }
@@ -135,6 +140,7 @@ pub(super) async fn cron(
                 command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
                 command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
             };
+            // `run.office` is this process's leadership of the schedule. Losing it stops the program.
             let ended = supervise(
                 holder,
                 name.as_bytes(),

@@ -23,6 +23,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
+/// Returns the checks that the flags ask for: a probe for `--check`, and a TTL check for `--ttl`.
 fn checks(args: &ServiceInstance) -> Vec<InstanceCheck> {
     let options = &args.managed;
     let deregister_after_ms = Some(args.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));

@@ -1,4 +1,8 @@
 //! `service`: instances, with the records that client libraries read.
+//!
+//! An instance is registered in one of three ways. A *managed* instance goes through the Registry API (`managed`), and
+//! any flag of `ManagedOptions` selects that. Otherwise the instance is a plain record, which the cluster keeps while
+//! its `--check` passes or, without a check, while this process runs.
 
 mod managed;
 
@@ -37,7 +41,8 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
             managed::instance(&client, &instance).set_check(&check, status.into(), &note).await?;
         }
         Service::Maintenance { instance, reason, disable } => {
-            let reason = (!disable).then(|| reason.unwrap_or_default());
+            // `None` ends the maintenance.
+            let reason = if disable { None } else { Some(reason.unwrap_or_default()) };
             managed::instance(&client, &instance).set_maintenance(reason.as_deref()).await?;
         }
         Service::Expose { service, remove: true, .. } => client.registry().unexpose(&service).await?,
@@ -126,6 +131,7 @@ fn instances(service: &Discovery) -> BTreeMap<String, DiscoveredInstance> {
     found.into_iter().map(|found| (found.id.clone(), found)).collect()
 }
 
+/// Prints an instance. `sign` is `+`, `-` or `~` for a change, and empty in a listing.
 fn show(sign: &str, instance: &DiscoveredInstance, is_json: bool) -> Result<(), Failure> {
     let DiscoveredInstance { id, record } = instance;
     let Record { address, weight, zone, healthy, labels } = record;

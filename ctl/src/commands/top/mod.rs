@@ -63,13 +63,15 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
         args.every,
     );
 
-    let first = next(&mut samples, &mut changes, &mut stop).await?;
+    let first = next_sample(&mut samples, &mut changes, &mut stop).await?;
     let Some(mut before) = first else { return Ok(()) };
     let interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
     if !json && !args.once && interactive {
         return live(before, samples, changes, stop).await;
     }
-    while let Some(now) = next(&mut samples, &mut changes, &mut stop).await? {
+
+    // JSON has one line per sample until the command is stopped. Text has a single table.
+    while let Some(now) = next_sample(&mut samples, &mut changes, &mut stop).await? {
         let view = View::new(&before, &now);
         emit(if json { view.json() } else { view.text(0) }.as_bytes())?;
         if args.once || !json {
@@ -83,7 +85,11 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
 type Samples = mpsc::Receiver<Result<Sample, Failure>>;
 
 /// Returns the next sample, or `None` on a stop signal.
-async fn next(samples: &mut Samples, changes: &mut ChangeCounter, stop: &mut Stop) -> Result<Option<Sample>, Failure> {
+async fn next_sample(
+    samples: &mut Samples,
+    changes: &mut ChangeCounter,
+    stop: &mut Stop,
+) -> Result<Option<Sample>, Failure> {
     tokio::select! {
         () = stop.requested() => Ok(None),
         never = changes.follow() => match never {},
@@ -123,8 +129,8 @@ async fn live(first: Sample, mut samples: Samples, mut changes: ChangeCounter, m
             },
             key = keys.recv() => match key.unwrap_or(Key::Quit) {
                 Key::Quit => return Ok(()),
-                Key::Right => sort_column = (sort_column + 1) % view.orders(),
-                Key::Left => sort_column = (sort_column + view.orders() - 1) % view.orders(),
+                Key::Right => sort_column = (sort_column + 1) % view.sort_order_count(),
+                Key::Left => sort_column = (sort_column + view.sort_order_count() - 1) % view.sort_order_count(),
                 Key::Keys => changes.enabled = !changes.enabled,
             },
         }
@@ -162,6 +168,7 @@ impl Sampler {
     async fn sample(&mut self, started: Instant) -> Result<Sample, Failure> {
         let mut report = self.poller.collect().await?;
         let members: Vec<u64> = report.members.iter().map(|seen| seen.member.id).collect();
+        // Reuse the metrics clients unless the membership has changed.
         let pages = match self.pages.take() {
             Some((known, pages)) if known == members => pages,
             _ => Pages::new(&self.config, &self.metrics_endpoints, &report.members),
@@ -179,6 +186,7 @@ impl Sampler {
 struct ChangeCounter {
     enabled: bool,
     client: Client,
+    /// The watch on all keys, while it is open.
     traffic: Option<Traffic>,
     tally: Tally,
     since: Instant,
@@ -195,7 +203,8 @@ impl ChangeCounter {
         while self.enabled {
             match &mut self.traffic {
                 Some(traffic) => {
-                    if !traffic.next(&mut self.tally).await {
+                    let is_open = traffic.next(&mut self.tally).await;
+                    if !is_open {
                         self.traffic = None;
                     }
                 }
@@ -213,7 +222,7 @@ impl ChangeCounter {
         std::future::pending().await
     }
 
-    /// Returns the changes since the previous call.
+    /// Returns the changes since the previous call, or `None` if no watch is open.
     fn take(&mut self) -> Option<Tally> {
         self.traffic.as_ref()?;
         let mut tally = std::mem::take(&mut self.tally);

@@ -35,6 +35,7 @@ pub(super) struct View {
     prefixes: Option<Vec<Prefix>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     clients: Option<Vec<ClientRow>>,
+    /// The problems to show below the tables.
     wrong: Vec<String>,
 }
 
@@ -51,7 +52,9 @@ struct Row {
     name: String,
     id: String,
     role: &'static str,
+    /// Whether the member responded to the status request.
     answers: bool,
+    /// The measurements, by `Column::name`.
     #[serde(flatten)]
     figures: serde_json::Map<String, serde_json::Value>,
 }
@@ -60,8 +63,8 @@ struct Row {
 struct Column {
     name: &'static str,
     title: &'static str,
-    show: fn(f64) -> String,
-    find: fn(&Interval) -> Option<f64>,
+    format: fn(f64) -> String,
+    measure: fn(&Interval) -> Option<f64>,
 }
 
 /// One member's current and previous samples.
@@ -69,64 +72,76 @@ struct Interval<'a> {
     status: &'a pb::StatusResponse,
     /// The highest committed index in the cluster.
     newest: u64,
+    /// The member's `/metrics` page in the current sample.
     page: Option<&'a Page>,
+    /// The same page in the previous sample, which is `seconds` older.
     before: Option<&'a Page>,
     seconds: f64,
 }
 
 const COLUMNS: &[Column] = &[
-    Column { name: "lag", title: "LAG", show: integer, find: |interval| Some(interval.lag()) },
+    Column { name: "lag", title: "LAG", format: integer, measure: |interval| Some(interval.lag()) },
     Column {
         name: "reads",
         title: "READS/s",
-        show: integer,
-        find: |interval| interval.calls(&["Range", "RangeStream"]),
+        format: integer,
+        measure: |interval| interval.calls(&["Range", "RangeStream"]),
     },
     Column {
         name: "writes",
         title: "WRITES/s",
-        show: integer,
-        find: |interval| interval.calls(&["Put", "DeleteRange", "Txn"]),
+        format: integer,
+        measure: |interval| interval.calls(&["Put", "DeleteRange", "Txn"]),
     },
-    Column { name: "p99_seconds", title: "P99", show: millis, find: |interval| interval.p99(CALL_LATENCY) },
-    Column { name: "disk_p99_seconds", title: "DISK P99", show: millis, find: |interval| interval.p99(DISK_LATENCY) },
+    Column { name: "p99_seconds", title: "P99", format: millis, measure: |interval| interval.p99(CALL_LATENCY) },
+    Column {
+        name: "disk_p99_seconds",
+        title: "DISK P99",
+        format: millis,
+        measure: |interval| interval.p99(DISK_LATENCY),
+    },
     Column {
         name: "watchers",
         title: "WATCHERS",
-        show: integer,
-        find: |interval| interval.gauge("etcd_debugging_mvcc_watcher_total"),
+        format: integer,
+        measure: |interval| interval.gauge("etcd_debugging_mvcc_watcher_total"),
     },
     Column {
         name: "events",
         title: "EVENTS/s",
-        show: integer,
-        find: |interval| interval.rate("etcd_debugging_mvcc_events_total"),
+        format: integer,
+        measure: |interval| interval.rate("etcd_debugging_mvcc_events_total"),
     },
     Column {
         name: "received",
         title: "IN/s",
-        show: size,
-        find: |interval| interval.rate("etcd_network_client_grpc_received_bytes_total"),
+        format: size,
+        measure: |interval| interval.rate("etcd_network_client_grpc_received_bytes_total"),
     },
     Column {
         name: "sent",
         title: "OUT/s",
-        show: size,
-        find: |interval| interval.rate("etcd_network_client_grpc_sent_bytes_total"),
+        format: size,
+        measure: |interval| interval.rate("etcd_network_client_grpc_sent_bytes_total"),
     },
-    Column { name: "cpu", title: "CPU", show: percent, find: |interval| interval.rate("process_cpu_seconds_total") },
+    Column {
+        name: "cpu",
+        title: "CPU",
+        format: percent,
+        measure: |interval| interval.rate("process_cpu_seconds_total"),
+    },
     Column {
         name: "memory",
         title: "MEMORY",
-        show: size,
-        find: |interval| interval.gauge("process_resident_memory_bytes"),
+        format: size,
+        measure: |interval| interval.gauge("process_resident_memory_bytes"),
     },
-    Column { name: "size", title: "SIZE", show: size, find: |interval| Some(interval.status.db_size as f64) },
+    Column { name: "size", title: "SIZE", format: size, measure: |interval| Some(interval.status.db_size as f64) },
     Column {
         name: "in_use",
         title: "IN USE",
-        show: size,
-        find: |interval| Some(interval.status.db_size_in_use as f64),
+        format: size,
+        measure: |interval| Some(interval.status.db_size_in_use as f64),
     },
 ];
 
@@ -195,9 +210,9 @@ impl View {
         let seconds = now.at - before.at;
         let rate = |count: f64, seconds: f64| if seconds > 0.0 { (count / seconds * 10.0).round() / 10.0 } else { 0.0 };
         let increase = (report.revision() - before.report.revision()).max(0);
-        let members = report.members.iter().map(|seen| {
-            let earlier = before.report.members.iter().find(|earlier| earlier.member.id == seen.member.id);
-            row(report, seen, earlier, seconds)
+        let members = report.members.iter().map(|member_report| {
+            let earlier = before.report.members.iter().find(|earlier| earlier.member.id == member_report.member.id);
+            row(report, member_report, earlier, seconds)
         });
         let prefixes = now.changes.as_ref().map(|tally| {
             let prefixes = tally.prefixes(PREFIXES).into_iter();
@@ -209,7 +224,7 @@ impl View {
         });
 
         let wrong = findings(report).into_iter().filter(|finding| finding.weight != Severity::Note);
-        let unlisted = now.clients.iter().flat_map(|clients| clients.problems.clone());
+        let client_problems = now.clients.iter().flat_map(|clients| clients.problems.clone());
         Self {
             cluster: format!("{:x}", report.cluster),
             leader: report.members.iter().find(|s| report.leader() == Some(s.member.id)).map(|s| name(&s.member)),
@@ -219,7 +234,7 @@ impl View {
             members: members.collect(),
             prefixes,
             clients: now.clients.as_ref().map(|clients| clients.rows.clone()),
-            wrong: wrong.map(|finding| finding.what).chain(unlisted).collect(),
+            wrong: wrong.map(|finding| finding.what).chain(client_problems).collect(),
         }
     }
 
@@ -228,7 +243,8 @@ impl View {
         serde_json::to_string(self).expect("strings and numbers serialize to JSON") + "\n"
     }
 
-    /// Sorted by the column of this number, the largest first; 0 leaves the members in their order.
+    /// Renders the tables. `sort_column` counts the displayed measurements from 1, and sorts the largest first. 0
+    /// leaves the members in their order.
     pub(super) fn text(&self, sort_column: usize) -> String {
         let leader = escaped(self.leader.as_deref().unwrap_or("none"));
         let leases = self.leases.map_or_else(String::new, |leases| format!(" Leases: {leases}."));
@@ -256,7 +272,7 @@ impl View {
         }
         let line = |row: &&Row| {
             let role = if row.answers { row.role } else { "no response" };
-            let cell = |column: &&Column| row.measurement(column).map_or_else(String::new, column.show);
+            let cell = |column: &&Column| row.measurement(column).map_or_else(String::new, column.format);
             [row.name.clone(), role.to_owned()].into_iter().chain(displayed.iter().map(cell)).collect()
         };
         let lines: Vec<Vec<String>> = members.iter().map(line).collect();
@@ -274,7 +290,7 @@ impl View {
     }
 
     /// Returns the number of sort orders.
-    pub(super) fn orders(&self) -> usize {
+    pub(super) fn sort_order_count(&self) -> usize {
         self.columns().len() + 1
     }
 
@@ -290,21 +306,21 @@ impl Row {
     }
 }
 
-fn row(report: &ClusterReport, seen: &MemberReport, before: Option<&MemberReport>, seconds: f64) -> Row {
+fn row(report: &ClusterReport, member_report: &MemberReport, before: Option<&MemberReport>, seconds: f64) -> Row {
     let mut row = Row {
-        name: name(&seen.member),
-        id: format!("{:x}", seen.member.id),
-        role: report.role(&seen.member),
+        name: name(&member_report.member),
+        id: format!("{:x}", member_report.member.id),
+        role: report.role(&member_report.member),
         ..Row::default()
     };
-    if let Ok(status) = &seen.status {
+    if let Ok(status) = &member_report.status {
         row.answers = true;
-        let before = before.and_then(|seen| seen.page.as_ref());
-        let interval = Interval { status, newest: report.newest(), page: seen.page.as_ref(), before, seconds };
+        let before = before.and_then(|member_report| member_report.page.as_ref());
+        let interval = Interval { status, newest: report.newest(), page: member_report.page.as_ref(), before, seconds };
         let thousandth = |value: f64| (value * 1e3).round() / 1e3;
         let found = COLUMNS
             .iter()
-            .filter_map(|column| Some((column.name.to_owned(), thousandth((column.find)(&interval)?).into())));
+            .filter_map(|column| Some((column.name.to_owned(), thousandth((column.measure)(&interval)?).into())));
         row.figures = found.collect();
     }
     row
@@ -330,8 +346,8 @@ mod tests {
              process_resident_memory_bytes 5000000\n"
         )));
         let mut report = report_of(all);
-        for seen in &mut report.members {
-            if let Ok(status) = &mut seen.status {
+        for member_report in &mut report.members {
+            if let Ok(status) = &mut member_report.status {
                 status.header = Some(pb::ResponseHeader { revision, ..Default::default() });
             }
         }
@@ -372,6 +388,6 @@ mod tests {
         view.members[1].figures.insert("size".to_owned(), 11.0.into());
         let text = view.text(largest);
         assert!(index(&text, "SIZE ▼") < index(&text, " m2 │") && index(&text, " m2 │") < index(&text, " m1 │"));
-        assert_eq!(view.orders(), view.columns().len() + 1);
+        assert_eq!(view.sort_order_count(), view.columns().len() + 1);
     }
 }
