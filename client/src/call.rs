@@ -80,7 +80,7 @@ impl Client {
         self.call_noting_retry(path, repeat, message, until, &mut false).await
     }
 
-    /// Sets `retried` if an attempt was abandoned, which may still reach a member.
+    /// Makes a unary call with retries. Sets `retried` if an attempt was abandoned, which may still reach a member.
     pub(crate) async fn call_noting_retry<T, R>(
         &self,
         path: &'static str,
@@ -120,8 +120,7 @@ impl Client {
                 }
                 Ok(Err(status)) => status,
                 Err(_) => {
-                    // The deadline may be too short for a probe. The next call starts with one.
-                    self.leave(&link, self.shared.endpoints.len() > 1);
+                    self.switch_member_after_timeout(&link);
                     return Err(Error::Deadline);
                 }
             };
@@ -136,10 +135,10 @@ impl Client {
                     continue;
                 }
                 AttemptOutcome::Lost if !self.may_repeat(repeat, until).await => {
-                    self.leave(&link, is_broken(&status));
+                    self.switch_member(&link, &status);
                     return Err(Error::Unknown(status.message().to_owned()));
                 }
-                AttemptOutcome::Lost | AttemptOutcome::NotDone => self.leave(&link, is_broken(&status)),
+                AttemptOutcome::Lost | AttemptOutcome::NotDone => self.switch_member(&link, &status),
             }
 
             *retried = true;
@@ -150,10 +149,18 @@ impl Client {
         }
     }
 
+    fn switch_member_after_timeout(&self, link: &Link) {
+        // The deadline may have been too short to probe the member's health, and a new connection starts with a probe.
+        // With a single endpoint, there is nothing to switch to.
+        if self.shared.endpoints.len() > 1 {
+            self.disconnect(link);
+        }
+    }
+
     async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
         match repeat {
             Repeat::Yes | Repeat::Deduplicated => true,
-            Repeat::IfRemembered => self.deduplicates(until).await || is_mutant(),
+            Repeat::IfRemembered => self.deduplicates(until).await || mutant_resends_writes(),
             Repeat::No => false,
         }
     }
@@ -178,6 +185,7 @@ impl Client {
             return *known;
         }
 
+        // Only Conclave deduplicates, and only Conclave has the method `Admin/Info`.
         let pauses = [FIRST_PAUSE; 8].into_iter().chain(std::iter::repeat(MAX_PAUSE));
         for pause in pauses {
             let Ok(link) = self.link(until).await else { return false };
@@ -189,7 +197,7 @@ impl Client {
             match timeout_at(until, attempt(info, self.failover(&link))).await {
                 Err(_) => return false,
                 Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::Lost | AttemptOutcome::NotDone) => {
-                    self.leave(&link, is_broken(&status));
+                    self.switch_member(&link, &status);
                 }
                 Ok(response) => {
                     // Even a permission error shows that the server implements the method.
@@ -256,8 +264,8 @@ pub(crate) fn messages<T>(first: T) -> (ReceiverStream<T>, mpsc::Sender<T>) {
 }
 
 impl Client {
-    /// Opens a stream on a reachable member that has a leader. `begin` creates the request stream and a value returned
-    /// with it.
+    /// Opens a stream on a reachable member that has a leader. For each attempt, `begin` creates the request stream and
+    /// a companion value, typically the stream's sender. The successful attempt's companion is returned.
     pub(crate) async fn stream<M, K, R>(
         &self,
         path: &'static str,
@@ -281,7 +289,7 @@ impl Client {
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
                 AttemptOutcome::Unauthenticated => self.renew_token(&status)?,
-                AttemptOutcome::NotDone | AttemptOutcome::Lost => self.leave(&link, is_broken(&status)),
+                AttemptOutcome::NotDone | AttemptOutcome::Lost => self.switch_member(&link, &status),
             }
             if timeout_at(until, tokio::time::sleep(FIRST_PAUSE)).await.is_err() {
                 return Err(Error::Deadline);
@@ -321,6 +329,8 @@ pub(crate) async fn attempt<T>(
     }
 }
 
+/// Sends one request and returns its response, without retries. A lease renewal is a streaming method, which this uses
+/// for a single exchange.
 pub(crate) async fn unary<T, R>(channel: Channel, path: &'static str, request: Request<T>) -> Result<R, Status>
 where
     T: Message + 'static,
@@ -341,14 +351,16 @@ where
     Ok(grpc.unary(request, PathAndQuery::from_static(path), codec).await?.into_inner())
 }
 
-/// Returns whether the `WriteSentAgain` mutant is active, which retries writes on any server.
-fn is_mutant() -> bool {
+/// A defect planted to check that the tests detect it: writes are retried on any server. Always false without the
+/// `mutants` feature.
+fn mutant_resends_writes() -> bool {
     cfg!(feature = "mutants") && std::env::var_os("CONCLAVE_MUTANT").is_some_and(|name| name == "WriteSentAgain")
 }
 
 /// The outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptOutcome {
+    /// The server refused the request, and would refuse a retry too.
     Rejected,
     /// The token expired or permissions changed.
     Unauthenticated,
@@ -376,6 +388,7 @@ pub(crate) fn classify(status: &Status) -> AttemptOutcome {
 
 /// Returns whether the status is a transport failure rather than a server response.
 pub(crate) fn is_broken(status: &Status) -> bool {
+    // Only a status that was made from a local error has a source.
     status.source().is_some() && status.code() != Code::OutOfRange
 }
 

@@ -79,17 +79,19 @@ impl TransportOptions {
         if tls.is_none() && target.tls == Encryption::Always {
             return Err("the endpoint requires TLS, but no certificates are configured".to_owned());
         }
+
         let scheme = if tls.is_some() { "https" } else { "http" };
         let origin: Uri =
             format!("{scheme}://{}", target.authority()).parse().map_err(|_| "invalid address".to_owned())?;
-        // The connector handles TLS, so the transport uses plain `http`.
+        let (ping_interval, ping_timeout) = self.keepalive;
+        // The connector handles TLS, so the transport uses plain `http`. Requests carry the real scheme, from `origin`.
         let endpoint = transport::Endpoint::from_shared(format!("http://{}", target.authority()))
             .map_err(|error| error.to_string())?
             .origin(origin)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .http2_keep_alive_interval(self.keepalive.0)
-            .keep_alive_timeout(self.keepalive.1);
+            .http2_keep_alive_interval(ping_interval)
+            .keep_alive_timeout(ping_timeout);
         Ok((endpoint, Connector { target: target.clone(), tls }))
     }
 }
@@ -110,6 +112,7 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
+/// Opens sockets for tonic. It always connects to `target`, and ignores the URI that tonic passes.
 struct Connector {
     target: Endpoint,
     tls: Option<Arc<ClientConfig>>,
@@ -130,11 +133,11 @@ impl Service<Uri> for Connector {
     fn call(&mut self, _: Uri) -> Self::Future {
         let target = self.target.clone();
         let tls = self.tls.clone();
-        Box::pin(async move { connect(&target, tls).await.map(TokioIo::new) })
+        Box::pin(async move { open_socket(&target, tls).await.map(TokioIo::new) })
     }
 }
 
-async fn connect(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Socket>> {
+async fn open_socket(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Socket>> {
     let plain: Box<dyn Socket> = match &target.place {
         Address::Tcp { host, port } => {
             let stream = TcpStream::connect((host.as_str(), *port)).await?;

@@ -27,15 +27,25 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Ordered from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
+    /// The connection failed.
     Broken,
+    /// The probe timed out.
     Silent,
     /// It has no leader, is shutting down or is a learner.
     Unavailable,
     Healthy,
 }
 
+/// An endpoint that accepted a connection.
+struct Candidate {
+    health: Health,
+    index: usize,
+    channel: Channel,
+}
+
 async fn probe(channel: &Channel, limit: Duration) -> Health {
     let mut request = Request::new(HealthCheckRequest::default());
+    // Makes a member without a leader fail the request.
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
     let response = unary::<_, HealthCheckResponse>(channel.clone(), "/grpc.health.v1.Health/Check", request);
     match timeout(limit, response).await {
@@ -44,6 +54,7 @@ async fn probe(channel: &Channel, limit: Duration) -> Health {
         Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::NotDone | AttemptOutcome::Lost) => {
             Health::Unavailable
         }
+        // Any other response counts, even a rejection.
         Ok(_) => Health::Healthy,
     }
 }
@@ -54,7 +65,7 @@ impl TransportOptions {
     /// # Errors
     /// [`Error::Unreachable`] if no endpoint accepts a connection; [`Error::NoEndpoint`].
     pub async fn dial_any(&self, endpoints: &[Endpoint], first: usize) -> Result<(usize, Channel), Error> {
-        self.race(endpoints, first, endpoints.len()).await.map(|(_, index, channel)| (index, channel))
+        self.race(endpoints, first, endpoints.len()).await.map(|Candidate { index, channel, .. }| (index, channel))
     }
 
     /// Completes when the member at index `current` is unhealthy and another is healthy, and returns the other's index.
@@ -70,7 +81,7 @@ impl TransportOptions {
             // Boxed, so that the future of every request stays small.
             if Box::pin(probe(channel, PROBE_TIMEOUT)).await == Health::Healthy {
                 interval = (interval * 2).min(MAX_PROBE_INTERVAL);
-            } else if let Ok((Health::Healthy, index, _)) =
+            } else if let Ok(Candidate { health: Health::Healthy, index, .. }) =
                 Box::pin(self.race(endpoints, current + 1, endpoints.len() - 1)).await
             {
                 return index;
@@ -80,12 +91,7 @@ impl TransportOptions {
 
     /// Dials and probes `count` endpoints from index `first`, starting one every [`STAGGER`] or when an attempt ends.
     /// Returns the first healthy one, or else the best.
-    async fn race(
-        &self,
-        endpoints: &[Endpoint],
-        first: usize,
-        count: usize,
-    ) -> Result<(Health, usize, Channel), Error> {
+    async fn race(&self, endpoints: &[Endpoint], first: usize, count: usize) -> Result<Candidate, Error> {
         let mut order = (0..count).map(|step| (first + step) % endpoints.len());
         let mut attempts = JoinSet::new();
         let mut best = Err(Error::NoEndpoint);
@@ -98,17 +104,21 @@ impl TransportOptions {
                     let dialed = options.dial(&endpoint).await;
                     let channel = dialed.map_err(|why| Error::Unreachable { endpoint: endpoint.text, why })?;
                     let health = if is_only { Health::Healthy } else { probe(&channel, options.dial_timeout).await };
-                    Ok((health, index, channel))
+                    Ok(Candidate { health, index, channel })
                 });
             }
 
-            let rank = |outcome: &Result<(Health, usize, Channel), Error>| outcome.as_ref().ok().map(|found| found.0);
+            // A failure to connect ranks as `None`, below every health.
+            let rank = |outcome: &Result<Candidate, Error>| outcome.as_ref().ok().map(|found| found.health);
             match timeout(STAGGER, attempts.join_next()).await {
                 Ok(Some(Ok(outcome))) if rank(&outcome) == Some(Health::Healthy) => return outcome,
                 Ok(Some(Ok(outcome))) if best.is_err() || rank(&outcome) > rank(&best) => best = outcome,
+                // All attempts have ended.
                 Ok(None) => return best,
-                // Probably an election: do not wait for the member whose silence caused it.
+                // All attempts have started, and the best member is unavailable. That is probably an election, so do
+                // not wait for the member whose silence caused it.
                 Err(_) if order.len() == 0 && rank(&best) == Some(Health::Unavailable) => return best,
+                // The head start is over, or an attempt ended without a better result.
                 _ => {}
             }
         }

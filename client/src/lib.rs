@@ -145,6 +145,7 @@ pub struct Client {
 pub(crate) struct Shared {
     options: Options,
     endpoints: Vec<Endpoint>,
+    /// The connection to each endpoint, if one is open and logged in.
     channels: Vec<StdMutex<Option<transport::Channel>>>,
     /// The endpoint in use.
     current_index: AtomicUsize,
@@ -202,27 +203,29 @@ impl Client {
         *locked(&self.shared.token) = Some(token);
     }
 
-    /// The next call logs in again.
+    /// Makes the next call log in again. Only a new connection logs in, so this drops the connections too.
     pub(crate) fn forget_token(&self) {
         *locked(&self.shared.token) = None;
         self.shared.channels.iter().for_each(|channel| *locked(channel) = None);
     }
 
-    /// The connection in use, or one that is made now: endpoints are tried until the time is over.
+    /// Returns the connection in use. If there is none, tries the endpoints until one connects or `until` passes.
     pub(crate) async fn link(&self, until: Instant) -> Result<Link, Error> {
-        if let Some(link) = self.current() {
+        if let Some(link) = self.current_link() {
             return Ok(link);
         }
+
         let Ok(_dialing) = tokio::time::timeout_at(until, self.shared.dialing.lock()).await else {
             return Err(Error::Deadline);
         };
         let mut pause = call::FIRST_PAUSE;
         let mut last_error = None;
         loop {
-            if let Some(link) = self.current() {
+            // Another call may have connected while this one waited.
+            if let Some(link) = self.current_link() {
                 return Ok(link);
             }
-            match tokio::time::timeout_at(until, Box::pin(self.dial())).await {
+            match tokio::time::timeout_at(until, Box::pin(self.dial_and_log_in())).await {
                 Ok(Err(error @ Error::Unreachable { .. })) => last_error = Some(error),
                 Ok(dialed) => return dialed,
                 Err(_) => return Err(last_error.unwrap_or(Error::Deadline)),
@@ -235,16 +238,18 @@ impl Client {
         }
     }
 
-    fn current(&self) -> Option<Link> {
+    fn current_link(&self) -> Option<Link> {
         let index = self.shared.current_index.load(Relaxed);
         locked(&self.shared.channels[index]).clone().map(|channel| Link { channel, index })
     }
 
-    async fn dial(&self) -> Result<Link, Error> {
+    async fn dial_and_log_in(&self) -> Result<Link, Error> {
         let (index, channel) =
             self.options().links.dial_any(&self.shared.endpoints, self.shared.current_index.load(Relaxed)).await?;
         self.shared.current_index.store(index, Relaxed);
         let link = Link { channel, index };
+
+        // `None` means that the member failed during the login, and the client has switched to another.
         let why = match store::before(self.failover(&link), self.log_in(&link.channel)).await {
             Some(Ok(())) => {
                 *locked(&self.shared.channels[index]) = Some(link.channel.clone());
@@ -254,7 +259,7 @@ impl Client {
             Some(Err(error)) => return Err(error),
             None => "no response to the login".to_owned(),
         };
-        self.move_on(index);
+        self.rotate_endpoint(index);
         Err(Error::Unreachable { endpoint: self.endpoint(index).to_owned(), why })
     }
 
@@ -262,19 +267,27 @@ impl Client {
     pub(crate) async fn failover(&self, link: &Link) {
         let next = self.options().links.failover(&self.shared.endpoints, link.index, &link.channel).await;
         *locked(&self.shared.channels[link.index]) = None;
+        // If another call has switched already, its choice stands.
         let _ = self.shared.current_index.compare_exchange(link.index, next, Relaxed, Relaxed);
     }
 
-    /// Switches to the next member, and drops the connection if it is `broken`.
-    pub(crate) fn leave(&self, link: &Link, broken: bool) {
-        if broken {
-            *locked(&self.shared.channels[link.index]) = None;
+    /// Switches to the next member after a request failed with `status`. Keeps the connection unless it is broken.
+    pub(crate) fn switch_member(&self, link: &Link, status: &tonic::Status) {
+        if call::is_broken(status) {
+            self.disconnect(link);
+        } else {
+            self.rotate_endpoint(link.index);
         }
-        self.move_on(link.index);
+    }
+
+    /// Drops the link's connection, and switches to the next member.
+    pub(crate) fn disconnect(&self, link: &Link) {
+        *locked(&self.shared.channels[link.index]) = None;
+        self.rotate_endpoint(link.index);
     }
 
     /// Advances past endpoint `from` once, even if many calls fail on it concurrently.
-    fn move_on(&self, from: usize) {
+    pub(crate) fn rotate_endpoint(&self, from: usize) {
         let next = (from + 1) % self.shared.endpoints.len();
         let _ = self.shared.current_index.compare_exchange(from, next, Relaxed, Relaxed);
     }

@@ -118,7 +118,7 @@ impl Session {
     pub async fn lock_with_etcd_key(&self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Guard, Error> {
         let queue = WaitQueue { session: self.clone(), name: name.into() };
         let guard = queue.acquire(AcquireLock { value: value.into(), etcd_key: true, ..Default::default() }).await?;
-        // Such programs fence their writes without the guard.
+        // Such programs fence their writes without the guard, so it must always assume that one is in flight.
         guard.unresolved_writes.fetch_add(1, Relaxed);
         Ok(guard)
     }
@@ -147,6 +147,7 @@ impl WaitQueue {
                     if classify(&status) != AttemptOutcome::NotDone {
                         return Err(Error::rejected(&status));
                     }
+                    // The member was only busy or unavailable, so queue again.
                     tokio::time::sleep(MAX_PAUSE).await;
                 }
                 _ => return Err(Error::SessionLost),
@@ -161,8 +162,11 @@ impl WaitQueue {
 #[must_use = "dropping this releases the lock"]
 pub struct Guard {
     session: Session,
+    /// The acquisition's ID in the session's lock table.
     id: u64,
+    /// The acquisition's latest event. The channel closes when the acquisition ends.
     events: Events,
+    /// The event that granted the lock.
     grant: LockEvent,
     /// Fenced writes with an unknown outcome. If any exist, they may precede the release in the log, so the lock passes
     /// on only after the release commits.
@@ -219,7 +223,8 @@ impl Guard {
         let txn = TxnRequest { compare: vec![self.still_held()], success: vec![put], failure: Vec::new() };
         self.unresolved_writes.fetch_add(1, Relaxed);
         let response = self.session.client().txn(txn).await;
-        if matches!(response, Ok(_) | Err(Error::Refused { .. })) {
+        let is_outcome_known = matches!(response, Ok(_) | Err(Error::Refused { .. }));
+        if is_outcome_known {
             self.unresolved_writes.fetch_sub(1, Relaxed);
         }
         let response = response?;
@@ -246,8 +251,9 @@ impl Guard {
     pub async fn lost(&self) {
         let mut events = self.events.clone();
         tokio::select! {
+            // The channel closes when the acquisition ends.
             () = async { while events.changed().await.is_ok() {} } => {}
-            // A watch is quicker than the emulation's periodic check.
+            // If the client emulates locks, as on etcd, it checks their keys only once a second. A watch is quicker.
             () = self.session.client().deleted(self.key().clone(), self.token()), if self.session.is_emulated() => {
                 self.session.locks().record(LockEvent { id: self.id, state: State::Lost.into(), ..Default::default() });
             }

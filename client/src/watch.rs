@@ -15,7 +15,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::{
     Client, Error, EventType, Keys,
-    call::{AttemptOutcome, Link, classify, is_broken, messages},
+    call::{AttemptOutcome, Link, classify, messages},
 };
 use continuity::Observed;
 
@@ -35,10 +35,10 @@ pub struct Watcher {
     /// The request without its range and revision.
     options: WatchCreateRequest,
     /// The next revision to deliver, or 0 to start from now.
-    next: i64,
+    next_revision: i64,
     stream: Option<Stream>,
     fail_on_disconnect: bool,
-    /// What earlier streams delivered, to detect a cluster that has gone back.
+    /// What earlier streams delivered, to detect a cluster that was restored or replaced.
     observed: Option<Observed>,
 }
 
@@ -67,7 +67,7 @@ impl Client {
             extra_ranges: Vec::new(),
             keys_only: false,
             options: WatchCreateRequest::default(),
-            next: revision.max(0),
+            next_revision: revision.max(0),
             stream: None,
             fail_on_disconnect: false,
             observed: None,
@@ -126,9 +126,9 @@ impl Watcher {
     }
 
     /// Declares that the caller has read the range at the revision before the first watched one, so that even the first
-    /// connection detects a cluster that has gone back.
+    /// connection detects a cluster that was restored or replaced.
     pub(crate) fn after_listing(mut self) -> Self {
-        self.observed = Some(Observed::at(self.next - 1));
+        self.observed = Some(Observed::at(self.next_revision - 1));
         self
     }
 
@@ -161,8 +161,9 @@ impl Watcher {
             let revision = response.header.unwrap_or_default().revision;
             if !response.canceled {
                 let observed = self.observed.get_or_insert_default();
-                observed.record(&response, self.next, self.keys_only);
+                observed.record(&response, self.next_revision, self.keys_only);
                 if !self.options.filters.is_empty() {
+                    // An event that the filter hid may have changed the same key since.
                     observed.forget_event();
                 }
             }
@@ -175,18 +176,19 @@ impl Watcher {
                 self.prepare_reconnect(&Status::new(code_of(&response.cancel_reason), response.cancel_reason))?;
             } else if response.created {
                 // Pin the start revision, so that a reconnect resumes from it.
-                if self.next == 0 {
-                    self.next = revision + 1;
+                if self.next_revision == 0 {
+                    self.next_revision = revision + 1;
                 }
             } else if response.events.is_empty() {
-                self.next = self.next.max(revision + 1);
+                // A progress notification.
+                self.next_revision = self.next_revision.max(revision + 1);
                 return Ok(Changes { events: Vec::new(), revision });
             } else {
                 // The header has the store's revision, which a lagging watcher has not reached.
                 let revision =
                     response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
                 let revision = revision.unwrap_or_default();
-                self.next = revision + 1;
+                self.next_revision = revision + 1;
                 return Ok(Changes { events: response.events, revision });
             }
         }
@@ -212,22 +214,25 @@ impl Watcher {
     /// Opens the stream and checks its history, unless that is done. A cancelled call repeats its current request.
     pub(crate) async fn connect(&mut self) -> Result<(), Error> {
         if self.stream.is_none() {
-            self.open().await?;
+            self.open_stream().await?;
         }
         if let Some(stream) = self.stream.as_mut().filter(|stream| !stream.is_checked) {
             if let Some(observed) = &self.observed {
-                observed.check(self.client.range(observed.probe(&self.keys)).await)?;
+                let probed = self.client.range(observed.probe(&self.keys)).await;
+                observed.check(probed)?;
             }
             stream.is_checked = true;
         }
         Ok(())
     }
 
-    async fn open(&mut self) -> Result<(), Error> {
+    async fn open_stream(&mut self) -> Result<(), Error> {
         let Keys { key, end: range_end } = self.client.namespace.keys(&self.keys);
-        let create = WatchCreateRequest { key, range_end, start_revision: self.next, ..self.options.clone() };
+        let create = WatchCreateRequest { key, range_end, start_revision: self.next_revision, ..self.options.clone() };
         let client = &self.client;
-        let (responses, requests, link) = if self.extra_ranges.is_empty() && !self.keys_only {
+
+        let fits_etcd_api = self.extra_ranges.is_empty() && !self.keys_only;
+        let (responses, requests, link) = if fits_etcd_api {
             let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
             let (responses, sender, link) =
                 client.stream("/etcdserverpb.Watch/Watch", || messages(create.clone())).await?;
@@ -252,7 +257,7 @@ impl Watcher {
             (AttemptOutcome::Rejected, _) => return Err(Error::rejected(status)),
             (AttemptOutcome::Unauthenticated, _) => self.client.renew_token(status)?,
             (AttemptOutcome::NotDone | AttemptOutcome::Lost, Some(Stream { link, .. })) => {
-                self.client.leave(&link, is_broken(status))
+                self.client.switch_member(&link, status)
             }
             (AttemptOutcome::NotDone | AttemptOutcome::Lost, None) => {}
         }

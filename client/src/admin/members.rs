@@ -80,7 +80,7 @@ impl Admin {
             match client.call("/etcdserverpb.Maintenance/MoveLeader", Repeat::No, request).await {
                 Err(Error::Refused { text, .. }) if text == "etcdserver: not leader" && untried > 0 => {
                     untried -= 1;
-                    client.move_on(client.shared.current_index.load(Relaxed));
+                    client.rotate_endpoint(client.shared.current_index.load(Relaxed));
                 }
                 outcome => return outcome,
             }

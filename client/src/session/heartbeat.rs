@@ -22,6 +22,7 @@ pub enum State {
 /// uses this type; it is public for other implementations of the protocol. All times are milliseconds on one clock.
 #[derive(Debug, Default)]
 pub struct Heartbeat {
+    /// The number of the last heartbeat that was sent.
     number: u64,
     /// The number and send time of each unacknowledged heartbeat.
     sent: VecDeque<(u64, u64)>,
@@ -55,14 +56,17 @@ impl Heartbeat {
 
     /// Records a response that grants `safe_ms`. Responses to unknown heartbeats grant nothing.
     pub fn acknowledge(&mut self, number: u64, safe_ms: u64) {
-        while let Some((sent, at_ms)) = self.sent.pop_front() {
-            if sent == number {
-                self.safe_until_ms = self.safe_until_ms.max(at_ms + safe_ms);
-                self.last_contact_ms = self.last_contact_ms.max(at_ms);
+        // Older heartbeats are discarded on the way, because this response supersedes theirs.
+        while let Some((sent_number, sent_ms)) = self.sent.pop_front() {
+            if sent_number == number {
+                self.safe_until_ms = self.safe_until_ms.max(sent_ms + safe_ms);
+                self.last_contact_ms = self.last_contact_ms.max(sent_ms);
                 return;
             }
-            if sent > number {
-                return self.sent.push_front((sent, at_ms));
+            if sent_number > number {
+                // The acknowledged heartbeat is no longer tracked, and this newer one still awaits its response.
+                self.sent.push_front((sent_number, sent_ms));
+                return;
             }
         }
     }

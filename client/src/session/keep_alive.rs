@@ -1,4 +1,10 @@
 //! A session's keep-alive task: sends heartbeats, applies responses, and fails over when responses stop.
+//!
+//! A session uses one stream at a time. The cluster ends the session `options.grace` after that stream closes, or
+//! `options.ttl` after it falls silent, unless the task opens a new one in time.
+//!
+//! The task prefers the server's `LockSession` stream. If the server lacks it, the client emulates the locks
+//! (`fallback`). If the server has no sessions either, as in etcd, the session is a plain lease.
 
 use std::{
     sync::{Arc, LazyLock, atomic::Ordering::Relaxed},
@@ -20,7 +26,7 @@ use tonic::{Code, Status};
 use super::{SessionOptions, SessionShared, stream::Stream};
 use crate::{
     Client, Error,
-    call::{AttemptOutcome, Link, Repeat, attempt, classify, is_broken},
+    call::{AttemptOutcome, Link, Repeat, attempt, classify},
     locked,
     store::before,
 };
@@ -49,16 +55,25 @@ struct KeepAliveTask {
     client: Client,
     options: SessionOptions,
     shared: Arc<SessionShared>,
+    /// The session's ID, or 0 until the server has assigned one.
     session: i64,
     /// Number of the last stream.
-    streams: u64,
+    stream_number: u64,
     /// The server does not support sessions, so a lease is used.
     is_lease: bool,
     closing: Arc<Notify>,
 }
 
+#[derive(Clone, Copy)]
+enum StreamKind {
+    Native,
+    Emulated,
+}
+
 enum StreamEnd {
+    /// The application closed or dropped the session.
     Closed,
+    /// The server reported that the session has ended.
     Lost,
     /// The stream failed.
     Broken,
@@ -75,8 +90,15 @@ pub(super) async fn begin(
     dropped: oneshot::Receiver<()>,
 ) -> Result<i64, Error> {
     let until = Instant::now() + client.options().deadline;
-    let mut task =
-        KeepAliveTask { client: client.clone(), options, shared, session: 0, streams: 0, is_lease: false, closing };
+    let mut task = KeepAliveTask {
+        client: client.clone(),
+        options,
+        shared,
+        session: 0,
+        stream_number: 0,
+        is_lease: false,
+        closing,
+    };
     let (stream, link) = loop {
         let link = task.client.link(until).await?;
         let status = match timeout_at(until, attempt(task.open(&link), client.failover(&link))).await {
@@ -86,10 +108,11 @@ pub(super) async fn begin(
             Ok(Err(status)) => status,
         };
         match classify(&status) {
+            // The server has no sessions. The next attempt uses a lease.
             _ if status.code() == Code::Unimplemented && !task.is_lease => task.grant_lease().await?,
             AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
             AttemptOutcome::Unauthenticated => task.client.forget_token(),
-            AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.leave(&link, is_broken(&status)),
+            AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.switch_member(&link, &status),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     };
@@ -116,21 +139,22 @@ impl KeepAliveTask {
 
     /// Opens the next stream. Returns `None` if the session has ended.
     async fn open(&mut self, link: &Link) -> Result<Option<Stream>, Status> {
-        self.streams += 1;
+        self.stream_number += 1;
         if !self.is_lease {
-            match self.open_as(link, false).await {
+            match self.open_as(link, StreamKind::Native).await {
                 Err(status) if status.code() == Code::Unimplemented => {}
                 opened => return opened,
             }
         }
-        self.open_as(link, true).await
+        self.open_as(link, StreamKind::Emulated).await
     }
 
-    async fn open_as(&mut self, link: &Link, is_emulated: bool) -> Result<Option<Stream>, Status> {
+    async fn open_as(&mut self, link: &Link, kind: StreamKind) -> Result<Option<Stream>, Status> {
+        let is_emulated = matches!(kind, StreamKind::Emulated);
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let open = Open {
             session: self.session,
-            stream: self.streams,
+            stream: self.stream_number,
             ttl_ms: millis(self.options.ttl),
             grace_ms: millis(self.options.grace),
             delay_ms: millis(self.options.delay),
@@ -139,6 +163,7 @@ impl KeepAliveTask {
         let start = StartSession { open: Some(open), key_prefix, process: Some(PROCESS.clone()), resumed: 0 };
 
         self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.open(now_ms));
+        // The table queues `start`, with `resumed` filled in, and then the session's current acquisitions.
         let requests = locked(&self.shared.locks).attach(start);
         let mut stream = if is_emulated {
             Stream::emulated(&self.client, link, requests, self.is_lease).await?
@@ -148,13 +173,14 @@ impl KeepAliveTask {
 
         let first = stream.next_response().await?;
         self.shared.is_emulated.store(is_emulated, Relaxed);
-        Ok(self.apply(first).then_some(stream))
+        let is_alive = self.apply(first);
+        Ok(is_alive.then_some(stream))
     }
 
-    /// Returns `false` if the session has ended.
+    /// Applies a response's lock events and heartbeat status. Returns `false` if the session has ended.
     fn apply(&mut self, response: LockSessionResponse) -> bool {
         let status = response.status;
-        // First, so that a lost lock is never protected again.
+        // Events come first, so that the status never makes a lost lock look safe again.
         locked(&self.shared.locks).apply(response);
 
         let Some(status) = status else { return true };
@@ -177,14 +203,15 @@ impl KeepAliveTask {
                     break;
                 }
                 StreamEnd::Lost => break,
-                StreamEnd::Broken => self.client.leave(&link, false),
-                StreamEnd::Silent => self.client.leave(&link, true),
+                StreamEnd::Broken => self.client.rotate_endpoint(link.index),
+                StreamEnd::Silent => self.client.disconnect(&link),
             }
 
             // A stream that fails at once must not cause a busy loop.
             tokio::time::sleep_until(opened + RETRY_DELAY).await;
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             let closing = Arc::clone(&self.closing);
+            // `closed` completes when the application closes or drops the session, and then cancels the reconnection.
             let closed = before(closing.notified(), &mut dropped);
             let Some(reopened) = before(closed, self.reopen()).await else {
                 self.revoke().await;
@@ -217,6 +244,8 @@ impl KeepAliveTask {
         let mut heartbeats = tokio::time::interval_at(Instant::now() + interval.saturating_sub(since_start), interval);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let closing = Arc::clone(&self.closing);
+
+        // Set while a heartbeat is unanswered: the time at which the stream counts as silent.
         let mut response_due = None;
         loop {
             tokio::select! {
@@ -231,6 +260,7 @@ impl KeepAliveTask {
                 response = stream.next_response() => match response {
                     Ok(response) => {
                         // A member's events also show that it is alive, while a heartbeat waits behind many requests.
+                        // Emulated events come from this process, and show nothing.
                         if response.status.is_some() || !self.shared.is_emulated.load(Relaxed) {
                             response_due = None;
                         }
@@ -267,9 +297,9 @@ impl KeepAliveTask {
                 Ok(Err(status)) if classify(&status) == AttemptOutcome::Unauthenticated => self.client.forget_token(),
                 // Authentication was enabled after the client connected.
                 Ok(Err(status)) if status.message() == "etcdserver: user name is empty" => self.client.forget_token(),
-                Ok(Err(status)) => self.client.leave(&link, is_broken(&status)),
+                Ok(Err(status)) => self.client.switch_member(&link, &status),
                 Err(_) => {
-                    self.client.leave(&link, true);
+                    self.client.disconnect(&link);
                     // The members may only be slow, or the table large.
                     attempt_timeout = attempt_timeout.max((attempt_timeout * 2).min(self.options.ttl / 3));
                 }
@@ -279,8 +309,9 @@ impl KeepAliveTask {
         }
     }
 
+    /// Ends the session through its stream, or by revoking its lease if the server does not confirm that.
     async fn close(&self, mut stream: Stream, link: &Link) {
-        // The locks pass on before the confirmation arrives.
+        // Other clients get the locks before the confirmation arrives, so the guards must stop protecting them now.
         locked(&self.shared.locks).end();
         if !self.is_lease {
             stream.send(Request::Close(Close {}));
@@ -295,7 +326,7 @@ impl KeepAliveTask {
             if timeout(CLOSE_TIMEOUT, confirmed).await == Ok(true) {
                 return;
             }
-            self.client.leave(link, true);
+            self.client.disconnect(link);
         }
         self.revoke().await;
     }

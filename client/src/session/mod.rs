@@ -58,14 +58,17 @@ struct Inner {
     client: Client,
     id: i64,
     shared: Arc<SessionShared>,
+    /// Tells the keep-alive task to close the session.
     closing: Arc<Notify>,
+    /// Tasks that delete a released key again if a delayed write recreates it ([`Session::retire`]).
     retired: StdMutex<Vec<tokio::task::AbortHandle>>,
     /// Dropped with the last clone: then the session is closed.
-    _held: tokio::sync::oneshot::Sender<()>,
+    _close_on_drop: tokio::sync::oneshot::Sender<()>,
 }
 
 /// Session state shared with the keep-alive task.
 struct SessionShared {
+    /// The origin of the millisecond times in `heartbeat`.
     started: Instant,
     heartbeat: StdMutex<Heartbeat>,
     locks: StdMutex<LockTable>,
@@ -80,8 +83,9 @@ impl SessionShared {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn with_heartbeat<T>(&self, check: impl FnOnce(&mut Heartbeat, u64) -> T) -> T {
-        check(&mut locked(&self.heartbeat), self.now_ms())
+    /// Calls `action` with the locked heartbeat state and the current time in milliseconds.
+    fn with_heartbeat<T>(&self, action: impl FnOnce(&mut Heartbeat, u64) -> T) -> T {
+        action(&mut locked(&self.heartbeat), self.now_ms())
     }
 
     fn state(&self) -> State {
@@ -108,11 +112,17 @@ impl Session {
             is_emulated: AtomicBool::new(false),
             changed: watch::Sender::new(()),
         });
-        let (held, dropped) = tokio::sync::oneshot::channel();
+        let (close_on_drop, dropped) = tokio::sync::oneshot::channel();
         let closing = Arc::<Notify>::default();
         let id = keep_alive::begin(client, options, Arc::clone(&shared), Arc::clone(&closing), dropped).await?;
-        let inner =
-            Arc::new(Inner { client: client.clone(), id, shared, closing, retired: StdMutex::default(), _held: held });
+        let inner = Arc::new(Inner {
+            client: client.clone(),
+            id,
+            shared,
+            closing,
+            retired: StdMutex::default(),
+            _close_on_drop: close_on_drop,
+        });
         Ok(Self { inner })
     }
 
@@ -149,15 +159,15 @@ impl Session {
     pub async fn unprotected_within(&self, notice: Duration) {
         let shared = &self.inner.shared;
         let notice_ms = u64::try_from(notice.as_millis()).unwrap_or(u64::MAX);
-        while shared.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms.saturating_add(notice_ms)))
-            == State::Alive
-        {
+        let state_after_notice =
+            || shared.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms.saturating_add(notice_ms)));
+        while state_after_notice() == State::Alive {
             let safe_until_ms = shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms());
             let until = shared.started + Duration::from_millis(safe_until_ms.saturating_sub(notice_ms));
             let mut changes = shared.changed.subscribe();
             tokio::select! {
                 () = tokio::time::sleep_until(until) => {}
-                ended = changes.changed() => if ended.is_err() { return pending().await },
+                changed = changes.changed() => if changed.is_err() { return pending().await },
             }
         }
     }

@@ -14,7 +14,7 @@ use tonic::Code;
 
 use crate::Error;
 
-/// More than the size of a resumed request, apart from its name, its value and the name in its key.
+/// An upper bound on the size of an acquire request, not counting the lock's name and value.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 
 /// The last event of an acquisition. The channel closes after a final event, and when the session ends.
@@ -43,6 +43,8 @@ impl LockTable {
         if self.stream.is_none() {
             return Err(Error::SessionLost);
         }
+
+        // When the request is repeated on a new stream, it also carries its key, which contains the name again.
         let bytes = 2 * request.name.len() + request.value.len() + REQUEST_OVERHEAD_BYTES;
         if self.max_request_bytes.is_some_and(|max| bytes as u64 > max) {
             // It would break this stream and each later one.
@@ -60,9 +62,12 @@ impl LockTable {
         Ok((self.last_id, receiver))
     }
 
-    /// Does nothing if the acquisition has ended or was already released.
+    /// Sends a release, unless the acquisition has ended or was already released. `writes_completed` means that no write
+    /// under the lock is in flight, so the member may pass the lock on before the release commits.
     pub(crate) fn release(&mut self, id: u64, writes_completed: bool) {
-        if self.entries.get_mut(&id).and_then(|entry| entry.request.take()).is_some() {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let was_wanted = entry.request.take().is_some();
+        if was_wanted {
             self.send(Request::Release(ReleaseLock { id, writes_completed }));
         }
     }
@@ -74,7 +79,8 @@ impl LockTable {
         }
     }
 
-    /// Returns the requests of a new stream. No response of an earlier stream may be applied afterwards.
+    /// Switches to a new stream, and queues `start` and the whole table for it. No response of an earlier stream may be
+    /// applied afterwards.
     pub(super) fn attach(&mut self, start: StartSession) -> Requests {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.stream = Some(sender.clone());
@@ -85,6 +91,7 @@ impl LockTable {
             ..start
         }));
         for (request, events) in wanted() {
+            // The last event lets the stream resume with the same key. `Unspecified` means that none has arrived yet.
             let last = Some(events.borrow().clone()).filter(|event| event.state() != State::Unspecified);
             self.send(Request::Acquire(AcquireLock { last, ..request.clone() }));
         }
@@ -106,8 +113,10 @@ impl LockTable {
         response.events.into_iter().for_each(|event| self.record(event));
     }
 
+    /// Delivers an event to its acquisition. A final event also removes the entry, which closes its channel.
     pub(crate) fn record(&mut self, event: LockEvent) {
-        if !matches!(event.state(), State::Waiting | State::Held) {
+        let is_final = !matches!(event.state(), State::Waiting | State::Held);
+        if is_final {
             if let Some(entry) = self.entries.remove(&event.id) {
                 entry.events.send_replace(event);
             }
@@ -124,7 +133,8 @@ impl LockTable {
 
 /// The request queue of one stream.
 pub(super) struct Requests {
-    /// Keeps the stream open after the table has moved on, because its end starts the grace period.
+    /// Keeps the stream open after the table has switched to a new one. Once a stream closes, the server gives its
+    /// session only the short grace period to reconnect.
     pub(super) sender: mpsc::UnboundedSender<Request>,
     pub(super) receiver: mpsc::UnboundedReceiver<Request>,
     /// An earlier stream may have left lock keys behind.

@@ -35,6 +35,7 @@ impl Observed {
                 self.last_event = Some(Event { prev_kv: None, ..event.clone() });
                 event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
             }
+            // A new watch from `next` has yet to deliver the changes between that and the store's revision.
             None if response.created && next > 0 => header.revision.min(next - 1),
             None => header.revision,
         };
@@ -59,11 +60,14 @@ impl Observed {
     pub(super) fn check(&self, probed: Result<RangeResponse, Error>) -> Result<(), Error> {
         let is_same = match probed {
             Ok(response) => self.agrees_with(&response),
+            // A cluster that has not reached the revision has another history. Other rejections show nothing.
             Err(Error::Refused { text, .. }) => !text.ends_with("required revision is a future revision"),
             // The watch itself reports whether the compaction affects it.
             Err(Error::Compacted) => true,
             Err(error) => return Err(error),
         };
+
+        // A defect planted to check that the tests detect it. Always false without the `mutants` feature.
         let is_mutant = cfg!(feature = "mutants")
             && std::env::var_os("CONCLAVE_MUTANT").is_some_and(|name| name == "WatchIgnoresRestore");
         if is_same || is_mutant { Ok(()) } else { Err(Error::Compacted) }
@@ -77,7 +81,8 @@ impl Observed {
             (kind, _, found) => kind == EventType::Delete && found.is_none(),
         };
         let cluster = response.header.unwrap_or_default().cluster_id;
-        (self.cluster == 0 || cluster == 0 || self.cluster == cluster) && self.last_event.as_ref().is_none_or(has_event)
+        let may_be_same_cluster = self.cluster == 0 || cluster == 0 || self.cluster == cluster;
+        may_be_same_cluster && self.last_event.as_ref().is_none_or(has_event)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Context, PLACE_BITS, final_event, queue::SHARED};
+use super::{Context, PLACE_BITS, new_event, queue::SHARED};
 use crate::{
     Error, Keys, locked,
     session::retired::MAX_WRITE_DELAY,
@@ -59,7 +59,7 @@ pub(super) async fn lost_keys(context: &Context) -> Result<Vec<LockEvent>, Error
         for event in batch {
             let exists = found.iter().any(|kv| kv.key == event.key && kv.create_revision == event.token);
             if !exists && keys.get(&event.key).is_some_and(|current| current.token == event.token) {
-                lost.push(final_event(event.id, State::Lost));
+                lost.push(new_event(event.id, State::Lost));
             }
         }
     }

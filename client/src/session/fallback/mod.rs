@@ -1,7 +1,12 @@
 //! Emulates `LockSession.Run` with etcd's API, for etcd, its proxy and members of version 0.1.0.
 //!
-//! It follows the server's rules, so a session can move between both kinds of stream: a key's place contains the stream's number,
-//! and a key that was reported is deleted only after its release. A failure that leaves a key in doubt fails the stream.
+//! Each acquisition runs as a task (`queue`) with the key `NAME/SESSION/PLACE`. The *place* is a number that is unique
+//! within the session. Another task (`audit`) reports keys that have vanished, and *sweeps*: it deletes the session's
+//! lock keys that belong to no acquisition, which an earlier stream or a delayed write has left behind.
+//!
+//! The emulation follows the server's rules, so a session can move between both kinds of stream: a place contains the
+//! stream's number, and a key that was reported is deleted only after its release. A failure that leaves a key in doubt
+//! fails the stream.
 
 mod audit;
 mod heartbeats;
@@ -35,8 +40,10 @@ const PLACE_BITS: u32 = 32;
 struct Context {
     client: Client,
     session: i64,
+    /// The number of this stream within the session, from 1.
     stream: u64,
-    /// The keys of the running acquisitions, with their last events.
+    /// The keys of the running acquisitions, with their last events. The audit skips a key with the default event,
+    /// which has not been reported yet or is being released.
     keys: Mutex<BTreeMap<Bytes, LockEvent>>,
     /// Until this time, a delayed write may create a key that nobody wants.
     sweep_until: Mutex<Instant>,
@@ -49,8 +56,8 @@ type Done = watch::Receiver<()>;
 
 struct Acquisition {
     key: Bytes,
-    /// Dropped to release the lock.
-    wanted: Option<oneshot::Sender<()>>,
+    /// `None` once the lock is being released.
+    release_on_drop: Option<oneshot::Sender<()>>,
     done: Done,
 }
 
@@ -68,6 +75,7 @@ pub(super) struct Fallback {
 }
 
 impl Fallback {
+    /// Starts an emulated stream. `is_lease` means that the server has no sessions, so the session is a plain lease.
     pub(super) async fn open(client: &Client, link: &Link, requests: Requests, is_lease: bool) -> Result<Self, Status> {
         let Requests { receiver: mut requests, may_have_stale_keys, .. } = requests;
         let Ok(Request::Start(StartSession { open: Some(open), resumed, .. })) = requests.try_recv() else {
@@ -97,13 +105,15 @@ impl Fallback {
             tasks: JoinSet::new(),
             events,
         };
+
+        // The start is followed by one request for each acquisition that continues from an earlier stream.
         for _ in 0..resumed {
             let request = fallback.requests.try_recv().map_err(|_| ended())?;
             fallback.handle(request)?;
         }
 
-        // The first status protects the locks again, so lost ones must be known by then.
-        let events = audit::lost_keys(&context).await.map_err(failure)?;
+        // The first status makes guards report their locks as safe again, so lost ones must be known by then.
+        let events = audit::lost_keys(&context).await.map_err(stream_failure)?;
         events.iter().for_each(|lost| fallback.stop(lost.id));
         fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
         if may_have_stale_keys {
@@ -113,6 +123,7 @@ impl Fallback {
         Ok(fallback)
     }
 
+    /// Handles requests until there is a lock event or a heartbeat status to return.
     pub(super) async fn next_response(&mut self) -> Result<LockSessionResponse, Status> {
         if let Some(first) = self.first_response.take() {
             return Ok(first);
@@ -128,7 +139,7 @@ impl Fallback {
                     break event;
                 }
                 Some(finished) = self.tasks.join_next() => {
-                    let event = finished.map_err(|_| ended())?.map_err(failure)?;
+                    let event = finished.map_err(|_| ended())?.map_err(stream_failure)?;
                     if let Some(acquisition) = self.acquisitions.remove(&event.id) {
                         locked(&self.context.keys).remove(&acquisition.key);
                     }
@@ -153,7 +164,7 @@ impl Fallback {
                 let mut first_sweep = self.first_sweep.clone();
                 self.tasks.spawn(async move {
                     let _ = first_sweep.changed().await;
-                    Ok(final_event(release.id, State::Released))
+                    Ok(new_event(release.id, State::Released))
                 });
             }
             Request::Start(_) => unreachable!("the table starts each stream once"),
@@ -162,6 +173,7 @@ impl Fallback {
     }
 
     fn acquire(&mut self, request: AcquireLock) -> Result<(), Status> {
+        // `last` is set if an earlier stream has already reported a key for this acquisition.
         let key = match &request.last {
             Some(last) => last.key.clone(),
             None => self.new_key(&request)?,
@@ -176,16 +188,18 @@ impl Fallback {
         // A request that does not wait must not find the lock busy with a key that this session has released.
         let mut earlier_releases = Vec::new();
         if request.no_wait {
-            let released = self.acquisitions.values().filter(|acquisition| acquisition.wanted.is_none());
+            let released = self.acquisitions.values().filter(|acquisition| acquisition.release_on_drop.is_none());
             earlier_releases.extend(released.map(|acquisition| acquisition.done.clone()));
             earlier_releases.push(self.first_sweep.clone());
         }
 
-        let (wanted, released) = oneshot::channel();
+        let (release_on_drop, released) = oneshot::channel();
         let (running, done) = watch::channel(());
-        self.acquisitions.insert(request.id, Acquisition { key: key.clone(), wanted: Some(wanted), done });
+        self.acquisitions
+            .insert(request.id, Acquisition { key: key.clone(), release_on_drop: Some(release_on_drop), done });
         let context = Arc::clone(&self.context);
         self.tasks.spawn(async move {
+            // Closes `done` when the task ends.
             let _running = running;
             for mut release in earlier_releases {
                 let _ = release.changed().await;
@@ -207,21 +221,21 @@ impl Fallback {
     /// Makes an acquisition's task delete its key and finish.
     fn stop(&mut self, id: u64) {
         if let Some(acquisition) = self.acquisitions.get_mut(&id) {
-            acquisition.wanted = None;
+            acquisition.release_on_drop = None;
             // The audit must not take this deletion for a loss.
             locked(&self.context.keys).insert(acquisition.key.clone(), LockEvent::default());
         }
     }
 }
 
-fn final_event(id: u64, state: State) -> LockEvent {
+fn new_event(id: u64, state: State) -> LockEvent {
     LockEvent { id, state: state.into(), ..Default::default() }
 }
 
 fn rejection(id: u64, code: Code, message: String) -> LockEvent {
-    LockEvent { code: code as i32, message, ..final_event(id, State::Rejected) }
+    LockEvent { code: code as i32, message, ..new_event(id, State::Rejected) }
 }
 
-fn failure(error: Error) -> Status {
+fn stream_failure(error: Error) -> Status {
     Status::unavailable(error.to_string())
 }

@@ -1,4 +1,10 @@
 //! One acquisition, done like etcd's `concurrency` package: each waiter watches the keys that block it.
+//!
+//! A lock's queue is all keys under `NAME/`, ordered by create revision. An acquisition adds its key, whose create
+//! revision is its fencing token. It holds the lock once no older key blocks it, and deletes the key when it ends.
+//!
+//! An acquisition that began on an earlier stream is *resumed*: its key already exists, and `request.last` is the last
+//! event that the client received for it.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -12,13 +18,14 @@ use conclave_proto::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{Context, audit, final_event, rejection};
+use super::{Context, audit, new_event, rejection};
 use crate::{Error, Keys, call::Repeat, locked, txn};
 
 /// The suffix of a reader's key.
 pub(super) const SHARED: &str = "/shared";
 
-/// Returns the final event, once the key is gone.
+/// Runs an acquisition until `released` closes or the lock cannot be granted. Returns the final event, once the key is
+/// gone.
 pub(super) async fn run(
     context: &Context,
     request: AcquireLock,
@@ -27,12 +34,13 @@ pub(super) async fn run(
 ) -> Result<LockEvent, Error> {
     let id = request.id;
     let token = match &request.last {
+        // A resumed acquisition is already in the queue.
         Some(last) => last.token,
-        // A release does not interrupt this, so that the deletion follows the write.
-        None => match enter(context, &request, &key).await {
+        // A release does not interrupt the write. Otherwise the deletion below could overtake it.
+        None => match join_queue(context, &request, &key).await {
             Ok(token) => token,
             Err(Error::Refused { code, text }) => return Ok(rejection(id, code, text)),
-            Err(Error::SessionLost) => return Ok(final_event(id, State::Lost)),
+            Err(Error::SessionLost) => return Ok(new_event(id, State::Lost)),
             Err(error) => return Err(error),
         },
     };
@@ -40,63 +48,72 @@ pub(super) async fn run(
     let state = tokio::select! {
         biased;
         _ = &mut released => State::Released,
-        failed = wait_and_hold(context, &request, &key, token) => failed?,
+        not_granted = wait_and_hold(context, &request, &key, token) => not_granted?,
     };
 
+    // Leave the queue. If the key is already gone, the lock was lost.
     let compare = vec![txn::created(&key, CompareResult::Equal, token)];
     let delete = TxnRequest { compare, success: vec![txn::delete(Keys::one(key))], failure: Vec::new() };
     let mut retried = false;
     // An attempt whose response was lost may have deleted the key.
     let existed = commit(context, delete, &mut retried).await?.succeeded || retried;
-    Ok(final_event(id, if existed { state } else { State::Lost }))
+    Ok(new_event(id, if existed { state } else { State::Lost }))
 }
 
 /// Creates the key, and returns its create revision.
-async fn enter(context: &Context, request: &AcquireLock, key: &Bytes) -> Result<i64, Error> {
-    let enter = TxnRequest {
+async fn join_queue(context: &Context, request: &AcquireLock, key: &Bytes) -> Result<i64, Error> {
+    let create = TxnRequest {
         compare: vec![txn::created(key, CompareResult::Equal, 0)],
         success: vec![txn::put_on(context.session, key.clone(), request.value.clone())],
-        // The count makes the request fail, before any key exists, if the user may not read the queue.
+        // The read finds a key that an earlier attempt created. Servers authorize both branches, so the count makes the
+        // request fail, before any key exists, if the user may not read the queue.
         failure: vec![txn::read(Keys::one(key.clone())), txn::count(queue_keys(request))],
     };
     let mut retried = false;
-    let entered = commit(context, enter, &mut retried).await;
+    let response = commit(context, create, &mut retried).await;
     if retried {
+        // The abandoned attempt may still arrive, and create the key again after its release.
         audit::expect_late_writes(context);
     }
 
-    let entered = entered?;
-    let revision = entered.header.unwrap_or_default().revision;
-    Ok(txn::found(entered).first().map_or(revision, |kv| kv.create_revision))
+    let response = response?;
+    let revision = response.header.unwrap_or_default().revision;
+    let existing = txn::found(response);
+    Ok(existing.first().map_or(revision, |kv| kv.create_revision))
 }
 
+/// Sends an idempotent transaction. Sets `retried` if an attempt was abandoned.
 async fn commit(context: &Context, txn: TxnRequest, retried: &mut bool) -> Result<TxnResponse, Error> {
     let until = Instant::now() + context.client.options().deadline;
     context.client.call_noting_retry("/etcdserverpb.KV/Txn", Repeat::Yes, txn, until, retried).await
 }
 
-/// Returns only if the lock cannot be granted.
+/// Reports `Waiting` while older keys block this one, then reports `Held` and stays pending. Returns only if the lock
+/// cannot be granted, with `Busy` or `Lost`.
 async fn wait_and_hold(context: &Context, request: &AcquireLock, key: &Bytes, token: i64) -> Result<State, Error> {
-    let mut state = request.last.as_ref().map(LockEvent::state);
-    while state != Some(State::Held) {
+    let mut reported = request.last.as_ref().map(LockEvent::state);
+    while reported != Some(State::Held) {
         let Some((older, revision)) = older_keys(context, request, token).await? else { return Ok(State::Lost) };
         let blockers = blockers(&older, request);
         if blockers.is_some() && request.no_wait {
-            // A delayed write of this session may have arrived since the last sweep. Its key holds nothing.
-            if audit::delete_unwanted(context, older).await? > 0 {
+            // A blocker may be a stale key that a delayed write of this session created. Delete those and look again.
+            let deleted = audit::delete_unwanted(context, older).await?;
+            if deleted > 0 {
                 continue;
             }
             return Ok(State::Busy);
         }
 
-        let next = if blockers.is_some() { State::Waiting } else { State::Held };
-        if state.replace(next) != Some(next) {
+        let state = if blockers.is_some() { State::Waiting } else { State::Held };
+        if reported != Some(state) {
+            reported = Some(state);
             let since_unix_ms = chrono::Utc::now().timestamp_millis();
-            let event = LockEvent { key: key.clone(), token, revision, since_unix_ms, ..final_event(request.id, next) };
+            let event = LockEvent { key: key.clone(), token, revision, since_unix_ms, ..new_event(request.id, state) };
             locked(&context.keys).insert(key.clone(), event.clone());
             let _ = context.events.send(event);
         }
 
+        // Wait until a blocker is deleted, and then read the queue again.
         if let Some(blockers) = blockers {
             let mut watcher = context.client.watch(blockers, revision + 1);
             while !watcher.next().await?.events.iter().any(|event| event.r#type() == EventType::Delete) {}
@@ -119,18 +136,24 @@ async fn older_keys(context: &Context, request: &AcquireLock, token: i64) -> Res
     };
     let mut response = context.client.range(range).await?;
 
-    let own = response.kvs.pop_if(|own| own.create_revision == token);
+    // The read ends at `token`, so the waiter's own key comes last.
+    if response.kvs.pop_if(|newest| newest.create_revision == token).is_none() {
+        return Ok(None);
+    }
     let older = response.kvs.into_iter().map(|kv| kv.key).collect();
-    Ok(own.map(|_| (older, response.header.unwrap_or_default().revision)))
+    Ok(Some((older, response.header.unwrap_or_default().revision)))
 }
 
 /// Returns the keys to watch for a deletion, or `None` if the lock is available.
 fn blockers(older: &[Bytes], request: &AcquireLock) -> Option<Keys> {
     if request.shared {
+        // A reader waits for the nearest writer ahead of it.
         older.iter().rfind(|key| !key.ends_with(SHARED.as_bytes())).cloned().map(Keys::one)
     } else if request.permits <= 1 {
+        // A mutex or a writer waits for the key just ahead of it.
         older.last().cloned().map(Keys::one)
     } else {
+        // Any holder of a semaphore may free a permit, so the whole queue is watched.
         (older.len() >= request.permits as usize).then(|| queue_keys(request))
     }
 }
