@@ -70,7 +70,7 @@ struct CachedData {
 
 impl CachedData {
     fn replace(&mut self, listing: Listing) {
-        // Listings are linearizable, so a lower revision means that the cluster was restored.
+        // Even a lower revision is accepted: listings are linearizable, so it means that the cluster was restored.
         self.bytes = listing.kvs.iter().map(size).sum();
         self.kvs = listing.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         self.revision = listing.revision;
@@ -153,6 +153,7 @@ impl Cache {
     /// # Errors
     /// The error that stopped the cache, or any request error.
     pub async fn refresh(&self) -> Result<(), Error> {
+        // The read serves only to learn the store's current revision.
         let request = RangeRequest { key: self.shared.keys.key.clone(), count_only: true, ..Default::default() };
         let response = self.shared.client.range(request).await?;
         self.wait_for_revision(response.header.unwrap_or_default().revision).await
@@ -166,10 +167,11 @@ impl Cache {
         let shared = &self.shared;
         let until = Instant::now() + shared.client.options().deadline;
         let mut changes = shared.changed.subscribe();
+        // The revision may have changed no key in the range. The watch task then reaches it by requesting progress.
         shared.awaited_revision.send_if_modified(|wanted| {
-            let is_more = *wanted < revision;
+            let is_raised = *wanted < revision;
             *wanted = revision.max(*wanted);
-            is_more
+            is_raised
         });
 
         loop {
@@ -248,7 +250,7 @@ impl Shared {
         loop {
             let mut watcher = self.client.watch(self.keys.clone(), locked(&self.data).revision + 1).after_listing();
             loop {
-                match self.next(&mut watcher).await {
+                match self.next_changes(&mut watcher).await {
                     Ok(changes) => {
                         let mut data = locked(&self.data);
                         data.apply(changes);
@@ -256,6 +258,7 @@ impl Shared {
                             return Error::TooLarge { max_bytes: self.max_bytes };
                         }
                     }
+                    // After the reload, the outer loop starts a watch at the new revision.
                     Err(Error::Compacted) => match self.reload().await {
                         Ok(()) => break,
                         Err(error) => return error,
@@ -269,7 +272,7 @@ impl Shared {
     }
 
     /// Returns the next changes, requesting watch progress while a caller waits for a revision.
-    async fn next(&self, watcher: &mut Watcher) -> Result<Changes, Error> {
+    async fn next_changes(&self, watcher: &mut Watcher) -> Result<Changes, Error> {
         let mut wanted = self.awaited_revision.subscribe();
         loop {
             // Outside the `select!`, which would cancel every attempt whose round trip is longer than its timer.
@@ -294,6 +297,7 @@ impl Shared {
             match self.client.list_within(&self.keys, self.max_bytes).await {
                 Ok(listing) => {
                     if listing.revision < locked(&self.data).revision {
+                        // The cluster was restored, so stop requesting progress towards a revision of its old history.
                         self.awaited_revision.send_replace(0);
                     }
                     locked(&self.data).replace(listing);

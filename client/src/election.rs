@@ -136,6 +136,7 @@ impl Observer {
                     let begin = || (tokio_stream::once(request.clone()), ());
                     match self.client.stream("/v3electionpb.Election/Observe", begin).await {
                         Ok((responses, (), _)) => self.responses.insert(responses),
+                        // There may be no leader yet, so keep waiting.
                         Err(Error::Deadline) => continue,
                         Err(error) => return Err(error),
                     }
@@ -146,7 +147,7 @@ impl Observer {
                 Ok(Some(response)) => {
                     let Some(kv) = response.kv else { continue };
                     // A stream begins with a linearizable read, so it can repeat the last leader but cannot lag.
-                    // Lower revisions come from a restored cluster.
+                    // So any difference is reported, even a lower revision, which comes from a restored cluster.
                     if self.last.as_ref() != Some(&kv) {
                         self.last = Some(kv.clone());
                         return Ok(kv.value);

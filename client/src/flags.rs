@@ -62,10 +62,12 @@ impl Flags {
     /// Fails if the request fails.
     pub async fn open(client: &Client, name: &str) -> Result<Self, Error> {
         let options = ConfigOptions::new(BTreeMap::<String, Flag>::new()).check(|flags| {
+            // The percentage at time 0 is the one from which a ramp starts.
             let mut shares = flags.values().flat_map(|flag| [flag.percent, flag.percent_at(0)]);
-            shares
-                .find(|share| !(0.0..=100.0).contains(share))
-                .map_or(Ok(()), |share| Err(format!("{share} is not between 0 and 100")))
+            match shares.find(|share| !(0.0..=100.0).contains(share)) {
+                Some(share) => Err(format!("{share} is not between 0 and 100")),
+                None => Ok(()),
+            }
         });
         Ok(Self { client: client.clone(), config: Config::open(client, name, options).await? })
     }
@@ -86,7 +88,9 @@ impl Flags {
             let seen = self.config.current();
             let mut all = BTreeMap::clone(&seen.value);
             all.remove(name);
-            all.extend(flag.clone().map(|flag| (name.to_owned(), flag)));
+            if let Some(flag) = &flag {
+                all.insert(name.to_owned(), flag.clone());
+            }
             match self.config.write(&all, &seen).await {
                 Err(Error::Conflict) => attempts.back_off(&self.client).await?,
                 written => return written.map(drop),

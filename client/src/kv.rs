@@ -29,13 +29,15 @@ impl Keys {
 
     /// Selects all keys with `prefix`. An empty prefix selects every key.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        const REST: &[u8] = &[0];
+        /// As a start, the lowest valid key. As an end, no upper bound.
+        const UNBOUNDED: &[u8] = &[0];
         let key: Bytes = prefix.into();
+        // The first key after the prefix: increment the last byte that can be incremented, and drop the rest.
         let end = match key.iter().rposition(|byte| *byte < u8::MAX) {
             Some(last) => key[..last].iter().copied().chain([key[last] + 1]).collect(),
-            None => Bytes::from_static(REST),
+            None => Bytes::from_static(UNBOUNDED),
         };
-        Self { key: if key.is_empty() { Bytes::from_static(REST) } else { key }, end }
+        Self { key: if key.is_empty() { Bytes::from_static(UNBOUNDED) } else { key }, end }
     }
 
     /// Selects keys from `first` (inclusive) to `last` (exclusive).
@@ -90,6 +92,7 @@ impl Client {
                 return Err(Error::TooLarge { max_bytes });
             }
             if listing.revision == 0 {
+                // Later pages are read at the revision of the first.
                 listing.revision = page.header.unwrap_or_default().revision;
                 request.revision = listing.revision;
             }
@@ -99,6 +102,7 @@ impl Client {
                 return Ok(listing);
             }
             let Some(last) = listing.kvs.last() else { return Ok(listing) };
+            // Appending a zero byte gives the next possible key.
             request.key = last.key.iter().copied().chain([0]).collect();
         }
     }

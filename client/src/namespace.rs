@@ -80,6 +80,7 @@ impl Namespace {
         } else if let Some(pb::DeleteRangeRequest { key, range_end, .. }) = request.downcast_mut() {
             self.add_to_range(key, range_end);
         } else if let Some(pb::PutRequest { key, .. }) = request.downcast_mut() {
+            // Unlike `add_to_key`, this leaves an empty key invalid.
             self.add_to_range(key, &mut Bytes::new());
         } else if let Some(pb::TxnRequest { compare, success, failure }) = request.downcast_mut() {
             compare.iter_mut().for_each(|compare| self.add_to_range(&mut compare.key, &mut compare.range_end));
@@ -134,6 +135,7 @@ impl Namespace {
         } else if let Some(pb::WatchResponse { events, .. }) = response.downcast_mut() {
             self.strip_from_all(events.iter_mut().flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)));
         } else if let Some(pb::LeaseTimeToLiveResponse { keys, .. }) = response.downcast_mut() {
+            // A lease may also have keys outside the namespace, which are omitted.
             keys.retain_mut(|key| self.strip_from_key(key));
         } else if let Some(v1::PutNumberedResponse { key, .. }) = response.downcast_mut() {
             self.strip_from_key(key);

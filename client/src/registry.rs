@@ -26,6 +26,7 @@ use crate::{Client, Error, Keys, call::Repeat};
 
 pub use pb::{Health, InstanceCheck, ServiceInstance, ServiceSummary};
 
+/// Under this prefix, one key per service names an additional prefix from which the servers read its records.
 const EXPOSED_PREFIX: &str = "conclave/services/";
 
 /// The cluster's service registry. It ignores the client's namespace, and etcd does not have it.
@@ -98,7 +99,7 @@ impl Registry {
         if prefix.is_empty() {
             return Err(Error::BadArgument("the prefix must not be empty".to_owned()));
         }
-        // The server validates the name.
+        // This listing serves only to have the server validate the name.
         self.instances(service).await?;
         let value = serde_json::json!({ "prefix": format!("{}/", prefix.strip_suffix('/').unwrap_or(prefix)) });
         self.client.put(format!("{EXPOSED_PREFIX}{service}"), value.to_string()).await.map(drop)

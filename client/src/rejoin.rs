@@ -111,6 +111,7 @@ impl LeaderLatch {
         let work = &work;
         let term = |session: Session| async move {
             let leader = Arc::new(session.election(&self.name).campaign(self.value.clone()).await?);
+            // In jeopardy, `run` would cancel the work at once. Wait until the session recovers or is lost.
             while session.state() == State::InJeopardy {
                 sleep(Backoff::FIRST).await;
             }

@@ -42,10 +42,12 @@ impl FromStr for Schedule {
 }
 
 impl Schedule {
+    /// Returns the first scheduled time after `time_s`.
     fn after(&self, time_s: i64) -> Option<i64> {
         Some(self.0.find_next_occurrence(&DateTime::from_timestamp(time_s, 0)?, false).ok()?.timestamp())
     }
 
+    /// Returns the last scheduled time at or before `time_s`.
     fn latest(&self, time_s: i64) -> Option<i64> {
         Some(self.0.find_previous_occurrence(&DateTime::from_timestamp(time_s, 0)?, true).ok()?.timestamp())
     }
@@ -65,6 +67,7 @@ struct LastRun {
 pub struct Scheduler {
     prefix: KeyPrefix,
     schedule: Schedule,
+    /// This candidate's membership in an assigner with a single shard, the *office*. Its owner is the leader.
     member: Member,
 }
 
@@ -105,7 +108,7 @@ impl Scheduler {
     pub async fn next(&mut self) -> Result<Run, Error> {
         let prefix = &self.prefix;
         loop {
-            // The leader is the owner of an assigner's only shard.
+            // Wait to become the leader.
             let Some(office) = self.member.shards().next().cloned() else {
                 self.member.next().await?;
                 continue;
@@ -133,6 +136,7 @@ impl Scheduler {
                     let interrupted = (!last.is_done).then_some(last.time_s);
                     return Ok(Run { time_s, interrupted, office, prefix: prefix.clone(), start_revision });
                 }
+                // The leader or the last run has changed. Find out whether this process still leads.
                 self.member.step().await?;
                 continue;
             }

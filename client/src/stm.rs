@@ -42,9 +42,10 @@ pub enum Isolation {
 /// ```
 pub struct Stm {
     prefix: KeyPrefix,
-    /// Revision of the first read.
+    /// The revision of the first read, at which all later ones are made. 0 until then.
     revision: i64,
     reads: BTreeMap<Bytes, Option<KeyValue>>,
+    /// `None` deletes the key.
     writes: BTreeMap<Bytes, Option<Bytes>>,
     /// A read found that revision compacted, so the attempt is repeated whatever the body returns.
     is_compacted: bool,
@@ -72,8 +73,12 @@ impl Stm {
                 is_compacted: false,
             };
             let result = body(&mut stm).await;
-            if !stm.is_compacted && (result.is_err() || stm.commit(isolation).await?) {
-                return result;
+            if !stm.is_compacted {
+                // An error from the body ends the transaction without a commit.
+                let is_finished = if result.is_ok() { stm.commit(isolation).await? } else { true };
+                if is_finished {
+                    return result;
+                }
             }
             attempts.back_off(store).await?;
         }
@@ -122,6 +127,7 @@ impl Stm {
         };
         let conditions = match isolation {
             Isolation::Snapshot if self.revision > 0 => self.writes.keys().map(unchanged).collect(),
+            // Serializable, or an attempt that read nothing and so needs no condition.
             _ => self.reads.keys().map(unchanged).collect(),
         };
         let writes = self.writes.into_iter().map(|(key, value)| txn::set(key, value)).collect();

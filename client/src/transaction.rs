@@ -96,6 +96,7 @@ impl Txn {
         } else {
             Repeat::IfRemembered
         };
+
         let response: TxnResponse = self.client.call("/etcdserverpb.KV/Txn", repeat, self.request).await?;
         let kvs = response.responses.into_iter().map(|op| match op.response {
             Some(Response::ResponseRange(range)) => range.kvs,
@@ -113,6 +114,7 @@ impl Txn {
 pub struct Field<T> {
     key: Bytes,
     target: CompareTarget,
+    /// Wraps the value to compare with in the protocol's variant for `target`.
     operand: fn(T) -> TargetUnion,
 }
 

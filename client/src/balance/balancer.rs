@@ -65,9 +65,11 @@ impl Balancer {
         let mut local = Vec::new();
         let mut remote = Vec::new();
         for Instance { id, weight, zone, healthy } in instances {
-            let group = if self.zone.as_ref().is_none_or(|own| *own == zone) { &mut local } else { &mut remote };
-            let known = [&self.local, &self.remote].into_iter().find_map(|group| group.calls(&id));
-            group.push(Member { calls: known.unwrap_or_else(|| Calls::new(id)), weight, healthy });
+            let is_local = self.zone.as_ref().is_none_or(|local_zone| *local_zone == zone);
+            let group = if is_local { &mut local } else { &mut remote };
+            // A known instance keeps its count of calls in flight, even if its zone has changed.
+            let known_calls = self.local.calls(&id).or_else(|| self.remote.calls(&id));
+            group.push(Member { calls: known_calls.unwrap_or_else(|| Calls::new(id)), weight, healthy });
         }
         self.local_share = local_share(&local, &remote);
         self.local.update(local, &mut self.rng);
@@ -83,12 +85,12 @@ impl Balancer {
 
     /// Picks an instance that is not in `tried`, for a retry or hedge. Equal keys also get the same second choice.
     pub fn pick_other(&mut self, key: Option<&[u8]>, tried: &[Pick]) -> Result<Pick, Error> {
-        let position = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
-        // Rehash, because `position` already determines the instance.
-        let stays_local = fraction(xxh64(&position.to_le_bytes(), 0)) < self.local_share;
+        let key_hash = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
+        // Hashing methods choose the instance by `key_hash`. Hash it again, so that the choice of group is independent.
+        let stays_local = fraction(xxh64(&key_hash.to_le_bytes(), 0)) < self.local_share;
         let Self { local, remote, rng, .. } = self;
         let (first, second) = if stays_local { (local, remote) } else { (remote, local) };
-        let picked = first.pick(tried, position, rng).or_else(|| second.pick(tried, position, rng));
+        let picked = first.pick(tried, key_hash, rng).or_else(|| second.pick(tried, key_hash, rng));
         picked.ok_or_else(|| self.no_instance_error(tried.len()))
     }
 
@@ -118,12 +120,12 @@ impl Group {
         self.members = members;
     }
 
-    fn pick(&mut self, tried: &[Pick], position: u64, rng: &mut SmallRng) -> Option<Pick> {
+    fn pick(&mut self, tried: &[Pick], key_hash: u64, rng: &mut SmallRng) -> Option<Pick> {
         let mut tried = tried.iter().filter_map(|pick| find(&self.members, pick.id())).collect::<Vec<_>>();
         tried.sort_unstable();
         tried.dedup();
         let candidates = Candidates { members: &self.members, tried: &tried };
-        let picked = self.chooser.pick(&candidates, position, rng)?;
+        let picked = self.chooser.pick(&candidates, key_hash, rng)?;
         Some(Pick::new(&self.members[picked].calls))
     }
 }

@@ -74,7 +74,6 @@ impl CircuitBreaker {
 
     /// Admits a call, or returns an error with the time to wait before retrying.
     pub fn admit(&mut self, now: Instant) -> Result<Permit, Error> {
-        let started = State::HalfOpen { since: now, admitted: 1, succeeded: 0 };
         match &mut self.state {
             State::Closed { .. } => {}
             State::HalfOpen { admitted, .. } if *admitted < self.settings.trials => *admitted += 1,
@@ -84,7 +83,8 @@ impl CircuitBreaker {
                 if !retry_after.is_zero() {
                     return Err(Error::CircuitOpen { retry_after });
                 }
-                self.enter(started);
+                // This call is the first probe.
+                self.enter(State::HalfOpen { since: now, admitted: 1, succeeded: 0 });
             }
         }
         Ok(Permit { generation: self.generation })
@@ -97,7 +97,8 @@ impl CircuitBreaker {
         }
         match &mut self.state {
             State::Closed { outcomes } => {
-                *outcomes = (*outcomes << 1 | u64::from(!success)) & (u64::MAX >> (64 - self.settings.window));
+                let window_mask = u64::MAX >> (64 - self.settings.window);
+                *outcomes = (*outcomes << 1 | u64::from(!success)) & window_mask;
                 if outcomes.count_ones() >= self.settings.failures {
                     self.enter(State::Open { since: now });
                 }

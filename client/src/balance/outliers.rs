@@ -110,7 +110,7 @@ impl Outliers {
             let record = former.remove(&instance.id).unwrap_or_else(|| Record::new(now));
             self.records.insert(instance.id.clone(), record);
         }
-        self.release(now);
+        self.end_ejections(now);
         let is_ejected = |id: &str| self.records.get(id).is_some_and(Record::is_ejected);
         let marked = discovered.iter().cloned();
         marked.map(|instance| Instance { healthy: instance.healthy && !is_ejected(&instance.id), ..instance }).collect()
@@ -124,14 +124,17 @@ impl Outliers {
         record.calls = record.calls.saturating_add(1);
         record.successes = record.successes.saturating_add(u32::from(success));
         record.failures_in_a_row = if success { 0 } else { record.failures_in_a_row.saturating_add(1) };
-        record.failures_in_a_row >= self.settings.consecutive_failures && self.eject(id, now)
+        if record.failures_in_a_row < self.settings.consecutive_failures {
+            return false;
+        }
+        self.eject(id, now)
     }
 
     /// Ends expired ejections, and compares success rates once per interval. Call about every second. Returns true if
     /// the balancer needs an update.
     #[must_use = "pass the restored instances to the balancer"]
     pub fn sweep(&mut self, now: Instant) -> bool {
-        let mut changed = self.release(now);
+        let mut changed = self.end_ejections(now);
         if now.saturating_duration_since(self.compared) < self.settings.interval {
             return changed;
         }
@@ -145,7 +148,9 @@ impl Outliers {
             record.successes = 0;
             let stayed_active = matches!(record.state, EjectionState::Active { since }
                 if now.saturating_duration_since(since) >= self.settings.interval);
-            record.ejections = record.ejections.saturating_sub(u32::from(stayed_active));
+            if stayed_active {
+                record.ejections = record.ejections.saturating_sub(1);
+            }
         }
         changed
     }
@@ -163,8 +168,8 @@ impl Outliers {
         let count = rates.len().max(1) as f64;
         let mean = rates.iter().map(|(rate, _)| rate).sum::<f64>() / count;
         let variance = rates.iter().map(|(rate, _)| (rate - mean).powi(2)).sum::<f64>() / count;
-        let lowest = mean - (self.settings.deviations * variance.sqrt()).max(MIN_GAP);
-        rates.retain(|(rate, _)| *rate < lowest);
+        let threshold = mean - (self.settings.deviations * variance.sqrt()).max(MIN_GAP);
+        rates.retain(|(rate, _)| *rate < threshold);
         rates.sort_by(|(a, _), (b, _)| a.total_cmp(b));
         rates.into_iter().map(|(_, id)| id.clone()).collect()
     }
@@ -174,13 +179,13 @@ impl Outliers {
         (self.settings.max_share * self.records.len() as f64) as usize
     }
 
-    fn ejected(&self) -> usize {
+    fn ejected_count(&self) -> usize {
         self.records.values().filter(|record| record.is_ejected()).count()
     }
 
-    /// Ejects an instance if `max_share` allows it.
+    /// Ejects an instance if `max_share` allows it, and returns whether it did.
     fn eject(&mut self, id: &str, now: Instant) -> bool {
-        if self.ejected() >= self.max_ejections() {
+        if self.ejected_count() >= self.max_ejections() {
             return false;
         }
         let Some(record) = self.records.get_mut(id) else { return false };
@@ -188,7 +193,9 @@ impl Outliers {
         let ejections = record.ejections.saturating_add(1);
         let duration = ejection.saturating_mul(ejections).min(max_ejection);
         // Stop counting at the maximum, so that the penalty decays in bounded time.
-        record.ejections = if duration < max_ejection { ejections } else { record.ejections };
+        if duration < max_ejection {
+            record.ejections = ejections;
+        }
         record.state = EjectionState::Ejected { since: now, duration };
         record.failures_in_a_row = 0;
         record.calls = 0;
@@ -197,8 +204,9 @@ impl Outliers {
     }
 
     /// Ends expired ejections, and also the oldest ones if the set has shrunk and too many are ejected.
-    fn release(&mut self, now: Instant) -> bool {
-        let before = self.ejected();
+    /// Returns whether any ended.
+    fn end_ejections(&mut self, now: Instant) -> bool {
+        let before = self.ejected_count();
         let active = EjectionState::Active { since: now };
         for record in self.records.values_mut() {
             if let EjectionState::Ejected { since, duration } = record.state
@@ -208,7 +216,8 @@ impl Outliers {
             }
         }
 
-        for _ in self.max_ejections()..self.ejected() {
+        let excess = self.ejected_count().saturating_sub(self.max_ejections());
+        for _ in 0..excess {
             let ejected = self.records.values_mut().filter_map(|record| match record.state {
                 EjectionState::Ejected { since, .. } => Some((since, record)),
                 EjectionState::Active { .. } => None,
@@ -217,7 +226,7 @@ impl Outliers {
                 oldest.state = active;
             }
         }
-        self.ejected() < before
+        self.ejected_count() < before
     }
 }
 

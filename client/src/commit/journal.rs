@@ -53,14 +53,16 @@ pub(super) enum ClaimOutcome<T> {
 pub(super) struct Entry {
     prefix: KeyPrefix,
     id: String,
+    /// The random value of `runs/ID` while this claim owns the operation.
     nonce: String,
     /// The revision at which the operation began.
     start_revision: i64,
     /// The fencing token: the revision of this claim.
     pub(super) token: i64,
-    is_held: bool,
-    /// Writes that invalidate an abandoned claim request. A late claim would block the operation with no task running
-    /// it.
+    /// The claim has succeeded or may still succeed, and has not been released.
+    needs_release: bool,
+    /// The write to `void/LEASE`, while the claim request has no response. If that request were applied after the
+    /// drop, it would block the operation with no task running it.
     cancel_claim: Vec<RequestOp>,
 }
 
@@ -124,11 +126,11 @@ impl Journal {
             nonce,
             start_revision: 0,
             token: 0,
-            is_held: true,
+            needs_release: true,
             cancel_claim,
         };
         let claimed_at = prefix.write(conditions, writes).await?;
-        entry.is_held = claimed_at.is_some();
+        entry.needs_release = claimed_at.is_some();
         entry.cancel_claim.clear();
         entry.token = claimed_at.ok_or(Error::Held)?;
         entry.start_revision = progress.map_or(entry.token, |kv| kv.create_revision);
@@ -139,6 +141,7 @@ impl Journal {
         let prefix = &self.0;
         let mut all = Vec::<Unfinished<T>>::new();
         loop {
+            // A zero byte starts the page just after the last ID. `open0` is the first key after all of `open/`.
             let rest = prefix.between(format_args!("open/{}\0", all.last().map_or("", |last| &last.id)), "open0");
             let ([open, runs], _) = prefix.read([txn::first(rest, MAX_BATCH), txn::read(prefix.all("runs/"))]).await?;
             for kv in &open.kvs {
@@ -164,6 +167,7 @@ impl Journal {
             prefix.store.pause(RETRY_DELAY_MS).await;
             let ([open, runs], revision) =
                 prefix.read([prefix.all("open/"), prefix.all("runs/")].map(txn::count)).await?;
+            // Each owned operation has one key in both ranges.
             if open.count > runs.count {
                 return Ok(());
             }
@@ -202,7 +206,7 @@ impl Entry {
     async fn write_and_release(mut self, mut writes: Vec<RequestOp>) -> Result<(), Error> {
         writes.push(txn::delete(self.key("runs")));
         self.write(writes).await?;
-        self.is_held = false;
+        self.needs_release = false;
         Ok(())
     }
 
@@ -210,6 +214,7 @@ impl Entry {
         self.prefix.write(self.fence(), writes).await?.map(drop).ok_or(Error::SessionLost)
     }
 
+    /// Returns the condition that this claim still owns the operation.
     fn fence(&self) -> Vec<Compare> {
         vec![txn::has_value(self.key("runs").key, self.nonce.clone())]
     }
@@ -221,7 +226,8 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        if self.is_held {
+        if self.needs_release {
+            // In the background, release the claim if it was applied, and otherwise keep it from being applied later.
             let compare = self.fence();
             let success = vec![txn::delete(self.key("runs"))];
             self.prefix.store.give_back(TxnRequest {

@@ -83,6 +83,7 @@ pub struct SagaRecord {
 impl SagaRecord {
     /// Returns the index of the step to run or undo next, or `None` if the saga has ended.
     fn next_step(&self) -> Option<usize> {
+        // Steps are undone from the last to the first. Going forward, each completed step has left one output.
         let step = if self.failure.is_some() { self.to_undo.checked_sub(1)? } else { self.outputs.len() };
         (step < self.steps.len()).then_some(step)
     }
@@ -171,18 +172,19 @@ impl Saga {
             let outcome = self.attempt_step(session, &entry, &mut record, step).await?;
             let is_undoing = record.failure.is_some();
             record.attempts = 0;
-            match (outcome, is_undoing) {
-                (Some(output), false) => record.outputs.push(output),
-                (Some(_), true) => record.to_undo = step,
-                (None, false) => {
+            match outcome {
+                Some(_) if is_undoing => record.to_undo = step,
+                Some(output) => record.outputs.push(output),
+                None if !is_undoing => {
                     record.failure = Some(format!("{}: {}", record.steps[step], record.setback));
                     // The failed step may have partly run, so it is undone too.
                     record.to_undo = step + 1;
                 }
-                (None, true) => {
+                None => {
                     let blocked =
                         entry.blocked(format_args!("{} cannot be undone: {}", record.steps[step], record.setback));
-                    return entry.suspend(&record).await.and(Err(blocked));
+                    entry.suspend(&record).await?;
+                    return Err(blocked);
                 }
             }
             record.setback.clear();
@@ -197,18 +199,21 @@ impl Saga {
         session: &dyn Lease,
         entry: &Entry,
         record: &mut SagaRecord,
-        step: usize,
+        index: usize,
     ) -> Result<Option<Value>, Error> {
         let store = &self.journal.0.store;
-        let known = self.steps.iter().find(|(name, _)| *name == record.steps[step]);
-        let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", record.steps[step])))?;
+        // Look the step up by name, because the process that started the saga may have had another list of steps.
+        let known = self.steps.iter().find(|(name, _)| *name == record.steps[index]);
+        let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", record.steps[index])))?;
 
         while record.attempts < self.options.attempts {
             if record.attempts > 0 {
-                store.pause(millis(self.options.pause) << (record.attempts - 1).min(10)).await;
+                let doublings = (record.attempts - 1).min(10);
+                store.pause(millis(self.options.pause) << doublings).await;
             }
             // Count the attempt first, so that a step that crashes the process is not retried forever.
             record.attempts += 1;
+            // This reason remains if the attempt times out or the process crashes.
             record.setback = "it did not come to an end".to_owned();
             entry.record(record).await?;
 
@@ -221,6 +226,8 @@ impl Saga {
                     step.run(&context).await
                 }
             };
+
+            // The attempt is cancelled at its timeout, or as soon as another process may have taken over the saga.
             let attempt = before(store.pause(millis(self.options.patience)), attempt);
             let (reason, is_final) = match before(session.unprotected(), attempt).await.ok_or(Error::SessionLost)? {
                 Some(Ok(output)) if encode(&output).len() <= MAX_OUTPUT_BYTES => return Ok(Some(output)),

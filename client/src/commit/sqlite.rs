@@ -17,12 +17,14 @@ use crate::{locked, store::BoxFuture};
 
 type SqlResult<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// `work` is kept until the stage is final.
+/// One row per transaction. `work` holds its statements until the stage is final, and `ended` is the Unix time at which
+/// it became final.
 const SCHEMA: &str = "
     PRAGMA synchronous = EXTRA;
     PRAGMA foreign_keys = ON;
     CREATE TABLE IF NOT EXISTS conclave_transactions_v1 (id TEXT PRIMARY KEY, stage TEXT NOT NULL, work TEXT, ended INTEGER);
     CREATE INDEX IF NOT EXISTS conclave_transactions_v1_ended ON conclave_transactions_v1 (ended);";
+/// Finds the transaction that is prepared but not decided.
 const IN_DOUBT: &str = "SELECT id FROM conclave_transactions_v1 WHERE ended IS NULL";
 
 /// A SQLite database that participates in one transaction at a time. Requires the `sqlite` feature.
@@ -53,15 +55,16 @@ impl Sqlite {
         self.transact(in_doubt).await
     }
 
+    /// Runs `body` in one SQLite transaction on a blocking thread. An error rolls it back.
     async fn transact<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Connection) -> SqlResult<T> + Send + 'static,
+        body: impl FnOnce(&Connection) -> SqlResult<T> + Send + 'static,
     ) -> Result<T, String> {
         let connection = Arc::clone(&self.0);
         let in_transaction = move || -> SqlResult<T> {
             let mut connection = locked(&connection);
             let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let output = work(&transaction)?;
+            let output = body(&transaction)?;
             transaction.commit()?;
             Ok(output)
         };
@@ -76,10 +79,12 @@ impl Participant for Sqlite {
         let id = id.to_owned();
         let work = work.to_string();
         Box::pin(self.transact(move |db| {
-            match (stage(db, &id)?.0, in_doubt(db)?) {
+            let (current, _) = stage(db, &id)?;
+            match (current, in_doubt(db)?) {
                 (Stage::Aborted, _) => return Err("it was aborted already".into()),
                 (Stage::Begun, Some(other)) => return Err(format!("the database is locked for {other}").into()),
                 (Stage::Begun, None) => {}
+                // A repeated request: this participant has already voted yes.
                 _ => return Ok(()),
             }
 
@@ -105,6 +110,7 @@ impl Participant for Sqlite {
             let (before, work) = stage(db, &id)?;
             let after = before.towards(goal);
             if after != before {
+                // The stage comes first, because the triggers reject these statements too until it is final.
                 record_stage(db, &id, after, &work)?;
                 if after == Stage::Committed {
                     execute(db, &work)?;
@@ -119,11 +125,11 @@ fn in_doubt(db: &Connection) -> SqlResult<Option<String>> {
     Ok(db.query_row(IN_DOUBT, [], |row| row.get(0)).optional()?)
 }
 
-/// Returns a transaction's stage and its stored statements.
+/// Returns a transaction's stage and its stored statements. An unknown transaction counts as begun.
 fn stage(db: &Connection, id: &str) -> SqlResult<(Stage, String)> {
     let sql = "SELECT stage, ifnull(work, '') FROM conclave_transactions_v1 WHERE id = ?";
     let Some((stage, work)) = db.query_row(sql, [id], |row| Ok((row.get(0)?, row.get(1)?))).optional()? else {
-        return Ok(Default::default());
+        return Ok((Stage::Begun, String::new()));
     };
     Ok((serde_json::from_value(Value::String(stage))?, work))
 }

@@ -119,6 +119,7 @@ impl TwoPhase {
         let initial = Transaction { participants: sorted.keys().cloned().collect(), ..Transaction::default() };
         let (entry, mut state) = match self.journal.claim(session, id, Some(initial)).await? {
             ClaimOutcome::New(entry, state) => (entry, state),
+            // The ID was used before, so `works` is not prepared again.
             claimed => return self.resume(claimed).await,
         };
 
@@ -171,7 +172,8 @@ impl TwoPhase {
     /// Delivers the logged decision, after the precommit round if there is one.
     async fn complete(&self, entry: Entry, mut state: Transaction) -> Result<Transaction, Error> {
         if state.stage == Stage::Precommitted {
-            // Participants may have timed out by now, and an unreachable one may have decided alone.
+            // Participants that timed out may have decided among themselves (`resolve_in_doubt`). Adopt their decision.
+            // If none reports one, commit only once all have responded, because an unreachable one may have aborted.
             let stages: Vec<_> = self.notify(&entry, &mut state).await.into_values().collect();
             if stages.contains(&Stage::Aborted) && !stages.contains(&Stage::Committed) {
                 state.abort("its participants timed out");
@@ -179,7 +181,8 @@ impl TwoPhase {
                 state.stage = Stage::Committed;
             } else {
                 let blocked = entry.blocked(format_args!("waiting for {:?}", state.waiting));
-                return entry.suspend(&state).await.and(Err(blocked));
+                entry.suspend(&state).await?;
+                return Err(blocked);
             }
             log_decision(&entry, &state).await?;
         }
@@ -193,6 +196,7 @@ impl TwoPhase {
             }
         }
 
+        // The decision is already logged, so it stands even if this write fails. Recovery then delivers it again.
         let recorded = if state.waiting.is_empty() { entry.finish(&state).await } else { entry.suspend(&state).await };
         if let Err(error) = recorded {
             tracing::debug!(%error, "transaction decision not delivered; will retry");

@@ -1,4 +1,7 @@
 //! Chooses an instance's configuration value. Performs no I/O.
+//!
+//! The choice depends on four keys under the configuration's name: `value` is the main value, `next` a staged value that
+//! `percent` of the instances use, and `last` a copy of the last value that this library validated and wrote.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -14,7 +17,7 @@ use crate::{
     hash::{fraction, xxh64},
 };
 
-/// Returns the keys that determine the current value.
+/// Returns the range from `last` through `value`. It includes `next` and `percent`, but not the history.
 pub(super) fn keys(name: &str) -> Keys {
     Keys::between(format!("{name}/last"), format!("{name}/value\0"))
 }
@@ -106,10 +109,13 @@ impl<T: DeserializeOwned> Reader<T> {
         let staged = next.map(|_| self.percent(listing, &mut rejection));
 
         let is_in_rollout = f64::from(staged.unwrap_or(0)) / 100.0 > self.rollout_position;
-        // The previous value is preferred to `last`, unless it was staged or the default.
+        // If `value` is unusable, the instance keeps its previous value. It needs `last` only if that value was staged,
+        // or is the default, whose revision is 0.
         let needs_fallback = former.is_staged || former.current.revision == 0;
         let staged_value = if is_in_rollout { next } else { None };
         let fallback = if needs_fallback { last } else { None };
+
+        // In order of preference, each with whether it is the staged value. Only the first rejection is reported.
         let candidates = [(staged_value, true), (value, false), (fallback, false)];
 
         let first_valid = candidates.into_iter().find_map(|(kv, is_staged)| {
@@ -126,7 +132,8 @@ impl<T: DeserializeOwned> Reader<T> {
             first_valid.unwrap_or_else(|| (former.current.clone(), former.text.clone(), former.is_staged));
         current.seen = last_write_revision(listing);
 
-        if value.is_none() && (last.is_some() || former.current.revision > 0) {
+        let had_value = last.is_some() || former.current.revision > 0;
+        if value.is_none() && had_value {
             let deleted = Error::Rejected { revision: listing.revision, why: "it was deleted".to_owned() };
             rejection.get_or_insert(deleted);
         }
@@ -142,7 +149,7 @@ impl<T: DeserializeOwned> Reader<T> {
         find(&self.name, listing, rest)
     }
 
-    /// Returns the rollout percentage, or 0 if it is missing or invalid.
+    /// Returns the rollout percentage, or 0 if it is missing or invalid. An invalid one also sets `rejection`.
     fn percent(&self, listing: &Listing, rejection: &mut Option<Error>) -> u8 {
         let Some(kv) = self.find(listing, "percent") else { return 0 };
         let percent = std::str::from_utf8(&kv.value)

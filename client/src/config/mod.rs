@@ -68,7 +68,8 @@ pub struct Version<T> {
     pub value: Arc<T>,
     /// The revision at which the value was written, or 0 for the default.
     pub revision: i64,
-    /// Revision of the latest write seen when this version was read.
+    /// The revision of the latest write to the configuration when this version was read. A write that is based on this
+    /// version fails if there is a later one.
     seen: i64,
 }
 
@@ -196,7 +197,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// [`Error::Invalid`]; [`Error::Conflict`] if another client wrote after `seen` was read, or after this write; or
     /// any request error.
     pub async fn write(&self, value: &T, seen: &Version<T>) -> Result<i64, Error> {
-        self.replace(self.text(value)?, seen).await
+        self.replace(self.encode_checked(value)?, seen).await
     }
 
     /// Stages a value for `percent` of the instances, or changes the percentage. Returns its revision.
@@ -204,7 +205,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// # Errors
     /// Same as [`Config::write`].
     pub async fn stage(&self, value: &T, percent: u8, seen: &Version<T>) -> Result<i64, Error> {
-        let text = self.text(value)?;
+        let text = self.encode_checked(value)?;
         let percent = Bytes::from(percent.min(100).to_string());
         self.change(Vec::new(), [("next", Some(text)), ("percent", Some(percent))], seen).await
     }
@@ -215,6 +216,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// [`Error::NoVersion`] if no value is staged; otherwise the same as [`Config::write`].
     pub async fn finish(&self, seen: &Version<T>) -> Result<i64, Error> {
         let next = self.shared.cache.get(format!("{}/next", self.shared.name).as_bytes()).ok_or(Error::NoVersion)?;
+        // Fails if the value is invalid.
         self.shared.reader.read(&next)?;
         self.replace(next.value, seen).await
     }
@@ -224,7 +226,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// # Errors
     /// Same as [`Config::write`].
     pub async fn abandon(&self, seen: &Version<T>) -> Result<(), Error> {
-        // A delete alone would still let a client that saw the staged value promote it.
+        // The check for conflicts does not notice deletions. Writing `percent` keeps a client that saw the staged value
+        // from promoting it.
         self.change(Vec::new(), [("next", None), ("percent", Some("0".into()))], seen).await.map(drop)
     }
 
@@ -245,6 +248,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     pub async fn rollback(&self, revision: i64, seen: &Version<T>) -> Result<i64, Error> {
         let kept = self.stored_versions().await?;
         let version = kept.into_iter().find(|kv| kv.mod_revision == revision).ok_or(Error::NoVersion)?;
+        // Fails if the value is invalid.
         self.shared.reader.read(&version)?;
         self.replace(version.value, seen).await
     }
@@ -255,7 +259,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     }
 
     /// Serializes a value and checks that readers would accept it.
-    fn text(&self, value: &T) -> Result<Bytes, Error> {
+    fn encode_checked(&self, value: &T) -> Result<Bytes, Error> {
         let text = Bytes::from(serde_json::to_vec(value).map_err(|error| Error::Invalid(error.to_string()))?);
         self.shared.reader.parse(&text, Error::Invalid)?;
         Ok(text)
@@ -267,12 +271,13 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         let Keys { key, end: range_end } = history::keys(name);
         let names = client.range(RangeRequest { key, range_end, keys_only: true, ..Default::default() }).await?;
         // If the cache is stale, the transaction's comparison fails.
-        let kept = history::keep(name, &names.kvs, &cache.list(), *versions);
+        let history_writes = history::keep(name, &names.kvs, &cache.list(), *versions);
         let keys = [("value", Some(text.clone())), ("last", Some(text)), ("next", None), ("percent", None)];
-        self.change(kept, keys, seen).await
+        self.change(history_writes, keys, seen).await
     }
 
-    /// Writes and deletes keys if unchanged since `seen`, then waits for the local cache to catch up.
+    /// Applies `success` and sets `keys`, where `None` deletes, if nothing was written since `seen`. Then waits for the
+    /// local cache to catch up.
     async fn change<const N: usize>(
         &self,
         mut success: Vec<RequestOp>,
@@ -291,6 +296,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
 
         let succeeded = response.succeeded;
         let revision = response.header.unwrap_or_default().revision;
+        // Empty unless the comparison failed.
         let stored = Listing { kvs: txn::found(response), revision };
         match cache.wait_for_revision(revision).await {
             Ok(()) => self.shared.refresh(),

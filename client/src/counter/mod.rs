@@ -48,7 +48,9 @@ pub struct Counter {
 /// The last observed state.
 #[derive(Clone, Copy, Debug)]
 struct ObservedState {
-    fence: i64,
+    /// When the fence key was last written, or 0 if it never was.
+    fence_revision: i64,
+    /// The store's revision.
     revision: i64,
     at: Instant,
 }
@@ -79,11 +81,12 @@ impl Counter {
     async fn write(&self, amount: i64) -> Result<i64, Error> {
         self.client.check_recipe_name(&self.name, Layout::Prefix(&["plus/", "minus/"])).await?;
         let until = Instant::now() + self.client.options().deadline;
+        // The value of every key that this addition writes, by which it can be found in the history.
         let marker = Bytes::from(format!("{:016x}", rand::random::<u64>()));
         while Instant::now() < until {
             let seen = self.observed().await?;
             let request = TxnRequest {
-                compare: vec![txn::written_at(tally::fence(&self.name), seen.fence)],
+                compare: vec![txn::written_at(tally::fence(&self.name), seen.fence_revision)],
                 success: tally::addition(&self.name, amount, &marker),
                 failure: vec![txn::read(self.keys())],
             };
@@ -100,6 +103,7 @@ impl Counter {
                     if added {
                         return Ok(total);
                     }
+                    // Another client has written the fence. Try again with the state that was just recorded.
                 }
                 Err(Error::Unknown(_)) => {
                     if let Some(revision) = self.find_addition(&marker, seen.revision).await? {
@@ -124,6 +128,7 @@ impl Counter {
         Keys::prefix(format!("{}/", self.name))
     }
 
+    /// Returns the last observed state, after reading it again if it is too old.
     async fn observed(&self) -> Result<ObservedState, Error> {
         let seen = *locked(&self.seen);
         match seen.filter(|seen| seen.at.elapsed() < MAX_READ_AGE) {
@@ -137,24 +142,25 @@ impl Counter {
 
     /// Records the observed state and returns its total.
     fn record(&self, listing: Listing) -> i64 {
-        let (total, fence) = tally::total(&self.name, &listing.kvs);
+        let (total, fence_revision) = tally::total(&self.name, &listing.kvs);
         // A lower revision may come from a restored cluster. If it is only a late response, it costs at most a retry.
-        *locked(&self.seen) = Some(ObservedState { fence, revision: listing.revision, at: Instant::now() });
+        *locked(&self.seen) = Some(ObservedState { fence_revision, revision: listing.revision, at: Instant::now() });
         total
     }
 
     async fn total_at(&self, revision: i64) -> Result<i64, Error> {
         let Keys { key, end: range_end } = self.keys();
         let response = self.client.range(RangeRequest { key, range_end, revision, ..Default::default() }).await?;
-        Ok(tally::total(&self.name, &response.kvs).0)
+        let (total, _) = tally::total(&self.name, &response.kvs);
+        Ok(total)
     }
 
     /// Returns the revision of an addition sent after `since`, or `None` if it was not and never will be applied.
     async fn find_addition(&self, marker: &Bytes, since: i64) -> Result<Option<i64>, Error> {
         let success = vec![txn::put(tally::fence(&self.name), "")];
-        let fenced = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
-        let fenced = fenced.header.unwrap_or_default().revision;
-        if fenced <= since {
+        let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
+        let fence_revision = response.header.unwrap_or_default().revision;
+        if fence_revision <= since {
             // The cluster was restored, and no longer has the history that began there.
             return Err(Error::Compacted);
         }
@@ -167,7 +173,7 @@ impl Counter {
             if let Some(addition) = kvs.find(|kv| kv.value == *marker) {
                 return Ok(Some(addition.mod_revision));
             }
-            if changes.revision >= fenced {
+            if changes.revision >= fence_revision {
                 // Refresh the fence revision.
                 self.get().await?;
                 return Ok(None);

@@ -1,4 +1,7 @@
 //! Encodes numbers as key versions. Performs no I/O.
+//!
+//! A key's version counts its writes. Each write of `NAME/plus/P` adds 2^P to the total, and each write of
+//! `NAME/minus/P` subtracts it.
 
 use bytes::Bytes;
 use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
@@ -28,13 +31,13 @@ pub(super) fn total(name: &str, kvs: &[KeyValue]) -> (i64, i64) {
             continue;
         };
         // Ignore unrelated keys.
-        let power = |text: &str| text.parse::<u32>().ok().filter(|power| *power < u64::BITS);
+        let parse_power = |text: &str| text.parse::<u32>().ok().filter(|power| *power < u64::BITS);
         let contribution = |power| i128::from(kv.version) << power;
         if rest == "/fence" {
             fence_revision = kv.mod_revision;
-        } else if let Some(power) = rest.strip_prefix("/plus/").and_then(power) {
+        } else if let Some(power) = rest.strip_prefix("/plus/").and_then(parse_power) {
             total = total.saturating_add(contribution(power));
-        } else if let Some(power) = rest.strip_prefix("/minus/").and_then(power) {
+        } else if let Some(power) = rest.strip_prefix("/minus/").and_then(parse_power) {
             total = total.saturating_sub(contribution(power));
         }
     }

@@ -63,6 +63,7 @@ impl DoubleBarrier {
             match step {
                 Step::Go => return Ok(Entered { member_key, cache }),
                 Step::Gone => return Err(Error::SessionLost),
+                // Enough members have arrived. All of them try to record the round, and one succeeds.
                 Step::Begin { members, after } => {
                     let key = round::key(&self.name);
                     let request = TxnRequest {
@@ -146,6 +147,7 @@ impl Drop for MemberKey {
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if self.may_reappear {
+            // Watches the key, and deletes it whenever it reappears.
             self.session.retire(self.key());
         }
         if !self.needs_release {

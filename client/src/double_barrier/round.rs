@@ -18,14 +18,14 @@ pub(super) struct Round<'a> {
     /// Members whose keys exist, in arrival order.
     present: Vec<&'a str>,
     /// Participants of the latest round, including those that have left.
-    members: BTreeSet<&'a str>,
+    participants: BTreeSet<&'a str>,
     /// Revision at which the latest round began, or 0.
     start_revision: i64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Start a round with these members, unless another has started since `after`.
+    /// Start a round with these members, one ID per line, unless another has started since the revision `after`.
     Begin { members: String, after: i64 },
     /// The member is a participant of the current round, and may proceed.
     Go,
@@ -36,7 +36,7 @@ pub(super) enum Step {
 impl<'a> Round<'a> {
     pub(super) fn of(name: &str, all: &'a Listing) -> Self {
         let mut present = Vec::new();
-        let mut round = Self { present: Vec::new(), members: BTreeSet::new(), start_revision: 0 };
+        let mut round = Self { present: Vec::new(), participants: BTreeSet::new(), start_revision: 0 };
         for kv in &all.kvs {
             let Some(key) = kv.key.strip_prefix(name.as_bytes()).and_then(|key| std::str::from_utf8(key).ok()) else {
                 continue;
@@ -44,7 +44,7 @@ impl<'a> Round<'a> {
             if let Some(id) = key.strip_prefix("/members/") {
                 present.push((kv.create_revision, id));
             } else if key == "/round" {
-                round.members = std::str::from_utf8(&kv.value).unwrap_or_default().lines().collect();
+                round.participants = std::str::from_utf8(&kv.value).unwrap_or_default().lines().collect();
                 round.start_revision = kv.mod_revision;
             }
         }
@@ -55,13 +55,13 @@ impl<'a> Round<'a> {
     }
 
     /// Returns an arrived member's next step, or `None` to wait.
-    pub(super) fn enter(&self, id: &str, members: usize) -> Option<Step> {
+    pub(super) fn enter(&self, id: &str, round_size: usize) -> Option<Step> {
         if !self.present.contains(&id) {
             Some(Step::Gone)
-        } else if self.members.contains(id) {
+        } else if self.participants.contains(id) {
             Some(Step::Go)
-        } else if self.is_finished() && self.present.len() >= members {
-            Some(Step::Begin { members: self.present[..members].join("\n"), after: self.start_revision })
+        } else if self.is_finished() && self.present.len() >= round_size {
+            Some(Step::Begin { members: self.present[..round_size].join("\n"), after: self.start_revision })
         } else {
             None
         }
@@ -70,11 +70,12 @@ impl<'a> Round<'a> {
     /// Returns whether a member that has left can stop waiting.
     pub(super) fn is_finished_for(&self, id: &str) -> bool {
         // A newer round implies that this member's round has ended.
-        !self.members.contains(id) || self.is_finished()
+        !self.participants.contains(id) || self.is_finished()
     }
 
+    /// Returns whether all participants of the latest round have left. Also true before the first round.
     fn is_finished(&self) -> bool {
-        !self.present.iter().any(|id| self.members.contains(id))
+        !self.present.iter().any(|id| self.participants.contains(id))
     }
 }
 

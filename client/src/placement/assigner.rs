@@ -1,4 +1,10 @@
 //! Assigns shards to live workers.
+//!
+//! | Key | Contents |
+//! |---|---|
+//! | `worker/ID` | A live worker's weight, attached to its lease |
+//! | `plan` | The worker that should own each shard |
+//! | `owner/SHARD` | The ID of the worker that owns it now. The key's revision is the fencing token |
 
 use std::{
     collections::BTreeMap,
@@ -101,8 +107,10 @@ impl Assigner {
     pub async fn owners(&self) -> Result<Vec<Option<Owner>>, Error> {
         let view = self.view().await?;
         let owner = |shard| {
+            // An owner key can outlast a worker that has left, and then counts for nothing.
             let (id, token) = view.owners.get(&shard).filter(|(id, _)| view.workers.contains_key(id))?;
-            Some(Owner { name: id.rsplit_once('#')?.0.to_owned(), token: *token })
+            let (name, _nonce) = id.rsplit_once('#')?;
+            Some(Owner { name: name.to_owned(), token: *token })
         };
         Ok((0..self.shards).map(owner).collect())
     }
@@ -180,7 +188,8 @@ impl Shard {
     /// Returns whether this worker still owns the shard, by the local clock.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.held.has_changed().is_ok() && !self.is_lost.load(Relaxed) && self.lease.state() == State::Alive
+        let is_released = self.held.has_changed().is_err();
+        !is_released && !self.is_lost.load(Relaxed) && self.lease.state() == State::Alive
     }
 
     /// Runs `work`, cancelling it (at its next await) before another worker can own the shard.

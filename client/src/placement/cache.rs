@@ -40,8 +40,8 @@ impl PartitionedCache {
         loop {
             placement = self.ring.changed(&placement).await?;
             let incoming: Vec<_> = placement.moves().into_iter().filter(|pending| pending.to == node).collect();
-            let own = (0..self.ring.slots()).filter(|slot| placement.node(*slot) == Some(node));
-            let wanted: Vec<_> = own.chain(incoming.iter().map(|pending| pending.slot)).collect();
+            let assigned = (0..self.ring.slots()).filter(|slot| placement.node(*slot) == Some(node));
+            let wanted: Vec<_> = assigned.chain(incoming.iter().map(|pending| pending.slot)).collect();
 
             locked(&self.slots).retain(|slot, _| wanted.contains(slot));
             for slot in wanted {
@@ -53,6 +53,7 @@ impl PartitionedCache {
 
             if !incoming.is_empty() {
                 match self.ring.moved(&incoming).await {
+                    // A conflict means that there is a newer plan, which the next iteration reads.
                     Ok(()) | Err(Error::Conflict) => {}
                     Err(error) => return Err(error),
                 }
@@ -63,7 +64,8 @@ impl PartitionedCache {
     /// Returns whether `key` would be read from memory.
     #[must_use]
     pub fn is_local(&self, key: &[u8]) -> bool {
-        self.locate(key).1.is_some()
+        let (_, cache) = self.locate(key);
+        cache.is_some()
     }
 
     /// Reads a key from memory if it is local, and from the store otherwise.

@@ -43,6 +43,7 @@ pub struct Member {
     assigner: Assigner,
     pub(crate) lease: Arc<dyn Lease>,
     id: String,
+    /// The shards that the application was given and may still be using.
     held: BTreeMap<u32, HeldShard>,
     /// The last released token of each shard.
     released_tokens: BTreeMap<u32, i64>,
@@ -98,6 +99,7 @@ impl Member {
 
     /// Makes all progress possible without waiting for other workers. Returns the changes and the revision read.
     pub(crate) async fn step(&mut self) -> Result<(Moves, i64), Error> {
+        // By calling again, the application has finished with the shards that the previous step revoked.
         self.held.retain(|_, held| !held.is_revoked);
         for _ in 0..MAX_ROUNDS {
             let view = self.assigner.view().await?;
@@ -132,14 +134,18 @@ impl Member {
 
     /// Returns the write that releases or acquires the shard, if the plan calls for one.
     fn ownership_write(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
+        // Even if the plan has moved it, a shard in use is first revoked (`update_held`), and released in the next step.
         if self.held.contains_key(&shard) {
             return None;
         }
 
+        // A shard without an owner gets an ID that no worker has, and the revision of an absent key.
         let (owner, token) = view.owners.get(&shard).map_or(("", 0), |(id, token)| (id, *token));
         let is_planned = view.plan.node(shard) == Some(&self.id);
         let key = || self.assigner.owner_key(shard);
-        let write = if owner == self.id && (!is_planned || self.released_tokens.get(&shard) == Some(&token)) {
+        // A token that was given up is never used again, even if the plan has returned the shard to this worker.
+        let is_token_spent = self.released_tokens.get(&shard) == Some(&token);
+        let write = if owner == self.id && (!is_planned || is_token_spent) {
             self.released_tokens.insert(shard, token);
             txn::delete(Keys::one(key()))
         } else if is_planned && !view.workers.contains_key(owner) {
@@ -154,10 +160,10 @@ impl Member {
     fn update_held(&mut self, view: &View) -> Moves {
         let mut moves = Moves::default();
         for (number, held) in &mut self.held {
-            let is_active = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
-            if !is_active || view.plan.node(*number) != Some(&self.id) {
+            let is_still_owned = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
+            if !is_still_owned || view.plan.node(*number) != Some(&self.id) {
                 held.is_revoked = true;
-                held.shard.is_lost.fetch_or(!is_active, Relaxed);
+                held.shard.is_lost.fetch_or(!is_still_owned, Relaxed);
                 self.released_tokens.insert(*number, held.shard.token);
                 moves.revoked.push(held.shard.clone());
             }
@@ -189,6 +195,7 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         self.held.clear();
+        // The owner keys can stay: other workers take over the shards of an owner that has no worker key.
         let success = vec![txn::delete(Keys::one(self.key()))];
         self.assigner.prefix.store.give_back(TxnRequest { success, ..Default::default() });
     }

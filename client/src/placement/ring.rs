@@ -43,7 +43,9 @@ pub struct Move {
 /// An in-memory snapshot of a ring.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Placement {
+    /// The number of the current plan.
     plan: u32,
+    /// Each slot's owner once all moves are complete.
     goal: Table,
     /// Current owners of the slots that have yet to move.
     behind: BTreeMap<u32, String>,
@@ -85,6 +87,7 @@ impl Placement {
     /// Previews the result of [`Ring::plan`].
     #[must_use]
     pub fn planned(&self, nodes: &BTreeMap<String, u32>) -> Self {
+        // With the same nodes and weights, the current plan and its pending moves stay valid.
         if nodes.iter().eq(self.goal.nodes.iter().map(|(name, weight)| (name, weight))) {
             return self.clone();
         }
@@ -127,7 +130,8 @@ impl Ring {
     /// # Errors
     /// [`Error::Foreign`], or any request error.
     pub async fn placement(&self) -> Result<Placement, Error> {
-        Ok(self.read().await?.0)
+        let (placement, _) = self.read().await?;
+        Ok(placement)
     }
 
     /// Waits for a placement other than `known`.
@@ -150,6 +154,7 @@ impl Ring {
     /// # Errors
     /// [`Error::BadArgument`]; otherwise the same as [`Ring::placement`].
     pub async fn plan(&self, nodes: &BTreeMap<String, u32>) -> Result<Vec<Move>, Error> {
+        // The number of nodes has the same limits as that of slots. An overflow becomes 0, which is rejected too.
         check_slots("nodes", nodes.len().try_into().unwrap_or(0))?;
         require(nodes.values().any(|weight| *weight > 0), "at least one node needs a weight above 0")?;
         nodes.keys().try_for_each(|name| check_name("the name of a node", name))?;
@@ -185,6 +190,7 @@ impl Ring {
         }
     }
 
+    /// Returns the placement, and the store's revision at the time of the read.
     async fn read(&self) -> Result<(Placement, i64), Error> {
         let ([found], revision) = self.prefix.read([txn::read(self.prefix.one(KEY))]).await?;
         let placement = match found.kvs.first() {

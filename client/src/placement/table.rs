@@ -20,7 +20,9 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn node(&self, slot: u32) -> Option<&str> {
-        Some(&self.nodes.get(*self.slots.get(slot as usize)?)?.0)
+        let index = *self.slots.get(slot as usize)?;
+        let (name, _weight) = self.nodes.get(index)?;
+        Some(name)
     }
 
     /// Returns the balanced table that is closest to the current assignment.
@@ -55,11 +57,13 @@ impl Table {
             capacity[node] -= 1;
             node
         };
-        Self { slots: (0..).zip(kept).map(|(slot, node)| node.unwrap_or_else(|| choose(slot))).collect(), nodes }
+        let slots = (0..).zip(kept).map(|(slot, node)| node.unwrap_or_else(|| choose(slot))).collect();
+        Self { nodes, slots }
     }
 }
 
 /// Returns each node's slot count, rounding up first for nodes that would otherwise lose a slot.
+/// `slots` holds the index of each slot's current node.
 fn shares(nodes: &[(String, u32)], slots: &[Option<usize>]) -> Vec<u64> {
     let total_slots = slots.len() as u64;
     let total_weight: u64 = nodes.iter().map(|(_, weight)| u64::from(*weight)).sum();
@@ -75,7 +79,10 @@ fn shares(nodes: &[(String, u32)], slots: &[Option<usize>]) -> Vec<u64> {
     // Hand out the slots that rounding down has left over.
     let leftover = total_slots - shares.iter().sum::<u64>();
     let mut rounded_down: Vec<_> = (0..nodes.len()).filter(|node| remainders[*node] > 0).collect();
-    rounded_down.sort_by_key(|node| Reverse((owned[*node] > shares[*node], remainders[*node])));
+    rounded_down.sort_by_key(|node| {
+        let would_lose_a_slot = owned[*node] > shares[*node];
+        Reverse((would_lose_a_slot, remainders[*node]))
+    });
     for node in rounded_down.into_iter().take(leftover as usize) {
         shares[node] += 1;
     }

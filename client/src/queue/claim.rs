@@ -75,6 +75,7 @@ impl Claim {
     /// deleted.
     pub async fn unprotected_within(&self, notice: Duration) {
         let timed_out = async {
+            // Check again after each pause, because `extend` may have restarted the timeout.
             while let remaining_ms @ 1.. = self.remaining_ms().saturating_sub(millis(notice)) {
                 self.queue.prefix.store.pause(remaining_ms).await;
             }
@@ -83,6 +84,7 @@ impl Claim {
             until_lost(&*self.queue.prefix.store, self.key(), |kv| kv.create_revision == self.token).await;
             self.is_lost.store(true, Relaxed);
         };
+        // Whichever of the three comes first.
         before(self.lease.unprotected(), before(timed_out, deleted)).await;
     }
 
@@ -92,6 +94,7 @@ impl Claim {
     /// [`Error::Fenced`] if the claim was lost.
     pub async fn extend(&self) -> Result<(), Error> {
         let sent_ms = self.queue.prefix.store.steady_ms();
+        // The value is the same. Other workers restart their timers when they see the key's new revision.
         self.write(vec![txn::put(self.key(), encode(&self.record))]).await?;
         self.since_ms.fetch_max(sent_ms, Relaxed);
         Ok(())
@@ -118,16 +121,20 @@ impl Claim {
     /// # Errors
     /// Same as [`Claim::fail`].
     pub async fn reject(self, reason: &str) -> Result<(), Error> {
-        self.abandon(reason, 0, 0).await
+        let delay_ms = 0;
+        let max_attempts = 0;
+        self.abandon(reason, delay_ms, max_attempts).await
     }
 
+    /// Ends the claim. The job is requeued after `delay_ms`, or becomes a dead letter if it has had `max_attempts`.
     async fn abandon(&self, reason: &str, delay_ms: u64, max_attempts: u32) -> Result<(), Error> {
         let next = self.record.clone().after_failure(&self.queue.prefix, reason, delay_ms, max_attempts);
         self.write(vec![txn::delete(Keys::one(self.key())), next]).await
     }
 
+    /// Returns the writes that delete the claim and the job's body.
     pub(super) fn removal(&self) -> Vec<RequestOp> {
-        vec![txn::delete(Keys::one(self.key())), txn::delete(self.queue.body(self.id()))]
+        vec![txn::delete(Keys::one(self.key())), txn::delete(self.queue.body_key(self.id()))]
     }
 
     async fn write(&self, writes: Vec<RequestOp>) -> Result<(), Error> {
@@ -138,6 +145,7 @@ impl Claim {
         self.record.claimed_key(&self.queue.prefix)
     }
 
+    /// Returns what is left of the visibility timeout.
     fn remaining_ms(&self) -> u64 {
         if self.is_lost.load(Relaxed) {
             return 0;

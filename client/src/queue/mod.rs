@@ -190,7 +190,8 @@ impl Queue {
         let mut reads =
             vec![txn::read(prefix.one("batches")), txn::count(prefix.all("job/")), known_keys.read_expired()];
         reads.extend(jobs.iter().filter_map(|job| Some(known_keys.read(job.key.as_ref()?))));
-        let mut responses = prefix.read_each(reads).await?.0.into_iter();
+        let (responses, _) = prefix.read_each(reads).await?;
+        let mut responses = responses.into_iter();
         let [batches, stored_jobs, expired] = std::array::from_fn(|_| responses.next().unwrap_or_default());
         known_keys.delete_expired(&expired).await?;
 
@@ -209,8 +210,10 @@ impl Queue {
                 continue;
             }
             let record = JobRecord::new(format!("{batch:012x}{nonce:016x}{index:02x}"), job.priority);
-            let mut job_writes =
-                vec![txn::put(self.body(&record.id).key, job.body.clone()), record.enqueue(prefix, millis(job.delay))];
+            let mut job_writes = vec![
+                txn::put(self.body_key(&record.id).key, job.body.clone()),
+                record.enqueue(prefix, millis(job.delay)),
+            ];
             if let Some(key) = &job.key {
                 conditions.push(known_keys.is_new(key));
                 job_writes.extend(known_keys.add(key, record.id.clone().into(), self.options.remember_ms.into()));
@@ -220,14 +223,17 @@ impl Queue {
             ids.push(record.id);
         }
 
-        let capacity = i64::from(self.options.max_jobs) - stored_jobs.count - writes.len() as i64;
         if writes.is_empty() {
+            // Every job was a duplicate.
             return Ok(Some(ids));
-        } else if capacity < 0 {
+        }
+        let room_left = i64::from(self.options.max_jobs) - stored_jobs.count - writes.len() as i64;
+        if room_left < 0 {
             return Err(Error::Full { most: self.options.max_jobs });
         }
+
         // Tolerate as many concurrent batches as fit, so that producers conflict only when the queue is nearly full.
-        conditions.push(txn::written_at_most(prefix.key("batches"), batch + capacity / MAX_BATCH as i64));
+        conditions.push(txn::written_at_most(prefix.key("batches"), batch + room_left / MAX_BATCH as i64));
         writes.push(txn::put(prefix.key("batches"), ""));
         Ok(prefix.write(conditions, writes).await?.map(|_| ids))
     }
@@ -249,7 +255,8 @@ impl Queue {
     /// Fails if the request fails.
     pub async fn length(&self) -> Result<Length, Error> {
         let counts = ["later/", "ready/", "claimed/", "dead/"].map(|dir| txn::count(self.prefix.all(dir)));
-        let [delayed, ready, claimed, dead] = self.prefix.read(counts).await?.0.map(|found| found.count);
+        let (responses, _) = self.prefix.read(counts).await?;
+        let [delayed, ready, claimed, dead] = responses.map(|found| found.count);
         Ok(Length { delayed, ready, claimed, dead })
     }
 
@@ -258,6 +265,7 @@ impl Queue {
     /// # Errors
     /// [`Error::Foreign`].
     pub async fn dead_letters(&self, after: &str) -> Result<Vec<DeadLetter>, Error> {
+        // A zero byte starts the page just after the ID. `dead0` is the first key after all of `dead/`.
         let ([dead], _) =
             self.prefix.read([txn::first(self.prefix.between(format!("dead/{after}\0"), "dead0"), MAX_BATCH)]).await?;
         let records = dead.kvs.iter().map(decode).collect::<Result<_, _>>()?;
@@ -278,9 +286,10 @@ impl Queue {
     /// # Errors
     /// [`Error::NoSuch`].
     pub async fn discard(&self, id: &str) -> Result<(), Error> {
-        self.replace_dead_letter(id, |_| txn::delete(self.body(id))).await
+        self.replace_dead_letter(id, |_| txn::delete(self.body_key(id))).await
     }
 
+    /// Atomically deletes a dead letter's record and applies the write that `then` makes from it.
     async fn replace_dead_letter(&self, id: &str, then: impl FnOnce(JobRecord) -> RequestOp) -> Result<(), Error> {
         let no_such_letter = || Error::NoSuch(format!("dead letter {id:?}"));
         let ([dead], _) = self.prefix.read([txn::read(self.prefix.one(format!("dead/{id}")))]).await?;
@@ -289,7 +298,7 @@ impl Queue {
         if done == [true] { Ok(()) } else { Err(no_such_letter()) }
     }
 
-    fn body(&self, id: &str) -> crate::Keys {
+    fn body_key(&self, id: &str) -> crate::Keys {
         self.prefix.one(format_args!("job/{id}"))
     }
 
@@ -299,7 +308,7 @@ impl Queue {
             return Ok(Vec::new());
         }
         let (bodies, _) =
-            self.prefix.read_each(records.iter().map(|record| txn::read(self.body(&record.id))).collect()).await?;
+            self.prefix.read_each(records.iter().map(|record| txn::read(self.body_key(&record.id))).collect()).await?;
         Ok(records
             .into_iter()
             .zip(bodies)

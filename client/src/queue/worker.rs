@@ -1,5 +1,9 @@
 //! Claims jobs, and *sweeps* the queue to make jobs ready when their delay or claim expires. Only workers do this
 //! maintenance.
+//!
+//! A job's record is under `later/` while it is delayed, `ready/` while it waits, and `claimed/` while it runs. A worker
+//! that has claimed jobs has a key under `worker/`, which ends with its lease. In a range, `later0` is the first key
+//! after all of `later/`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +33,7 @@ pub struct Worker {
     lease: Arc<dyn Lease>,
     /// When each current claim was first seen, keyed by its revision.
     seen_ms: BTreeMap<i64, u64>,
-    sweep_at_ms: u64,
+    next_sweep_ms: u64,
 }
 
 /// The worker can sleep for `for_ms` (forever if `None`), unless keys change after `revision`.
@@ -39,14 +43,14 @@ struct IdlePeriod {
 }
 
 impl IdlePeriod {
-    fn at_most(&mut self, ms: u64) {
+    fn shorten_to(&mut self, ms: u64) {
         self.for_ms = Some(self.for_ms.unwrap_or(ms).min(ms));
     }
 }
 
 impl Worker {
     pub(super) fn new(queue: Queue, lease: Arc<dyn Lease>) -> Self {
-        Self { queue, lease, seen_ms: BTreeMap::new(), sweep_at_ms: 0 }
+        Self { queue, lease, seen_ms: BTreeMap::new(), next_sweep_ms: 0 }
     }
 
     /// Waits for jobs without polling, and claims the first `max` (up to [`MAX_BATCH`]). Jobs claimed by a cancelled
@@ -80,7 +84,7 @@ impl Worker {
     /// Same as [`Worker::claim`], or [`Error::Contended`].
     pub async fn try_claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         txn::check_batch(max)?;
-        if self.queue.prefix.store.steady_ms() >= self.sweep_at_ms {
+        if self.queue.prefix.store.steady_ms() >= self.next_sweep_ms {
             self.sweep().await?;
         }
 
@@ -104,9 +108,11 @@ impl Worker {
         let Queue { prefix, options } = &self.queue;
         let lease = self.lease.id();
         let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
-        // A job that crashes its worker fails the whole batch, so last attempts run alone.
-        if let Some(last) = records.iter().position(|record| record.attempts >= options.max_attempts.max(2) - 1) {
-            records.truncate(last.max(1));
+        // A job that crashes its worker fails the whole batch, so last attempts run alone, unless they are also the first.
+        // The batch ends before such a job, or holds only that job if it is at the front.
+        let attempts_before_last = options.max_attempts.max(2) - 1;
+        if let Some(position) = records.iter().position(|record| record.attempts >= attempts_before_last) {
+            records.truncate(position.max(1));
         }
 
         let mut writes = Vec::new();
@@ -117,6 +123,7 @@ impl Worker {
         }
         writes.push(txn::put_on(lease, prefix.key(format_args!("worker/{lease:x}")), ""));
         let sent_ms = prefix.store.steady_ms();
+        // The revision of the write is the fencing token of all these claims.
         let (won, token) = prefix.write_each(writes).await?;
 
         let won = records.into_iter().zip(won).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
@@ -143,7 +150,7 @@ impl Worker {
 
         let mut idle = IdlePeriod { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
         if let Some(kv) = next_delayed.kvs.first() {
-            idle.at_most(due_time_ms(prefix, kv)?.saturating_sub(prefix.store.wall_ms()));
+            idle.shorten_to(due_time_ms(prefix, kv)?.saturating_sub(prefix.store.wall_ms()));
         }
         let mut moves = Vec::new();
         for kv in &due.kvs {
@@ -156,15 +163,21 @@ impl Worker {
             moves.extend(self.revocations(&claimed.kvs, &workers.kvs, &mut seen_ms, &mut idle)?);
             for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
                 prefix.write_each(batch.to_vec()).await?;
-                idle.at_most(0);
+                idle.shorten_to(0);
             }
-            let Some(last) = claimed.kvs.last().filter(|_| claimed.more) else { break };
+
+            if !claimed.more {
+                break;
+            }
+            let Some(last) = claimed.kvs.last() else { break };
             let rest = Keys::between([&last.key[..], &[0]].concat(), prefix.key("claimed0"));
-            [claimed, workers] =
-                prefix.read([txn::first(rest, PAGE_RECORDS), txn::read(prefix.all("worker/"))]).await?.0;
+            let (next_page, _) =
+                prefix.read([txn::first(rest, PAGE_RECORDS), txn::read(prefix.all("worker/"))]).await?;
+            [claimed, workers] = next_page;
         }
 
-        self.sweep_at_ms = if due.more { 0 } else { prefix.store.steady_ms() + SWEEP_MS };
+        // If more jobs are due than one page held, the next claim sweeps again.
+        self.next_sweep_ms = if due.more { 0 } else { prefix.store.steady_ms() + SWEEP_MS };
         self.seen_ms = seen_ms;
         Ok(idle)
     }
@@ -185,6 +198,7 @@ impl Worker {
         for kv in claims {
             let record: JobRecord = decode(kv)?;
             let terms = record.claim.unwrap_or_default();
+            // Clocks need not agree, so the timeout runs from when this worker first saw the claim at this revision.
             let since_ms = *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms);
             seen_ms.insert(kv.mod_revision, since_ms);
 
@@ -195,7 +209,7 @@ impl Worker {
             } else if now_ms >= expires_ms {
                 "it was not done in time"
             } else {
-                idle.at_most(expires_ms - now_ms);
+                idle.shorten_to(expires_ms - now_ms);
                 continue;
             };
             let requeue = record.after_failure(prefix, reason, 0, options.max_attempts);

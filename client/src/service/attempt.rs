@@ -19,6 +19,7 @@ const MAX_BUFFERED_BYTES: usize = 4 << 20;
 pub(super) struct Outgoing {
     parts: Parts,
     data: Vec<Bytes>,
+    /// The part of the body that is not buffered, until `request` takes it.
     rest: Option<Body>,
 }
 
@@ -32,6 +33,7 @@ impl Outgoing {
             if bytes > MAX_BUFFERED_BYTES {
                 return Ok(Self { parts, data, rest: Some(body) });
             }
+            // Poll exactly once: the outer `Ready` keeps the `await` from waiting for a frame.
             match poll_fn(|context| Poll::Ready(Pin::new(&mut body).poll_frame(context))).await {
                 Poll::Ready(None) => return Ok(Self { parts, data, rest: None }),
                 Poll::Pending => return Ok(Self { parts, data, rest: Some(body) }),
@@ -112,7 +114,7 @@ impl<F: FnOnce(Code) + Unpin> http_body::Body for ReportingBody<F> {
     }
 
     fn is_end_stream(&self) -> bool {
-        // The trailers must be seen.
+        // Keep the reader polling until the status has been reported.
         self.notify.is_none() && self.body.is_end_stream()
     }
 }

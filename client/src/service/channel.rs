@@ -121,6 +121,7 @@ impl Channel {
     pub fn new(service: &Discovery, options: ChannelOptions) -> Result<Self, balance::Error> {
         let now = Instant::now();
         let seed = rand::random();
+        let (retry_ratio, min_retries_per_second) = options.retries;
         let state = State {
             discovered: Vec::new(),
             balancer: match options.zone {
@@ -128,7 +129,7 @@ impl Channel {
                 None => Balancer::new(options.method, seed)?,
             },
             outliers: Outliers::new(options.outliers, now)?,
-            budget: RetryBudget::new(options.retries.0, options.retries.1, Duration::from_secs(10), now)?,
+            budget: RetryBudget::new(retry_ratio, min_retries_per_second, Duration::from_secs(10), now)?,
             breaker: options.breaker.map(CircuitBreaker::new).transpose()?,
             hedge: options.hedge.map(|(quantile, range)| HedgeDelay::new(quantile, range)).transpose()?,
             links: BTreeMap::new(),
@@ -151,6 +152,7 @@ impl Channel {
                     }
                 }
             };
+            // Runs until the last clone of the channel is dropped.
             crate::store::before(dropped, maintain(follow, || locked(&task.state).sweep())).await;
         });
         Ok(Self { shared, _stop_on_drop: Arc::new(stop) })
@@ -189,6 +191,8 @@ impl State {
         }
     }
 
+    /// Records an attempt for outlier detection. The breaker counts whole calls, so only a call's last attempt passes
+    /// the `permit`.
     fn record_outcome(&mut self, id: &str, permit: Option<Permit>, code: Code) {
         let now = Instant::now();
         let is_ok = !is_instance_fault(code);
@@ -252,6 +256,7 @@ impl Shared {
         state.update(Instant::now());
     }
 
+    /// Makes one call, with retries and hedging.
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut call = Outgoing::buffer(request).await?;
         let key = self.key.and_then(|name| call.parts().headers.get(name)).map(|key| key.as_bytes().to_vec());
@@ -264,6 +269,7 @@ impl Shared {
         let permit = {
             let mut state = locked(&self.state);
             let now = Instant::now();
+            // Each call earns a fraction of a retry.
             state.budget.deposit(now);
             state.breaker.as_mut().map(|breaker| breaker.admit(now)).transpose().map_err(reject)?
         };
@@ -274,6 +280,7 @@ impl Shared {
             let started = Instant::now();
             let first = send_request(channel, call.request());
             let delay = if may_repeat { locked(&self.state).hedge.as_ref().map(HedgeDelay::delay) } else { None };
+            // `index` is the position in `tried` of the instance that produced the response.
             let (index, response) = match delay {
                 None => (tried.len() - 1, first.await),
                 Some(delay) => self.hedged(first, delay, key.as_deref(), &mut call, &mut tried).await,
@@ -287,6 +294,7 @@ impl Shared {
                 AttemptOutcome::Unsent => call.is_complete(),
                 AttemptOutcome::Lost => may_repeat,
             };
+            // A retry also needs to be paid for from the budget, and an instance that has not been tried.
             if should_retry
                 && locked(&self.state).budget.withdraw(Instant::now())
                 && let Ok(other) = self.choose(key.as_deref(), &mut tried)
@@ -299,7 +307,7 @@ impl Shared {
         }
     }
 
-    /// Picks an untried instance and returns its channel.
+    /// Picks an untried instance, appends it to `tried`, and returns its channel.
     fn choose(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
         let mut state = locked(&self.state);
         let pick = state.balancer.pick_other(key, tried).map_err(reject)?;

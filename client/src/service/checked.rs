@@ -1,4 +1,7 @@
 //! Instances that the cluster probes, because they cannot hold a session themselves.
+//!
+//! The client writes only a check's *definition*, which contains the instance's record. The leader runs the check, and
+//! publishes the record under `SERVICE/ADDRESS`, on the definition's lease. That lease's ID identifies the registration.
 
 use std::time::Duration;
 
@@ -43,8 +46,9 @@ struct Definition<'c> {
     remove_after_ms: Option<u64>,
 }
 
-/// The lease of a definition that [`Client::register_checked`] wrote. Other checks may share their lease with unrelated keys.
-fn own_lease(definition: &KeyValue) -> Option<i64> {
+/// Returns the lease of a definition that [`Client::register_checked`] wrote, which has a `record`. Other checks may
+/// share their lease with unrelated keys, so it must not be reused or revoked.
+fn registration_lease(definition: &KeyValue) -> Option<i64> {
     let value: serde_json::Value = serde_json::from_slice(&definition.value).ok()?;
     (definition.lease != 0 && value.get("record").is_some()).then_some(definition.lease)
 }
@@ -80,7 +84,7 @@ impl Client {
         withdraw_after: Duration,
         remove_after: Option<Duration>,
     ) -> Result<i64, Error> {
-        record.admit(service)?;
+        record.validate_and_warn(service)?;
         let definition = encode(&Definition {
             check,
             every_ms: (millis(withdraw_after) / 4).clamp(500, 10_000),
@@ -95,7 +99,7 @@ impl Client {
         let key = self.namespace.name(&format!("{service}/{}", record.address));
         let check_key = format!("{CHECKS_PREFIX}{key}");
         let former = client.get(check_key.clone()).await?;
-        let reused = former.as_ref().and_then(own_lease);
+        let reused = former.as_ref().and_then(registration_lease);
         let lease = match reused {
             Some(lease) => lease,
             None => self.grant_lease(LEASE_TTL).await?,
@@ -104,11 +108,12 @@ impl Client {
         // Define the check, and wait for the leader to publish the record.
         let registered = async {
             let define = Put::new(check_key.clone(), definition).lease(lease);
-            let defined = client.transaction().then(define).commit().await?.revision;
+            let defined_revision = client.transaction().then(define).commit().await?.revision;
             let started = Instant::now();
             while started.elapsed() < withdraw_after.max(MIN_FIRST_WAIT) {
                 sleep(POLL_INTERVAL).await;
-                if client.get(key.clone()).await?.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined) {
+                let published = client.get(key.clone()).await?;
+                if published.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined_revision) {
                     return Ok(lease);
                 }
             }
@@ -118,7 +123,7 @@ impl Client {
                 let restore = Put::new(former.key, former.value).lease(former.lease);
                 client
                     .transaction()
-                    .when(Field::mod_revision(check_key).equals(defined))
+                    .when(Field::mod_revision(check_key).equals(defined_revision))
                     .then(restore)
                     .commit()
                     .await?;
@@ -152,7 +157,7 @@ impl Client {
             definition.ok_or_else(|| Error::NoSuch(format!("checked instance {address:?} of service {service:?}")))?;
 
         client.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(key)).commit().await?;
-        match own_lease(&definition) {
+        match registration_lease(&definition) {
             Some(lease) => self.revoke_lease(lease).await,
             None => Ok(()),
         }

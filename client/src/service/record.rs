@@ -42,6 +42,7 @@ pub enum BadRecord {
     NoAddress,
 }
 
+/// The stored JSON, named as in etcd's Go package.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Update<M> {
@@ -86,6 +87,7 @@ impl Record {
         if value.len() > MAX_BYTES {
             return Err(BadRecord::TooLong(value.len()));
         }
+        // Skip a byte order mark.
         let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
         let update: Update<Value> =
             serde_json::from_slice(value).map_err(|error| BadRecord::Json(error.to_string()))?;
@@ -139,7 +141,7 @@ impl Record {
     }
 
     /// Like [`Record::validate`], and logs the warning.
-    pub(super) fn admit(&self, service: &str) -> Result<(), Error> {
+    pub(super) fn validate_and_warn(&self, service: &str) -> Result<(), Error> {
         if let Some(advice) = self.validate(service)? {
             tracing::warn!(advice, "service is not listed");
         }
@@ -156,6 +158,7 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
+/// Accepts `unix:PATH`, `unixs:PATH` and `[SCHEME://]HOST:PORT`. With `http` or `https`, the port is optional.
 fn is_address(address: &str) -> bool {
     if let Some(("unix" | "unixs", path)) = address.split_once(':') {
         return !path.is_empty();

@@ -17,6 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[must_use = "dropping this deregisters the instance"]
 pub struct Registration {
     service: Box<str>,
+    /// The record that the task should publish.
     record: watch::Sender<Record>,
     /// The record that others see.
     published: watch::Receiver<Option<Record>>,
@@ -52,7 +53,7 @@ impl Registration {
         record: Record,
         options: SessionOptions,
     ) -> Result<Self, Error> {
-        record.admit(service)?;
+        record.validate_and_warn(service)?;
         let (record, receiver) = watch::channel(record);
         let (published, seen) = watch::channel(None);
         let (leave, leaving) = oneshot::channel();
@@ -84,7 +85,7 @@ impl Registration {
         wanted.validate(&self.service)?;
 
         self.record.send_replace(wanted.clone());
-        // The task lives as long as this.
+        // Cannot fail: the task holds the sender until this registration is dropped.
         let _ = self.published.wait_for(|published| published.as_ref() == Some(&wanted)).await;
         Ok(())
     }
@@ -114,6 +115,7 @@ impl RegistrationTask {
         Bytes::from(format!("{}/{}", self.service, record.address))
     }
 
+    /// Writes the record. The key contains the address, so a new address also deletes the key of `former`.
     async fn publish(&self, session: &Session, former: Option<Record>, record: Record) -> Result<(), Error> {
         self.client.put_in(session, self.key(&record), record.encode()).await?;
         if let Some(former) = former.filter(|former| former.address != record.address) {
@@ -144,9 +146,10 @@ impl RegistrationTask {
                         session = self.reregister() => session,
                     };
                 }
+                // The key was deleted. Marking the record as changed makes the next branch publish it again.
                 // A key that another registration has overwritten is left alone until that one removes it.
                 () = until_lost(&self.client, key, |_| true) => self.record.mark_changed(),
-                // Ends with the registration, and so does `leaving`.
+                // This fails only after the registration is dropped, and then the first branch wins.
                 _ = self.record.changed() => {
                     let former = self.published.borrow().clone();
                     let record = self.record.borrow_and_update().clone();

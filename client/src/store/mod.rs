@@ -78,7 +78,9 @@ impl Store for Client {
         let client = self.clone();
         runtime.spawn(async move {
             for _ in 0..RELEASE_ATTEMPTS {
-                if !client.txn_with_retry(request.clone()).await.is_err_and(|error| error.is_transient()) {
+                let should_retry =
+                    client.txn_with_retry(request.clone()).await.is_err_and(|error| error.is_transient());
+                if !should_retry {
                     return;
                 }
             }
@@ -88,6 +90,7 @@ impl Store for Client {
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             match self.watch(keys, after + 1).next().await {
+                // A compaction may have hidden a change, and a spurious wake-up is allowed.
                 Ok(_) | Err(Error::Compacted) => Ok(()),
                 Err(error) => Err(error),
             }
@@ -156,7 +159,8 @@ pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&
                 return;
             }
             let watched = before(store.pause(REREAD_MS), store.changed(key.clone(), revision)).await;
-            if !matches!(watched, Some(Err(_))) {
+            let has_watch_failed = matches!(watched, Some(Err(_)));
+            if !has_watch_failed {
                 continue;
             }
         }

@@ -1,4 +1,7 @@
 //! Keeps a new recipe from being declared inside or around another, where each would take the other's keys for its own.
+//!
+//! A *declared* recipe, such as a queue, is recognized by its key `NAME/about`. An *undeclared* one, such as a counter,
+//! has no such key. Its name is checked on first use, and less strictly.
 
 use serde::de::IgnoredAny;
 
@@ -24,6 +27,14 @@ pub(crate) enum Layout {
     Key,
     /// It owns the keys under its name, and exists if one of them starts with one of these strings.
     Prefix(&'static [&'static str]),
+}
+
+/// When a recipe at an ancestor of a name counts as an overlap.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Overlap {
+    Always,
+    /// Only if the name lies in one of the ancestor's [`SECTIONS`].
+    InReservedSection,
 }
 
 impl Client {
@@ -53,29 +64,32 @@ impl KeyPrefix {
     async fn check_undeclared(&self, layout: Layout) -> Result<(), Error> {
         // A name that already holds data is not checked.
         let own_keys = match layout {
+            // A single key without ancestors cannot overlap anything.
             Layout::Key if !self.name.contains('/') => return Ok(()),
             Layout::Key => vec![Keys::one(self.name.to_string())],
             Layout::Prefix(starts) => starts.iter().map(|start| self.all(start)).collect(),
         };
         let reads: Vec<_> = own_keys.into_iter().map(|keys| Get::range(keys).keys_only().limit(1).into()).collect();
-        if !reads.is_empty() && self.read_each(reads).await?.0.iter().any(|found| !found.kvs.is_empty()) {
-            return Ok(());
+        if !reads.is_empty() {
+            let (responses, _) = self.read_each(reads).await?;
+            if responses.iter().any(|found| !found.kvs.is_empty()) {
+                return Ok(());
+            }
         }
 
         // A name such as `jobs/paused` is harmless beside the queue `jobs`, and existing programs use such names.
-        self.check_ancestors(true).await?;
+        self.check_ancestors(Overlap::InReservedSection).await?;
         match layout {
             Layout::Key => Ok(()),
             Layout::Prefix(_) => self.check_descendants().await.map(drop),
         }
     }
 
-    /// For the name `a/b/c`, checks that neither `a` nor `a/b` is a recipe. With `only_reserved`, an ancestor counts only
-    /// if the name lies in one of its [`SECTIONS`].
-    async fn check_ancestors(&self, only_reserved: bool) -> Result<Vec<Compare>, Error> {
+    /// For the name `a/b/c`, checks that neither `a` nor `a/b` is a recipe. Returns the conditions that this still holds.
+    async fn check_ancestors(&self, overlap: Overlap) -> Result<Vec<Compare>, Error> {
         let mut conditions = Vec::new();
         for (end, _) in self.name.match_indices('/') {
-            if only_reserved && !is_reserved(&self.name[end + 1..]) {
+            if overlap == Overlap::InReservedSection && !is_reserved(&self.name[end + 1..]) {
                 continue;
             }
             match self.require_no_recipe(&self.name[..end]).await {
@@ -89,7 +103,7 @@ impl KeyPrefix {
 
     /// Returns the conditions under which the name is still free of overlaps.
     pub(super) async fn check_nesting(&self) -> Result<Vec<Compare>, Error> {
-        let mut conditions = self.check_ancestors(false).await?;
+        let mut conditions = self.check_ancestors(Overlap::Always).await?;
         conditions.push(self.check_descendants().await?);
         Ok(conditions)
     }
@@ -100,6 +114,7 @@ impl KeyPrefix {
         let mut first_revision = None;
         loop {
             let ([page], revision) = self.read([Get::range(rest.clone()).keys_only().limit(PAGE_KEYS).into()]).await?;
+            // The condition uses the first page's revision, so that it also catches writes during the scan.
             let revision = *first_revision.get_or_insert(revision);
             for kv in &page.kvs {
                 let inner = str::from_utf8(&kv.key).ok().and_then(|key| key.strip_suffix("/about"));
@@ -108,10 +123,10 @@ impl KeyPrefix {
                 }
             }
 
-            let (true, Some(last)) = (page.more, page.kvs.last()) else {
-                return Ok(txn::none_written_after(self.all(""), revision));
-            };
-            rest.key = [&last.key[..], &[0]].concat().into();
+            match page.kvs.last() {
+                Some(last) if page.more => rest.key = [&last.key[..], &[0]].concat().into(),
+                _ => return Ok(txn::none_written_after(self.all(""), revision)),
+            }
         }
     }
 
@@ -125,7 +140,8 @@ impl KeyPrefix {
             "the name {:?} overlaps the existing recipe {other:?}; choose a name that is not nested",
             self.name
         );
-        require(about.is_none_or(|kv| decode::<RecipeInfo<IgnoredAny>>(kv).is_err()), &overlap)?;
+        let is_recipe = about.is_some_and(|kv| decode::<RecipeInfo<IgnoredAny>>(kv).is_ok());
+        require(!is_recipe, &overlap)?;
         Ok(txn::written_at(key, about.map_or(0, |kv| kv.mod_revision)))
     }
 }

@@ -87,7 +87,10 @@ impl KeyPrefix {
     /// A value, and the revision at which it was written: 0 if there is none.
     pub(crate) async fn get<T: DeserializeOwned>(&self, rest: &str) -> Result<(Option<T>, i64), Error> {
         let ([found], _) = self.read([txn::read(self.one(rest))]).await?;
-        found.kvs.first().map_or(Ok((None, 0)), |kv| Ok((Some(decode(kv)?), kv.mod_revision)))
+        match found.kvs.first() {
+            Some(kv) => Ok((Some(decode(kv)?), kv.mod_revision)),
+            None => Ok((None, 0)),
+        }
     }
 
     /// Writes conditionally, returning the revision if the conditions held.
@@ -112,10 +115,12 @@ impl KeyPrefix {
         Ok((succeeded.collect(), response.header.unwrap_or_default().revision))
     }
 
-    /// Waits until one of the keys changes or `ms` elapses.
+    /// Waits until one of the keys changes after revision `after`, or `ms` elapses. Fails if the lease ends first.
     pub(crate) async fn wait(&self, lease: &dyn Lease, keys: Keys, after: i64, ms: Option<u64>) -> Result<(), Error> {
         let waited = before(self.store.pause(ms.unwrap_or(MAX_MS)), self.store.changed(keys, after));
-        before(lease.ended(), waited).await.ok_or(Error::SessionLost)?.unwrap_or(Ok(()))
+        let Some(changed) = before(lease.ended(), waited).await else { return Err(Error::SessionLost) };
+        // `None` is the timeout, which is no error.
+        changed.unwrap_or(Ok(()))
     }
 
     /// Returns the stored settings and their revision. Fails if the name belongs to another kind of recipe or layout.
@@ -138,8 +143,8 @@ impl KeyPrefix {
     }
 
     pub(crate) async fn settings<T: DeserializeOwned>(&self, recipe: &str) -> Result<T, Error> {
-        let settings =
-            self.recipe_info(recipe).await?.0.ok_or_else(|| Error::NoSuch(format!("{recipe} {:?}", self.name)))?;
+        let (settings, _) = self.recipe_info(recipe).await?;
+        let settings = settings.ok_or_else(|| Error::NoSuch(format!("{recipe} {:?}", self.name)))?;
         serde_json::from_value(settings).map_err(|error| self.foreign(error))
     }
 
@@ -157,12 +162,15 @@ impl KeyPrefix {
                 let reason = format!("{:?} has {} {field}, which cannot be changed", self.name, former[field]);
                 require(former[field] == settings[field], &reason)?;
             }
+            if former.as_ref() == Some(&settings) {
+                return Ok(());
+            }
 
             let about = RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
             let mut conditions = if former.is_none() { self.check_nesting().await? } else { Vec::new() };
             conditions.push(txn::written_at(self.key("about"), mod_revision));
             let put = vec![txn::put(self.key("about"), encode(&about))];
-            if former.as_ref() == Some(&settings) || self.write(conditions, put).await?.is_some() {
+            if self.write(conditions, put).await?.is_some() {
                 return Ok(());
             }
             attempts.back_off(&*self.store).await?;

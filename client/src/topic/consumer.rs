@@ -1,4 +1,7 @@
 //! Consumer groups: an assigner with one shard and one offset per partition.
+//!
+//! `extent/PARTITION` holds the range of offsets that a partition retains, `offset/GROUP/PARTITION` a group's position
+//! in it, and `group/GROUP/` the keys of the group's assigner.
 
 use std::ops::Range;
 
@@ -21,6 +24,7 @@ pub struct Progress {
     pub kept: Range<u64>,
     /// The first unprocessed offset, or `None` to start at the oldest record.
     pub committed: Option<u64>,
+    /// The revision at which `committed` was written, or 0.
     #[serde(skip)]
     committed_at: i64,
 }
@@ -86,7 +90,8 @@ impl Topic {
     pub async fn seek(&self, group: &str, partition: u32, offset: u64) -> Result<(), Error> {
         // This validates the name.
         self.group(group)?;
-        let kept = self.prefix.get::<Extent>(&self.extent_key(partition)?).await?.0.unwrap_or_default().offsets();
+        let (extent, _) = self.prefix.get::<Extent>(&self.extent_key(partition)?).await?;
+        let kept = extent.unwrap_or_default().offsets();
         if !(kept.start..=kept.end).contains(&offset) {
             return Err(Error::NoSuch(format!("offset {offset}: the partition has {kept:?}")));
         }
@@ -142,6 +147,7 @@ impl Consumer {
         loop {
             let (moves, revision) = self.member.step().await?;
             if !moves.revoked.is_empty() {
+                // The next step releases the revoked partitions.
                 continue;
             }
 
@@ -152,6 +158,7 @@ impl Consumer {
             let Some((shard, position)) =
                 behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_partition))
             else {
+                // The range covers `extent/`, `group/` and `offset/`: new records, reassignments and seeks.
                 prefix.wait(&*self.member.lease, prefix.between("extent/", "offset0"), revision, None).await?;
                 continue;
             };

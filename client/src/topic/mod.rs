@@ -138,6 +138,8 @@ impl Topic {
         Ok(())
     }
 
+    /// Applies retention, appends `records`, and returns the offset at which they start. The partition's [`Extent`]
+    /// tracks which offsets it retains.
     async fn trim_and_append(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
         let bytes: usize = records.iter().map(|record| record.key.len() + record.value.len()).sum();
         if bytes > MAX_BATCH_BYTES {
@@ -153,6 +155,7 @@ impl Topic {
             let before = extent.offsets();
             extent.grow(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &self.options);
             if extent.offsets() == before {
+                // Nothing to append or to drop.
                 return Ok(before.end);
             }
 
@@ -163,7 +166,7 @@ impl Topic {
             writes.push(txn::put(prefix.key(&key), encode(&extent)));
             let dropped = before.start..extent.offsets().start;
             if !dropped.is_empty() {
-                writes.push(txn::delete(self.records(partition, dropped)));
+                writes.push(txn::delete(self.record_keys(partition, dropped)));
             }
             if prefix.write(vec![txn::written_at(prefix.key(&key), mod_revision)], writes).await?.is_some() {
                 return Ok(before.end);
@@ -180,10 +183,11 @@ impl Topic {
         txn::check_batch(max)?;
         let wanted = [
             self.prefix.one(self.extent_key(partition)?),
-            self.records(partition, offset..offset.saturating_add(max as u64)),
+            self.record_keys(partition, offset..offset.saturating_add(max as u64)),
         ];
         let ([extent, records], _) = self.prefix.read(wanted.map(txn::read)).await?;
-        let first = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default().offsets().start;
+        let extent = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default();
+        let first = extent.offsets().start;
         if offset < first {
             return Err(Error::Trimmed { partition, first });
         }
@@ -208,7 +212,7 @@ impl Topic {
         self.prefix.key(format_args!("record/{partition:04}/{offset:020}"))
     }
 
-    fn records(&self, partition: u32, offsets: Range<u64>) -> Keys {
+    fn record_keys(&self, partition: u32, offsets: Range<u64>) -> Keys {
         Keys::between(self.record_key(partition, offsets.start), self.record_key(partition, offsets.end))
     }
 }
