@@ -31,10 +31,12 @@ pub(crate) enum AgentRoute {
 }
 
 impl AgentRoute {
+    /// Returns the caller's instances that the route covers. `argument` is the ID or service name in the path.
     fn select(self, catalog: &Catalog, caller: &Caller, argument: &str, principal: &Principal) -> Vec<Arc<Instance>> {
         let node = caller.node();
         let mut found = match self {
             Self::Service | Self::HealthById => catalog.find_instances(node, argument),
+            // All callers share their IDs, so their instances have no node by which to look them up.
             _ if node.is_empty() => {
                 catalog.services().iter().flat_map(|service| service.instances()).cloned().collect()
             }
@@ -43,7 +45,7 @@ impl AgentRoute {
         found.retain(|instance| instance.managed && !instance.is_node() && *instance.node == *node);
         match self {
             Self::HealthByName => found.retain(|instance| instance.service.eq_ignore_ascii_case(argument)),
-            Self::Checks => found.extend(catalog.node_record(&caller.host)),
+            Self::Checks => found.extend(catalog.node_record(&caller.node_name)),
             Self::Services | Self::Service | Self::HealthById => {}
         }
         found.retain(|instance| principal.may_read(&instance.service));
@@ -62,10 +64,15 @@ impl Consul {
     ) -> Reply {
         if matches!(route, AgentRoute::HealthById | AgentRoute::HealthByName) {
             // Load balancers poll these routes, and would take an error for the failure of every instance.
-            let is_local = !self.has_leader() || self.may_be_stale(params);
-            let current =
-                if is_local { None } else { timeout(HEALTH_VIEW_TIMEOUT, self.access.linearizable()).await.ok() };
-            let catalog = current.and_then(Result::ok).map_or_else(|| self.access.catalog(), Ok)?;
+            // So this member's own catalog is used if no current one is available in time.
+            let mut current = None;
+            if self.has_leader() && !self.may_be_stale(params) {
+                current = timeout(HEALTH_VIEW_TIMEOUT, self.access.linearizable()).await.ok().and_then(Result::ok);
+            }
+            let catalog = match current {
+                Some(catalog) => catalog,
+                None => self.access.catalog()?,
+            };
             let found = route.select(catalog, &caller.identify(Some(catalog)), argument, &principal);
             return self.agent_health(route, self.with_latest_notes(&found), params).await;
         }
@@ -91,26 +98,28 @@ impl Consul {
         Ok(self.indexed(body.await?, index))
     }
 
+    /// Adds the check outputs that this member has received but not stored.
     fn with_latest_notes(&self, instances: &[Arc<Instance>]) -> Vec<Arc<Instance>> {
         instances.iter().map(|instance| self.access.registry().with_latest_notes(instance)).collect()
     }
 
-    /// Blocks while the instance has the hash `seen`.
+    /// Answers `agent/service/ID`. This route blocks on a hash instead of an index: while the instance has `seen_hash`.
     async fn agent_service(
         &self,
         query: &Query<'_>,
         id: &str,
-        seen: &str,
+        seen_hash: &str,
         caller: &Caller,
         mut principal: Principal,
     ) -> Reply {
         let catalog = query.catalog;
         let find =
             |principal: &Principal| AgentRoute::Service.select(catalog, caller, id, principal).into_iter().next();
+        // While the hash matches, returns the instance and the index after which to wait for a change.
         let unchanged = || {
             let index = catalog.index();
             let instance = find(&principal)?;
-            (Service::hashed(&instance).content_hash? == seen).then_some((instance, index))
+            (Service::hashed(&instance).content_hash? == seen_hash).then_some((instance, index))
         };
         if unchanged().is_some() {
             let changed = async {
@@ -122,7 +131,7 @@ impl Consul {
             principal = refreshed;
         }
 
-        let instance = find(&principal).ok_or_else(|| caller.unknown("service", id))?;
+        let instance = find(&principal).ok_or_else(|| caller.unknown_id_error("service", id))?;
         let hash = Service::hashed(&instance).content_hash.and_then(|hash| HeaderValue::try_from(hash).ok());
         let body = self.access.json_reply(move |out| out.encode(&Service::hashed(&instance))).await?;
         let mut response = self.indexed(body, catalog.index());
@@ -132,6 +141,7 @@ impl Consul {
         Ok(response)
     }
 
+    /// Reports the worst health among `found`. As in Consul, the HTTP status encodes it, with 429 for a warning.
     async fn agent_health(&self, route: AgentRoute, found: Vec<Arc<Instance>>, params: &Params) -> Reply {
         let worst = found.iter().map(|instance| instance.health()).max();
         let body = self.access.json_reply(move |out| match (route, found.first()) {

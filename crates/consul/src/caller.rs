@@ -1,4 +1,8 @@
 //! Stands in for the agent that a Consul client expects on its own machine.
+//!
+//! In Consul, every machine is a *node* that runs an agent. Programs register with their local agent, which scopes their
+//! service and check IDs and runs their checks. Conclave has no agents, so it derives the node from a request's source
+//! address, and the leader runs the checks.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -21,8 +25,9 @@ pub enum IdScope {
 
 /// The machine that sent a request.
 pub(crate) struct Caller {
-    /// The name of its node.
-    pub(crate) host: String,
+    /// The name of its node: `address`, unless [`Caller::identify`] finds an imported node there.
+    pub(crate) node_name: String,
+    /// The source IP address, or this member's advertised host for a caller on the same machine.
     pub(crate) address: String,
     scope: IdScope,
 }
@@ -30,6 +35,7 @@ pub(crate) struct Caller {
 impl Caller {
     /// `source` is `None` on a Unix socket.
     pub(crate) fn new(source: Option<IpAddr>, options: &Options) -> Self {
+        // A Unix socket, `::1` and `127.0.0.1` are all the same local caller.
         let source = match source {
             Some(source) if source != Ipv6Addr::LOCALHOST => source,
             _ => Ipv4Addr::LOCALHOST.into(),
@@ -39,40 +45,49 @@ impl Caller {
             Some(advertised) if source.is_loopback() => advertised.clone(),
             _ => source.to_string(),
         };
-        Self { host: address.clone(), address, scope: options.id_scope }
+        Self { node_name: address.clone(), address, scope: options.id_scope }
     }
 
-    /// Takes the name of the node that a Consul agent had at this address, so that a program replaces its imported instances.
-    /// Only an agent's node has an ID. A caller that already has instances under its address keeps them.
+    /// Sets the node name. If a node was imported from a Consul agent at this address, the caller takes its name, so
+    /// that a program that registers again replaces its imported instances. `catalog` is `None` if it is unavailable.
     pub(crate) fn identify(mut self, catalog: Option<&Catalog>) -> Self {
-        self.host.clone_from(&self.address);
-        if self.scope == IdScope::Address
-            && let Some(catalog) = catalog
-            && !catalog.has_node(&self.address)
-            && let Some(address) = Host::parse(&self.address)
-        {
+        // Discard the result of an earlier call, which may have used an older catalog.
+        self.node_name.clone_from(&self.address);
+        if self.scope == IdScope::Cluster {
+            return self;
+        }
+        let Some(catalog) = catalog else { return self };
+        if catalog.has_node(&self.address) {
+            // The caller already has registrations under its address, and would lose them under another name.
+            return self;
+        }
+
+        if let Some(address) = Host::parse(&self.address) {
+            // Only an agent's node has an ID. If several share the address, none is chosen.
             let mut nodes = catalog.nodes_at(&address);
             nodes.retain(|node| node.consul.as_ref().is_some_and(|fields| !fields.node_id.is_empty()));
             if let [only] = &nodes[..] {
-                self.host = only.node.to_string();
+                self.node_name = only.node.to_string();
             }
         }
         self
     }
 
-    /// The registry's node for this caller's instances.
+    /// The node under which the registry stores this caller's instances. It is empty if all callers share their IDs.
     pub(crate) fn node(&self) -> &str {
         match self.scope {
-            IdScope::Address => &self.host,
+            IdScope::Address => &self.node_name,
             IdScope::Cluster => "",
         }
     }
 
     /// Rewrites a check's `[SCHEME://]HOST[:PORT][/PATH]` so that `localhost` still means the caller's machine when the
-    /// leader probes it. Returns the host that it replaced.
+    /// leader probes it. Returns the original host, or `None` if the target is unchanged.
     pub(crate) fn resolve_localhost(&self, target: &mut String, instance_host: &str) -> Option<String> {
+        // In cluster scope, the source address may be a proxy's, so the instance's host stands for the machine.
         let machine = if self.scope == IdScope::Address { &self.address } else { instance_host };
         let machine_ip = machine.parse::<IpAddr>().ok();
+        // The hosts to replace. If the machine's address is itself a loopback address, an explicit one stays as given.
         let local_names: &[&str] = match machine_ip {
             Some(ip) if ip.is_loopback() => &["localhost", "0.0.0.0", ""],
             _ => &["localhost", "0.0.0.0", "", "127.0.0.1", "[::1]"],
@@ -90,7 +105,7 @@ impl Caller {
     }
 
     /// The error for a `kind` of ID, `service` or `check`, that this caller has not registered.
-    pub(crate) fn unknown(&self, kind: &str, id: &str) -> Error {
+    pub(crate) fn unknown_id_error(&self, kind: &str, id: &str) -> Error {
         let scope = match self.scope {
             IdScope::Address => {
                 format!(" It must be registered from the address {} (see --consul-id-scope).", self.address)

@@ -1,4 +1,9 @@
 //! Catalog and health queries: consistency, blocking and permissions.
+//!
+//! Every reply carries an *index*, normally the revision of the last change to its data. In a *blocking query*, the
+//! client sends the index that it has seen, and the reply waits until the data is newer or the wait time is over.
+//!
+//! The cluster's members appear as the built-in service `consul`. Its index is a checksum instead of a revision.
 
 use std::sync::Arc;
 
@@ -21,12 +26,20 @@ pub(crate) struct Query<'a> {
     consul: &'a Consul,
     params: &'a Params,
     pub(crate) catalog: &'a Catalog,
-    /// The index that the client has seen, or 0.
-    seen: i64,
+    /// The index that the client has seen. 0 if it sent none, or one that is not from this cluster's history.
+    seen_index: i64,
     deadline: Instant,
 }
 
+/// Why a blocked query stopped waiting.
+enum Wake {
+    Changed,
+    TimedOut,
+    Stopping,
+}
+
 impl Consul {
+    /// Answers a query about one service.
     pub(crate) async fn query_service(
         &self,
         view: ServiceView,
@@ -36,20 +49,25 @@ impl Consul {
     ) -> Reply {
         let sieve = Sieve::parse(&params.expression)?;
         let query = self.start_catalog_query(params).await?;
-        let (index, _) = readable(query.catalog, name, &principal)?;
-        if members(query.catalog, name).is_some() {
-            // This index is a checksum, so it has no order.
+
+        // Block if the client already has the current data.
+        let (index, _) = readable_service(query.catalog, name, &principal)?;
+        if members_service(query.catalog, name).is_some() {
+            // A checksum has no order, and may exceed every revision. Compare it with the index as the client sent it.
             if index == params.index {
                 principal = Box::pin(query.block(members_changed(query.catalog, index), &principal)).await?;
             }
-        } else if index <= query.seen {
-            principal = query.block(query.catalog.service_changed(name, query.seen), &principal).await?;
+        } else if index <= query.seen_index {
+            principal = query.block(query.catalog.service_changed(name, query.seen_index), &principal).await?;
         }
 
-        let (index, service) = readable(query.catalog, name, &principal)?;
+        // Look again: the service and the caller's permissions may have changed during the wait.
+        let (index, service) = readable_service(query.catalog, name, &principal)?;
         let datacenter = &self.options.datacenter;
         let body = match service {
             None => Bytes::from_static(b"[]"),
+            // `sieve` is the `?filter` expression, and only replies without one are cached. `params.filter` holds the
+            // simple selectors, such as `?tag`, and is part of the cache key.
             Some(service) if sieve.keeps_all() => {
                 self.access.retry_for_memory(|| self.cache.get(&service, view, &params.filter, datacenter)).await?
             }
@@ -62,6 +80,7 @@ impl Consul {
         Ok(self.indexed(body, index))
     }
 
+    /// Answers a query across all services. `argument` is the node or the check state, if the route has one.
     pub(crate) async fn query_list(
         &self,
         list: List,
@@ -71,10 +90,12 @@ impl Consul {
     ) -> Reply {
         let sieve = Sieve::parse(&params.expression)?;
         let query = self.start_catalog_query(params).await?;
+
+        // The list of service names shows no health, so its index ignores changes of health.
         let index_of: fn(&Catalog) -> i64 =
             if list == List::Services { Catalog::registration_index } else { Catalog::index };
-        if index_of(query.catalog) <= query.seen {
-            principal = query.block(query.catalog.changed(index_of, query.seen), &principal).await?;
+        if index_of(query.catalog) <= query.seen_index {
+            principal = query.block(query.catalog.changed(index_of, query.seen_index), &principal).await?;
         }
 
         // An index that is read before the data can repeat a change, but cannot hide one.
@@ -82,6 +103,7 @@ impl Consul {
         let mut services = query.catalog.services();
         services.extend(query.catalog.members());
         if list != List::Services {
+            // Nodes are stored as the instances of a hidden service.
             services.extend(query.catalog.node_records());
         }
         services.retain(|service| principal.may_read(service.name()));
@@ -93,16 +115,25 @@ impl Consul {
         Ok(self.indexed(body, index))
     }
 
+    /// Waits until the catalog is as current as the request demands, and decides whether to trust the client's index.
     pub(crate) async fn start_catalog_query<'a>(&'a self, params: &'a Params) -> Result<Query<'a>, Error> {
         // The jitter spreads out the next requests of clients that woke up together.
         let deadline = Instant::now() + params.wait + (params.wait / 16).mul_f64(rand::random());
         let catalog =
             if self.may_be_stale(params) { self.access.catalog()? } else { self.access.linearizable().await? };
+
         // An index from the future means either that this member lags, or that the client got it from Consul or from before
         // a restore. Only the leader can tell. In the second case the client needs a new index at once.
         let is_ahead = || params.index > catalog.revision().max(catalog.index());
-        let is_foreign = is_ahead() && self.has_leader() && self.access.linearizable().await.is_ok() && is_ahead();
-        Ok(Query { consul: self, params, catalog, seen: if is_foreign { 0 } else { params.index }, deadline })
+        let mut seen_index = params.index;
+        if is_ahead() && self.has_leader() {
+            // `catalog` is updated in place, so catching up with the leader can change the answer.
+            let has_caught_up = self.access.linearizable().await.is_ok();
+            if has_caught_up && is_ahead() {
+                seen_index = 0;
+            }
+        }
+        Ok(Query { consul: self, params, catalog, seen_index, deadline })
     }
 }
 
@@ -114,46 +145,56 @@ impl Query<'_> {
         principal: &Principal,
     ) -> Result<Principal, Error> {
         let Consul { access, metrics, .. } = self.consul;
-        let _held = (access.watch_permit()?, metrics.blocked());
+        // Until it returns, the query counts towards the limit on watchers and the gauge of blocked queries.
+        let _counted = (access.watch_permit()?, metrics.blocked());
         let wait = async {
             tokio::select! {
                 biased;
-                () = changed => Ok(false),
-                () = sleep_until(self.deadline) => Ok(true),
-                () = access.stopping() => Ok(false),
+                () = changed => Ok(Wake::Changed),
+                () = sleep_until(self.deadline) => Ok(Wake::TimedOut),
+                () = access.stopping() => Ok(Wake::Stopping),
                 error = self.consul.leader_lost(self.params) => Err(error),
             }
         };
-        let is_unchanged = access.waiting(std::pin::pin!(wait)).await?;
+        // `waiting` keeps this time from marking the request as slow.
+        let wake = access.waiting(std::pin::pin!(wait)).await?;
 
-        // A member that has just been cut off sees no change either.
-        if is_unchanged && !self.consul.may_be_stale(self.params) {
+        // A member that has just been cut off sees no change either, so confirm with the leader that there was none.
+        if matches!(wake, Wake::TimedOut) && !self.consul.may_be_stale(self.params) {
             Box::pin(access.linearizable()).await?;
         }
         Ok(access.refresh(principal)?)
     }
 }
 
-fn members(catalog: &Catalog, name: &str) -> Option<Arc<Service>> {
+/// Returns the built-in service of the cluster's members, if `name` refers to it.
+fn members_service(catalog: &Catalog, name: &str) -> Option<Arc<Service>> {
     if name.eq_ignore_ascii_case(MEMBERS_SERVICE) { catalog.members() } else { None }
 }
 
-async fn members_changed(catalog: &Catalog, seen: i64) {
-    while catalog.members().is_some_and(|members| members.index() == seen) {
+/// Polls until the members' checksum differs from `seen_index`.
+async fn members_changed(catalog: &Catalog, seen_index: i64) {
+    while catalog.members().is_some_and(|members| members.index() == seen_index) {
         sleep(MEMBERS_INTERVAL).await;
     }
 }
 
-/// Looks a service up. As in Consul, case does not matter.
-fn readable(catalog: &Catalog, name: &str, principal: &Principal) -> Result<(i64, Option<Arc<Service>>), Error> {
-    if let Some(members) = members(catalog, name).filter(|members| principal.may_read(members.name())) {
+/// Returns a service's index, and the service if it exists. Fails if the caller may not read it.
+///
+/// As in Consul, case does not matter. Permissions do depend on case, so the result merges the readable spellings.
+fn readable_service(
+    catalog: &Catalog,
+    name: &str,
+    principal: &Principal,
+) -> Result<(i64, Option<Arc<Service>>), Error> {
+    if let Some(members) = members_service(catalog, name).filter(|members| principal.may_read(members.name())) {
         return Ok((members.index(), Some(members)));
     }
     let (index, service) = catalog.lookup(name, &|spelling| principal.may_read(spelling));
     if service.is_some() || principal.may_read(name) { Ok((index, service)) } else { Err(denied("read", name)) }
 }
 
-/// `access` is `read` or `write`.
+/// The error for a missing permission on a service. `access` is `read` or `write`.
 pub(crate) fn denied(access: &str, service: &str) -> Error {
     let prefix = service_prefix(service);
     let text = format!(

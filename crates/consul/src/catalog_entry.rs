@@ -22,6 +22,7 @@ pub(crate) struct Registration {
     /// `None` if the request has no address.
     pub(crate) node: Option<Instance>,
     pub(crate) skip_node_update: bool,
+    /// Parsed later by `take_instance`, because its default address may be that of a stored node.
     service: Fields,
     /// Each check with the ID of its instance, which is empty for the node.
     pub(crate) checks: Vec<(String, Check)>,
@@ -36,18 +37,18 @@ impl Registration {
         }
 
         let parsed = Self {
-            node: node(&mut fields, &node_name)?,
+            node: parse_node(&mut fields, &node_name)?,
             skip_node_update: fields.take("SkipNodeUpdate")?,
             // On this route, the Go client sends zeros if no weights are set.
             service: fields.take::<Fields>("Service")?.without_blank("Weights"),
-            checks: checks.into_iter().map(|fields| check(fields, &node_name)).collect::<Result<_, _>>()?,
+            checks: checks.into_iter().map(|fields| parse_check(fields, &node_name)).collect::<Result<_, _>>()?,
             node_name,
         };
         fields.ignore(&["Locality"]);
         fields.finish("a catalog registration").map(|()| parsed)
     }
 
-    /// Removes the instance, whose default address is that of `node`.
+    /// Parses the request's instance, if it has one. Its default address is that of `node`.
     pub(crate) fn take_instance(&mut self, node: Option<&Instance>) -> Result<Option<Instance>, Error> {
         let mut fields = std::mem::take(&mut self.service);
         if fields.is_blank() {
@@ -84,12 +85,13 @@ fn parse_common(body: &[u8], datacenter: &str) -> Result<(Fields, String), Error
     Ok((fields, node))
 }
 
-fn node(fields: &mut Fields, name: &str) -> Result<Option<Instance>, Error> {
+/// Builds the node's record, or returns `None` if the request has no address.
+fn parse_node(fields: &mut Fields, name: &str) -> Result<Option<Instance>, Error> {
     let address: String = fields.take("Address")?;
     let meta = fields.take_map("NodeMeta")?;
     let tagged = fields.take::<BTreeMap<Box<str>, Box<str>>>("TaggedAddresses")?.into_iter();
     let consul = ConsulFields {
-        address: registration::verbatim(&address),
+        address: registration::address_unless_host(&address),
         tagged_addresses: tagged.map(|(tag, address)| TaggedAddress { tag, address, port: 0 }).collect(),
         node_id: fields.take("ID")?,
         ..ConsulFields::default()
@@ -103,8 +105,10 @@ fn node(fields: &mut Fields, name: &str) -> Result<Option<Instance>, Error> {
     Ok(Some(node))
 }
 
+/// Returns a check with the ID of its instance, which is empty for a check of the node.
+///
 /// As in Consul, nothing runs such a check. Its definition is for an external monitor.
-fn check(mut fields: Fields, node: &str) -> Result<(String, Check), Error> {
+fn parse_check(mut fields: Fields, node: &str) -> Result<(String, Check), Error> {
     let own_node = fields.text_or("Node", node)?;
     if !own_node.eq_ignore_ascii_case(node) {
         return Err(Error::internal(format!("check node {own_node:?} does not match node {node:?}")));

@@ -15,9 +15,11 @@ use crate::{
     write::{Writer, register},
 };
 
+/// One write: an instance or a node's record, and the change to it.
 type Step = (Arc<Instance>, Change);
 
 impl Writer<'_> {
+    /// Registers a node, an instance and checks. A request may leave out some of these.
     pub(crate) async fn catalog_register(&self, catalog: &Catalog, mut request: Registration) -> Result<(), Error> {
         keep_known_spelling(catalog, &mut request);
         let stored = catalog.node_record(&request.node_name);
@@ -27,7 +29,7 @@ impl Writer<'_> {
             return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
         }
 
-        // A check is registered with its owner, or added afterwards if the request does not contain that.
+        // A check whose node or instance is in the request is written with it. Any other is added to its stored owner.
         let mut check_steps = Vec::new();
         for (service_id, check) in request.checks {
             let given = if service_id.is_empty() {
@@ -61,25 +63,30 @@ impl Writer<'_> {
             check_steps.push((owner, change));
         }
 
-        // An instance needs no record of its node, and so no permission on nodes.
-        if instance.is_some()
-            && !(self.principal.may_write(NODES) && self.consul.access.handle().has_level(NODES_LEVEL).await)
-        {
+        // An instance needs no record of its node. Omit a record that adds nothing, if writing it would fail.
+        if instance.is_some() && !self.can_write_nodes().await {
             node.take_if(|node| is_only_an_address(node));
         }
 
         let moved = node.iter().flat_map(|node| moved_with(catalog, node));
         let registered = node.iter().cloned().chain(moved).chain(instance.clone());
-        let registered = registered.map(|one| (Arc::new(one.clone()), register(one, true)));
+        let keep_other_checks = true;
+        let registrations = registered.map(|one| (Arc::new(one.clone()), register(one, keep_other_checks)));
         let renamed = node.iter().flat_map(|node| under_former_name(catalog, node));
-        self.apply_all(registered.chain(check_steps).chain(renamed.map(|one| (one, Change::Deregister))).collect())
-            .await?;
+        let removals = renamed.map(|one| (one, Change::Deregister));
+        self.apply_all(registrations.chain(check_steps).chain(removals).collect()).await?;
         match instance {
             Some(instance) => self.remove_replaced(catalog, &instance).await,
             None => Ok(()),
         }
     }
 
+    /// Whether the caller may write node records, and the cluster's feature level supports them.
+    async fn can_write_nodes(&self) -> bool {
+        self.principal.may_write(NODES) && self.consul.access.handle().has_level(NODES_LEVEL).await
+    }
+
+    /// Removes the named instance, or else the named check, or else the whole node with its instances and sessions.
     pub(crate) async fn catalog_deregister(&self, catalog: &Catalog, request: Deregistration) -> Result<(), Error> {
         let found = in_removal_order(catalog, &request.node);
         let change = |instance: &Instance| match (request.service_id.as_str(), request.check_id.as_str()) {
@@ -97,7 +104,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Skips an instance that has been removed in the meantime.
+    /// Tries all steps without writing, and then writes them one by one. Skips an instance that has since been removed.
     async fn apply_all(&self, steps: Vec<Step>) -> Result<(), Error> {
         let access = &self.consul.access;
         let unless_removed = |result: Result<(), Status>| {
@@ -130,6 +137,8 @@ fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
     found
 }
 
+/// Changes the request's node name to the case in which the catalog already has it.
+///
 /// The key of an instance contains its node's name, so another case would add a second instance with the same ID.
 fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
     if catalog.has_node(&request.node_name) {
@@ -144,6 +153,8 @@ fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
     }
 }
 
+/// Returns the records and instances of other nodes that have this node's ID.
+///
 /// As in Consul, a known ID with a new name replaces the former node and its instances.
 fn under_former_name(catalog: &Catalog, node: &Instance) -> Vec<Arc<Instance>> {
     let same_id = node.node_uuid().map(|id| catalog.nodes_with_id(id)).unwrap_or_default();
@@ -151,6 +162,7 @@ fn under_former_name(catalog: &Catalog, node: &Instance) -> Vec<Arc<Instance>> {
     former.flat_map(|other| in_removal_order(catalog, &other.node)).collect()
 }
 
+/// Consul represents maintenance as a check with a reserved ID. Returns whether this is that ID for `owner`.
 fn is_maintenance(owner: &Instance, check_id: &str) -> bool {
     if owner.is_node() {
         check_id == NODE_MAINTENANCE
@@ -159,7 +171,7 @@ fn is_maintenance(owner: &Instance, check_id: &str) -> bool {
     }
 }
 
-/// Of two checks with one ID, the later counts.
+/// Adds a check to a node or instance that is about to be registered. Of two checks with one ID, the later counts.
 fn attach(owner: &mut Instance, check: Check) {
     if is_maintenance(owner, &check.id) {
         owner.maintenance = Some(truncated(&check.notes));
@@ -184,7 +196,7 @@ fn moved_with(catalog: &Catalog, node: &Instance) -> Vec<Instance> {
     moved.retain(|instance| instance.consul.as_ref().is_some_and(|fields| fields.uses_node_address));
     for instance in &mut moved {
         instance.host = node.host.clone();
-        // Registering keeps the current ones.
+        // Registering keeps the stored checks and maintenance.
         instance.checks = Box::default();
         instance.maintenance = None;
     }

@@ -15,6 +15,7 @@ pub(crate) struct Fields(Map<String, Value>);
 
 impl Fields {
     pub(crate) fn parse(body: &[u8]) -> Result<Self, Error> {
+        // Skip a byte order mark.
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
         serde_json::from_slice(body)
             .map_err(|error| Error::invalid(format!("Request decode failed: the body is not a JSON object: {error}")))
@@ -22,6 +23,7 @@ impl Fields {
 
     /// Removes and converts a field. An absent field has its type's default value.
     pub(crate) fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, Error> {
+        // Several spellings of the name may be present, but only one may have a value.
         let keys: Vec<_> = self.0.keys().filter(|key| normalized(key).eq(normalized(name))).cloned().collect();
         let mut values = keys.iter().filter_map(|key| self.0.remove(key)).filter(|value| !value.is_null());
         match (values.next(), values.next()) {
@@ -39,7 +41,8 @@ impl Fields {
     }
 
     pub(crate) fn required(&mut self, name: &str, missing: Error) -> Result<String, Error> {
-        Some(self.take::<String>(name)?).filter(|text| !text.is_empty()).ok_or(missing)
+        let text: String = self.take(name)?;
+        if text.is_empty() { Err(missing) } else { Ok(text) }
     }
 
     pub(crate) fn text_or(&mut self, name: &str, default: &str) -> Result<String, Error> {
@@ -67,11 +70,13 @@ impl Fields {
         self.0.retain(|key, _| !names.iter().any(|name| normalized(key).eq(normalized(name))));
     }
 
+    /// Removes the named field if it has a zero value.
     pub(crate) fn without_blank(mut self, name: &str) -> Self {
         self.0.retain(|key, value| !is_blank(value) || normalized(key).ne(normalized(name)));
         self
     }
 
+    /// Whether all remaining fields have zero values. `"0s"` is a zero duration.
     pub(crate) fn is_blank(&self) -> bool {
         self.0.values().all(|value| is_blank(value) || value == "0s")
     }
@@ -94,6 +99,7 @@ fn normalized(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
 
+/// Whether this is the zero value of its type, which clients send for a field that is not set.
 pub(crate) fn is_blank(value: &Value) -> bool {
     match value {
         Value::Null => true,

@@ -30,6 +30,7 @@ impl<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)> + Clone> Serialize f
     }
 }
 
+/// Serializes names and values as an object. The default also stands in for objects that are always empty.
 #[derive(Default)]
 struct Labels<'a>(&'a [(Box<str>, Box<str>)]);
 
@@ -102,6 +103,7 @@ impl<'a> Node<'a> {
     }
 
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
+        // Nodes are stored as instances too. If this node has no such record, it is described from `instance` alone.
         let record = instance.described_node();
         let described = record.unwrap_or(instance);
         let fields = record.and_then(|record| record.consul.as_deref());
@@ -133,12 +135,13 @@ struct Endpoint {
     port: u16,
 }
 
+/// Returns an instance's `TaggedAddresses`: those that an agent would add, overridden by those that were registered.
 fn tagged_endpoints(instance: &Instance) -> BTreeMap<&str, Endpoint> {
     let Some(fields) = &instance.consul else { return BTreeMap::new() };
-    let own = address_tags(instance.host.ip().filter(|_| fields.tags_own_address)).iter();
-    let own = own.map(|tag| (*tag, Endpoint { address: address(instance), port: instance.port }));
+    let agent_tags = if fields.tags_own_address { address_tags(instance.host.ip()) } else { &[] };
+    let added = agent_tags.iter().map(|tag| (*tag, Endpoint { address: address(instance), port: instance.port }));
     let given = fields.tagged_addresses.iter();
-    own.chain(given.map(|one| (&*one.tag, Endpoint { address: one.address.to_string(), port: one.port }))).collect()
+    added.chain(given.map(|one| (&*one.tag, Endpoint { address: one.address.to_string(), port: one.port }))).collect()
 }
 
 /// The settings of a service that is not a proxy of the mesh.
@@ -202,7 +205,8 @@ impl<'a> Service<'a> {
         Self { mesh: Some(NoMesh::default()), ..Self::of(instance) }
     }
 
-    /// Adds the mark by which an import knows its copies. Consul has no such field, so the other routes omit it.
+    /// For the routes that list a node's services. Adds `Imported`, by which an import from Consul recognizes the
+    /// instances that it has copied. Consul has no such field, so the other routes omit it.
     pub(crate) fn on_node(instance: &'a Instance) -> Self {
         Self { imported: instance.consul.as_ref().is_some_and(|fields| fields.imported), ..Self::in_catalog(instance) }
     }
@@ -295,6 +299,7 @@ impl<'a> Check<'a> {
         }))
     }
 
+    /// Returns the checks of the instance's node, followed by its own.
     fn with_node(instance: &'a Instance) -> Vec<Self> {
         instance.node_record.as_deref().into_iter().chain([instance]).flat_map(Self::all).collect()
     }
@@ -302,8 +307,8 @@ impl<'a> Check<'a> {
     /// Like [`Self::all`], with a passing check for an instance that has none. Traefik's watch mode reloads only when the list
     /// of all checks differs, and would miss such instances.
     pub(crate) fn at_least_one(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
-        let unchecked =
-            (instance.checks.is_empty() && *instance.service != *MEMBERS_SERVICE).then_some(instance).into_iter();
+        let needs_placeholder = instance.checks.is_empty() && *instance.service != *MEMBERS_SERVICE;
+        let unchecked = needs_placeholder.then_some(instance).into_iter();
         Self::all(instance).chain(unchecked.map(|instance| {
             Self::new(
                 instance,

@@ -63,6 +63,8 @@ pub use caller::IdScope;
 pub use metrics::Metrics;
 pub use session::reaper::run_reaper;
 
+/// The route label in the metrics for a request that is redirected or matches no route.
+const OTHER_ROUTE: &str = "other";
 const MAX_BODY_BYTES: usize = 512 << 10;
 /// A body that is too large is read up to this size, so that its sender gets the error and not a reset connection.
 const MAX_DISCARDED_BYTES: usize = 64 << 20;
@@ -78,6 +80,7 @@ pub struct Options {
 
 /// Serves the requests of one thread.
 pub struct Frontend {
+    /// Authenticates and admits requests.
     gate: Gate,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
@@ -87,6 +90,7 @@ pub struct Frontend {
 
 /// Serves one admitted request.
 struct Consul {
+    /// The request's admission, through which it reads and writes as its caller.
     access: Admitted,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
@@ -109,17 +113,19 @@ impl Frontend {
     /// Handles a request. Its extensions should hold the connection's [`conclave_api::Origin`] and [`Backlog`].
     pub async fn call(&self, parts: &mut Parts, body: impl Body<Data = Bytes> + Unpin) -> Response<Bytes> {
         if let Some(response) = redirect::to_plain_path(&parts.method, &parts.uri) {
-            self.metrics.count("other", response.status());
+            self.metrics.count(OTHER_ROUTE, response.status());
             return response;
         }
 
         let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
         let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
             Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),
-            Err(error) => ("other", Err(error)),
+            Err(error) => (OTHER_ROUTE, Err(error)),
         };
         let response = reply.unwrap_or_else(Error::into_response);
         self.metrics.count(pattern, response.status());
+
+        // The body counts towards the connection's backlog of unsent bytes until it is dropped.
         response.map(|body| {
             let pending = backlog.add(body.len());
             attach(body, pending)
@@ -149,11 +155,9 @@ impl Frontend {
             metrics: Arc::clone(&self.metrics),
         };
 
-        let handler = pin!(consul.dispatch(found, &parts.uri, &params, &credentials, || Box::pin(consul.read_body(
-            body,
-            parts.version,
-            backlog
-        ))));
+        // Only the routes that take a body read it.
+        let read_body = || Box::pin(consul.read_body(body, parts.version, backlog));
+        let handler = pin!(consul.dispatch(found, &parts.uri, &params, &credentials, read_body));
         let reply = consul.access.serve(handler).await;
 
         consul.access.sent(reply.as_ref().map_or(0, |response| response.body().len()));
@@ -192,13 +196,15 @@ impl Consul {
         }
     }
 
+    /// Returns the request body, and its charge to the memory budget. Keep the charge while the body is in use.
     async fn read_body(
         &self,
         mut body: impl Body<Data = Bytes> + Unpin,
         version: Version,
         backlog: &Backlog,
     ) -> Result<(Vec<u8>, Charge), Error> {
-        // In HTTP/2, an unread body would fill the window that the connection's other requests need.
+        // Wait until there is memory for the announced size. HTTP/2 must not wait, because an unread body would fill the
+        // window that the connection's other requests need.
         let announced = if version < Version::HTTP_2 { body.size_hint().lower() } else { 0 };
         let mut charge = self.access.reserve_body(announced.min(MAX_BODY_BYTES as u64) as usize, backlog).await?;
 

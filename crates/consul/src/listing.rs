@@ -1,4 +1,7 @@
 //! Selects and encodes the results of catalog and health queries.
+//!
+//! A [`Filter`] holds the simple selectors, such as `?tag`, and applies to instances. A [`Sieve`] holds the `?filter`
+//! expression, and applies to the JSON entries. A node's record is stored as an [`Instance`] too (`is_node`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,6 +108,8 @@ impl Listing {
     pub(crate) fn write(&self, list: List, out: &mut JsonReply, sieve: &Sieve) {
         let Self { services, argument, filter, datacenter } = self;
         let node_name = self.node_named_by_id(list).unwrap_or_else(|| argument.clone());
+
+        // These are lazy, and each list uses only some of them.
         let selected = self.instances().filter(|instance| filter.selects_node(instance));
         let on_node = self.instances().filter(|instance| instance.node_name().eq_ignore_ascii_case(&node_name));
         let node = || nodes(on_node.clone()).first().map(|instance| Node::of(instance, datacenter));
@@ -139,20 +144,25 @@ impl Listing {
             }
             List::NodeServiceArray => out.encode(&NodeServices { node: node(), services: Array(node_services) }),
             List::NodeChecks => {
-                let own = on_node.clone().filter(|instance| !instance.is_node()).flat_map(Check::all);
-                out.encode(&Array(node_checks(on_node.clone()).chain(own).filter(|check| sieve.keeps(check))));
+                let service_checks = on_node.clone().filter(|instance| !instance.is_node()).flat_map(Check::all);
+                out.encode(&Array(
+                    node_checks(on_node.clone()).chain(service_checks).filter(|check| sieve.keeps(check)),
+                ));
             }
             List::ChecksInState => {
-                let own = selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::at_least_one);
-                let checks =
-                    node_checks(selected).chain(own).filter(|check| argument == "any" || check.status == argument);
+                let service_checks =
+                    selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::at_least_one);
+                let checks = node_checks(selected)
+                    .chain(service_checks)
+                    .filter(|check| argument == "any" || check.status == argument);
                 out.encode(&Array(checks.filter(|check| sieve.keeps(check))));
             }
         }
     }
 }
 
-/// Returns the best description of each node, sorted by name. A stored record has a higher revision than a member's.
+/// Returns one instance per node, sorted by node name: the one with the newest record of that node. A stored record
+/// wins over the one that is generated for a cluster member.
 fn nodes<'a>(instances: impl Iterator<Item = &'a Instance>) -> Vec<&'a Instance> {
     let rank = |instance: &Instance| instance.described_node().map(|node| node.mod_revision);
     let mut nodes = BTreeMap::new();
@@ -165,7 +175,7 @@ fn nodes<'a>(instances: impl Iterator<Item = &'a Instance>) -> Vec<&'a Instance>
     nodes.into_values().collect()
 }
 
-/// The checks of the instances' nodes, each once. A member's node can have a stored record besides its own.
+/// The checks of the instances' nodes, each once. A member's node can have both a stored and a generated record.
 fn node_checks<'a>(instances: impl Iterator<Item = &'a Instance>) -> impl Iterator<Item = Check<'a>> + Clone {
     let records = instances.filter_map(Instance::described_node);
     let distinct: BTreeMap<_, _> = records.map(|node| ((&node.suffix, node.create_revision), node)).collect();

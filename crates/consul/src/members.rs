@@ -37,6 +37,8 @@ impl Consul {
         Ok(reply::json(value.to_string()))
     }
 
+    /// Describes a machine as a member of Consul's gossip pool.
+    ///
     /// `role` is `consul` for a server, and `node` for a client. The protocol versions are those of every current Consul.
     fn gossip_member(&self, Voter { name, node, host, port, is_connected }: &Voter, role: &str) -> Value {
         const ALIVE: u8 = 1;
@@ -90,16 +92,17 @@ impl Consul {
     /// The reply of `agent/self`. The Go client requires every top-level value to be an object.
     fn identity(&self, caller: &Caller, principal: &Principal) -> Value {
         let datacenter = &self.options.datacenter;
-        let record = self.access.catalog().ok().and_then(|catalog| catalog.node_record(&caller.host));
-        let mut node = match record.filter(|_| principal.may_read(NODES)) {
-            Some(record) => json!(Node::of(&record, datacenter)),
-            None => json!({ "ID": node_id(&caller.host) }),
+        let record = self.access.catalog().ok().and_then(|catalog| catalog.node_record(&caller.node_name));
+        let mut node = match record {
+            Some(record) if principal.may_read(NODES) => json!(Node::of(&record, datacenter)),
+            _ => json!({ "ID": node_id(&caller.node_name) }),
         };
         node["Meta"]["conclave-version"] = env!("CARGO_PKG_VERSION").into();
 
-        let own = Voter {
+        // The caller does not vote. The type only carries the fields that `gossip_member` needs.
+        let agent = Voter {
             name: String::new(),
-            node: caller.host.clone(),
+            node: caller.node_name.clone(),
             host: caller.address.clone(),
             port: 0,
             is_connected: true,
@@ -109,7 +112,7 @@ impl Consul {
             "Config": {
                 "Datacenter": datacenter,
                 "PrimaryDatacenter": datacenter,
-                "NodeName": caller.host,
+                "NodeName": caller.node_name,
                 "NodeID": node["ID"],
                 "Revision": "",
                 "Server": false,
@@ -124,7 +127,7 @@ impl Consul {
                 "SessionTTLMin": "10s",
             },
             "Coord": { "Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.000_01 },
-            "Member": self.gossip_member(&own, "node"),
+            "Member": self.gossip_member(&agent, "node"),
             "Meta": node["Meta"],
             "Stats": { "consul": { "known_servers": servers.to_string(), "server": "false" } },
         })

@@ -25,6 +25,7 @@ pub(crate) struct Params {
     pub(crate) expression: String,
     /// Block while the result has this hash.
     pub(crate) hash: String,
+    /// Whether to start or to end maintenance.
     pub(crate) enable: Option<bool>,
     /// The output of a check, or the reason for maintenance.
     pub(crate) note: String,
@@ -36,6 +37,7 @@ impl Params {
     pub(crate) fn parse(query: &str, datacenter: &str) -> Result<Self, Error> {
         let mut params = Self::default();
         let mut consistent = false;
+        // The parameter to name in the error about a conflict with `?consistent`.
         let mut stale_name = "stale";
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
             let boolean = || value::boolean(&text).ok_or_else(|| Error::invalid(format!("Invalid value for ?{name}")));
@@ -48,6 +50,7 @@ impl Params {
                 "consistent" => consistent = true,
                 "passing" => params.filter.passing = text.is_empty() || boolean()?,
                 "replace-existing-checks" => params.replace_checks = text.is_empty() || boolean()?,
+                // The switches above need no value. Any other parameter is ignored without one.
                 _ if text.is_empty() => {}
                 "index" => {
                     let index: u64 = text.parse().map_err(|_| Error::invalid("Invalid index"))?;

@@ -35,6 +35,7 @@ pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Er
     let name = fields.required("Name", Error::invalid("Missing service name"))?;
     let mut instance = service(fields, name, caller.node(), &caller.address)?;
     if let Some(consul) = &mut instance.consul {
+        // Like an agent, also list an address that was given as a plain host under `TaggedAddresses`.
         consul.tags_own_address = !consul.uses_node_address && consul.address.is_empty();
     }
 
@@ -87,8 +88,8 @@ fn host_in(address: &str) -> Option<Host> {
     Host::parse(authority).or_else(|| Host::parse(authority.rsplit_once(':')?.0))
 }
 
-/// The address to store besides the host, which is empty if it is nothing more.
-pub(crate) fn verbatim(address: &str) -> Box<str> {
+/// Returns an address that is more than a host, such as a URL, so that replies can repeat it. Empty for a plain host.
+pub(crate) fn address_unless_host(address: &str) -> Box<str> {
     if Host::parse(address).is_some() { Box::default() } else { address.into() }
 }
 
@@ -106,12 +107,14 @@ pub(crate) fn node(name: &str, address: &str, meta: BTreeMap<String, String>) ->
     Ok(Instance::try_from(given).map_err(Status::from)?)
 }
 
+/// Builds an instance without checks. If it has no address of its own, it gets `node_address`.
 pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_address: &str) -> Result<Instance, Error> {
     conclave_registry::check_service_name(&service).map_err(Status::from)?;
     reject_mesh(&mut fields)?;
 
     let mut weights: Fields = fields.take("Weights")?;
     let (weight, warning_weight) = match (weights.take("Passing")?, weights.take("Warning")?) {
+        // No weights are given, so Consul's defaults apply.
         (None, 0) => (1, 1),
         (None | Some(0), _) => return Err(Error::invalid("Invalid Weights: Passing must be greater than 0")),
         (Some(passing), warning) => (passing, warning),
@@ -120,8 +123,8 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
 
     let address: String = fields.take("Address")?;
     // The path of a socket names no host.
-    let is_local = address.is_empty() || address.starts_with('/') || address.contains(":///");
-    let host = host_in(if is_local { node_address } else { &address })
+    let uses_node_address = address.is_empty() || address.starts_with('/') || address.contains(":///");
+    let host = host_in(if uses_node_address { node_address } else { &address })
         .filter(|host| !host.ip().is_some_and(|ip| ip.is_unspecified()));
     let given = ServiceInstance {
         id: fields.text_or("ID", &service)?,
@@ -141,9 +144,9 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
     let tagged =
         tagged.map(|(tag, mut one)| Ok(TaggedAddress { tag, address: one.take("Address")?, port: one.take("Port")? }));
     let consul = ConsulFields {
-        address: verbatim(&address),
+        address: address_unless_host(&address),
         tagged_addresses: tagged.collect::<Result<_, Error>>()?,
-        uses_node_address: is_local,
+        uses_node_address,
         tag_override: fields.take("EnableTagOverride")?,
         imported: fields.take("Imported")?,
         ..ConsulFields::default()
@@ -159,6 +162,7 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
 fn reject_mesh(service: &mut Fields) -> Result<(), Error> {
     for name in ["Kind", "Connect", "Proxy"] {
         let value: Value = service.take(name)?;
+        // `typical` is the kind of an ordinary service.
         if !is_blank(&value) && value != "typical" {
             return Err(Error::invalid(format!("Conclave does not support {name}. The service mesh is out of scope")));
         }
@@ -187,6 +191,7 @@ fn reject_udp(check: &mut Fields) -> Result<(), Error> {
 
 /// Corrects what Consul accepts but the registry would reject.
 fn normalize(check: &mut InstanceCheck) {
+    // 0 means that a time is not set.
     let clamped =
         |ms: u64, range: RangeInclusive<u64>| if ms == 0 { 0 } else { ms.clamp(*range.start(), *range.end()) };
     if check.ttl_ms == 0 && check.timeout_ms == 0 {
@@ -205,13 +210,15 @@ fn normalize(check: &mut InstanceCheck) {
     check.headers.retain(|name, _| !name.eq_ignore_ascii_case("content-length"));
 }
 
+/// Takes a check's ID from `ID`, or else from `CheckID`, or else uses `default`.
 pub(crate) fn check_id(fields: &mut Fields, default: &str) -> Result<String, Error> {
     let id = fields.text_or("CheckID", default)?;
     fields.text_or("ID", &id)
 }
 
-/// A check whose `localhost` has not been given a meaning yet.
+/// A parsed check whose target may still name `localhost`. [`AgentCheck::build`] resolves that once the instance is known.
 pub(crate) struct AgentCheck {
+    /// The settings that the Registry API has too. The other fields exist only in Consul's API.
     common: InstanceCheck,
     body: Box<str>,
     server_name: Box<str>,
@@ -224,6 +231,7 @@ pub(crate) struct AgentCheck {
 }
 
 impl AgentCheck {
+    /// `bad_status` is the error text for an invalid status, which differs between Consul's routes.
     fn parse(mut fields: Fields, id: String, name: String, bad_status: &str) -> Result<Self, Error> {
         reject_script(&mut fields)?;
         reject_udp(&mut fields)?;
@@ -301,6 +309,7 @@ impl AgentCheck {
         let mut given = self.common.clone();
         let mut h2ping = if self.has_common_target() { String::new() } else { self.h2ping.clone() };
         let targets = [&mut given.http, &mut given.tcp, &mut given.grpc, &mut h2ping];
+        // At most one target is set. This rewrites it in place, and keeps the host that it named before.
         let local_name =
             targets.into_iter().find_map(|target| caller.resolve_localhost(target, &instance_host.to_string()));
 

@@ -150,6 +150,8 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<Match, Error> {
             "this port serves Consul's HTTP API, whose paths start with /v1/",
         ));
     };
+
+    // Match the path first, and the method afterwards: one pattern can have a route for each method.
     let found = ROUTES.iter().find_map(|&(pattern, _)| {
         let rest = relative.strip_prefix(pattern)?;
         (rest.is_empty() || pattern.ends_with('/')).then_some((pattern, rest))
@@ -167,6 +169,8 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<Match, Error> {
         let allowed = routes().map(|route| route.method().to_string()).collect::<Vec<_>>().join(" or ");
         return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed; use {allowed}")));
     };
+
+    // The store's routes check their own argument, because an empty key prefix is valid.
     if pattern.ends_with('/') && rest.is_empty() && !matches!(route, Route::Store(_)) {
         return Err(Error::invalid(format!("Missing {}", route.argument_name())));
     }

@@ -59,6 +59,8 @@ impl Consul {
         use StoreRoute::*;
         let principal = self.access.principal();
         let query = uri.query().unwrap_or_default();
+
+        // Queries yield a selection, and share the call at the end. All other routes return from here.
         let selection = match route {
             GetKey => KeyRequest::new(argument, query).into_selection()?,
             SessionInfo => Selection::Session { id: session_id(argument)? },
@@ -91,13 +93,16 @@ impl Consul {
     /// Describes the caller's credentials as a token whose policies are the user's roles. The secret is not stored.
     fn own_token(&self) -> Reply {
         let view = self.access.handle().read_view();
-        if !view.guarded {
+        let is_auth_enabled = view.guarded;
+        if !is_auth_enabled {
             return Err(Error::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
         }
 
         let principal = self.access.principal();
         let (name, user) = principal.user_in(&view).ok_or_else(|| Error::denied("ACL not found"))?;
+        // Users and roles have no IDs, so derive stable ones from their names.
         let id_of = |name: &str| FixedToken::new(name, "").accessor_id();
+        // A user's fixed tokens are stored as special roles, which are not policies.
         let roles = user.roles.iter().filter(|role| FixedToken::from_role(role).is_none());
         let token = json!({
             "AccessorID": principal.fixed_token().map_or_else(|| id_of(name), FixedToken::accessor_id),

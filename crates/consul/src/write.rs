@@ -40,8 +40,10 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
+    /// Serves a write. `id` is the service ID or check ID in the path, if the route has one.
     pub(crate) async fn run(mut self, route: WriteRoute, id: &str, params: &Params, body: &[u8]) -> Reply {
         let catalog = self.catalog_for(route, id).await?;
+        // The caller's node was first looked up in a catalog that may have been stale.
         self.caller = self.caller.identify(Some(catalog));
 
         let datacenter = &self.consul.options.datacenter;
@@ -92,12 +94,15 @@ impl<'a> Writer<'a> {
         access.linearizable().await
     }
 
-    /// Even if all callers share the IDs of instances, each has its own node.
+    /// Returns the caller's instances that have this check, or else its node's record. The two lookups differ only if
+    /// all callers share their IDs: instances then have no node, but each caller still has a node record of its own.
     fn find_by_check(&self, catalog: &Catalog, id: &str) -> Vec<Arc<Instance>> {
         let found = catalog.find_by_check(self.caller.node(), id);
-        if found.is_empty() { catalog.find_by_check(&self.caller.host, id) } else { found }
+        if found.is_empty() { catalog.find_by_check(&self.caller.node_name, id) } else { found }
     }
 
+    /// After `instance` was registered, removes older instances of other services that have its node and ID.
+    ///
     /// An ID moves to the service that it was last registered for, unless the old instance belongs to another user.
     pub(crate) async fn remove_replaced(&self, catalog: &Catalog, instance: &Instance) -> Result<(), Error> {
         let same_id = catalog.find_instances(&instance.node, &instance.id);
@@ -120,7 +125,7 @@ impl<'a> Writer<'a> {
             Change::RemoveCheck(_) | Change::Heartbeat { .. } => ("check", self.find_by_check(catalog, id)),
             _ => ("service", catalog.find_instances(self.caller.node(), id)),
         };
-        for instance in self.permitted(found).ok_or_else(|| self.caller.unknown(kind, id))? {
+        for instance in self.write_targets(found).ok_or_else(|| self.caller.unknown_id_error(kind, id))? {
             self.send(&instance, change.clone()).await?;
         }
         Ok(())
@@ -134,11 +139,11 @@ impl<'a> Writer<'a> {
             Ok(Change::AddCheck(check))
         };
         if service_id.is_empty() {
-            return self.change_node(catalog, addition(&self.own_node()?)?).await;
+            return self.change_node(catalog, addition(&self.new_node_record()?)?).await;
         }
 
-        let found = self.permitted(catalog.find_instances(self.caller.node(), &service_id));
-        for instance in found.ok_or_else(|| self.caller.unknown("service", &service_id))? {
+        let found = self.write_targets(catalog.find_instances(self.caller.node(), &service_id));
+        for instance in found.ok_or_else(|| self.caller.unknown_id_error("service", &service_id))? {
             self.send(&instance, addition(&instance)?).await?;
         }
         Ok(())
@@ -146,8 +151,13 @@ impl<'a> Writer<'a> {
 
     /// An alias check reveals the health of its target, so it is bound to a service that the caller may read.
     fn authorize_alias(&self, catalog: &Catalog, check: &mut Check) -> Result<(), Error> {
-        let (CheckKind::Alias(alias), Some(_)) = (&mut check.kind, self.principal.caller()) else { return Ok(()) };
+        let CheckKind::Alias(alias) = &mut check.kind else { return Ok(()) };
+        if self.principal.caller().is_none() {
+            // Authentication is disabled.
+            return Ok(());
+        }
         if alias.instance_id.is_empty() {
+            // The target is a node.
             return if self.principal.may_read(NODES) { Ok(()) } else { Err(denied("read", NODES)) };
         }
 
@@ -164,38 +174,42 @@ impl<'a> Writer<'a> {
 
     /// Clients see maintenance as a check, and may end it by removing that check.
     async fn remove_check(&self, catalog: &Catalog, id: &str) -> Result<(), Error> {
+        if !self.find_by_check(catalog, id).is_empty() {
+            return self.change(catalog, id, Change::RemoveCheck(id.into())).await;
+        }
         match id.strip_prefix(SERVICE_MAINTENANCE) {
-            _ if !self.find_by_check(catalog, id).is_empty() => {
-                self.change(catalog, id, Change::RemoveCheck(id.into())).await
-            }
             Some(service_id) => self.change(catalog, service_id, Change::Maintenance(None)).await,
             None if id == NODE_MAINTENANCE => self.change_node(catalog, Change::Maintenance(None)).await,
-            None => Err(self.caller.unknown("check", id)),
+            None => Err(self.caller.unknown_id_error("check", id)),
         }
     }
 
-    /// The caller's node gets a record when it first needs one.
+    /// Changes the caller's node, which gets a record when it first needs one.
     async fn change_node(&self, catalog: &Catalog, change: Change) -> Result<(), Error> {
-        if let Some(record) = catalog.node_record(&self.caller.host) {
+        if let Some(record) = catalog.node_record(&self.caller.node_name) {
             return self.send(&record, change).await;
         }
 
-        let mut node = self.own_node()?;
+        let mut node = self.new_node_record()?;
         match change {
             Change::AddCheck(check) => node.checks = [check].into(),
             Change::Maintenance(reason @ Some(_)) => node.maintenance = reason,
+            // A node without a record has no maintenance to end.
             _ => return Ok(()),
         }
-        self.send(&node, register(node.clone(), true)).await
+        let keep_other_checks = true;
+        self.send(&node, register(node.clone(), keep_other_checks)).await
     }
 
-    fn own_node(&self) -> Result<Instance, Error> {
-        registration::node(&self.caller.host, &self.caller.address, BTreeMap::new())
+    fn new_node_record(&self) -> Result<Instance, Error> {
+        registration::node(&self.caller.node_name, &self.caller.address, BTreeMap::new())
     }
 
-    /// Different users may choose the same ID, so a denial is an error only if it applies to all of the instances.
-    /// Returns `None` if there are none.
-    fn permitted(&self, mut found: Vec<Arc<Instance>>) -> Option<Vec<Arc<Instance>>> {
+    /// Chooses which of the instances with one ID to change. Returns `None` if `found` is empty.
+    ///
+    /// Different users may choose the same ID, so those that the caller may not write are skipped. If it may write none,
+    /// all are returned, so that the write fails with a denial.
+    fn write_targets(&self, mut found: Vec<Arc<Instance>>) -> Option<Vec<Arc<Instance>>> {
         if found.len() > 1 && found.iter().any(|instance| self.principal.may_write(&instance.service)) {
             found.retain(|instance| self.principal.may_write(&instance.service));
         }
@@ -220,5 +234,6 @@ fn maintenance(params: &Params, subject: &str) -> Result<Option<Box<str>>, Error
         .into(),
         given => truncated(given),
     };
-    Ok(params.enable.ok_or_else(|| Error::invalid("Missing value for enable"))?.then_some(reason))
+    let enable = params.enable.ok_or_else(|| Error::invalid("Missing value for enable"))?;
+    Ok(enable.then_some(reason))
 }

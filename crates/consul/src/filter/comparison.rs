@@ -50,15 +50,18 @@ impl Comparison {
             return Ok(self.apply(value)? != self.is_negated);
         };
         if let Value::Array(items) = value {
+            // A selector that passes through an array holds if it does for any element.
             return items.iter().try_fold(false, |any, item| Ok(any || self.holds_below(item, depth)?));
         }
         if let Some(field) = value.get(name) {
             return self.holds_below(field, depth + 1);
         }
 
+        // The field is absent. That is valid for the key of a map and for an omitted field, and otherwise an error.
         let path = &self.selector[..=depth];
         let has_fields = value.is_object() || value.is_null();
-        if has_fields && depth > 0 && has_suffix(&path[depth - 1], &MAPS) {
+        let is_map_key = depth > 0 && has_suffix(&path[depth - 1], &MAPS);
+        if has_fields && is_map_key {
             // An absent key differs even from the empty string.
             let holds = matches!(self.operator, Operator::IsEmpty);
             Ok(holds != self.is_negated)
@@ -94,6 +97,7 @@ impl Comparison {
         })
     }
 
+    /// The error for a literal of the wrong type. Like Consul's, it names the Go function that would parse the literal.
     fn wrong_type(&self, given: &str, go_function: &str) -> FilterError {
         FilterError(format!(
             "Failed to coerce value {given:?} for selector {:?}: strconv.{go_function}: parsing {given:?}: invalid syntax",

@@ -17,11 +17,11 @@ use super::{
 };
 
 const MAX_BYTES: usize = 16 << 10;
-/// Of nested operands, and of a selector.
+/// Limits the nesting of operands, and the number of names in a selector.
 const MAX_DEPTH: usize = 32;
 const MAX_COMPARISONS: usize = 256;
 const MAX_PATTERNS: usize = 8;
-/// Of a compiled regular expression, and again of its cache.
+/// Limits the size of a compiled regular expression, and separately that of its cache.
 const MAX_PATTERN_BYTES: usize = 64 << 10;
 
 pub(super) fn expression(text: &str) -> Result<Expression, FilterError> {
@@ -33,7 +33,7 @@ pub(super) fn expression(text: &str) -> Result<Expression, FilterError> {
 
 struct Parser<'a> {
     text: &'a str,
-    /// Never starts with white space.
+    /// The unparsed end of `text`. Never starts with white space.
     rest: &'a str,
     comparisons: usize,
     patterns: usize,
@@ -42,7 +42,7 @@ struct Parser<'a> {
 impl Parser<'_> {
     fn any(&mut self, depth: usize) -> Result<Expression, FilterError> {
         let mut operands = vec![self.all(depth)?];
-        while self.keyword("or") {
+        while self.eat_keyword("or") {
             operands.push(self.all(depth)?);
         }
         Ok(Expression::Any(operands))
@@ -50,7 +50,7 @@ impl Parser<'_> {
 
     fn all(&mut self, depth: usize) -> Result<Expression, FilterError> {
         let mut operands = vec![self.operand(depth)?];
-        while self.keyword("and") {
+        while self.eat_keyword("and") {
             operands.push(self.operand(depth)?);
         }
         Ok(Expression::All(operands))
@@ -58,11 +58,11 @@ impl Parser<'_> {
 
     fn operand(&mut self, depth: usize) -> Result<Expression, FilterError> {
         check_limit(depth, MAX_DEPTH, "levels")?;
-        if self.keyword("not") {
+        if self.eat_keyword("not") {
             Ok(Expression::Not(Box::new(self.operand(depth + 1)?)))
-        } else if self.symbol("(") {
+        } else if self.eat_symbol("(") {
             let inner = self.any(depth + 1)?;
-            if self.symbol(")") { Ok(inner) } else { Err(self.expected(r#"")""#)) }
+            if self.eat_symbol(")") { Ok(inner) } else { Err(self.expected(r#"")""#)) }
         } else {
             self.comparisons += 1;
             check_limit(self.comparisons, MAX_COMPARISONS, "comparisons")?;
@@ -71,27 +71,29 @@ impl Parser<'_> {
     }
 
     fn comparison(&mut self) -> Result<Comparison, FilterError> {
+        // Only the `in` form starts with a value, so try it first.
         let start = self.rest;
         let value = self.value()?;
-        let is_negated = self.keyword("not");
-        if self.keyword("in") {
+        let is_negated = self.eat_keyword("not");
+        if self.eat_keyword("in") {
             return Ok(Comparison { selector: self.selector()?, operator: Operator::Contains(value), is_negated });
         }
 
+        // Backtrack: every other form starts with a selector.
         self.rest = start;
         let selector = self.selector()?;
-        let is_negated = self.symbol("!=");
-        if is_negated || self.symbol("==") {
+        let is_negated = self.eat_symbol("!=");
+        if is_negated || self.eat_symbol("==") {
             return Ok(Comparison { selector, operator: Operator::Equal(self.value()?), is_negated });
         }
 
-        let follows_is = self.keyword("is");
-        let is_negated = self.keyword("not");
+        let follows_is = self.eat_keyword("is");
+        let is_negated = self.eat_keyword("not");
         let operator = match follows_is {
-            true if self.keyword("empty") => Operator::IsEmpty,
+            true if self.eat_keyword("empty") => Operator::IsEmpty,
             true => return Err(self.expected(r#""empty""#)),
-            false if self.keyword("contains") => Operator::Contains(self.value()?),
-            false if self.keyword("matches") => Operator::Matches(self.pattern()?),
+            false if self.eat_keyword("contains") => Operator::Contains(self.value()?),
+            false if self.eat_keyword("matches") => Operator::Matches(self.pattern()?),
             false => return Err(self.expected(r#""!=", "==", "contains", "in", "is", "matches" or "not""#)),
         };
         Ok(Comparison { selector, operator, is_negated })
@@ -117,11 +119,11 @@ impl Parser<'_> {
         let mut names = vec![self.word()?];
         loop {
             check_limit(names.len(), MAX_DEPTH, "names in a selector")?;
-            if self.symbol(".") {
+            if self.eat_symbol(".") {
                 names.push(self.word()?);
-            } else if self.symbol("[") {
+            } else if self.eat_symbol("[") {
                 names.push(self.string()?);
-                if !self.symbol("]") {
+                if !self.eat_symbol("]") {
                     return Err(self.expected(r#""]""#));
                 }
             } else {
@@ -130,6 +132,7 @@ impl Parser<'_> {
         }
     }
 
+    /// Reads a raw string in backticks, or a JSON string.
     fn string(&mut self) -> Result<String, FilterError> {
         if let Some((raw, rest)) = self.rest.strip_prefix('`').and_then(|rest| rest.split_once('`')) {
             self.rest = rest.trim_start();
@@ -142,20 +145,21 @@ impl Parser<'_> {
     }
 
     fn word(&mut self) -> Result<String, FilterError> {
-        let word = self.next_word().to_owned();
+        let word = self.peek_word().to_owned();
         self.skip(word.len());
         if word.is_empty() { Err(self.expected("a selector or a value")) } else { Ok(word) }
     }
 
-    fn next_word(&self) -> &str {
+    fn peek_word(&self) -> &str {
         self.rest.split(|next: char| !next.is_ascii_alphanumeric() && !"_-/".contains(next)).next().unwrap_or_default()
     }
 
-    fn keyword(&mut self, keyword: &str) -> bool {
-        self.next_word() == keyword && self.symbol(keyword)
+    fn eat_keyword(&mut self, keyword: &str) -> bool {
+        self.peek_word() == keyword && self.eat_symbol(keyword)
     }
 
-    fn symbol(&mut self, symbol: &str) -> bool {
+    /// Consumes `symbol` if it comes next, and returns whether it did.
+    fn eat_symbol(&mut self, symbol: &str) -> bool {
         let is_next = self.rest.starts_with(symbol);
         if is_next {
             self.skip(symbol.len());
@@ -181,6 +185,7 @@ fn with_ascii_classes(pattern: &str) -> String {
     const CLASSES: [(&str, &str); 4] =
         [(r"\w", "[[:word:]]"), (r"\W", "[[:^word:]]"), (r"\d", "[[:digit:]]"), (r"\D", "[[:^digit:]]")];
     let replace = |part: &str| CLASSES.iter().fold(part.to_owned(), |part, (short, ascii)| part.replace(short, ascii));
+    // Split at escaped backslashes, so that `\\w` is not taken for a class.
     pattern.split(r"\\").map(replace).collect::<Vec<_>>().join(r"\\")
 }
 

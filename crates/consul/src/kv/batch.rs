@@ -1,4 +1,6 @@
 //! Builds and proposes one etcd transaction, which changes each stored key at most once.
+//!
+//! A [`Table`] is a prefix of stored keys, and a *row* is one key under it. A Consul key has rows in several tables.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +50,7 @@ impl Batch {
         self.require_modified_at(&table.key(name), table.get(view, name).map_or(0, |row| row.mod_revision));
     }
 
+    /// Requires that the key was last written at `revision`. 0 requires that it is absent.
     pub(crate) fn require_modified_at(&mut self, key: &Bytes, revision: i64) {
         self.compares.push(is(key, CompareTarget::Mod, TargetUnion::ModRevision(revision)));
     }
@@ -58,15 +61,16 @@ impl Batch {
 
     /// Requires that no key with this prefix was put after `view`.
     pub(super) fn require_no_put_since(&mut self, view: &ReadView, prefix: &Bytes) {
-        let next = is(prefix, CompareTarget::Mod, TargetUnion::ModRevision(view.position.revision.next().0));
-        self.compares.push(Compare { result: CompareResult::Less.into(), range_end: prefix_end(prefix), ..next });
+        let next_revision = view.position.revision.next().0;
+        let compare = is(prefix, CompareTarget::Mod, TargetUnion::ModRevision(next_revision));
+        self.compares.push(Compare { result: CompareResult::Less.into(), range_end: prefix_end(prefix), ..compare });
     }
 
     pub(crate) fn put(&mut self, key: Bytes, value: Bytes) {
         self.writes.insert(key, Some(PutRequest { value, ..Default::default() }));
     }
 
-    /// Puts a record without content. `lease` may be 0.
+    /// Puts a row without content, of which only the existence and the revision matter. A `lease` of 0 means none.
     pub(crate) fn mark(&mut self, key: Bytes, lease: i64) {
         self.writes.insert(key, Some(PutRequest { value: encode(&()), lease, ..Default::default() }));
     }
@@ -80,7 +84,7 @@ impl Batch {
         self.writes.insert(key, None);
     }
 
-    /// Deletes a Consul key with its records, and leaves a tombstone.
+    /// Deletes a Consul key with its records, and leaves a tombstone, which keeps the index of queries from falling.
     pub(crate) fn delete_entry(&mut self, key: &[u8]) {
         for table in KEY_TABLES {
             self.delete(table.key(key));
@@ -104,6 +108,7 @@ impl Batch {
                 if from < *written {
                     requests.push(delete(from, written.clone()));
                 }
+                // Continue at the next possible key.
                 from = [&written[..], &[0]].concat().into();
             }
             requests.push(delete(from, end));
@@ -137,6 +142,7 @@ pub(crate) async fn propose(
     match outcome {
         Ok(ProposalResult { reply: Reply::Txn(response), .. }) if !response.succeeded => Ok(None),
         Ok(result) => Ok(Some(result.revision.0)),
+        // `UserEmpty` means that authentication was enabled after `view`.
         Err(Error::AuthOldRevision | Error::UserEmpty | Error::LeaderChanged | Error::LeaseNotFound) => Ok(None),
         Err(error) => Err(error),
     }

@@ -28,7 +28,7 @@ type Question = (Selection, Option<String>);
 /// The next change of a subject.
 #[derive(Default)]
 struct NextChange {
-    /// Set once it has happened. 0 if it only may have.
+    /// The revision of the change, once it has happened. 0 if the watcher cannot tell which keys have changed.
     revision: Cell<Option<i64>>,
     happened: Notify,
     /// Queries that wake together read and encode their answer once.
@@ -44,6 +44,7 @@ impl NextChange {
 
 type ByKey = HashMap<Bytes, Rc<NextChange>>;
 
+/// The subjects that queries wait for. A change removes its subject's entry, so each entry is announced only once.
 #[derive(Default)]
 struct Awaited {
     keys: ByKey,
@@ -52,6 +53,7 @@ struct Awaited {
 }
 
 impl Awaited {
+    /// Returns the table to which a subject belongs, and its key in that table.
     fn table<'a>(&mut self, subject: &'a Subject) -> (&mut ByKey, &'a Bytes) {
         match subject {
             Subject::Key(key) => (&mut self.keys, key),
@@ -89,7 +91,8 @@ pub(crate) struct Changes {
 impl Changes {
     /// The subscription reports any change that a view taken after this call lacks. It may also report an earlier one.
     pub(super) fn subscribe(self: &Rc<Self>, access: &Admitted, subject: Subject) -> Subscription<'_> {
-        if !self.is_watching.replace(true) {
+        if !self.is_watching.get() {
+            self.is_watching.set(true);
             self.start_watching(access);
         }
         let mut awaited = self.awaited.borrow_mut();
@@ -143,8 +146,9 @@ impl Subscription<'_> {
 
 impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        // Until the change happens, the table holds one reference.
-        if self.next.revision.get().is_none() && Rc::strong_count(&self.next) == 2 {
+        // The last subscriber removes an entry that is still waiting. The two references are its own and the table's.
+        let is_in_table = self.next.revision.get().is_none();
+        if is_in_table && Rc::strong_count(&self.next) == 2 {
             let mut awaited = self.changes.awaited.borrow_mut();
             let (table, key) = awaited.table(&self.subject);
             table.remove(key);

@@ -1,4 +1,8 @@
 //! Evaluates a transaction on a view of the store, and builds the batch that makes its outcome true.
+//!
+//! The operations run in order on in-memory copies of their keys ([`KeyState`]), and note how much of the stored state
+//! they relied on ([`Dependence`]). `finish` turns the changed copies into writes and the dependences into compares, so
+//! the batch fails if a concurrent write would have changed the outcome.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +18,7 @@ use super::{
     batch::{Batch, Quotas, held_key},
     operation::{Failure, Operation, Transaction, Verb},
     permissions::Permissions,
-    selection::{held_bytes, read_tree},
+    selection::{memory_bytes, read_tree},
 };
 use crate::session::id;
 
@@ -40,16 +44,21 @@ enum Dependence {
     Nothing,
     /// Its existence and its session.
     Holder,
+    /// Also its flags and its lock index, which counts how often it was acquired.
     LockIndex,
     Everything,
 }
 
 /// A key that the transaction uses.
-struct Slot {
+struct KeyState {
+    /// The entry in the view.
     stored: Option<Entry>,
+    /// The entry after the operations so far.
     current: Option<Entry>,
     dependence: Dependence,
+    /// The batch must put or delete this key individually.
     is_written: bool,
+    /// An operation deleted the key, even if a later one has set it again.
     was_deleted: bool,
 }
 
@@ -58,10 +67,12 @@ struct Planner<'a> {
     permissions: &'a Permissions,
     meter: &'a mut ReadMeter,
     wants_results: bool,
-    slots: BTreeMap<&'a str, Slot>,
+    key_states: BTreeMap<&'a str, KeyState>,
     deleted_trees: Vec<&'a str>,
+    /// One of `deleted_trees` has stored keys, so there is something to write.
     deletes_stored_tree: bool,
     held_row_bytes: usize,
+    /// Waived until an operation may add data.
     quotas: Quotas,
     batch: Batch,
     results: Vec<Entry>,
@@ -73,7 +84,7 @@ pub(super) fn plan(view: &ReadView, permissions: &Permissions, txn: &Transaction
         permissions,
         meter,
         wants_results: txn.wants_results,
-        slots: BTreeMap::new(),
+        key_states: BTreeMap::new(),
         deleted_trees: Vec::new(),
         deletes_stored_tree: false,
         held_row_bytes: 0,
@@ -88,6 +99,7 @@ pub(super) fn plan(view: &ReadView, permissions: &Permissions, txn: &Transaction
         numbered().filter_map(|(at, operation)| Some((at, planner.admit(operation).err()?))).collect();
     if failures.is_empty() {
         for (at, operation) in numbered() {
+            // If the meter refuses, the whole read is repeated or fails, and this plan is discarded.
             if planner.meter.hold(operation.key.len()) {
                 failures.extend(planner.evaluate(operation).err().map(|failure| (at, failure)));
             }
@@ -101,6 +113,7 @@ fn ensure(condition: bool, otherwise: impl FnOnce() -> String) -> Result<(), Fai
 }
 
 impl<'a> Planner<'a> {
+    /// Checks an operation's key and permission, and the lock delay of a key that it locks.
     fn admit(&mut self, Operation { verb, key, .. }: &Operation) -> Result<(), Failure> {
         if key.is_empty() && *verb != Verb::DeleteTree {
             return Err(Failure::Invalid("Must provide key".to_owned()));
@@ -110,6 +123,7 @@ impl<'a> Planner<'a> {
         }
 
         let is_allowed = match verb {
+            // The listing omits the keys that the caller may not read.
             Verb::GetTree => true,
             Verb::DeleteTree => self.permissions.allow_tree(Access::Write, key.as_bytes()),
             verb => self.permissions.allow_key(verb.access(), key.as_bytes()),
@@ -118,6 +132,7 @@ impl<'a> Planner<'a> {
             return Err(Failure::Denied);
         }
 
+        // When a session ends, its keys cannot be locked again until its lock delay has passed.
         if matches!(verb, Verb::Lock(_)) {
             ensure(Table::Delays.get(self.view, key).is_none(), || {
                 format!("failed to lock key {key:?} due to lock delay")
@@ -133,6 +148,7 @@ impl<'a> Planner<'a> {
         match &operation.verb {
             Verb::Set => self.set(operation),
             Verb::Cas(index) => {
+                // Index 0 means that the key must not exist.
                 let is_current = self.modify_index(key).unwrap_or(0) == i128::from(*index);
                 ensure(is_current, || format!("failed to set key {key:?}, index is stale"))?;
                 self.set(operation);
@@ -177,22 +193,22 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Returns the key's slot, which is read on first use, and raises its dependence.
-    fn slot(&mut self, key: &'a str, dependence: Dependence) -> &mut Slot {
+    /// Returns the key's state, which is read on first use, and raises its dependence.
+    fn key_state(&mut self, key: &'a str, dependence: Dependence) -> &mut KeyState {
         let was_deleted = self.is_in_deleted_tree(key.as_bytes());
-        let slot = self.slots.entry(key).or_insert_with(|| {
+        let state = self.key_states.entry(key).or_insert_with(|| {
             let stored = Entry::read(self.view, key.as_bytes());
-            self.meter.hold(stored.as_ref().map_or(0, held_bytes));
-            Slot {
-                current: stored.clone().filter(|_| !was_deleted),
+            self.meter.hold(stored.as_ref().map_or(0, memory_bytes));
+            KeyState {
+                current: if was_deleted { None } else { stored.clone() },
                 stored,
                 dependence,
                 is_written: false,
                 was_deleted,
             }
         });
-        slot.dependence = slot.dependence.max(dependence);
-        slot
+        state.dependence = state.dependence.max(dependence);
+        state
     }
 
     fn is_in_deleted_tree(&self, key: &[u8]) -> bool {
@@ -200,7 +216,7 @@ impl<'a> Planner<'a> {
     }
 
     fn read(&mut self, key: &'a str) -> Option<Entry> {
-        self.slot(key, Dependence::Everything).current.clone()
+        self.key_state(key, Dependence::Everything).current.clone()
     }
 
     /// The wide type holds both [`COMMIT_INDEX`] and any index that a client can send.
@@ -211,18 +227,19 @@ impl<'a> Planner<'a> {
     /// Adds a key to the results, without its value.
     fn report(&mut self, key: &'a str) {
         if self.wants_results {
-            let entry = self.slot(key, Dependence::Holder).current.clone();
+            let entry = self.key_state(key, Dependence::Holder).current.clone();
             self.results.extend(entry.map(|entry| Entry { value: Bytes::new(), ..entry }));
         }
     }
 
-    /// Also makes the batch depend on the answer.
+    /// Returns whether the session is valid, and makes the batch depend on the answer.
     fn is_alive(&mut self, session: &str) -> bool {
         let revision = Table::Alive.get(self.view, session).map_or(0, |alive| alive.mod_revision);
         self.batch.require_modified_at(&Table::Alive.key(session), revision);
         revision != 0
     }
 
+    /// Checks that a session is given, and that the caller may use it.
     fn check_owner(&self, session: &str) -> Result<(), Failure> {
         if session.is_empty() {
             return Err(Failure::Invalid("missing session".to_owned()));
@@ -234,8 +251,8 @@ impl<'a> Planner<'a> {
 
     /// As in Consul, a plain write keeps the session and resets the lock index.
     fn set(&mut self, operation: &'a Operation) {
-        let slot = self.slot(&operation.key, Dependence::Nothing);
-        let session = slot.current.as_ref().and_then(|entry| entry.session.clone());
+        let state = self.key_state(&operation.key, Dependence::Nothing);
+        let session = state.current.as_ref().and_then(|entry| entry.session.clone());
         self.quotas = Quotas::Enforced;
         self.write(operation, 0, session);
     }
@@ -248,12 +265,13 @@ impl<'a> Planner<'a> {
         }
 
         let key = &operation.key;
-        let entry = self.slot(key, Dependence::LockIndex).current.clone().unwrap_or_default();
+        let entry = self.key_state(key, Dependence::LockIndex).current.clone().unwrap_or_default();
         let is_available = entry.session.as_ref().is_none_or(|holder| holder == session);
         ensure(is_available, || format!("failed to lock key {key:?}, lock is already held"))?;
 
         self.quotas = Quotas::Enforced;
-        let lock_index = entry.meta.lock_index.saturating_add(entry.session.is_none().into());
+        let is_new_holder = entry.session.is_none();
+        let lock_index = entry.meta.lock_index.saturating_add(u64::from(is_new_holder));
         self.write(operation, lock_index, Some(session.to_owned()));
         Ok(())
     }
@@ -261,7 +279,7 @@ impl<'a> Planner<'a> {
     fn unlock(&mut self, operation: &'a Operation, session: &str) -> Result<(), Failure> {
         self.check_owner(session)?;
         let key = &operation.key;
-        let entry = self.slot(key, Dependence::LockIndex).current.clone().unwrap_or_default();
+        let entry = self.key_state(key, Dependence::LockIndex).current.clone().unwrap_or_default();
         let holds = entry.session.as_deref() == Some(session) && self.is_alive(session);
         ensure(holds, || format!("failed to unlock key {key:?}, lock isn't held, or is held by another session"))?;
 
@@ -274,19 +292,19 @@ impl<'a> Planner<'a> {
 
     fn write(&mut self, Operation { key, value, flags, .. }: &'a Operation, lock_index: u64, session: Option<String>) {
         let meta = Meta { flags: *flags, lock_index };
-        let slot = self.slot(key, Dependence::Nothing);
+        let state = self.key_state(key, Dependence::Nothing);
         let is_identical = |entry: &Entry| entry.meta == meta && entry.session == session && entry.value == *value;
-        if slot.current.as_ref().is_some_and(is_identical) {
+        if state.current.as_ref().is_some_and(is_identical) {
             // Skipping the write keeps `ModifyIndex`, and is right only while the key stays as it is.
-            slot.dependence = Dependence::Everything;
+            state.dependence = Dependence::Everything;
         } else {
-            slot.is_written = true;
-            slot.current = Some(Entry {
+            state.is_written = true;
+            state.current = Some(Entry {
                 key: key.clone().into(),
                 value: value.clone(),
                 meta,
                 session,
-                create_index: slot.stored.as_ref().map_or(COMMIT_INDEX, |stored| stored.create_index),
+                create_index: state.stored.as_ref().map_or(COMMIT_INDEX, |stored| stored.create_index),
                 modify_index: COMMIT_INDEX,
             });
         }
@@ -294,19 +312,21 @@ impl<'a> Planner<'a> {
     }
 
     fn delete(&mut self, key: &'a str) {
-        let slot = self.slot(key, Dependence::Nothing);
-        if slot.current.take().is_some() {
-            slot.is_written = true;
-            slot.was_deleted = true;
+        let state = self.key_state(key, Dependence::Nothing);
+        let existed = state.current.take().is_some();
+        if existed {
+            state.is_written = true;
+            state.was_deleted = true;
         } else {
-            slot.dependence = Dependence::Everything;
+            // Skipping the deletion is right only while the key stays absent.
+            state.dependence = Dependence::Everything;
         }
     }
 
     fn delete_tree(&mut self, prefix: &'a str) {
-        for (_, slot) in self.slots.iter_mut().filter(|(key, _)| key.starts_with(prefix)) {
-            slot.current = None;
-            slot.was_deleted = true;
+        for (_, state) in self.key_states.iter_mut().filter(|(key, _)| key.starts_with(prefix)) {
+            state.current = None;
+            state.was_deleted = true;
         }
         self.deleted_trees.push(prefix);
 
@@ -324,6 +344,8 @@ impl<'a> Planner<'a> {
 
         self.deletes_stored_tree = true;
         self.batch.delete_tree(prefix.as_bytes());
+
+        // `Table::Held` is ordered by session, so the rows for these keys are no range and must be deleted one by one.
         mvcc::browse(&view.view, &[Table::Holders.range(prefix)], &mut |holder| {
             let key = Table::Holders.name(holder.key);
             if let Some(session) = Table::Holders.get(view, key).and_then(|row| decode::<String>(&row.value)) {
@@ -335,38 +357,39 @@ impl<'a> Planner<'a> {
     }
 
     fn get_tree(&mut self, prefix: &str) {
+        // The listing stays true unless a key is put or deleted. A deletion puts a tombstone, maybe for a shorter prefix.
         for rows in [Table::Values.key(prefix), Table::DeletedKeys.key(prefix), Table::DeletedTrees.key("")] {
             self.batch.require_no_put_since(self.view, &rows);
         }
 
-        // The slots, which have this transaction's changes, replace the stored entries.
+        // The key states, which have this transaction's changes, replace the stored entries.
         let mut entries = read_tree(self.view, prefix.as_bytes(), self.permissions, self.meter);
-        let has_slot = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| self.slots.contains_key(key));
-        entries.retain(|entry| !has_slot(&entry.key) && !self.is_in_deleted_tree(&entry.key));
+        let has_state = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| self.key_states.contains_key(key));
+        entries.retain(|entry| !has_state(&entry.key) && !self.is_in_deleted_tree(&entry.key));
         let is_listed = |entry: &Entry| {
             entry.key.starts_with(prefix.as_bytes()) && self.permissions.allow_key(Access::Read, &entry.key)
         };
-        entries.extend(self.slots.values().filter_map(|slot| slot.current.clone()).filter(is_listed));
+        entries.extend(self.key_states.values().filter_map(|state| state.current.clone()).filter(is_listed));
         entries.sort_by(|a, b| a.key.cmp(&b.key));
         self.results.append(&mut entries);
     }
 
     fn finish(mut self) -> Plan {
-        if !self.deletes_stored_tree && !self.slots.values().any(|slot| slot.is_written) {
+        if !self.deletes_stored_tree && !self.key_states.values().any(|state| state.is_written) {
             return Plan { outcome: Ok(self.results), write: None };
         }
 
-        for (key, slot) in self.slots {
-            slot.add_compares(self.view, key.as_bytes(), &mut self.batch);
-            if slot.is_written {
-                slot.add_writes(key.as_bytes(), &mut self.batch);
+        for (key, state) in self.key_states {
+            state.add_compares(self.view, key.as_bytes(), &mut self.batch);
+            if state.is_written {
+                state.add_writes(key.as_bytes(), &mut self.batch);
             }
         }
         Plan { outcome: Ok(self.results), write: Some((self.batch, self.quotas)) }
     }
 }
 
-impl Slot {
+impl KeyState {
     fn add_compares(&self, view: &ReadView, key: &[u8], batch: &mut Batch) {
         match (self.dependence, &self.stored) {
             (Dependence::Nothing, _) => {}
@@ -385,6 +408,7 @@ impl Slot {
     }
 
     fn add_writes(self, key: &[u8], batch: &mut Batch) {
+        // A lock is stored twice: by key in `Table::Holders`, and by session in `Table::Held`.
         let former_holder = self.stored.as_ref().and_then(|entry| entry.session.as_deref());
         let holder = self.current.as_ref().and_then(|entry| entry.session.as_deref());
         if self.was_deleted || holder != former_holder {

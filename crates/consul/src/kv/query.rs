@@ -1,4 +1,7 @@
 //! Queries of keys and sessions: consistency, permissions and blocking.
+//!
+//! An answer's *index* is the revision of the last change to the selected data. A client that sends the index it has
+//! seen blocks until there is a higher one.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -37,7 +40,9 @@ impl Consul {
         if !self.may_be_stale(params) {
             handle.linearizable().await?;
         } else if params.index > handle.read_view().position.revision.0 {
-            may_lag = handle.status().leader.is_none() || handle.linearizable().await.is_err();
+            let has_leader = handle.status().leader.is_some();
+            let has_caught_up = has_leader && handle.linearizable().await.is_ok();
+            may_lag = !has_caught_up;
         }
 
         let is_raw = matches!(*selection, Selection::Key { raw: true, .. });
@@ -78,14 +83,16 @@ impl Query<'_> {
         let (view, _) = self.authorized_view()?;
         let selection = Arc::clone(&self.selection);
         let read = move |view: &ReadView, meter: &mut ReadMeter| Ok(selection.index(view, meter));
-        Ok(self.consul.access.read_store(&view, read).await?.0)
+        let (index, _) = self.consul.access.read_store(&view, read).await?;
+        Ok(index)
     }
 
     async fn answer(&self) -> Result<Answer, Error> {
         let (view, permissions) = self.authorized_view()?;
         let selection = Arc::clone(&self.selection);
         let read = move |view: &ReadView, meter: &mut ReadMeter| selection.answer(view, &permissions, meter);
-        Ok(self.consul.access.read_store(&view, read).await?.0)
+        let (answer, _) = self.consul.access.read_store(&view, read).await?;
+        Ok(answer)
     }
 
     /// Blocks until the index exceeds the client's or the time is up. Returns the answer if a change supplied it.
@@ -110,14 +117,17 @@ impl Query<'_> {
                 Some(revision) if revision > params.index => {
                     return Box::pin(self.answer_after(&subscription, revision)).await.map(Some);
                 }
+                // The client has seen this change, or its revision is unknown. Read the index again.
                 Some(_) => {}
                 None => return Ok(None),
             }
         }
     }
 
+    /// Returns the revision of the next change, which is 0 if it is unknown, or `None` at the deadline or at shutdown.
     async fn block(&self, subscription: &Subscription<'_>, deadline: Instant) -> Result<Option<i64>, Error> {
         let access = &self.consul.access;
+        // Until it returns, the query counts towards the limit on watchers and the gauge of blocked queries.
         let _counted = (access.watch_permit()?, self.consul.metrics.blocked());
         let revision = tokio::select! {
             biased;
@@ -126,15 +136,20 @@ impl Query<'_> {
             error = self.consul.leader_lost(self.params) => return Err(error),
             () = access.stopping() => None,
         };
+        // Fails if the caller's credentials became invalid during the wait.
         access.refresh(self.principal)?;
         Ok(revision)
     }
 
+    /// Reads the answer after a change. Queries with the same selection and permissions share one read.
     async fn answer_after(&self, subscription: &Subscription<'_>, revision: i64) -> Result<Answer, Error> {
-        let user = self.authorized_view()?.1.limited_user().map(str::to_owned);
+        let user = {
+            let (_, permissions) = self.authorized_view()?;
+            permissions.limited_user().map(str::to_owned)
+        };
         let shared = subscription.shared_answer((Selection::clone(&self.selection), user));
         let answer = shared.get_or_try_init(|| self.answer()).await?;
-        // The stored index can miss an etcd client's deletion.
+        // An etcd client's deletion leaves no tombstone, so the stored index can miss it.
         Ok(Answer { index: answer.index.max(revision), body: answer.body.clone() })
     }
 }

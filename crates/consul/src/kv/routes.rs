@@ -44,7 +44,7 @@ impl<'a> KeyRequest<'a> {
 
     pub(crate) fn into_put(self, value: Bytes) -> Result<Transaction, Error> {
         self.require_key()?;
-        self.allow_one_of(&["cas", "acquire", "release"])?;
+        self.require_at_most_one_of(&["cas", "acquire", "release"])?;
         let flags = self.number("flags")?.unwrap_or(0);
         let verb = match (self.number("cas")?, self.text("acquire"), self.text("release")) {
             (Some(index), ..) => Verb::Cas(index),
@@ -56,7 +56,7 @@ impl<'a> KeyRequest<'a> {
     }
 
     pub(crate) fn into_delete(self) -> Result<Transaction, Error> {
-        self.allow_one_of(&["recurse", "cas"])?;
+        self.require_at_most_one_of(&["recurse", "cas"])?;
         let verb = if self.has("recurse") {
             Verb::DeleteTree
         } else {
@@ -75,6 +75,7 @@ impl<'a> KeyRequest<'a> {
         self.params.get(name).map(|text| text.to_string())
     }
 
+    /// Parses a parameter like Go's `strconv.ParseUint`, which rejects a plus sign, and with the same error text.
     fn number(&self, name: &str) -> Result<Option<u64>, Error> {
         let Some(text) = self.params.get(name) else { return Ok(None) };
         let reason = match text.parse::<u64>() {
@@ -89,7 +90,7 @@ impl<'a> KeyRequest<'a> {
         if self.key.is_empty() { Err(Error::invalid("Missing key name")) } else { Ok(()) }
     }
 
-    fn allow_one_of(&self, names: &[&str]) -> Result<(), Error> {
+    fn require_at_most_one_of(&self, names: &[&str]) -> Result<(), Error> {
         if names.iter().filter(|name| self.has(name)).count() <= 1 {
             return Ok(());
         }
@@ -103,6 +104,7 @@ impl Consul {
     /// Runs a put or delete, and replies whether it took effect.
     pub(crate) async fn write_key(&self, txn: Transaction, principal: &Principal) -> Reply {
         let (outcome, _) = self.commit(txn, principal).await?;
+        // The transaction has one operation, and so at most one failure.
         match outcome.err().and_then(|mut failures| failures.pop()) {
             None => Ok(reply::json("true")),
             Some((_, Failure::Unmet(_))) => Ok(reply::json("false")),

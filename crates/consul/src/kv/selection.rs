@@ -1,4 +1,7 @@
 //! Reads the keys or sessions that a query selects, and their index.
+//!
+//! The *index* is the revision of the last change, including deletions. To record those, a deleted key leaves a tombstone
+//! in [`Table::DeletedKeys`], and a recursive deletion leaves one for its prefix in [`Table::DeletedTrees`].
 
 use bytes::Bytes;
 use conclave_api::ReadMeter;
@@ -42,22 +45,22 @@ impl Selection {
         }
     }
 
-    /// Returns the revision of the last change, and at least 1.
+    /// Returns the revision of the last change, and at least 1, because a query with index 0 does not block.
     pub(super) fn index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
         let revision_of = |table: Table, name: &str| table.get(view, name).map(|row| row.mod_revision);
-        let in_history = |range: KeyRange| {
+        let last_deletion_in = |range: KeyRange| {
             mvcc::last_deletion(&view.view, view.position, &range, MAX_DELETED_KEYS).map_or(1, |revision| revision.0)
         };
         let last_session_end = || revision_of(Table::SessionEnded, "").unwrap_or(1);
         match self {
             Self::Key { key, .. } => revision_of(Table::Values, key).unwrap_or_else(|| {
-                in_history(KeyRange::One(Table::Values.key(key)))
+                last_deletion_in(KeyRange::One(Table::Values.key(key)))
                     .max(revision_of(Table::DeletedKeys, key).unwrap_or(0))
                     .max(last_enclosing_deletion(view, key, meter))
             }),
             Self::Tree { prefix } | Self::Names { prefix, .. } => {
                 let ranges = [Table::Values, Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix));
-                in_history(Table::Values.range(prefix))
+                last_deletion_in(Table::Values.range(prefix))
                     .max(last_put(view, &ranges, meter))
                     .max(last_enclosing_deletion(view, prefix, meter))
             }
@@ -73,6 +76,7 @@ impl Selection {
         permissions: &Permissions,
         meter: &mut ReadMeter,
     ) -> Result<Answer, Exhausted> {
+        // `None` becomes a 404. Sessions, and the names under the empty prefix, are an empty list instead.
         let body = match self {
             Self::Key { key, raw } => {
                 if let Some(entry) = Entry::read(view, key.as_bytes()) {
@@ -123,6 +127,7 @@ fn last_put(view: &ReadView, ranges: &[KeyRange], meter: &mut ReadMeter) -> i64 
 
 /// Returns the revision of the last recursive deletion of a prefix of `key`.
 fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) -> i64 {
+    // Every prefix of the key sorts at or before the key itself.
     let longest = Table::DeletedTrees.key(key);
     let range = KeyRange::Between { from: Table::DeletedTrees.key(""), to: [&longest[..], &[0]].concat().into() };
     let mut last = 0;
@@ -139,7 +144,7 @@ fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) ->
 }
 
 /// The memory that an entry takes.
-pub(super) fn held_bytes(entry: &Entry) -> usize {
+pub(super) fn memory_bytes(entry: &Entry) -> usize {
     2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
 }
 
@@ -152,8 +157,13 @@ pub(super) fn read_tree(
     let mut entries = Vec::new();
     browse(view, &[Table::Values.range(prefix)], meter, |row, meter| {
         let key = Table::Values.name(row.key);
-        if permissions.allow_key(Access::Read, key) {
-            entries.extend(Entry::read(view, key).filter(|entry| meter.hold(held_bytes(entry))));
+        if permissions.allow_key(Access::Read, key)
+            && let Some(entry) = Entry::read(view, key)
+        {
+            let fits = meter.hold(memory_bytes(&entry));
+            if fits {
+                entries.push(entry);
+            }
         }
         Browse::Next
     });
@@ -180,6 +190,7 @@ fn read_names(
             .map(|at| at + separator.len());
         meter.hold(size_of::<String>() + key.len());
         names.push(String::from_utf8_lossy(&key[..cut.unwrap_or(key.len())]).into_owned());
+        // Skip the other keys that would be cut to the same name.
         cut.map_or(Browse::Next, |length| Browse::SkipPrefix(Table::Values.prefix().len() + length))
     });
     names

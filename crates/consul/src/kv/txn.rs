@@ -13,7 +13,7 @@ use super::{
     json::EntryJson,
     operation::{Operation, Transaction, Verb},
     plan::Outcome,
-    selection::held_bytes,
+    selection::memory_bytes,
 };
 use crate::{
     Consul,
@@ -26,6 +26,7 @@ const MAX_OPERATIONS: usize = 128;
 
 pub(crate) fn parse(body: &[u8]) -> Result<Transaction, Error> {
     let malformed = |reason: &str| Error::invalid(format!("Failed to parse body: {reason}"));
+    // Skip a byte order mark.
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     let items: Option<Vec<Fields>> = serde_json::from_slice(body).map_err(|error| malformed(&error.to_string()))?;
     let items = items.unwrap_or_default();
@@ -59,6 +60,7 @@ enum ByteString {
     Numbers(Vec<u8>),
 }
 
+/// Returns `None` for an item without a `KV` operation, which is ignored.
 fn parse_operation(mut item: Fields) -> Result<Option<Operation>, Error> {
     let Some(mut fields) = item.take::<Option<Fields>>("KV")? else { return Ok(None) };
     for tenant in ["Namespace", "Partition"] {
@@ -147,8 +149,9 @@ impl Consul {
         let is_success = outcome.is_ok();
         let read =
             is_read_only.then(|| ReadJson { known_leader: handle.status().leader.is_some(), ..ReadJson::default() });
+        // Encoding reads nothing from the store. It uses `read_store` for its accounting of work and memory.
         let encode = move |_: &ReadView, meter: &mut ReadMeter| {
-            meter.count_bytes(outcome.iter().flatten().map(held_bytes).sum());
+            meter.count_bytes(outcome.iter().flatten().map(memory_bytes).sum());
             meter.json(&TxnJson::of(&outcome, read))
         };
         let body = match self.access.read_store(&handle.read_view(), encode).await {

@@ -1,4 +1,9 @@
 //! Ends a session in steps, each of which is safe to repeat and to run on several members at once.
+//!
+//! 1. Remove its row in [`Table::Alive`], so that it can lock no more keys.
+//! 2. Release or delete its keys, a batch at a time. No session may lock them during the *lock delay*, which gives the
+//!    former holder time to notice. A row in [`Table::Delays`] enforces that, on a lease that lasts for the delay.
+//! 3. Delete the session with the last batch.
 
 use std::time::Duration;
 
@@ -45,15 +50,17 @@ pub(super) async fn end(handle: &Handle, session: &Session) -> Result<(), Error>
 struct Ending<'a> {
     handle: &'a Handle,
     session: &'a Session,
-    /// Zero once a short delay has passed.
+    /// The lock delay. Set to zero once a delay that is too short for a lease has been waited out.
     delay: Duration,
+    /// The lease of the rows in [`Table::Delays`], granted on first use.
     delay_lease: Option<i64>,
 }
 
 impl Ending<'_> {
+    /// Removes the session's row in [`Table::Alive`], by revoking its lease if it has one. Returns whether that committed.
     async fn invalidate(&self, view: &ReadView, lease: i64) -> Result<bool, Error> {
         if lease != 0 {
-            // A revocation takes no space.
+            // A revocation takes no space, so it needs no waiver of the quotas.
             let revoke = Kind::LeaseRevoke(LeaseRevoke { id: lease });
             return Ok(propose(self.handle, view, revoke, Quotas::Enforced).await?.is_some());
         }
@@ -66,16 +73,19 @@ impl Ending<'_> {
         Ok(propose(self.handle, view, command, Quotas::Waived).await?.is_some())
     }
 
+    /// Releases the next batch of keys, and returns whether it committed.
+    ///
     /// An invalid session gains no keys, so `view` lists all that remain.
     async fn release_some(&mut self, view: &ReadView) -> Result<bool, Error> {
         let (mut batch, released) = self.plan_step(view);
         if !released.is_empty() && self.delay >= MIN_LEASE_TTL {
-            let lease = self.delay_lease(view).await?;
+            let lease = self.ensure_delay_lease(view).await?;
             for entry in released {
                 batch.mark(Table::Delays.key(&entry.key), lease);
             }
         } else if !released.is_empty() && !self.delay.is_zero() {
-            tokio::time::sleep(std::mem::take(&mut self.delay)).await;
+            tokio::time::sleep(self.delay).await;
+            self.delay = Duration::ZERO;
         }
 
         let committed = self.commit(view, Kind::Txn(batch.into_request())).await?;
@@ -86,7 +96,7 @@ impl Ending<'_> {
         Ok(committed)
     }
 
-    async fn delay_lease(&mut self, view: &ReadView) -> Result<i64, Error> {
+    async fn ensure_delay_lease(&mut self, view: &ReadView) -> Result<i64, Error> {
         if let Some(id) = self.delay_lease {
             return Ok(id);
         }
@@ -101,6 +111,7 @@ impl Ending<'_> {
         let mut batch = Batch::default();
         batch.require_created_at(&Table::Sessions.key(id), self.session.create_index);
 
+        // `Table::Held` lists the keys that the session holds, and possibly some that it held earlier.
         let prefix = held_key(id, b"");
         let mut released = Vec::new();
         let mut keys = 0;
@@ -118,8 +129,9 @@ impl Ending<'_> {
             batch.delete(held_key(id, key));
             match entry {
                 Some(entry) if entry.session.as_ref() == Some(id) => released.push(entry),
+                // Another session holds the key now.
                 Some(Entry { session: Some(_), .. }) => {}
-                // If an etcd client deleted the key, its record is left.
+                // The key is unlocked or gone. If an etcd client deleted it, its row in `Table::Holders` is still there.
                 _ => {
                     batch.require_unchanged(view, Table::Holders, key);
                     batch.delete(Table::Holders.key(key));
@@ -133,6 +145,7 @@ impl Ending<'_> {
             batch.require_unchanged(view, Table::Holders, key);
             batch.delete(Table::Holders.key(key));
             match self.session.behavior {
+                // The new revision wakes the queries that wait for the lock.
                 Behavior::Release => batch.touch(Table::Values.key(key)),
                 Behavior::Delete => batch.delete_entry(key),
             }
@@ -140,6 +153,7 @@ impl Ending<'_> {
         if is_last {
             batch.delete(Table::Sessions.key(id));
             batch.delete(Table::Checked.key(id));
+            // Raises the index of session queries.
             batch.mark(Table::SessionEnded.key(""), 0);
         }
         (batch, released)

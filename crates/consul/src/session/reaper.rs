@@ -1,4 +1,7 @@
 //! The leader's work: it ends sessions that expired or failed a check, and removes old tombstones.
+//!
+//! An expired session still has its row in [`Table::Sessions`], but its row in [`Table::Alive`] has gone with its lease.
+//! A tombstone records the revision of a deletion, so that blocking queries notice it.
 
 use std::{cell::RefCell, collections::HashSet, rc::Rc, sync::Arc, time::Duration};
 
@@ -35,8 +38,12 @@ const CHUNK_BYTES: usize = 8 << 10;
 
 /// Runs on every member, since the leader may have no Consul port. Needs a `LocalSet`, and never completes.
 pub async fn run_reaper(registry: &Registry, handle: &Handle) {
-    let reaper =
-        Reaper { registry, handle, ending: Rc::default(), slots: Semaphore::new(MAX_CONCURRENT_ENDINGS).into() };
+    let reaper = Reaper {
+        registry,
+        handle,
+        ending: Rc::default(),
+        ending_permits: Semaphore::new(MAX_CONCURRENT_ENDINGS).into(),
+    };
     tokio::join!(reaper.end_sessions(), reaper.remove_tombstones());
 }
 
@@ -45,7 +52,7 @@ struct Reaper<'a> {
     handle: &'a Handle,
     /// The IDs of the sessions that are being ended.
     ending: Rc<RefCell<HashSet<String>>>,
-    slots: Arc<Semaphore>,
+    ending_permits: Arc<Semaphore>,
 }
 
 impl Reaper<'_> {
@@ -58,8 +65,9 @@ impl Reaper<'_> {
 
     async fn end_sessions(&self) {
         // The last revision at which no session had to end.
-        let mut settled = None;
+        let mut settled_revision = None;
         let mut pause = IDLE_TICK;
+        // Whether the previous pass found equal counts and no expired session.
         let mut counts_agreed = false;
         loop {
             sleep(pause).await;
@@ -68,7 +76,7 @@ impl Reaper<'_> {
                 continue;
             }
             let view = self.handle.read_view();
-            if settled == Some(view.position.revision) {
+            if settled_revision == Some(view.position.revision) {
                 continue;
             }
 
@@ -78,19 +86,21 @@ impl Reaper<'_> {
             pause = IDLE_TICK;
             if sessions > 0 {
                 pause = TICK + PAUSE_PER_SESSION.mul_f64(sessions as f64);
-                // Equal counts mean that no session has expired, unless a stray key had made them differ before.
+                // Equal counts mean that no session has expired, which saves the scan. But a stray row in `Alive` could
+                // offset an expired session, so they are trusted only if they also agreed in the previous pass.
                 let counts_agree = sessions == count(Table::Alive);
-                if !counts_agree || !counts_agreed {
-                    is_settled = !self.end_expired(&view).await;
-                }
-                counts_agreed = counts_agree && is_settled;
-                is_settled &= !self.end_unhealthy(&view).await;
+                let needs_scan = !counts_agree || !counts_agreed;
+                let found_expired = if needs_scan { self.end_expired(&view).await } else { false };
+                counts_agreed = counts_agree && !found_expired;
+
+                let found_unhealthy = self.end_unhealthy(&view).await;
+                is_settled = !found_expired && !found_unhealthy;
             }
-            settled = is_settled.then_some(view.position.revision);
+            settled_revision = is_settled.then_some(view.position.revision);
         }
     }
 
-    /// Returns whether it found any.
+    /// Starts ending the expired sessions. Returns whether it found any.
     async fn end_expired(&self, view: &ReadView) -> bool {
         let mut found = false;
         let mut rows = Rows::of(Table::Sessions);
@@ -105,7 +115,7 @@ impl Reaper<'_> {
         found
     }
 
-    /// Returns whether it found any, or could not tell.
+    /// Starts ending the sessions that fail a health check. Returns whether it found any, or could not tell.
     async fn end_unhealthy(&self, view: &ReadView) -> bool {
         let mut found = false;
         let mut rows = Rows::of(Table::Checked);
@@ -122,11 +132,12 @@ impl Reaper<'_> {
         found
     }
 
+    /// Ends the session in a new task, unless one is already doing so.
     async fn start_ending(&self, session: Session) {
         if !self.ending.borrow_mut().insert(session.id.clone()) {
             return;
         }
-        let slot = self.slots.clone().acquire_owned().await;
+        let permit = self.ending_permits.clone().acquire_owned().await;
         let handle = self.handle.clone();
         let ids = Rc::clone(&self.ending);
         spawn_local(async move {
@@ -135,21 +146,21 @@ impl Reaper<'_> {
                 sleep(IDLE_TICK).await;
             }
             ids.borrow_mut().remove(&session.id);
-            drop(slot);
+            drop(permit);
         });
     }
 
     /// Every member keeps the time, so that a change of leader does not restart it.
     async fn remove_tombstones(&self) {
         loop {
-            let old = self.handle.read_view().position.revision.0;
+            let cutoff = self.handle.read_view().position.revision.0;
             sleep(TOMBSTONE_AGE).await;
             for table in [Table::DeletedKeys, Table::DeletedTrees] {
                 let mut rows = Rows::of(table);
                 while self.is_responsible().await {
                     let view = self.handle.read_view();
                     let Some(names) = rows.next_names(&view).await else { break };
-                    let request = removal(&view, table, &names, old).into_request();
+                    let request = removal(&view, table, &names, cutoff).into_request();
                     if !request.success.is_empty() {
                         // After a failure or conflict, the next pass removes them.
                         let _ = propose(self.handle, &view, Kind::Txn(request), Quotas::Waived).await;
@@ -160,11 +171,12 @@ impl Reaper<'_> {
     }
 }
 
-/// Deletes those of the named tombstones that were written up to the revision `old`.
-fn removal(view: &ReadView, table: Table, names: &[Bytes], old: i64) -> Batch {
+/// Deletes those of the named tombstones that were written up to the revision `cutoff`.
+fn removal(view: &ReadView, table: Table, names: &[Bytes], cutoff: i64) -> Batch {
     let mut batch = Batch::default();
     for row in names.iter().filter_map(|name| table.get(view, name)) {
-        if row.mod_revision <= old && decode::<()>(&row.value).is_some() {
+        // A row that does not decode is no tombstone, and is left alone.
+        if row.mod_revision <= cutoff && decode::<()>(&row.value).is_some() {
             batch.require_modified_at(&row.key, row.mod_revision);
             batch.delete(row.key);
         }

@@ -34,12 +34,12 @@ use crate::{
     reply::{self, Error, Reply},
 };
 
-/// A session outlasts its TTL by this factor.
+/// A session outlasts its TTL by this factor, as in Consul.
 const TTL_FACTOR: u32 = 2;
 
 impl Consul {
     pub(crate) async fn create_session(&self, body: &[u8], caller: &Caller, principal: &Principal) -> Reply {
-        let (mut session, ttl) = settings::parse(body, &caller.host)?;
+        let (mut session, ttl) = settings::parse(body, &caller.node_name)?;
         self.require_level().await?;
         session.owner = principal.caller().map(|caller| caller.user.clone()).unwrap_or_default();
 
@@ -54,6 +54,8 @@ impl Consul {
         Err(too_many_conflicts())
     }
 
+    /// Returns a view in which the caller may create a session. This member may lag, so a denial is checked again on a
+    /// linearizable view.
     async fn view_for_new_session(&self, principal: &Principal) -> Result<Arc<ReadView>, Error> {
         let authorized = |view: Arc<ReadView>| -> Result<Arc<ReadView>, Error> {
             if Permissions::load(&view, principal)?.allow_sessions(Access::Write) {
@@ -70,8 +72,9 @@ impl Consul {
 
     /// Finds the session's node, and requires that its checks pass.
     async fn resolve_checks(&self, session: &mut Session, caller: &Caller) -> Result<(), Error> {
-        let is_own_node = session.node == caller.host;
+        let is_own_node = session.node == caller.node_name;
         session.check_node = if is_own_node { caller.node().to_owned() } else { session.node.clone() };
+        // The caller's own node needs no registration, so without checks there is nothing to verify.
         if is_own_node && checks::of(session).next().is_none() {
             return Ok(());
         }
@@ -110,6 +113,7 @@ impl Consul {
 
         if lease != 0 {
             let grant = LeaseGrant { id: lease, ttl_ms: (ttl * TTL_FACTOR).as_millis() as i64 };
+            // If the grant has no effect, the transaction below finds no lease and has none either.
             propose(handle, view, Kind::LeaseGrant(grant), Quotas::Enforced).await?;
         }
         Ok(propose(handle, view, Kind::Txn(request), Quotas::Enforced).await?.is_some())
@@ -122,11 +126,12 @@ impl Consul {
         let lease_in = |view: &ReadView| Table::Alive.get(view, id).map(|alive| alive.lease);
 
         let mut view = handle.read_view();
+        // Without a lease to renew, only a current view can tell whether the session is valid.
         if lease_in(&view).is_none_or(|lease| lease == 0) {
             view = self.catch_up_while_renewing(id).await?;
         }
 
-        let session = own_session(&view, id, principal)?.ok_or_else(not_found)?;
+        let session = permitted_session(&view, id, principal)?.ok_or_else(not_found)?;
         let lease = lease_in(&view).ok_or_else(not_found)?;
         if lease != 0 {
             handle.lease_renew(LeaseId(lease)).await?.ok_or_else(not_found)?;
@@ -141,6 +146,7 @@ impl Consul {
         if let Ok(view) = timeout(HEARTBEAT_VIEW_TIMEOUT, &mut view).await {
             return view;
         }
+        // The lease's ID is derived from the session's, so this needs no view.
         handle.lease_renew(id::lease(id)).await?;
         view.await
     }
@@ -148,7 +154,7 @@ impl Consul {
     pub(crate) async fn destroy_session(&self, id: &str, principal: &Principal) -> Reply {
         let handle = self.access.handle();
         let view = handle.linearizable().await?;
-        if let Some(session) = own_session(&view, id, principal)? {
+        if let Some(session) = permitted_session(&view, id, principal)? {
             drop(view);
             ending::end(handle, &session).await?;
         }
@@ -171,8 +177,8 @@ impl Consul {
     }
 }
 
-/// Reads a session that the caller wants to use.
-fn own_session(view: &ReadView, id: &str, principal: &Principal) -> Result<Option<Session>, Error> {
+/// Reads a session. Fails if it exists and the caller may not use it.
+fn permitted_session(view: &ReadView, id: &str, principal: &Principal) -> Result<Option<Session>, Error> {
     let permissions = Permissions::load(view, principal)?;
     match Session::read(view, id) {
         Some(session) if !permissions.allow_session(&session) => {
