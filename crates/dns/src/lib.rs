@@ -84,9 +84,10 @@ pub struct Responder {
     allowed: Vec<Network>,
     zone: Zone,
     max_udp_bytes: u16,
+    /// `None` unless [`Options::resolves_hosts`] is set.
     external: Option<ExternalHosts>,
-    /// The lookup that the current query lacks.
-    missing: Cell<Option<Lookup>>,
+    /// Set while a response is built, if it needs a host name that the system's resolver has not resolved yet.
+    pending_lookup: Cell<Option<Lookup>>,
     metrics: Arc<Metrics>,
 }
 
@@ -98,7 +99,7 @@ impl Responder {
             allowed: options.allowed.clone(),
             max_udp_bytes: options.max_udp_bytes,
             external: options.resolves_hosts.then(ExternalHosts::new),
-            missing: Cell::new(None),
+            pending_lookup: Cell::new(None),
             zone: Zone::new(options),
             metrics,
         }
@@ -115,13 +116,14 @@ impl Responder {
     /// # Errors
     /// Returns a lookup that the response needs first. Pass it to [`Self::respond_after`].
     pub fn respond(&self, request: &[u8], arrival: Arrival) -> Result<Option<Vec<u8>>, Lookup> {
-        let response = self.build(request, arrival);
-        match self.missing.take() {
+        let response = self.build_response(request, arrival);
+        match self.pending_lookup.take() {
             Some(lookup) => Err(lookup),
             None => Ok(self.count(response, arrival)),
         }
     }
 
+    /// Waits for `lookup` and any further ones, and then responds. Hosts that do not resolve in time get no addresses.
     pub async fn respond_after(&self, mut lookup: Lookup, request: &[u8], arrival: Arrival) -> Option<Vec<u8>> {
         /// Each attempt may draw an instance with another host name.
         const MAX_LOOKUPS: usize = 16;
@@ -130,8 +132,8 @@ impl Responder {
         let mut response = None;
         for _ in 0..MAX_LOOKUPS {
             let is_in_time = timeout_at(deadline, lookup.finish()).await.is_ok();
-            response = self.build(request, arrival);
-            match self.missing.take() {
+            response = self.build_response(request, arrival);
+            match self.pending_lookup.take() {
                 Some(next) if is_in_time => lookup = next,
                 _ => break,
             }
@@ -139,16 +141,18 @@ impl Responder {
         self.count(response, arrival)
     }
 
-    fn build(&self, request: &[u8], arrival: Arrival) -> Option<message::Response> {
+    fn build_response(&self, request: &[u8], arrival: Arrival) -> Option<message::Response> {
+        // The admission outlives the closure, because the size of the response is known only once it is encoded.
         let mut admitted = None;
         let response = message::respond(request, arrival.transport, self.max_udp_bytes, |query, capacity| {
             if !self.allows(arrival.source.ip()) {
                 return Answer::error(ResponseCode::Refused);
             }
-            let answer = self
-                .admit(query, arrival)
-                .and_then(|access| self.answer(admitted.insert(access), query, capacity, arrival));
-            answer.unwrap_or_else(|status| rejection(&status))
+            let access = match self.admit(query, arrival) {
+                Ok(access) => admitted.insert(access),
+                Err(status) => return rejection(&status),
+            };
+            self.answer(access, query, capacity, arrival).unwrap_or_else(|status| rejection(&status))
         });
 
         if let Some(access) = admitted {
@@ -179,8 +183,12 @@ impl Responder {
         let catalog = access.catalog().inspect_err(|status| access.end(status.code))?;
         let may_read = &|service: &str| access.principal().may_read(service);
         let external = &|name: &Name| {
-            let known = self.external.as_ref().map_or(Ok(Vec::new()), |hosts| hosts.get(name));
-            known.map_err(|lookup| self.missing.set(Some(lookup))).unwrap_or_default()
+            let Some(hosts) = &self.external else { return Vec::new() };
+            hosts.get(name).unwrap_or_else(|lookup| {
+                // The response is built again once the lookup has finished.
+                self.pending_lookup.set(Some(lookup));
+                Vec::new()
+            })
         };
         let view = View { catalog, may_read, external, server: arrival.destination.to_canonical() };
 

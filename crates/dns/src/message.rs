@@ -42,7 +42,10 @@ pub(crate) struct Response {
     pub(crate) metadata: Metadata,
 }
 
-/// Responds to `request`. For a valid query it calls `answer` with a number of records that already overflows the response.
+/// Responds to `request`, or returns `None` if it is not a DNS request.
+///
+/// `answer` receives a valid query and a *capacity*: the most records that are worth finding. That is one more than can
+/// fit, so an answer that stops at the capacity still overflows, and is marked as truncated.
 pub(crate) fn respond(
     request: &[u8],
     transport: Transport,

@@ -19,7 +19,10 @@ pub fn is_label(text: &str) -> bool {
 /// Parses a host name as an absolute DNS name.
 pub(crate) fn absolute(text: &str) -> Option<Name> {
     let labels = text.strip_suffix('.').unwrap_or(text).split('.');
-    labels.clone().all(is_label).then(|| Name::from_labels(labels.map(str::as_bytes)).ok()).flatten()
+    if !labels.clone().all(is_label) {
+        return None;
+    }
+    Name::from_labels(labels.map(str::as_bytes)).ok()
 }
 
 /// The address that a name below `in-addr.arpa` or `ip6.arpa` stands for.
@@ -36,8 +39,10 @@ impl FromStr for Domain {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let name = absolute(text).filter(|_| text.len() <= MAX_DOMAIN_BYTES);
-        name.map(Self).ok_or_else(|| format!("{text:?} is not a domain name of at most {MAX_DOMAIN_BYTES} characters"))
+        match absolute(text) {
+            Some(name) if text.len() <= MAX_DOMAIN_BYTES => Ok(Self(name)),
+            _ => Err(format!("{text:?} is not a domain name of at most {MAX_DOMAIN_BYTES} characters")),
+        }
     }
 }
 
@@ -102,6 +107,7 @@ impl Domain {
     }
 }
 
+/// Interprets the labels before the domain and the optional name of the datacenter.
 fn in_datacenter(labels: &[&str]) -> Subject {
     match labels {
         [] | ["service" | "addr" | "node"] => Subject::Intermediate,
@@ -112,8 +118,10 @@ fn in_datacenter(labels: &[&str]) -> Subject {
             match name.join(".").strip_prefix('_') {
                 Some(service) => Subject::Underscored {
                     service: service.to_owned(),
+                    // `_tcp` matches every instance.
                     tag: (*tag != "_tcp").then(|| tag[1..].to_owned()),
                 },
+                // No `_NAME` precedes the tag, so this is an ordinary service name or the parent of underscored ones.
                 None => labels
                     .strip_suffix(&["service"])
                     .map_or(Subject::Intermediate, |name| Subject::Service(name.join("."))),
@@ -125,7 +133,11 @@ fn in_datacenter(labels: &[&str]) -> Subject {
 }
 
 fn decode_address(hex: &str) -> Option<IpAddr> {
-    let bits = u128::from_str_radix(hex, 16).ok().filter(|_| !hex.starts_with('+'))?;
+    // `from_str_radix` would accept a sign.
+    if hex.starts_with('+') {
+        return None;
+    }
+    let bits = u128::from_str_radix(hex, 16).ok()?;
     match hex.len() {
         8 => Some(Ipv4Addr::from_bits(bits.try_into().ok()?).into()),
         32 => Some(Ipv6Addr::from_bits(bits).into()),

@@ -29,14 +29,15 @@ impl<T> Weighted<T> {
 
     /// Draws up to `count` values without replacement, in the order drawn, because most clients use only the first.
     pub(crate) fn sample(&self, count: usize, random: &mut impl Rng) -> Vec<&(T, u32)> {
-        // Among exponential variables, each is the smallest with a probability proportional to its rate.
-        let mut drawn: Vec<_> =
-            self.0.iter().map(|entry| (-random.random::<f32>().ln() / entry.1 as f32, entry)).collect();
+        // Each value gets a random rank, distributed exponentially with its weight as the rate. Its chance to have the
+        // lowest rank is then proportional to its weight.
+        let mut random_rank = |weight: u32| -random.random::<f32>().ln() / weight as f32;
+        let mut drawn: Vec<_> = self.0.iter().map(|entry| (random_rank(entry.1), entry)).collect();
         if count < drawn.len() {
-            drawn.select_nth_unstable_by(count, |a, b| a.0.total_cmp(&b.0));
+            drawn.select_nth_unstable_by(count, |(a, _), (b, _)| a.total_cmp(b));
             drawn.truncate(count);
         }
-        drawn.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
+        drawn.sort_unstable_by(|(a, _), (b, _)| a.total_cmp(b));
         drawn.into_iter().map(|(_, entry)| entry).collect()
     }
 }
@@ -85,6 +86,7 @@ impl Selection<'_> {
         })
     }
 
+    /// The hosts and ports, for SRV records.
     pub(crate) fn endpoints(&self) -> Arc<Weighted<(Target, u16)>> {
         self.cached(|| self.weighted(|instance| Some((Target::of(instance)?, instance.port))))
     }
@@ -94,6 +96,7 @@ impl Selection<'_> {
         self.service.cached(self.tag.unwrap_or("ALL").as_bytes(), |_| build())
     }
 
+    /// Collects a value of each selected instance. An unhealthy one has the weight 0, which [`Weighted`] omits.
     fn weighted<T: Ord>(&self, value: impl Fn(&Instance) -> Option<T>) -> Weighted<T> {
         let tagged =
             self.service.instances().iter().filter(|instance| self.tag.is_none_or(|tag| instance.has_tag(tag)));

@@ -1,4 +1,7 @@
 //! Finds the records for a query.
+//!
+//! A name that does not exist gets NXDOMAIN. One that exists, but has no records of the queried type, gets an empty
+//! answer (`Answer::default()`). That includes every name with other names below it.
 
 use std::{
     cell::RefCell,
@@ -37,30 +40,47 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
+    /// Finds a registered service, or the built-in one that lists the cluster's voters.
     fn select<'t>(&self, service: &str, tag: Option<&'t str>) -> Option<Selection<'t>> {
-        let members = || (service == MEMBERS_SERVICE).then(|| self.members())?;
-        Some(Selection { service: self.catalog.lookup(service, self.may_read).1.or_else(members)?, tag })
+        let (_index, registered) = self.catalog.lookup(service, self.may_read);
+        let service = match registered {
+            Some(registered) => registered,
+            None if service == MEMBERS_SERVICE => self.members()?,
+            None => return None,
+        };
+        Some(Selection { service, tag })
     }
 
     fn members(&self) -> Option<Arc<Service>> {
-        self.catalog.members().filter(|_| (self.may_read)(MEMBERS_SERVICE))
+        let members = self.catalog.members()?;
+        (self.may_read)(MEMBERS_SERVICE).then_some(members)
     }
 
     /// Returns the record of a node, or an instance on it. A member also has the node name of its `--name`.
     fn node(&self, name: &str) -> Option<Arc<Instance>> {
+        if let Some(record) = self.catalog.node_record(name)
+            && (self.may_read)(NODES)
+        {
+            return Some(record);
+        }
+
         let is_named = |member: &&Arc<Instance>| {
-            member.meta.iter().map(|(_, member)| member).chain([&member.node]).any(|own| own.eq_ignore_ascii_case(name))
+            // A member's only metadata is its `--name`.
+            let mut names = member.meta.iter().map(|(_, value)| value).chain([&member.node]);
+            names.any(|candidate| candidate.eq_ignore_ascii_case(name))
         };
-        let record = self.catalog.node_record(name).filter(|_| (self.may_read)(NODES));
-        record
-            .or_else(|| self.catalog.on_node(name).into_iter().find(|instance| (self.may_read)(&instance.service)))
+        self.readable_on_node(name)
             .or_else(|| self.members()?.instances().iter().find(is_named).cloned())
             .or_else(|| self.node_by_id(name))
     }
 
     fn node_by_id(&self, id: &str) -> Option<Arc<Instance>> {
         let record = self.catalog.nodes_with_id(id).pop()?;
-        self.catalog.on_node(&record.node).into_iter().find(|instance| (self.may_read)(&instance.service))
+        self.readable_on_node(&record.node)
+    }
+
+    fn readable_on_node(&self, node: &str) -> Option<Arc<Instance>> {
+        self.catalog.on_node(node).into_iter().find(|instance| (self.may_read)(&instance.service))
     }
 
     /// The readable nodes and instances at an address. Those whose node has the address come first.
@@ -82,6 +102,7 @@ impl View<'_> {
     }
 }
 
+/// Whether the instance has a named or registered node, and shares that node's address.
 fn has_address_of_node(instance: &Instance) -> bool {
     (!instance.node.is_empty() || instance.node_record.is_some()) && instance.node_host() == instance.host
 }
@@ -91,6 +112,7 @@ fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
     name.match_indices('.').map(|(dot, _)| (&name[..dot], &name[dot + 1..]))
 }
 
+/// The label below which a name is: `service` or `node`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Parent {
     Service,
@@ -103,6 +125,7 @@ struct Suffixes(HashMap<Parent, SuffixTable>);
 
 #[derive(Default)]
 struct SuffixTable {
+    /// The catalog's registration index when the table was built. The table is rebuilt once that differs.
     registration_index: i64,
     /// For each suffix, the services whose readers may know of it.
     services: HashMap<String, BTreeSet<String>>,
@@ -157,7 +180,7 @@ impl Zone {
             return Answer::error(ResponseCode::Refused);
         }
         let Some(subject) = self.options.domain.subject(&query.name, &self.options.datacenter) else {
-            return self.reverse(view, query).unwrap_or_else(|| Answer::error(ResponseCode::Refused));
+            return self.answer_reverse(view, query).unwrap_or_else(|| Answer::error(ResponseCode::Refused));
         };
 
         let mut answer =
@@ -173,21 +196,29 @@ impl Zone {
     }
 
     /// Names the node, or else a service, at an address. The reverse zones are not ours, so there is no negative answer.
-    fn reverse(&self, view: &View<'_>, query: &Query) -> Option<Answer> {
+    fn answer_reverse(&self, view: &View<'_>, query: &Query) -> Option<Answer> {
         let Options { domain, datacenter, .. } = &self.options;
-        let address = reversed_address(&query.name).filter(|_| query.query_type == RecordType::PTR)?;
-        let name = view.at_address(&Host::Ip(address)).iter().find_map(|one| {
-            let node = domain.host_name(&one.node_name(), "node", datacenter).filter(|_| has_address_of_node(one));
-            node.or_else(|| domain.host_name(&one.service, "service", datacenter).filter(|_| !one.is_node()))
+        let address = reversed_address(&query.name)?;
+        if query.query_type != RecordType::PTR {
+            return None;
+        }
+
+        let name = view.at_address(&Host::Ip(address)).iter().find_map(|instance| {
+            match domain.host_name(&instance.node_name(), "node", datacenter) {
+                Some(node) if has_address_of_node(instance) => Some(node),
+                _ if instance.is_node() => None,
+                _ => domain.host_name(&instance.service, "service", datacenter),
+            }
         })?;
-        Some(self.records(query, [RData::PTR(PTR(name))]))
+        Some(self.answer_with(query, [RData::PTR(PTR(name))]))
     }
 
     /// Adds what a final CNAME record leads to, because stub resolvers do not look it up (RFC 1034, section 4.3.2).
     fn follow_aliases(&self, view: &View<'_>, kind: RecordType, capacity: usize, records: &mut Vec<Record>) {
         for _ in 0..MAX_ALIASES {
             let Some(RData::CNAME(CNAME(target))) = records.last().map(|record| &record.data) else { return };
-            if records.iter().any(|record| record.name == *target) {
+            let is_loop = records.iter().any(|record| record.name == *target);
+            if is_loop {
                 return;
             }
 
@@ -206,27 +237,31 @@ impl Zone {
             return self.find(view, &subject, &query, capacity).unwrap_or_default().records;
         }
         let addresses = (view.external)(host).into_iter().map(RData::from);
-        self.records(&query, addresses.filter(|data| data.record_type() == kind)).records
+        self.answer_with(&query, addresses.filter(|data| data.record_type() == kind)).records
     }
 
     /// Returns `None` if the name does not exist.
     fn find(&self, view: &View<'_>, subject: &Subject, query: &Query, capacity: usize) -> Option<Answer> {
         Some(match subject {
-            Subject::Apex => self.fixed(query, [self.soa(view), RData::NS(NS(self.options.domain.child(&["ns"])))]),
-            Subject::NameServer => self.fixed(query, [view.server.into()]),
-            Subject::Address(address) => self.fixed(query, [(*address).into()]),
+            Subject::Apex => {
+                self.answer_by_type(query, [self.soa(view), RData::NS(NS(self.options.domain.child(&["ns"])))])
+            }
+            Subject::NameServer => self.answer_by_type(query, [view.server.into()]),
+            Subject::Address(address) => self.answer_by_type(query, [(*address).into()]),
             Subject::Underscored { service, tag } => {
-                self.service(view, &view.select(service, tag.as_deref())?, query, capacity)
+                self.answer_service(view, &view.select(service, tag.as_deref())?, query, capacity)
             }
             Subject::Service(name) => match view.select_dotted(name) {
-                Some(selection) => self.service(view, &selection, query, capacity),
+                Some(selection) => self.answer_service(view, &selection, query, capacity),
                 // `_TAG.service` may have names of the form `_NAME._TAG.service` below it.
                 None if name.rsplit('.').next().is_some_and(|last| last.starts_with('_')) => Answer::default(),
-                None => self.suffixes.borrow_mut().contains(view, Parent::Service, name).then(Answer::default)?,
+                None if self.suffixes.borrow_mut().contains(view, Parent::Service, name) => Answer::default(),
+                None => return None,
             },
             Subject::Node(name) => match view.node(name) {
-                Some(on_node) => self.node(&on_node, query),
-                None => self.suffixes.borrow_mut().contains(view, Parent::Node, name).then(Answer::default)?,
+                Some(on_node) => self.answer_node(&on_node, query),
+                None if self.suffixes.borrow_mut().contains(view, Parent::Node, name) => Answer::default(),
+                None => return None,
             },
             Subject::Intermediate => Answer::default(),
             Subject::Unknown => return None,
@@ -234,16 +269,17 @@ impl Zone {
     }
 
     /// Answers for a name that has one record of each of these types.
-    fn fixed(&self, query: &Query, data: impl IntoIterator<Item = RData>) -> Answer {
+    fn answer_by_type(&self, query: &Query, data: impl IntoIterator<Item = RData>) -> Answer {
         let wanted = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
-        self.records(query, data.into_iter().find(wanted))
+        self.answer_with(query, data.into_iter().find(wanted))
     }
 
     /// As in Consul, a node resolves whatever its health.
-    fn node(&self, on_node: &Instance, query: &Query) -> Answer {
+    fn answer_node(&self, on_node: &Instance, query: &Query) -> Answer {
         const MAX_STRING_BYTES: usize = 255;
 
         if query.query_type == RecordType::TXT {
+            // Each metadata entry is one record. The prefix `rfc1035-` asks for the value without its name.
             let meta = on_node.described_node().into_iter().flat_map(|node| &node.meta);
             let texts =
                 meta.map(
@@ -253,28 +289,30 @@ impl Zone {
                 );
             let texts = texts.filter(|text| !text.is_empty());
             let data = texts.filter_map(|text| TXT::try_new(text.as_bytes().chunks(MAX_STRING_BYTES)).ok());
-            return self.records(query, data.map(RData::TXT));
+            return self.answer_with(query, data.map(RData::TXT));
         }
         match on_node.node_host() {
-            Host::Ip(address) => self.fixed(query, [address.into()]),
-            Host::Name(name) => self.records(query, absolute(&name).map(|name| RData::CNAME(CNAME(name)))),
+            Host::Ip(address) => self.answer_by_type(query, [address.into()]),
+            Host::Name(name) => self.answer_with(query, absolute(&name).map(|name| RData::CNAME(CNAME(name)))),
         }
     }
 
-    fn service(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
+    fn answer_service(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
         match query.query_type {
-            RecordType::A | RecordType::AAAA | RecordType::CNAME => self.hosts(selection, query, capacity),
-            RecordType::SRV => self.endpoints(view, selection, query, capacity),
-            RecordType::ANY => self.records(query, [RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))]),
+            RecordType::A | RecordType::AAAA | RecordType::CNAME => self.answer_hosts(selection, query, capacity),
+            RecordType::SRV => self.answer_srv(view, selection, query, capacity),
+            // RFC 8482 allows this placeholder in place of all records.
+            RecordType::ANY => self.answer_with(query, [RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))]),
             _ => Answer::default(),
         }
     }
 
-    fn hosts(&self, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
+    fn answer_hosts(&self, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
         let hosts = selection.hosts();
+        // A CNAME record cannot accompany addresses, so host names are used only if no instance has an address.
         if hosts.ipv4.is_empty() && hosts.ipv6.is_empty() {
             let alias = hosts.names.sample(1, &mut rand::rng()).pop();
-            return self.records(query, alias.map(|(name, _)| RData::CNAME(CNAME(name.clone()))));
+            return self.answer_with(query, alias.map(|(name, _)| RData::CNAME(CNAME(name.clone()))));
         }
         let addresses = match query.query_type {
             RecordType::A => &hosts.ipv4,
@@ -282,10 +320,10 @@ impl Zone {
             _ => return Answer::default(),
         };
         let chosen = addresses.sample(self.options.max_addresses.min(capacity), &mut rand::rng());
-        self.records(query, chosen.into_iter().map(|(address, _)| (*address).into()))
+        self.answer_with(query, chosen.into_iter().map(|(address, _)| (*address).into()))
     }
 
-    fn endpoints(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
+    fn answer_srv(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
         const PRIORITY: u16 = 1;
 
         let endpoints = selection.endpoints();
@@ -296,6 +334,8 @@ impl Zone {
                 Target::Name(name) => Name::clone(name),
                 Target::Address(address) => self.options.domain.address_name(*address),
             };
+
+            // Add the addresses of each host once, even if it has several ports.
             let space = capacity.saturating_sub(answer.additional.len());
             if space > 0 && resolved.insert(host) {
                 match host {
@@ -323,12 +363,16 @@ impl Zone {
 
     fn soa(&self, view: &View<'_>) -> RData {
         let [server, contact] = ["ns", "hostmaster"].map(|label| self.options.domain.child(&[label]));
-        // Serial numbers wrap. The timers are for secondary servers, which this zone cannot have.
-        let (serial, refresh, retry, expire) = (view.catalog.index() as u32, 3600, 600, 86_400);
+        // Serial numbers wrap.
+        let serial = view.catalog.index() as u32;
+        // These times in seconds are for secondary servers, which this zone cannot have.
+        let refresh = 3600;
+        let retry = 600;
+        let expire = 86_400;
         RData::SOA(SOA::new(server, contact, serial, refresh, retry, expire, self.options.ttl_seconds))
     }
 
-    fn records(&self, query: &Query, data: impl IntoIterator<Item = RData>) -> Answer {
+    fn answer_with(&self, query: &Query, data: impl IntoIterator<Item = RData>) -> Answer {
         let records = data.into_iter().map(|data| self.record(query.name.clone(), data)).collect();
         Answer { records, ..Answer::default() }
     }

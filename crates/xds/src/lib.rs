@@ -1,5 +1,7 @@
 //! Serves the service registry to proxyless gRPC clients and Envoy, over the state-of-the-world variant of ADS v3.
 //!
+//! ADS, the aggregated discovery service, carries all types of resources on one stream. EDS carries only endpoints.
+//!
 //! For `xds:///web`, a client requests the listener, the cluster and the endpoints named `web`. The first two depend
 //! only on the name, and the endpoints follow the catalog. gRPC framing and sockets are in the server.
 //!
@@ -65,8 +67,10 @@ impl Rpc {
 
 /// One client's stream. `R` yields its encoded requests.
 pub struct AdsStream<R> {
+    /// The stream's admission, through which it reads the catalog and reports its traffic and its end.
     access: Admitted,
     backlog: Backlog,
+    /// The caller's permissions as of the last check.
     principal: Principal,
     requests: R,
     opened: Instant,
@@ -110,7 +114,11 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
     pub async fn next_response(&mut self) -> Result<Option<Vec<Bytes>>, Status> {
         let response = match self.wait_for_response().await {
             Ok(Some(chunks)) => self.charge(chunks).await.map(Some),
-            ended => ended.inspect(|_| self.access.end(Code::Ok)),
+            Ok(None) => {
+                self.access.end(Code::Ok);
+                Ok(None)
+            }
+            Err(status) => Err(status),
         };
         response.inspect_err(|status| self.access.end(status.code))
     }
@@ -122,6 +130,7 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             && let Some(last) = chunks.pop()
         {
             let charge = self.access.retry_for_memory(|| self.access.memory().charge(Pool::Replies, bytes)).await?;
+            // The bytes count against the memory budget and the connection's backlog until the last chunk is dropped.
             chunks.push(attach(last, (charge, self.backlog.add(bytes))));
         }
         self.access.sent(bytes);
@@ -136,9 +145,13 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             if let Some(response) = self.access.measure(next) {
                 return Ok(Some(response));
             }
-            if self.opened.elapsed().min(self.access.registry().staleness()) > CUT_OFF_AFTER {
+
+            // Only the time since the stream opened counts, so a new stream to a stale member is not ended at once.
+            let stale_for = self.opened.elapsed().min(self.access.registry().staleness());
+            if stale_for > CUT_OFF_AFTER {
                 return Err(CUT_OFF);
             }
+
             tokio::select! {
                 request = self.requests.next() => match request.transpose()? {
                     Some(request) => {

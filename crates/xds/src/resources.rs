@@ -34,11 +34,10 @@ fn resource(type_url: &str, message: &impl Message) -> Bytes {
 /// A listener that routes every call to the cluster of the same name. Its routes are inline, so RDS is not needed.
 pub(crate) fn listener(name: &str) -> Bytes {
     // Instances have their own ports, so the one in `xds:///web:80` means nothing.
-    let cluster = name
-        .rsplit_once(':')
-        .filter(|(_, port)| port.parse::<u16>().is_ok())
-        .map_or(name, |(service, _)| service)
-        .to_owned();
+    let cluster = match name.rsplit_once(':') {
+        Some((service, port)) if port.parse::<u16>().is_ok() => service.to_owned(),
+        _ => name.to_owned(),
+    };
     let route = envoy::Route {
         r#match: Some(envoy::RouteMatch { prefix: "/".to_owned() }),
         route: Some(envoy::RouteAction { cluster }),
@@ -76,7 +75,8 @@ pub(crate) fn endpoints(name: &str, service: Option<&Service>) -> Bytes {
 fn socket_address(instance: &Instance) -> Option<SocketAddr> {
     let ip = match &instance.host {
         Host::Ip(ip) => *ip,
-        Host::Name(name) => name.eq_ignore_ascii_case("localhost").then_some(Ipv4Addr::LOCALHOST)?.into(),
+        Host::Name(name) if name.eq_ignore_ascii_case("localhost") => Ipv4Addr::LOCALHOST.into(),
+        Host::Name(_) => return None,
     };
     (instance.port != 0).then_some(SocketAddr::new(ip, instance.port))
 }
@@ -89,6 +89,7 @@ fn localities(instances: &[Arc<Instance>]) -> Vec<envoy::LocalityLbEndpoints> {
     let by_address: BTreeMap<_, _> =
         serving.filter_map(|instance| Some((socket_address(instance)?, instance))).collect();
     let total: u64 = by_address.values().map(|instance| u64::from(instance.effective_weight())).sum();
+    // Scales the weights down if their sum is too large. Otherwise it is 1.
     let divisor = total.div_ceil(MAX_TOTAL_WEIGHT);
 
     let mut groups = BTreeMap::<_, Vec<_>>::new();

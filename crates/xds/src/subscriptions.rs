@@ -48,7 +48,7 @@ impl Fixed {
 #[derive(Default)]
 struct Sent {
     index: i64,
-    /// The number of instances that the client may read.
+    /// The number of instances that the client may read. New permissions can change it without changing `index`.
     readable: usize,
     resource: Bytes,
 }
@@ -62,6 +62,7 @@ pub(crate) struct Subscriptions {
     wants_all_clusters: bool,
     /// The registration index from which the clusters of all services were listed.
     listed_at: i64,
+    /// The type of a request that names none. Empty if requests must name one.
     default_type: &'static str,
     endpoints: BTreeMap<String, Sent>,
     nonce: u64,
@@ -81,8 +82,9 @@ impl Subscriptions {
             return Err(invalid(format!("more than {MAX_NAMES} resource names")));
         }
         if let Some(detail) = request.error_detail
-            && !std::mem::replace(&mut self.has_rejected, true)
+            && !self.has_rejected
         {
+            self.has_rejected = true;
             let reason = &detail.message[..detail.message.floor_char_boundary(MAX_LOGGED_BYTES)];
             tracing::warn!(reason, "xDS client rejected an update");
         }
@@ -107,17 +109,20 @@ impl Subscriptions {
 
     /// No names mean all clusters, until the client has named one.
     fn request_clusters(&mut self, mut names: BTreeSet<String>) {
-        let is_unnamed = names.is_empty() && self.named_clusters.is_none();
-        let wants_all = is_unnamed || names.remove("*");
+        let has_never_named = names.is_empty() && self.named_clusters.is_none();
+        let has_wildcard = names.remove("*");
+        let wants_all = has_never_named || has_wildcard;
+
         // Envoy waits for the first response, even if there are no services.
         self.clusters.is_due |= wants_all && !self.wants_all_clusters;
         self.wants_all_clusters = wants_all;
-        self.named_clusters = (!is_unnamed).then(|| names.clone());
+        self.named_clusters = (!has_never_named).then(|| names.clone());
         if !wants_all {
             self.clusters.request(names);
         }
     }
 
+    /// Subscribes a client that wants all clusters to those of the services that it may now read.
     fn list_all_clusters(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) {
         self.listed_at = catalog.registration_index();
         let mut names = self.named_clusters.clone().unwrap_or_default();
@@ -143,6 +148,7 @@ impl Subscriptions {
         self.nonce += 1;
         let version_info = catalog.index().to_string();
         let nonce = self.nonce.to_string();
+        // Concatenated protobuf messages decode as one, so the remaining fields can follow the encoded resources.
         let envelope = DiscoveryResponse { version_info, nonce, type_url: type_url.to_owned(), resources: Vec::new() };
         chunks.push(envelope.encode_to_vec().into());
         Some(chunks)
@@ -154,7 +160,8 @@ impl Subscriptions {
         for (name, sent) in &mut self.endpoints {
             let (index, service) = catalog.lookup(name, may_read);
             let readable = service.as_ref().map_or(0, |service| service.instances().len());
-            if (index, readable) == (sent.index, sent.readable) || bytes >= RESPONSE_BYTES {
+            let is_unchanged = index == sent.index && readable == sent.readable;
+            if is_unchanged || bytes >= RESPONSE_BYTES {
                 continue;
             }
 
