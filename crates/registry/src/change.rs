@@ -10,6 +10,7 @@ pub(crate) const MAX_TEXT_BYTES: usize = 30 << 10;
 /// A change to one instance.
 #[derive(Clone, Debug)]
 pub enum Change {
+    /// Creates or replaces the instance. With `keep_other_checks`, it keeps the checks that `instance` does not list.
     Register {
         instance: Box<Instance>,
         keep_other_checks: bool,
@@ -45,7 +46,7 @@ pub enum Change {
     },
     /// Updates the endpoint record after a change to the health of the instance's node.
     FollowNode,
-    /// Removes the instance if the check is still in the same critical period.
+    /// Removes the instance if the check has been critical ever since its count of status changes was `transitions`.
     Reap {
         check: Box<str>,
         transitions: u32,
@@ -71,6 +72,7 @@ impl Change {
                 }
             }
             Self::Deregister => return Ok(None),
+            // Nothing to do here: `Registry::plan` records the node's health with every change.
             Self::FollowNode => {}
             Self::Maintenance(reason) => next.maintenance.clone_from(reason),
             Self::AddCheck(check) => match find(&mut next, &check.id) {
@@ -158,24 +160,27 @@ fn inherit(next: &mut Instance, current: &Instance, keep_other_checks: bool) {
     let named = next.checks.iter().map(|check| with_status_of(check, current.check(&check.id).unwrap_or(check)));
     let others = current.checks.iter().filter(|check| keep_other_checks && next.check(&check.id).is_none());
     // An imported instance has copies of its checks, which nothing updates. The real ones replace them.
-    let has_own_checks = !next.is_node() && next.checks.iter().any(|check| !is_reported(check));
-    let others = others.filter(|check| !has_own_checks || !is_reported(check));
+    let has_own_checks = !next.is_node() && next.checks.iter().any(|check| !is_set_externally(check));
+    let others = others.filter(|check| !has_own_checks || !is_set_externally(check));
     next.checks = named.chain(others.cloned()).collect();
     next.maintenance = next.maintenance.take().or_else(|| current.maintenance.clone());
 }
 
-fn is_reported(check: &Check) -> bool {
+/// Whether another program sets the check's status, as for an imported one.
+fn is_set_externally(check: &Check) -> bool {
     matches!(check.kind, CheckKind::Reported { .. })
 }
 
 /// A check keeps its status while its target is unchanged. A restarted instance that registers its TTL check as
 /// healthy is believed, as its heartbeat would be.
 fn with_status_of(check: &Check, former: &Check) -> Check {
-    if is_reported(check) {
+    if is_set_externally(check) {
         return check.clone();
     }
-    let is_report = check.running_ttl_ms().is_some() && check.status != former.status;
-    if (check.target() != former.target() && !is_reported(former)) || is_report {
+
+    let claims_new_status = check.running_ttl_ms().is_some() && check.status != former.status;
+    let has_new_target = check.target() != former.target() && !is_set_externally(former);
+    if has_new_target || claims_new_status {
         return Check { transitions: former.transitions.wrapping_add(1), ..check.clone() };
     }
     Check { status: former.status, output: former.output.clone(), transitions: former.transitions, ..check.clone() }
@@ -187,13 +192,15 @@ fn find<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, Regis
     checks.iter_mut().find(|check| *check.id == *id).ok_or_else(missing)
 }
 
+/// Finds the check that a heartbeat is for. An empty `id` means the instance's only TTL check.
 fn find_ttl<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
     let is_ttl = |check: &&mut Check| matches!(check.kind, CheckKind::Ttl { .. });
     if !id.is_empty() {
-        return Some(find(instance, id)?)
-            .filter(|check| is_ttl(check) || is_reported(check))
-            .ok_or_else(|| invalid(format!("check {id:?} has no TTL")));
+        let check = find(instance, id)?;
+        let takes_heartbeats = is_ttl(&check) || is_set_externally(check);
+        return if takes_heartbeats { Ok(check) } else { Err(invalid(format!("check {id:?} has no TTL"))) };
     }
+
     let mut checks = instance.checks.iter_mut().filter(is_ttl);
     match (checks.next(), checks.next()) {
         (Some(only), None) => Ok(only),

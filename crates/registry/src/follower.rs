@@ -41,15 +41,15 @@ pub(crate) async fn run(registry: &Registry, handle: &Handle) {
     }
 }
 
+/// Returns once a front end or a request needs the catalog, or the store has managed instances, whose checks need it.
 async fn wait_until_needed(registry: &Registry, handle: &Handle) {
     let mut checked_revision = Revision(0);
     while !registry.options.preload && !registry.used.load(Relaxed) {
         let revision = handle.read_view().position.revision;
-        if std::mem::replace(&mut checked_revision, revision) != revision
-            && store::has_registrations(&handle.read_view())
-        {
+        if revision != checked_revision && store::has_registrations(&handle.read_view()) {
             return;
         }
+        checked_revision = revision;
         let _ = timeout(IDLE_POLL_INTERVAL, registry.demand.notified()).await;
     }
 }
@@ -72,7 +72,8 @@ async fn follow(registry: &Registry, handle: &Handle) {
         }
 
         let index_before = catalog.index();
-        if advance(registry, handle, &sources).await.is_none() || has_space_for_ignored(registry) {
+        let must_scan = advance(registry, handle, &sources).await.is_none();
+        if must_scan || has_space_for_ignored(registry) {
             sources = load(registry, &handle.read_view()).await;
         }
         if catalog.index() == index_before {
@@ -91,7 +92,7 @@ fn has_space_for_ignored(registry: &Registry) -> bool {
         && totals.text_bytes < options.max_text_bytes() / 10 * 9
 }
 
-/// Replaces the catalog's contents with the instances in `view`.
+/// Replaces the catalog's contents with the instances in `view`. Returns the mapping from keys to instances.
 async fn load(registry: &Registry, view: &ReadView) -> Sources {
     let sources = Sources::read(view);
     let revision = view.position.revision.0;
@@ -108,7 +109,7 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
     // Known instances come first, so that they keep their place in a full catalog.
     for service in registry.catalog.services().into_iter().chain(registry.catalog.node_records()) {
         for instances in service.instances().chunks(SCAN_CHUNK_KEYS) {
-            instances.iter().for_each(|instance| batch.read(instance.key(), revision, Some(instance.as_ref())));
+            instances.iter().for_each(|instance| batch.add(instance.key(), revision, Some(instance.as_ref())));
             yield_now().await;
         }
     }
@@ -116,10 +117,11 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
     let mut ranges = sources.ranges();
     while let Some(range) = ranges.pop() {
         let mut keys = Vec::new();
-        ranges.extend(store::scan(view, range, SCAN_CHUNK_KEYS, &mut |kv| {
+        let remainder = store::scan(view, range, SCAN_CHUNK_KEYS, &mut |kv| {
             keys.extend(sources.instances_of(kv.key, kv.value));
-        }));
-        keys.into_iter().for_each(|key| batch.read(key, revision, None));
+        });
+        ranges.extend(remainder);
+        keys.into_iter().for_each(|key| batch.add(key, revision, None));
         yield_now().await;
     }
 
@@ -149,8 +151,11 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
         nodes: BTreeMap::new(),
     };
     for (count, (key, revision)) in (1..).zip(changed) {
-        let known = catalog.instance(&key).inspect(|known| batch.totals.remove(known));
-        batch.read(key, revision, known.as_deref());
+        let known = catalog.instance(&key);
+        if let Some(known) = &known {
+            batch.totals.remove(known);
+        }
+        batch.add(key, revision, known.as_deref());
         if count % SCAN_CHUNK_KEYS == 0 {
             yield_now().await;
         }
@@ -172,6 +177,7 @@ fn add_instances_of_nodes(catalog: &Catalog, changed: &mut BTreeMap<InstanceKey,
 }
 
 /// Returns the instances that may have changed from revision `next` on, each with the revision of its last change.
+/// Returns `None` if the store must be scanned instead.
 async fn changed_instances(
     view: &ReadView,
     sources: &Sources,
@@ -195,7 +201,8 @@ async fn changed_instances(
             changed.extend(keys.map(|key| (key, change.kv.mod_revision)));
         }
 
-        if chunk.next == next || changed.len() > max_instances {
+        let revision_is_too_large = chunk.next == next;
+        if revision_is_too_large || changed.len() > max_instances {
             return None;
         }
         next = chunk.next;
@@ -218,9 +225,12 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Reads an instance that `totals` does not count. `known` is its state in the catalog. Managed instances were
-    /// admitted when they registered.
-    fn read(&mut self, key: InstanceKey, revision: i64, known: Option<&Instance>) {
+    /// Reads an instance from the store, and adds it to `updates` and to `totals`, which must not count it yet. `known`
+    /// is its state in the catalog.
+    ///
+    /// A full catalog ignores a plain record that is new or has grown. Managed instances are exempt, because the limits
+    /// were checked when they registered.
+    fn add(&mut self, key: InstanceKey, revision: i64, known: Option<&Instance>) {
         if self.updates.contains(&key) {
             return;
         }
@@ -230,18 +240,23 @@ impl Batch<'_> {
             || self.totals.text_bytes >= options.max_text_bytes();
         let grows = |instance: &Instance| known.is_none_or(|known| instance.text_bytes() > known.text_bytes());
         let mut instance = self.sources.instance(self.view, &key);
-        let is_ignored = instance.take_if(|instance| is_full && !instance.managed && grows(instance)).is_some();
-        if is_ignored && !counters.incomplete.swap(true, Relaxed) {
-            tracing::warn!(instance = %key, "service catalog is full; ignoring records above --registry-max-instances");
+        if is_full && instance.as_ref().is_some_and(|instance| !instance.managed && grows(instance)) {
+            instance = None;
+            let was_incomplete = counters.incomplete.swap(true, Relaxed);
+            if !was_incomplete {
+                tracing::warn!(instance = %key, "service catalog is full; ignoring records above --registry-max-instances");
+            }
         }
 
         if let Some(instance) = &mut instance {
             if let Some(node) = &mut instance.node_record {
-                let known = || self.registry.catalog.instance(&node.key()).filter(|known| known == &*node);
+                // Each read decodes its own copy of the node. Share the batch's instead, or an equal one of the
+                // catalog.
+                let in_catalog = || self.registry.catalog.instance(&node.key()).filter(|record| record == &*node);
                 let shared = self
                     .nodes
                     .entry(node.suffix.clone())
-                    .or_insert_with(|| known().unwrap_or_else(|| Arc::clone(node)));
+                    .or_insert_with(|| in_catalog().unwrap_or_else(|| Arc::clone(node)));
                 *node = Arc::clone(shared);
             }
             self.totals.add(instance);

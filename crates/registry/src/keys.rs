@@ -8,6 +8,9 @@
 //! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |
 //! | `conclave/services/SERVICE` | A further prefix that holds endpoint records of the service |
 //! | `conclave/checks/SERVICE/SUFFIX` | A check that a client defined directly |
+//!
+//! A *managed* instance was registered through the registry, and its suffix is `ID` or `ID@NODE`, percent-encoded. A
+//! *plain* record was written by a client, which chose the suffix. A key under `conclave/services/` *exposes* a prefix.
 
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
@@ -45,7 +48,10 @@ pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
         return Some(instance.service).filter(|service| **service != *NODES);
     }
 
-    let instance = record::is_candidate(value).then(|| InstanceKey::from_endpoint(key))??;
+    if !record::is_candidate(value) {
+        return None;
+    }
+    let instance = InstanceKey::from_endpoint(key)?;
     record::decode(&instance, value).map(|_| instance.service)
 }
 
@@ -107,6 +113,7 @@ impl InstanceKey {
             return Self::from_endpoint(rest);
         }
         let rest = match key.strip_prefix(HEARTBEATS) {
+            // Drop the final `/CHECK`.
             Some(rest) => &rest[..rest.iter().rposition(|byte| *byte == b'/')?],
             None => key.strip_prefix(REGISTRATIONS)?,
         };

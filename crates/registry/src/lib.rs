@@ -4,6 +4,9 @@
 //! member, `follower` keeps the [`Catalog`] equal to the store. On the leader, `monitor` runs the checks.
 //! Authorization is in `conclave-api`.
 //!
+//! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
+//! registered through the registry, which writes that record. A *plain* record was defined by a client directly.
+//!
 //! # Invariants
 //!
 //! - A managed instance has an endpoint record exactly while it is healthy. Both change in one transaction, so etcd
@@ -159,6 +162,7 @@ impl Registry {
     /// # Errors
     /// Fails if the catalog is not loaded yet. The call starts loading it.
     pub fn catalog(&self) -> Result<&Catalog, RegistryError> {
+        // Every query passes here, so the shared flag is written only if it changes.
         if !self.used.load(Relaxed) {
             self.used.store(true, Relaxed);
         }

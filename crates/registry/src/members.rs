@@ -58,6 +58,7 @@ impl Voter {
         voters
     }
 
+    /// The voter as an instance, on a node whose check imitates Consul's `serfHealth`.
     fn instance(&self) -> Option<Arc<Instance>> {
         let node = &self.node;
         let on_node = |service: &str, id: &str| {
@@ -93,6 +94,7 @@ impl Voter {
     }
 }
 
+/// Keeps [`Catalog::members`] up to date. Never completes.
 pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
     /// A new member has no name until its first entries are applied.
     const STARTING_INTERVAL: Duration = Duration::from_millis(20);
@@ -102,7 +104,8 @@ pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
         let voters = Voter::all(handle);
         // The service's index, which must be positive. It keeps 30 bits of the hash.
         let checksum = (BuildHasherDefault::<DefaultHasher>::default().hash_one(&voters) >> 34).cast_signed() + 1;
-        if std::mem::replace(&mut published, checksum) != checksum {
+        if checksum != published {
+            published = checksum;
             let instances = voters.iter().filter_map(Voter::instance).collect();
             catalog.set_members(Service::new(MEMBERS_SERVICE.into(), checksum, instances));
         }

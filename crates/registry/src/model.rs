@@ -107,6 +107,7 @@ pub struct Instance {
     #[serde(default, skip_serializing_if = "is_default")]
     pub meta: Pairs,
     pub weight: u32,
+    /// Replaces `weight` while the instance's health is [`Health::Warning`].
     pub warning_weight: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     pub checks: Box<[Check]>,
@@ -170,7 +171,8 @@ impl Instance {
         if self.is_node() { Some(self) } else { self.node_record.as_deref() }
     }
 
-    /// The address of the instance's node. Without a record, it is the node's name or else the instance's host.
+    /// The address of the instance's node. Without a record, it is the node's name if that is an IP address, or else
+    /// the instance's host.
     #[must_use]
     pub fn node_host(&self) -> Host {
         match self.described_node() {

@@ -1,4 +1,7 @@
 //! Holds back the notes of heartbeats that change nothing else. Storing each would wake every watcher of the service.
+//!
+//! A *note* is the text that a heartbeat carries, which is stored as [`Check::output`]. It is unrelated to
+//! [`Check::notes`].
 
 use std::{
     collections::HashMap,
@@ -56,9 +59,11 @@ impl Table {
     /// Records a check's latest note. Returns `None` if that is the stored one, or if the table is full.
     fn update(&mut self, instance: &Instance, check: &Check, latest: &str, now: Instant) -> Option<&mut Note> {
         let is_stored = *check.output == *latest;
+        // There is nothing to update, so avoid the allocations of a `Period`.
         if is_stored && self.notes.is_empty() {
             return None;
         }
+        // Nothing else removes the entries of periods that have ended.
         if self.notes.len() >= MAX_NOTES && is_due(self.cleared_at, now) {
             *self = Self { notes: HashMap::new(), cleared_at: Some(now) };
         }
@@ -92,6 +97,7 @@ impl Notes {
             }
             match lock(&self.0).update(current, check, &next.output, now) {
                 Some(note) if is_due(note.stored_at, now) => note.stored_at = Some(now),
+                // Keep the stored note.
                 _ => next.output.clone_from(&check.output),
             }
         }

@@ -24,6 +24,7 @@ struct Metadata {
 impl Metadata {
     /// Reads each field on its own, because other clients may store any JSON.
     fn read(json: &Value) -> Self {
+        // Going through text accepts `2.0`, and rejects fractions and numbers that do not fit.
         let weight = json["weight"].as_f64().and_then(|weight| weight.to_string().parse().ok());
         let labels = json["labels"].as_object().into_iter().flatten();
         Self {
@@ -64,13 +65,18 @@ pub(crate) fn is_candidate(value: &[u8]) -> bool {
 
 /// Returns the instance that `value` describes, or `None` if it is not an endpoint record.
 pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
-    let value = is_candidate(value).then(|| without_bom(value))?;
-    let mut fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
+    if !is_candidate(value) {
+        return None;
+    }
+    let mut fields: Map<String, Value> = serde_json::from_slice(without_bom(value)).ok()?;
     let metadata = Metadata::read(&fields.remove("Metadata").unwrap_or_default());
     let address = fields.remove("Addr")?;
     let address = address.as_str()?;
-    // An application's settings may have an `Addr` field too, and must not be published.
+
+    // An application's settings may have an `Addr` field too, and must not be published. A record has `Op` 0, which
+    // means "add", or no further fields.
     let is_record = fields.get("Op").map_or(fields.is_empty(), |op| *op == 0);
+    // A further slash means that the key belongs to a nested service, unless the slash is part of the address.
     let is_nested = key.suffix.contains('/') && *key.suffix != *address;
     if !is_record || is_nested {
         return None;

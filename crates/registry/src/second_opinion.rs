@@ -76,7 +76,8 @@ impl Default for Opinions {
 }
 
 impl Opinions {
-    async fn turn(&self, is_healthy: bool) -> [Option<SemaphorePermit<'_>>; 2] {
+    /// Returns the permits to hold during one question. `is_healthy` is the stored status of its check.
+    async fn wait_for_turn(&self, is_healthy: bool) -> [Option<SemaphorePermit<'_>>; 2] {
         let share = if is_healthy { None } else { self.asking_about_critical.acquire().await.ok() };
         [share, self.asking.acquire().await.ok()]
     }
@@ -104,7 +105,9 @@ impl Registry {
         if others.is_empty() {
             return Opinion::Abstained;
         }
-        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.turn(is_healthy)).await else { return Opinion::Unknown };
+        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.wait_for_turn(is_healthy)).await else {
+            return Opinion::Unknown;
+        };
 
         let mut asked = JoinSet::new();
         for member in others.into_iter().filter(|member| handle.connected_for(member.id).is_some()) {
@@ -119,7 +122,9 @@ impl Registry {
         while best > Opinion::Warned
             && let Some(answer) = asked.join_next().await
         {
-            best = best.min(answer.ok().and_then(Result::ok).unwrap_or(Opinion::Unknown));
+            // The task may have failed or timed out.
+            let opinion = if let Ok(Ok(opinion)) = answer { opinion } else { Opinion::Unknown };
+            best = best.min(opinion);
         }
         best
     }
@@ -138,6 +143,7 @@ impl Registry {
         }
     }
 
+    /// Returns `None` if the check is gone, or if this member's settings do not let it run the check.
     async fn repeat_probe(&self, handle: &Handle, question: &Question) -> Option<Outcome> {
         if self.options.targets.is_empty() {
             return None;
@@ -165,9 +171,9 @@ mod tests {
     async fn critical_checks_leave_turns_for_healthy_ones() {
         let opinions = Opinions::default();
         let mut held = Vec::new();
-        while let Ok(turn) = timeout(Duration::ZERO, opinions.turn(false)).await {
+        while let Ok(turn) = timeout(Duration::ZERO, opinions.wait_for_turn(false)).await {
             held.push(turn);
         }
-        assert!(!held.is_empty() && timeout(Duration::ZERO, opinions.turn(true)).await.is_ok());
+        assert!(!held.is_empty() && timeout(Duration::ZERO, opinions.wait_for_turn(true)).await.is_ok());
     }
 }

@@ -1,4 +1,6 @@
 //! Reads instances from a view of the store.
+//!
+//! `keys` has the layout. An *exposed* prefix is one besides `SERVICE/` that holds endpoint records of a service.
 
 use std::sync::Arc;
 
@@ -45,11 +47,14 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
     let mut instance = decode(key, &kv.value)
         .inspect_err(|error| tracing::warn!(instance = %key, %error, "ignoring invalid service registration"))
         .ok()?;
+
+    // A heartbeat key is on the check's lease, so it disappears when the TTL runs out.
     for check in instance.checks.iter_mut().filter(|check| check.running_ttl_ms().is_some()) {
         check.overdue = mvcc::get(&view.view, &key.heartbeat(&check.id)).is_none();
     }
 
-    // In a full store below level 4, a failed check can only delete the endpoint record.
+    // In a full store below feature level 4, a failed check can only delete the endpoint record. So a healthy
+    // registration without its record means that a check has failed.
     let was_published = keys::is_service_name(&key.service)
         && instance.health().is_healthy()
         && instance.published_node_health.is_none_or(Health::is_healthy);
@@ -162,13 +167,17 @@ impl Sources {
         };
         let exposed = || {
             let at = self.exposed.binary_search_by(|(service, _)| service.cmp(&key.service)).ok()?;
-            record_at(&[&self.exposed[at].1[..], key.suffix.as_bytes()].concat())
+            let (_, prefix) = &self.exposed[at];
+            record_at(&[&prefix[..], key.suffix.as_bytes()].concat())
         };
+        // While a plain record's check fails, the record exists only inside the check's definition.
         let withdrawn = || {
             let kv = mvcc::get(&view.view, &key.under(CHECKS_PREFIX))?;
             let instance = with_revisions(record::decode(key, &record::checked_record(&kv.value)?)?, &kv);
             Some(Instance { checks: record::failing("the health check is not passing"), ..instance })
         };
+
+        // Only managed instances can have such a name.
         if !keys::is_service_name(&key.service) {
             return registration(view, key);
         }

@@ -1,4 +1,7 @@
 //! Turns an instance's next state into one transaction, which compares every key that the state was computed from.
+//!
+//! A healthy TTL check has a heartbeat key on a lease. A transaction cannot grant or revoke leases, so new ones are
+//! granted before it, and those left without a key are revoked after it.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -26,6 +29,7 @@ use crate::{Change, Instance, InstanceKey, RegistryError, heartbeat, propose_ess
 
 /// Apply raises a shorter TTL to this, and a renewal reports the raised value.
 const MIN_LEASE_TTL_MS: i64 = 1_000;
+const NO_LEASE: i64 = 0;
 
 pub(crate) struct Transaction<'a> {
     handle: &'a Handle,
@@ -70,14 +74,14 @@ impl<'a> Transaction<'a> {
 
     /// Takes an instance out of service with deletes alone, which need no space.
     pub(crate) async fn withdraw(mut self, current: Option<&Instance>) -> Result<Revision, RegistryError> {
-        self.read(&self.key.registration());
+        self.read_guarded(&self.key.registration());
         self.set_endpoint(None);
         self.set_heartbeats(&Change::Deregister, current, None).await?;
         self.commit().await
     }
 
     /// Reads a key and requires that it is unchanged at commit.
-    fn read(&mut self, key: &Bytes) -> Option<KeyValue> {
+    fn read_guarded(&mut self, key: &Bytes) -> Option<KeyValue> {
         let stored = mvcc::get(&self.view.view, key);
         let revision = stored.as_ref().map_or(0, |kv| kv.mod_revision);
         self.request.compare.push(is(key, CompareTarget::Mod, TargetUnion::ModRevision(revision)));
@@ -97,22 +101,29 @@ impl<'a> Transaction<'a> {
 
     fn set_instance(&mut self, change: &Change, next: Option<&Instance>) -> Result<(), RegistryError> {
         let key = self.key;
-        let stored = self.read(&key.registration());
-        self.set(key.registration(), stored, next.map(store::encode), 0);
-        if !key.is_node() && !self.set_endpoint(next) && matches!(change, Change::Register { .. }) {
+        let stored = self.read_guarded(&key.registration());
+        self.set(key.registration(), stored, next.map(store::encode), NO_LEASE);
+        // A node has no endpoint record.
+        if key.is_node() {
+            return Ok(());
+        }
+
+        let is_ours = self.set_endpoint(next);
+        if !is_ours && matches!(change, Change::Register { .. }) {
             let reason = format!("the key {key} holds other data; choose another service name or instance ID");
             return Err(RegistryError::Rejected(reason));
         }
         Ok(())
     }
 
-    /// Returns false, and changes nothing, if the key holds something other than an endpoint record.
+    /// Puts the endpoint record if `next` is healthy, and otherwise deletes it. Returns false, and changes nothing, if
+    /// the key holds something other than an endpoint record.
     fn set_endpoint(&mut self, next: Option<&Instance>) -> bool {
         let endpoint = self.key.endpoint();
-        let stored = self.read(&endpoint);
+        let stored = self.read_guarded(&endpoint);
         let is_ours = stored.as_ref().is_none_or(|kv| record::decode(self.key, &kv.value).is_some());
         if is_ours {
-            self.set(endpoint, stored, next.filter(|next| next.health().is_healthy()).map(record::encode), 0);
+            self.set(endpoint, stored, next.filter(|next| next.health().is_healthy()).map(record::encode), NO_LEASE);
         }
         is_ours
     }
@@ -126,20 +137,21 @@ impl<'a> Transaction<'a> {
     ) -> Result<(), Error> {
         for (id, _) in running_ttls(current).filter(|(id, _)| running_ttls(next).all(|(kept, _)| kept != *id)) {
             let key = self.key.heartbeat(id);
-            let stored = self.read(&key);
+            let stored = self.read_guarded(&key);
             self.freed.extend(stored.as_ref().map(|kv| LeaseId(kv.lease)));
-            self.set(key, stored, None, 0);
+            self.set(key, stored, None, NO_LEASE);
         }
 
         for (id, ttl_ms) in running_ttls(next).filter(|(id, _)| change.renews(id)) {
             let key = self.key.heartbeat(id);
-            let stored = self.read(&key);
+            let stored = self.read_guarded(&key);
             let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
             let status = |instance: Option<&Instance>| Some(instance?.check(id)?.status);
             let changes_status = status(current) != status(next);
             if let Some(former) = former {
                 let renewed_ms = self.handle.lease_renew(former).await?;
-                if renewed_ms == Some(ttl_ms.max(MIN_LEASE_TTL_MS)) && !changes_status {
+                let has_wanted_ttl = renewed_ms == Some(ttl_ms.max(MIN_LEASE_TTL_MS));
+                if has_wanted_ttl && !changes_status {
                     continue;
                 }
                 self.freed.push(former);
@@ -147,7 +159,8 @@ impl<'a> Transaction<'a> {
                 return Err(Error::TooManyLeases);
             }
 
-            // The lease's ID tells lagging members the status; see `heartbeat`.
+            // Between passing and warning, a check alternates between a pair of lease IDs. A lagging member learns the
+            // status from which of the two exists (`heartbeat`).
             let paired = if changes_status { former.map(heartbeat::paired_lease) } else { None };
             let lease = match self.grant(paired, ttl_ms).await {
                 Err(Error::LeaseExist) => {
@@ -163,6 +176,7 @@ impl<'a> Transaction<'a> {
     }
 
     async fn grant(&mut self, wanted: Option<LeaseId>, ttl_ms: i64) -> Result<LeaseId, Error> {
+        // ID 1 would be paired with 0, which means no lease.
         let id = wanted.unwrap_or_else(|| LeaseId(rand::random_range(2..=i64::MAX)));
         self.propose(Kind::LeaseGrant(LeaseGrant { id: id.0, ttl_ms })).await?;
         self.granted.push(id);
@@ -196,7 +210,8 @@ impl<'a> Transaction<'a> {
     async fn revoke_unused(&self, leases: &[LeaseId]) {
         for &id in leases {
             let view = self.handle.read_view();
-            if lease::held(&view.view, &[id], &[], 1).is_empty() {
+            let has_no_keys = lease::held(&view.view, &[id], &[], 1).is_empty();
+            if has_no_keys {
                 let revoke = Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
                 // If this fails, the lease expires by itself.
                 let _ = self.handle.propose_for(system_caller(&view), revoke, Bytes::new()).await;

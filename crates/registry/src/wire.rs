@@ -63,7 +63,7 @@ impl TryFrom<pb::SetCheckRequest> for Write {
 
     fn try_from(request: pb::SetCheckRequest) -> Result<Self> {
         let change = Change::Heartbeat {
-            check: text("the check ID", &request.check_id, MAX_VALUE_BYTES)?,
+            check: valid_line("the check ID", &request.check_id, MAX_VALUE_BYTES)?,
             status: check_status(request.status, Health::Passing)?,
             output: truncated(&request.output),
         };
@@ -93,7 +93,7 @@ impl TryFrom<pb::RemoveCheckRequest> for Write {
     type Error = RegistryError;
 
     fn try_from(request: pb::RemoveCheckRequest) -> Result<Self> {
-        let change = Change::RemoveCheck(text("the check ID", &request.check_id, MAX_VALUE_BYTES)?);
+        let change = Change::RemoveCheck(valid_line("the check ID", &request.check_id, MAX_VALUE_BYTES)?);
         Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change })
     }
 }
@@ -117,12 +117,12 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             node: given.node.into(),
             host,
             port,
-            zone: text("the zone", &given.zone, MAX_NAME_BYTES)?,
-            tags: given.tags.iter().map(|tag| lines("a tag", tag, MAX_TEXT_BYTES)).collect::<Result<_>>()?,
-            meta: pairs("metadata", &given.meta)?,
+            zone: valid_line("the zone", &given.zone, MAX_NAME_BYTES)?,
+            tags: given.tags.iter().map(|tag| valid_lines("a tag", tag, MAX_TEXT_BYTES)).collect::<Result<_>>()?,
+            meta: valid_pairs("metadata", &given.meta)?,
             weight,
             warning_weight: given.warning_weight.unwrap_or(weight),
-            checks: checks(&given.checks)?,
+            checks: build_checks(&given.checks)?,
             maintenance: None,
             consul: None,
             node_record: None,
@@ -153,18 +153,22 @@ impl InstanceKey {
     /// # Errors
     /// Fails if no instance can have these names.
     pub fn parse(service: &str, id: &str, node: &str) -> Result<Self> {
+        // The record of a node is an instance of `NODES` whose ID is the node's name.
         if service == NODES && !id.is_empty() {
-            return Ok(Self::of_node(&text("the node", id, MAX_NAME_BYTES)?));
+            return Ok(Self::of_node(&valid_line("the node", id, MAX_NAME_BYTES)?));
         }
         check_service_name(service)?;
         if id.is_empty() {
             return Err(invalid("the instance ID is required"));
         }
-        Ok(Self::new(service, &text("the instance ID", id, MAX_NAME_BYTES)?, &text("the node", node, MAX_NAME_BYTES)?))
+        let id = valid_line("the instance ID", id, MAX_NAME_BYTES)?;
+        let node = valid_line("the node", node, MAX_NAME_BYTES)?;
+        Ok(Self::new(service, &id, &node))
     }
 }
 
-fn text(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
+/// Rejects a value that is too long or has a control character. `field` names it in the error.
+fn valid_line(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
     if value.len() > max_bytes {
         return Err(invalid(format!("{field} is longer than {max_bytes} bytes")));
     }
@@ -174,9 +178,9 @@ fn text(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
     Ok(value.into())
 }
 
-/// Like [`text`], for a value that may have several lines.
-fn lines(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
-    text(field, &value.replace(['\t', '\r', '\n'], " "), max_bytes).map(|_| value.into())
+/// Like [`valid_line`], for a value that may have several lines.
+fn valid_lines(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
+    valid_line(field, &value.replace(['\t', '\r', '\n'], " "), max_bytes).map(|_| value.into())
 }
 
 /// Shortens the output of a check, or the reason for maintenance, to the length that is stored.
@@ -185,13 +189,13 @@ pub fn truncated(text: &str) -> Box<str> {
     text[..text.floor_char_boundary(MAX_OUTPUT_BYTES)].into()
 }
 
-fn pairs(field: &str, map: &BTreeMap<String, String>) -> Result<Pairs> {
+fn valid_pairs(field: &str, map: &BTreeMap<String, String>) -> Result<Pairs> {
     let pair = |(name, value): (&String, &String)| {
         if name.is_empty() {
             return Err(invalid(format!("a {field} name is empty")));
         }
-        let name = text(&format!("a {field} name"), name, MAX_NAME_BYTES)?;
-        let value = lines(&format!("{field} {name:?}"), value, MAX_VALUE_BYTES)?;
+        let name = valid_line(&format!("a {field} name"), name, MAX_NAME_BYTES)?;
+        let value = valid_lines(&format!("{field} {name:?}"), value, MAX_VALUE_BYTES)?;
         Ok((name, value))
     };
     map.iter().map(pair).collect()
@@ -207,7 +211,7 @@ fn check_status(status: i32, default: Health) -> Result<Health> {
     }
 }
 
-fn checks(given: &[pb::InstanceCheck]) -> Result<Box<[Check]>> {
+fn build_checks(given: &[pb::InstanceCheck]) -> Result<Box<[Check]>> {
     if given.len() > MAX_CHECKS {
         return Err(invalid(format!("an instance may have at most {MAX_CHECKS} checks")));
     }
@@ -226,7 +230,7 @@ impl TryFrom<&pb::InstanceCheck> for Check {
     type Error = RegistryError;
 
     fn try_from(given: &pb::InstanceCheck) -> Result<Self> {
-        check(given, check_kind(given)?)
+        build_check(given, check_kind(given)?)
     }
 }
 
@@ -235,18 +239,18 @@ impl Check {
     /// Fails if a field is invalid.
     pub fn alias(given: &pb::InstanceCheck, node: &str, instance_id: &str) -> Result<Self> {
         let alias = Alias {
-            node: text("the aliased node", node, MAX_NAME_BYTES)?,
-            instance_id: text("the aliased instance's ID", instance_id, MAX_NAME_BYTES)?,
+            node: valid_line("the aliased node", node, MAX_NAME_BYTES)?,
+            instance_id: valid_line("the aliased instance's ID", instance_id, MAX_NAME_BYTES)?,
             service: None,
         };
-        check(given, CheckKind::Alias(Box::new(alias)))
+        build_check(given, CheckKind::Alias(Box::new(alias)))
     }
 
     /// # Errors
     /// Fails if a field is invalid.
     pub fn h2ping(given: &pb::InstanceCheck, address: &str, tls: Option<Tls>) -> Result<Self> {
-        let address = text("the check's target", address, MAX_VALUE_BYTES)?;
-        check(given, probed(given, Probe::H2Ping { address, tls })?)
+        let address = valid_line("the check's target", address, MAX_VALUE_BYTES)?;
+        build_check(given, probe_kind(given, Probe::H2Ping { address, tls })?)
     }
 
     /// Builds a check whose status another program sets.
@@ -254,33 +258,34 @@ impl Check {
     /// # Errors
     /// Fails if a field is invalid.
     pub fn reported(given: &pb::InstanceCheck, definition: &str) -> Result<Self> {
-        let check = check(given, CheckKind::Reported { definition: definition.into() })?;
+        let check = build_check(given, CheckKind::Reported { definition: definition.into() })?;
         Ok(Self { output: truncated(&given.output), deregister_after_ms: 0, ..check })
     }
 }
 
 fn check_kind(given: &pb::InstanceCheck) -> Result<CheckKind> {
     let tls = if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify };
-    let target = |target| text("the check's target", target, MAX_VALUE_BYTES);
+    let target = |target| valid_line("the check's target", target, MAX_VALUE_BYTES);
     Ok(match (given.ttl_ms, given.http.as_str(), given.tcp.as_str(), given.grpc.as_str()) {
         (0, "", "", "") => return Err(invalid("a check needs a TTL, or an HTTP, TCP or gRPC target")),
         (ms, "", "", "") => CheckKind::Ttl { ms: time_ms("TTL", ms, &TTL_MS)? },
         (0, url, "", "") => {
             let head = given.method.eq_ignore_ascii_case("HEAD");
-            probed(given, Probe::http(&target(url)?, head, pairs("header", &given.headers)?, tls))?
+            probe_kind(given, Probe::http(&target(url)?, head, valid_pairs("header", &given.headers)?, tls))?
         }
-        (0, "", address, "") => probed(given, Probe::Tcp { address: target(address)? })?,
+        (0, "", address, "") => probe_kind(given, Probe::Tcp { address: target(address)? })?,
         (0, "", "", address) => {
-            probed(given, Probe::Grpc { target: target(address)?, tls: given.grpc_tls.then_some(tls) })?
+            probe_kind(given, Probe::Grpc { target: target(address)?, tls: given.grpc_tls.then_some(tls) })?
         }
         _ => return Err(invalid("a check must have only one of a TTL and an HTTP, TCP or gRPC target")),
     })
 }
 
-fn check(given: &pb::InstanceCheck, kind: CheckKind) -> Result<Check> {
+fn build_check(given: &pb::InstanceCheck, kind: CheckKind) -> Result<Check> {
+    let id = if given.id.is_empty() { kind.as_str() } else { given.id.as_str() };
     Ok(Check {
-        id: text("the check ID", if given.id.is_empty() { kind.as_str() } else { &given.id }, 2 * MAX_NAME_BYTES)?,
-        name: text("the check's name", &given.name, MAX_NAME_BYTES)?,
+        id: valid_line("the check ID", id, 2 * MAX_NAME_BYTES)?,
+        name: valid_line("the check's name", &given.name, MAX_NAME_BYTES)?,
         notes: given.notes.as_str().into(),
         deregister_after_ms: given.deregister_after_ms.unwrap_or(DEFAULT_DEREGISTER_AFTER_MS),
         status: check_status(given.status, Health::Critical)?,
@@ -288,12 +293,13 @@ fn check(given: &pb::InstanceCheck, kind: CheckKind) -> Result<Check> {
     })
 }
 
-fn probed(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
+fn probe_kind(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
     probe.validate().map_err(invalid)?;
+    // `Probe::Http` itself distinguishes GET from HEAD, so the options hold only other methods.
     let method = match given.method.to_ascii_uppercase().as_str() {
         "" | "GET" | "HEAD" => Box::default(),
         _ if given.http.is_empty() => Box::default(),
-        other => text("the check's method", other, MAX_NAME_BYTES)?,
+        other => valid_line("the check's method", other, MAX_NAME_BYTES)?,
     };
     let time = |field, ms, default| if ms == 0 { Ok(default) } else { time_ms(field, ms, &PROBE_TIMES_MS) };
     let failures_before_critical = given.failures_before_critical.max(1);

@@ -1,4 +1,7 @@
 //! Validates a change to an instance against the cluster's state and limits, and commits it.
+//!
+//! Health must stay current in a full store. A write that adds nothing is therefore *essential*: it is exempt from
+//! quotas and from the NOSPACE alarm. Each member has an *allowance* of bytes that it may write during an alarm.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
@@ -19,7 +22,7 @@ const REQUIRED_LEVEL: u32 = 3;
 const MAX_ATTEMPTS: usize = 32;
 /// How much one member writes during an alarm to keep health current. After that, instances can only leave service.
 const ALARM_ALLOWANCE_BYTES: usize = 64 << 20;
-/// An allowance for the keys and the fixed fields that one change writes.
+/// An estimate for the keys and the fixed fields that one change writes.
 const CHANGE_OVERHEAD_BYTES: usize = 2 << 10;
 
 /// The user as which the server writes registry keys. Apply rejects it if any permission has changed since `view`,
@@ -46,6 +49,8 @@ impl Registry {
             return Err(RegistryError::Rejected(reason));
         }
 
+        // A commit waits for apply. If that is slow, a heartbeat renews its lease meanwhile, which may be all that it
+        // needs.
         tokio::select! {
             biased;
             outcome = self.commit(handle, write, authorize) => outcome,
@@ -63,6 +68,7 @@ impl Registry {
             let view = handle.linearizable().await?;
             authorize(&view)?;
             match self.attempt(handle, &view, write).await {
+                // A key, the authentication settings or a lease changed after `view`, so try again.
                 Err(
                     RegistryError::Conflict
                     | RegistryError::Store(Error::AuthOldRevision | Error::UserEmpty | Error::LeaseNotFound),
@@ -114,17 +120,18 @@ impl Registry {
         let next = next.as_ref();
 
         let is_essential = next.is_some_and(|next| self.is_essential(change, current, next));
-        let begin = || Transaction::new(handle, view, key, self.options.max_leases, is_essential);
-        let outcome = begin().store(change, current, next).await;
+        let new_transaction = || Transaction::new(handle, view, key, self.options.max_leases, is_essential);
+        let outcome = new_transaction().store(change, current, next).await;
         let Some(next) = next else { return outcome };
 
         match outcome {
+            // A transaction with nothing to write returns the view's revision.
             Ok(revision) if revision != view.position.revision => self.charge_allowance(handle, next.text_bytes()),
-            // Below feature level 4, no put is exempt.
+            // Below feature level 4, no put is exempt from quotas. Deletes still take the instance out of service.
             Err(RegistryError::Store(Error::NoSpace | Error::PrefixFull))
                 if change.is_failure() && !next.health().is_healthy() =>
             {
-                return begin().withdraw(current).await;
+                return new_transaction().withdraw(current).await;
             }
             _ => {}
         }
@@ -134,6 +141,7 @@ impl Registry {
     /// Whether a write keeps health current without adding to the registry, and so must not wait for space.
     fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
         let has_allowance = self.has_allowance();
+        // The only essential new record is one that puts a node into maintenance.
         let Some(current) = current else { return has_allowance && next.is_node() && next.maintenance.is_some() };
 
         let leaves_service = current.health().is_healthy() && !next.health().is_healthy();
@@ -150,6 +158,7 @@ impl Registry {
         self.written_during_alarm.load(Relaxed) < ALARM_ALLOWANCE_BYTES
     }
 
+    /// Counts a write during an alarm. A write without an alarm restores the whole allowance.
     pub(crate) fn charge_allowance(&self, handle: &Handle, written_bytes: usize) {
         if handle.alarms().is_empty() {
             self.written_during_alarm.store(0, Relaxed);
@@ -165,7 +174,10 @@ impl Registry {
             let added = measure(next).saturating_sub(current.map_or(0, measure));
             added > 0 && total + added > limit
         };
-        if exceeds(if next.is_node() { totals.nodes } else { totals.instances }, |_| 1, options.max_instances)
+
+        // Nodes and instances are counted separately, each against the same limit.
+        let count = if next.is_node() { totals.nodes } else { totals.instances };
+        if exceeds(count, |_| 1, options.max_instances)
             || exceeds(totals.text_bytes, Instance::text_bytes, options.max_text_bytes())
         {
             return Err(RegistryError::Limit { flag: "--registry-max-instances", limit: options.max_instances });

@@ -1,5 +1,9 @@
 //! The in-memory copy of all services. One task updates it, and any thread reads it.
 //!
+//! An *index* is the version that a watcher waits on. The catalog has one, and so does each service name. Lookups
+//! ignore case: services whose names differ only in case are *spellings* of one name, and are returned merged. The
+//! records of nodes are kept as the hidden service [`NODES`].
+//!
 //! # Invariants
 //!
 //! - An update is atomic, and an index changes only if an instance does.
@@ -77,14 +81,14 @@ impl Updates {
 struct Spellings {
     /// Sorted by name.
     each: Vec<Arc<Service>>,
+    /// The instances of all spellings. Watchers of the name wait on this snapshot.
     merged: Arc<Service>,
 }
 
 #[derive(Default)]
 struct Contents {
     services: BTreeMap<Box<str>, Arc<Service>>,
-    /// By name in lower case.
-    folded: BTreeMap<String, Spellings>,
+    by_lowercase_name: BTreeMap<String, Spellings>,
     members: Option<Arc<Service>>,
     by_node: NodeIndex,
     totals: Totals,
@@ -124,7 +128,7 @@ impl Catalog {
     /// The service with exactly this name.
     #[must_use]
     pub fn service(&self, name: &str) -> Option<Arc<Service>> {
-        self.read().services.get(name).filter(|_| name != NODES).cloned()
+        if name == NODES { None } else { self.read().services.get(name).cloned() }
     }
 
     /// Returns the index of a name, and the instances of all its spellings that the caller may read. An unknown name
@@ -132,7 +136,7 @@ impl Catalog {
     #[must_use]
     pub fn lookup(&self, name: &str, may_read: &dyn Fn(&str) -> bool) -> (i64, Option<Arc<Service>>) {
         let contents = self.read();
-        let Some(Spellings { each, merged }) = contents.folded.get(&name.to_ascii_lowercase()) else {
+        let Some(Spellings { each, merged }) = contents.by_lowercase_name.get(&name.to_ascii_lowercase()) else {
             return (contents.removal_index, None);
         };
         if each.iter().all(|service| may_read(service.name())) {
@@ -153,7 +157,7 @@ impl Catalog {
     #[must_use]
     pub fn members(&self) -> Option<Arc<Service>> {
         let contents = self.read();
-        contents.members.clone().filter(|_| !contents.folded.contains_key(MEMBERS_SERVICE))
+        if contents.by_lowercase_name.contains_key(MEMBERS_SERVICE) { None } else { contents.members.clone() }
     }
 
     pub(crate) fn set_members(&self, members: Service) {
@@ -198,7 +202,8 @@ impl Catalog {
             }
             let notified = service.as_ref().map_or(&self.names_changed, |service| &service.replaced).notified();
             // A change before `notified` was created would not complete it.
-            if self.lookup(name, &|_| true).0 == index {
+            let (latest_index, _) = self.lookup(name, &|_| true);
+            if latest_index == index {
                 notified.await;
             }
         }
@@ -266,23 +271,26 @@ impl Catalog {
 }
 
 impl Contents {
-    /// Returns a service's instances after `update`, or `None` if it changes nothing. Updates the totals and the index.
-    fn merge(&mut self, mut rest: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
-        let mut merged = Vec::with_capacity(rest.len() + update.instances.len());
+    /// Returns a service's instances after `update`, or `None` if it changes nothing. Also updates `totals`, `by_node`
+    /// and `registration_index`.
+    fn merge(&mut self, current: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
+        let mut merged = Vec::with_capacity(current.len() + update.instances.len());
+        let mut rest = current;
         let mut changed = false;
         for (suffix, new) in update.instances {
             // Both lists are sorted by suffix. Copy the untouched instances up to this one.
             let (before, from) = rest.split_at(rest.partition_point(|instance| instance.suffix < suffix));
             merged.extend_from_slice(before);
             let old = from.first().filter(|instance| instance.suffix == suffix);
-            rest = &from[usize::from(old.is_some())..];
+            rest = if old.is_some() { &from[1..] } else { from };
             if old == new.as_ref() {
                 merged.extend(old.cloned());
                 continue;
             }
 
             changed = true;
-            if !old.zip(new.as_ref()).is_some_and(|(old, new)| old.is_registered_like(new)) {
+            let only_health_changed = old.zip(new.as_ref()).is_some_and(|(old, new)| old.is_registered_like(new));
+            if !only_health_changed {
                 self.registration_index = self.registration_index.max(update.revision);
             }
             if let Some(old) = old {
@@ -299,7 +307,7 @@ impl Contents {
         changed.then_some(merged)
     }
 
-    /// Sets the instances of a service, and returns the snapshot that its watchers wait on.
+    /// Sets the instances of a service, and returns the former snapshot, whose watchers the caller must wake.
     fn replace(&mut self, name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Option<Arc<Service>> {
         self.index = self.index.max(index);
         let service = (!instances.is_empty()).then(|| Arc::new(Service::new(name.clone(), index, instances)));
@@ -307,12 +315,13 @@ impl Contents {
             Some(service) => self.services.insert(name.clone(), Arc::clone(service)),
             None => self.services.remove(&name),
         };
+        // `lookup` must not find the records of nodes.
         if *name == *NODES {
             return None;
         }
 
         let lower = name.to_ascii_lowercase();
-        let (mut each, former) = match self.folded.remove(&lower) {
+        let (mut each, former) = match self.by_lowercase_name.remove(&lower) {
             Some(spellings) => (spellings.each, Some(spellings.merged)),
             None => (Vec::new(), None),
         };
@@ -320,9 +329,10 @@ impl Contents {
         each.extend(service);
         each.sort_unstable_by(|a, b| a.name().cmp(b.name()));
 
+        // The index of a name never decreases. While the name was unknown, it was `removal_index`.
         let index = index.max(former.as_ref().map_or(self.removal_index, |former| former.index()));
         if let Some(merged) = Service::merged(index, &each) {
-            self.folded.insert(lower, Spellings { each, merged });
+            self.by_lowercase_name.insert(lower, Spellings { each, merged });
         } else {
             self.removal_index = self.removal_index.max(index);
         }

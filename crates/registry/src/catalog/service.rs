@@ -44,7 +44,7 @@ impl Service {
         }
     }
 
-    /// Joins the spellings of one name.
+    /// Joins the services whose names differ only in case.
     pub(super) fn merged(index: i64, spellings: &[Arc<Self>]) -> Option<Arc<Self>> {
         match spellings {
             [] => None,
@@ -95,7 +95,8 @@ impl Service {
 
     /// Returns the cached value of type `T` for `key`, or builds it. Only the newest few values are kept.
     pub fn cached<T: Any + Send + Sync>(&self, key: &[u8], build: impl FnOnce(&Self) -> T) -> Arc<T> {
-        let matching = |entry: &Cached| (*entry.key == *key).then(|| Arc::clone(&entry.value))?.downcast().ok();
+        let matching =
+            |entry: &Cached| if *entry.key == *key { Arc::clone(&entry.value).downcast::<T>().ok() } else { None };
         if let Some(value) = lock(&self.cache).iter().find_map(matching) {
             return value;
         }

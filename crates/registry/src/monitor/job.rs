@@ -18,7 +18,8 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const ALIAS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A job runs for as long as the catalog yields an equal one.
+/// Describes a task of the leader. The monitor derives the jobs from the catalog after each change, and aborts a task
+/// once no equal job is derived. That is how the endless loops in this file end.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Job {
     key: InstanceKey,
@@ -31,8 +32,16 @@ pub(super) struct Job {
 enum Work {
     Probe(Box<ProbeSpec>),
     Alias(Box<Alias>),
-    Expire { ttl_ms: u64 },
-    Reap { after_ms: u64, transitions: u32 },
+    /// Marks a TTL check critical after its lease has expired.
+    Expire {
+        ttl_ms: u64,
+    },
+    /// Removes the instance once the check has been critical for `after_ms`.
+    Reap {
+        after_ms: u64,
+        transitions: u32,
+    },
+    /// Brings the endpoint record in line with this health of the node.
     FollowNode(Option<Health>),
 }
 
@@ -64,6 +73,7 @@ impl Job {
 
     pub(super) async fn run(self, leader: Rc<Leadership>, slots: Rc<Slots>) {
         let check = self.check.clone();
+        // An inherited instance registered before this member began to lead, and may not have found it yet.
         let inherited = self.create_revision <= leader.first_revision;
         let grace = if inherited { RECONNECT_GRACE } else { Duration::ZERO };
         let (delay, change) = match self.work {
@@ -72,6 +82,7 @@ impl Job {
             Work::Alias(ref alias) => return Box::pin(self.follow_alias(&leader, alias)).await,
             Work::FollowNode(_) => (Duration::ZERO, Change::FollowNode),
             Work::Expire { ttl_ms } => {
+                // Time without a leader does not count, so nothing expires within the first TTL of a leadership.
                 let protected = Duration::from_millis(ttl_ms) + grace;
                 (protected.saturating_sub(leader.started.elapsed()), Change::Expire { check })
             }
@@ -80,6 +91,7 @@ impl Job {
                 (Duration::from_millis(after_ms) + grace, Change::Reap { check, transitions })
             }
         };
+
         sleep(delay).await;
         let write = Write { key: self.key.clone(), change };
         // Once the change has taken effect, the catalog no longer yields this job.
@@ -99,10 +111,13 @@ impl Job {
         }
 
         let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return true };
-        let others = leader.ask_others(&self.question(&instance), Duration::from_millis(spec.timeout_ms), false).await;
+        let time_limit = Duration::from_millis(spec.timeout_ms);
+        let is_healthy = false;
+        let others = leader.ask_others(&self.question(&instance), time_limit, is_healthy).await;
         matches!(others, Opinion::Failed | Opinion::Abstained)
     }
 
+    /// The request with which the other voters repeat this check's probe.
     fn question(&self, instance: &Instance) -> Question {
         Question {
             key: String::from_utf8_lossy(&self.key.registration()).into_owned(),
@@ -171,13 +186,15 @@ impl Job {
             if let Some(outcome) = outcome
                 && let Some(check) = instance.as_ref().and_then(|instance| instance.check(&self.check))
             {
+                // The status changes only after as many consecutive results as `spec` requires.
                 let status = streak.record(spec, check.status, &outcome);
                 let reached = !matches!(outcome, Outcome::Unreachable(_));
-                let held = reachability.holds(reached, check.status.is_healthy(), Instant::now());
+                // The status is kept for a while if this leader, and not the target, may be cut off (`isolation`).
+                let keeps_status = reachability.holds(reached, check.status.is_healthy(), Instant::now());
                 let output = outcome.reason().unwrap_or_default();
                 // A new check starts critical, so its first failure is stored although it changes no status.
-                let explains = status == Health::Critical && check.output.is_empty() && !output.is_empty();
-                if !held && (status != check.status || explains) {
+                let is_first_failure = status == Health::Critical && check.output.is_empty() && !output.is_empty();
+                if !keeps_status && (status != check.status || is_first_failure) {
                     let change = Change::Probed {
                         check: self.check.clone(),
                         probe: spec.probe.clone(),

@@ -51,6 +51,7 @@ struct Leadership {
     /// Instances up to this revision were registered before the period.
     first_revision: i64,
     last_tick: Cell<Instant>,
+    /// Detects that this member, and not the probed instances, may be cut off.
     isolation: Isolation,
     probe_counters: Arc<CheckCounters>,
     probe_pools: Pools,
@@ -76,7 +77,8 @@ impl Leadership {
     async fn write(self: &Rc<Self>, write: Write) {
         let leader = Rc::clone(self);
         let _slot = self.write_slots.acquire().await;
-        // A write can end its own job, and must still release the leases that it has freed.
+        // A write can abort its own job. It runs in a separate task, so that it still revokes the leases that it has
+        // freed.
         let _ = tokio::task::spawn_local(async move { leader.commit(&write).await }).await;
     }
 
@@ -89,6 +91,7 @@ impl Leadership {
             }
             (Ok(_), Change::Expire { check }) => tracing::info!(%key, check, "TTL check missed its heartbeat"),
             (Ok(_), Change::FollowNode) => {}
+            // The only other change that a job makes is `Reap`.
             (Ok(_), _) => tracing::info!(%key, "instance reached its time limit in the critical state"),
             (Err(RegistryError::NotFound(_) | RegistryError::Store(Error::NotLeader)), _) => {}
             (Err(error), _) => tracing::warn!(%key, %error, "cannot apply the result of a health check"),
@@ -113,7 +116,9 @@ impl Drop for Running {
 
 /// The running jobs of one service.
 struct ServiceJobs {
+    /// The service's index when its jobs were last reconciled.
     index: i64,
+    /// Limits the service's probes in flight.
     slots: Rc<Slots>,
     running: HashMap<Job, Running>,
 }
@@ -123,10 +128,12 @@ impl ServiceJobs {
         Self { index: 0, slots: Rc::new(Slots::new(pools)), running: HashMap::new() }
     }
 
+    /// Starts the jobs that the service newly needs, and ends those that it no longer needs.
     fn reconcile(&mut self, leader: &Rc<Leadership>, service: &Service) {
-        if std::mem::replace(&mut self.index, service.index()) == service.index() {
+        if self.index == service.index() {
             return;
         }
+        self.index = service.index();
 
         // The jobs that remain in `former` end when it is dropped.
         let mut former = std::mem::take(&mut self.running);

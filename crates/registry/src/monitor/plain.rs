@@ -26,18 +26,20 @@ const MAX_CHECKS: i64 = 10_000;
 #[derive(Default)]
 pub(super) struct PlainJobs {
     last_scan: Option<(Revision, Instant)>,
-    /// By service.
+    /// Limits the probes in flight, by service.
     slots: HashMap<Vec<u8>, Rc<Slots>>,
     /// By the key and revision of the definition.
     running: HashMap<(Bytes, i64), Running>,
 }
 
 impl PlainJobs {
+    /// Starts a task for each new or changed definition, and ends the tasks of former ones.
     pub(super) fn reconcile(&mut self, leader: &Rc<Leadership>) {
         let view = leader.handle.read_view();
         let revision = view.position.revision;
         let is_due = self.last_scan.is_none_or(|(scanned, at)| scanned != revision && at.elapsed() >= IDLE_TICK);
-        if !is_due || leader.registry.options.targets.is_empty() {
+        let probes_are_disabled = leader.registry.options.targets.is_empty();
+        if !is_due || probes_are_disabled {
             return;
         }
         self.last_scan = Some((revision, Instant::now()));
@@ -48,6 +50,7 @@ impl PlainJobs {
             let task = former.remove(&id).unwrap_or_else(|| self.start(leader, stored));
             self.running.insert(id, task);
         }
+        // Forget the services whose slots no task refers to.
         self.slots.retain(|_, slots| Rc::strong_count(slots) > 1);
     }
 
@@ -87,6 +90,7 @@ struct PlainCheck {
     definition: Definition,
     publication: Option<Publication>,
     lease: LeaseId,
+    /// The request with which the other voters repeat the probe.
     question: Question,
 }
 
@@ -116,12 +120,14 @@ impl PlainCheck {
             let probe = || self.definition.check(&leader.registry.options);
             let outcome = prober.round(is_healthy, probe, || Some(self.question.clone())).await;
             // Time in which this member did not probe does not count against the instance.
-            let round_time =
-                std::mem::replace(&mut last_round, Instant::now()).elapsed().min(self.definition.max_round_time());
+            let round_started = last_round;
+            last_round = Instant::now();
+            let round_time = round_started.elapsed().min(self.definition.max_round_time());
 
             if let Some(outcome) = outcome {
                 let passed = outcome == Outcome::Passed;
-                if last_passed.replace(passed) != Some(passed) {
+                if last_passed != Some(passed) {
+                    last_passed = Some(passed);
                     match outcome.reason() {
                         None => tracing::info!(key, "health check passed"),
                         Some(reason) => tracing::warn!(key, reason, "health check failed"),
@@ -129,8 +135,14 @@ impl PlainCheck {
                 }
 
                 failing_for = if passed { Duration::ZERO } else { failing_for + round_time };
-                let applied = if passed { self.passed(leader).await } else { self.failed(leader, failing_for).await };
-                if let Some(error) = applied.err().filter(|error| Some(*error) != last_error) {
+                let applied = if passed {
+                    self.handle_pass(leader).await
+                } else {
+                    self.handle_failure(leader, failing_for).await
+                };
+                if let Err(error) = applied
+                    && last_error != Some(error)
+                {
                     tracing::warn!(key, %error, "cannot apply the result of a health check");
                 }
                 last_error = applied.err();
@@ -139,14 +151,16 @@ impl PlainCheck {
         }
     }
 
-    async fn passed(&self, Leadership { registry, handle, .. }: &Leadership) -> Result<(), Error> {
+    async fn handle_pass(&self, Leadership { registry, handle, .. }: &Leadership) -> Result<(), Error> {
         match &self.publication {
             Some(publication) => publication.publish(registry, handle).await,
             None => handle.lease_renew(self.lease).await.map(drop),
         }
     }
 
-    async fn failed(&self, leader: &Leadership, failing_for: Duration) -> Result<(), Error> {
+    /// Withdraws the record once the check has failed for long enough, and later removes the check itself. A check
+    /// without a record just lets its lease expire.
+    async fn handle_failure(&self, leader: &Leadership, failing_for: Duration) -> Result<(), Error> {
         let Some(publication) = &self.publication else { return Ok(()) };
         if !leader.is_current() {
             return Ok(());
@@ -159,7 +173,8 @@ impl PlainCheck {
             return Ok(());
         }
 
-        match leader.ask_others(&self.question, self.definition.time_limit(), false).await {
+        let is_healthy = false;
+        match leader.ask_others(&self.question, self.definition.time_limit(), is_healthy).await {
             Opinion::Passed | Opinion::Unknown => Ok(()),
             Opinion::Warned | Opinion::Failed | Opinion::Abstained => publication.remove(&leader.handle).await,
         }

@@ -29,6 +29,7 @@ use crate::{CHECKS_PREFIX, Registry, checked_record, is_reserved, propose_essent
 const REQUIRED_LEVEL: u32 = 2;
 const DEFAULT_WITHDRAW_AFTER_MS: u64 = 10_000;
 
+/// How long a check may fail before its record is deleted (withdrawn), and before the check itself is (removed).
 #[derive(Deserialize)]
 struct Limits {
     withdraw_after_ms: Option<u64>,
@@ -78,7 +79,8 @@ impl Publication {
     }
 
     pub(super) async fn publish(&self, registry: &Registry, handle: &Handle) -> Result<(), Error> {
-        if self.stored(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision) {
+        let is_up_to_date = self.stored(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision);
+        if is_up_to_date {
             return Ok(());
         }
         if handle.agreed_versions().level < REQUIRED_LEVEL {
@@ -93,7 +95,9 @@ impl Publication {
         };
         let command = self.guarded(None, Request::RequestPut(put));
         match propose(handle, command.clone()).await {
-            // A full store accepts no new definitions. A full prefix does, so its quota gets no exemption.
+            // Within the member's allowance (`writer`), the record may exceed the store's quota: a full store accepts
+            // no new definitions, which bounds such writes. A full prefix does accept them, so its quota gets no
+            // exemption.
             Err(Error::NoSpace) if registry.has_allowance() => {
                 propose_essential(handle, &handle.read_view(), command).await?;
             }
@@ -115,7 +119,7 @@ impl Publication {
         let deletion = self.guarded(None, delete(&self.definition.key));
         let id = self.definition.lease;
 
-        // The deletion ends the check's own task.
+        // The deletion aborts the check's own task, so the revocation needs a separate one.
         let removal = tokio::task::spawn_local(async move {
             propose(&handle, deletion).await?;
             let is_unused = id != 0 && lease::held(&handle.read_view().view, &[LeaseId(id)], &[], 1).is_empty();

@@ -11,10 +11,10 @@ use crate::Options;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Definition {
     #[serde(flatten)]
-    way: ProbeKind,
-    #[serde(default = "second")]
+    kind: ProbeKind,
+    #[serde(default = "one_second_ms")]
     every_ms: u64,
-    #[serde(default = "second")]
+    #[serde(default = "one_second_ms")]
     timeout_ms: u64,
 }
 
@@ -29,7 +29,7 @@ enum ProbeKind {
     Grpc(String),
 }
 
-fn second() -> u64 {
+fn one_second_ms() -> u64 {
     1_000
 }
 
@@ -39,12 +39,12 @@ impl Definition {
     /// # Errors
     /// Fails if the definition is invalid.
     pub fn parse(json: &[u8]) -> Result<Self, String> {
-        let probe: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        if !TIMES_MS.contains(&probe.every_ms) || !TIMES_MS.contains(&probe.timeout_ms) {
+        let definition: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        if !TIMES_MS.contains(&definition.every_ms) || !TIMES_MS.contains(&definition.timeout_ms) {
             return Err("every_ms and timeout_ms must be from 100 to 3600000".to_owned());
         }
-        probe.probe().address()?;
-        Ok(probe)
+        definition.probe().address()?;
+        Ok(definition)
     }
 
     /// The longest time from one result to the next, unless this process is paused. The other voters may repeat the probe.
@@ -60,6 +60,7 @@ impl Definition {
         Duration::from_millis(self.timeout_ms)
     }
 
+    /// Runs the probe once.
     pub async fn check(&self, options: &Options) -> Outcome {
         // This guard does not protect the member's own machine, so the target must not choose the next address.
         let probe_options = ProbeOptions { disable_redirects: true, ..ProbeOptions::default() };
@@ -67,7 +68,7 @@ impl Definition {
     }
 
     fn probe(&self) -> Probe {
-        match self.way.clone() {
+        match self.kind.clone() {
             ProbeKind::Http(url) => {
                 Probe::Http { url: url.into(), head: false, headers: Box::default(), tls: Tls::Verify }
             }
@@ -84,11 +85,11 @@ mod tests {
     #[test]
     fn probe_definitions_are_validated() {
         let probe = |json: &str| Definition::parse(json.as_bytes());
-        let default = Definition { way: ProbeKind::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
+        let default = Definition { kind: ProbeKind::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
         assert_eq!(probe(r#"{"tcp":"a:1"}"#), Ok(default.clone()));
         assert_eq!(
             probe(r#"{"every_ms":200,"grpc":"a:1"}"#),
-            Ok(Definition { way: ProbeKind::Grpc("a:1".into()), every_ms: 200, ..default })
+            Ok(Definition { kind: ProbeKind::Grpc("a:1".into()), every_ms: 200, ..default })
         );
         assert!(probe(r#"{"http":"http://[::1]:80/health?x=1"}"#).is_ok());
         for wrong in [

@@ -23,6 +23,7 @@ impl FromStr for Targets {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // Only a colon after the slash starts a port. Earlier ones belong to an IPv6 address.
         let parse = || match text.rsplit_once(':').filter(|(network, _)| network.contains('/')) {
             Some((network, port)) => Some(Self { network: network.parse().ok()?, port: Some(port.parse().ok()?) }),
             None => Some(Self { network: text.parse().ok()?, port: None }),
@@ -89,6 +90,7 @@ impl<'a> Guard<'a> {
         }
     }
 
+    /// Applies the rules that need no name resolution.
     fn check(&self, address: SocketAddr) -> Result<(), String> {
         let ip = address.ip().to_canonical();
         let narrowest =
@@ -98,6 +100,7 @@ impl<'a> Guard<'a> {
         if self.strict && (ip.is_unspecified() || ip.is_multicast()) {
             return Err(format!("{address} is not the address of one host"));
         }
+        // A wider entry, such as 0.0.0.0/0, does not allow a local range that it happens to contain.
         if self.strict && bits < local_range_bits(ip) {
             return Err(format!(
                 "{address} is loopback or link-local, and needs its own entry in --health-checks-targets"

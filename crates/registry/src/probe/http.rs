@@ -41,10 +41,13 @@ pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, String> {
     let framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::UPGRADE];
     let mut map = HeaderMap::new();
     for (name, value) in headers {
-        let allowed = name.parse::<HeaderName>().ok().filter(|name| !framing.contains(name));
-        let added =
-            allowed.zip(HeaderValue::from_str(value).ok()).and_then(|(name, value)| map.try_append(name, value).ok());
-        added.ok_or_else(|| format!("the header {name:?} is invalid or not allowed in a check"))?;
+        let is_added = match (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+            (Ok(name), Ok(value)) if !framing.contains(&name) => map.try_append(name, value).is_ok(),
+            _ => false,
+        };
+        if !is_added {
+            return Err(format!("the header {name:?} is invalid or not allowed in a check"));
+        }
     }
     Ok(map)
 }
@@ -126,13 +129,15 @@ pub(super) async fn probe(
     tls: Tls,
 ) -> Result<(), Outcome> {
     let options = attempt.options;
-    let machine = parse_url(url).map_err(Outcome::Failed)?;
-    let mut named = machine.clone();
+    // A check that named a local host, such as `localhost`, was pointed at the instance's machine. The probe connects
+    // to that machine, but its request keeps the original name.
+    let machine_url = parse_url(url).map_err(Outcome::Failed)?;
+    let mut request_url = machine_url.clone();
     if !options.local_name.is_empty() {
-        named.set_host(Some(&options.local_name)).map_err(|error| Outcome::Failed(error.to_string()))?;
+        request_url.set_host(Some(&options.local_name)).map_err(|error| Outcome::Failed(error.to_string()))?;
     }
     let mut hop = Hop {
-        url: named.clone(),
+        url: request_url.clone(),
         method: options.method(head),
         headers: header_map(headers).map_err(Outcome::Failed)?,
         body: Bytes::copy_from_slice(options.body.as_bytes()),
@@ -140,25 +145,30 @@ pub(super) async fn probe(
 
     for _ in 0..=MAX_REDIRECTS {
         let host = hop.url.host_str().unwrap_or_default();
-        let is_instance = hop.url.host() == named.host();
-        let dialled = if is_instance { machine.host_str().unwrap_or_default() } else { host };
+        let is_instance = hop.url.host() == request_url.host();
+        let dialled = if is_instance { machine_url.host_str().unwrap_or_default() } else { host };
         let address = format!("{dialled}:{}", hop.url.port_or_known_default().unwrap_or_default());
         let request = hop.request().map_err(|error| Outcome::Failed(error.to_string()))?;
         let opened = attempt.open(&address, host, (hop.url.scheme() == "https").then_some(tls), Some("http/1.1")).await;
-        // The reason would quote the host that the target sent.
-        let elsewhere = || {
+        // After a redirect to another host, the real reason would quote that host. A probe reports no text of its
+        // target.
+        let redirect_failed = || {
             Outcome::Unanswered(
                 "the target of a redirect is unreachable, or not among --health-checks-targets".to_owned(),
             )
         };
-        let stream = opened.map_err(|outcome| if is_instance { outcome } else { elsewhere() })?;
+        let stream = opened.map_err(|outcome| if is_instance { outcome } else { redirect_failed() })?;
 
         let response = exchange(attempt, stream, request).await?;
         match response.status {
             status if status.is_success() => return Ok(()),
             StatusCode::TOO_MANY_REQUESTS => return Err(Outcome::throttled()),
-            _ if !options.disable_redirects && hop.follow(&response).is_some() => {}
-            status => return Err(Outcome::Failed(format!("HTTP status {}", status.as_u16()))),
+            _ => {}
+        }
+
+        let is_redirected = !options.disable_redirects && hop.follow(&response).is_some();
+        if !is_redirected {
+            return Err(Outcome::Failed(format!("HTTP status {}", response.status.as_u16())));
         }
     }
     Err(Outcome::Failed(format!("more than {MAX_REDIRECTS} redirects")))
@@ -188,6 +198,7 @@ async fn exchange(
         while let Ok(Some(Ok(_))) = timeout_at(attempt.deadline, body.frame()).await {}
         Ok(head)
     };
+    // hyper does its I/O only while the connection is polled. This future never completes.
     let drive = async {
         // A failure reaches the request or the body too.
         let _ = connection.await;

@@ -192,6 +192,7 @@ impl Probe {
         self.exchange(&attempt).await.err().unwrap_or(Outcome::Passed)
     }
 
+    /// Returns every outcome other than `Passed` as an error.
     async fn exchange(&self, attempt: &Attempt<'_>) -> Result<(), Outcome> {
         let local_name = &attempt.options.local_name;
         match self {
@@ -231,7 +232,7 @@ impl Attempt<'_> {
         timeout_at(self.deadline, step).await.unwrap_or_else(|_| Err(self.timed_out())).map_err(Outcome::Unanswered)
     }
 
-    /// Connects to `address`, and starts TLS if `tls` is set. `host` is the target's name, if not that in the address.
+    /// Connects to `address`, and starts TLS if `tls` is set. `host` is the TLS name, or empty for the address's.
     async fn open(
         &self,
         address: &str,
@@ -245,14 +246,16 @@ impl Attempt<'_> {
 
         let name = match (&*self.options.server_name, host) {
             ("", "") => address.rsplit_once(':').map_or(address, |(host, _)| host),
-            ("", name) | (name, _) => name,
+            ("", host) => host,
+            (configured, _) => configured,
         };
         let mut config = tls_config(tls, self.guard.options.trust.as_ref()).map_err(Outcome::Unanswered)?;
         config.alpn_protocols = alpn.into_iter().map(Vec::from).collect();
-        self.in_time(secure(stream, name, config)).await
+        self.in_time(start_tls(stream, name, config)).await
     }
 }
 
+/// Returns the address and the service, which may be empty.
 fn split_grpc_target(target: &str) -> (&str, &str) {
     target.split_once('/').unwrap_or((target, ""))
 }
@@ -268,7 +271,7 @@ fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfi
     }
 }
 
-async fn secure(stream: TcpStream, name: &str, config: ClientConfig) -> Result<Box<dyn Connection>, String> {
+async fn start_tls(stream: TcpStream, name: &str, config: ClientConfig) -> Result<Box<dyn Connection>, String> {
     let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned()).map_err(|_| "invalid TLS server name")?;
     match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
         Ok(stream) => Ok(Box::new(stream)),
@@ -297,9 +300,10 @@ async fn ping(stream: Box<dyn Connection>) -> Option<()> {
 }
 
 async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Result<ServingStatus, String> {
-    let (request, path) = (HealthCheckRequest { service: service.to_owned() }, "/grpc.health.v1.Health/Check");
+    let request = HealthCheckRequest { service: service.to_owned() };
+    let path = "/grpc.health.v1.Health/Check";
     let response = unary::call(async { Ok(stream) }, Duration::MAX, server, "", path, &request).await;
-    // The target's own message follows the colon.
+    // Cut the error at the colon, because the target's own message follows it.
     let response: HealthCheckResponse = response
         .map_err(|error| format!("gRPC call failed: {}", error.to_string().split(':').next().unwrap_or_default()))?;
     Ok(response.status())
