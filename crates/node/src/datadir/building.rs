@@ -1,5 +1,8 @@
 //! Builds a data directory from a snapshot, or rebootstraps one as a new cluster.
 //!
+//! A rebootstrap (`conclavectl recover --new-cluster`) keeps a member's store, and gives it a new log and a new
+//! identity, its *successor*. It runs from [`DataDir::begin_recovery`] to [`DataDir::succeed`].
+//!
 //! The `unfinished` marker exists from the first change to the last, so each step only needs to be repeatable.
 
 use std::{
@@ -45,18 +48,19 @@ impl RestoreDir {
     /// # Errors
     /// Fails if the path is occupied by anything other than an unfinished restore.
     pub fn may_begin(path: &Path) -> Result<(), DataDirError> {
+        // Opening a directory that does not exist would create it.
         if fs::symlink_metadata(path).is_err() {
             return Ok(());
         }
-        Self::may_take(&LockedDir::open(path)?)
+        Self::check_usable(&LockedDir::open(path)?)
     }
 
-    fn may_take(dir: &LockedDir) -> Result<(), DataDirError> {
+    fn check_usable(dir: &LockedDir) -> Result<(), DataDirError> {
         match Unfinished::read(&dir.io).map_err(|error| error.at(&dir.path))? {
             Some(Unfinished::Restore) => Ok(()),
             Some(other) => Err(DataDirError::Unfinished { path: dir.path.clone(), command: other.command() }),
             None if dir.has(identity::FILE.name)? => Err(DataDirError::Occupied(dir.path.clone())),
-            None => dir.must_be_empty(),
+            None => dir.check_unused(),
         }
     }
 
@@ -69,10 +73,10 @@ impl RestoreDir {
         let created = fs::symlink_metadata(path).is_err();
         let building = Self { dir: LockedDir::open(path)?, created, format: Arc::default() };
         let dir = &building.dir;
-        Self::may_take(dir)?;
+        Self::check_usable(dir)?;
 
         let failed = |error| dir.failed("start the restore", error);
-        dir.sync_above()?;
+        dir.sync_ancestors()?;
         Unfinished::Restore.write(&dir.io).map_err(failed)?;
         building.clear()?;
         for name in [LOG, KV, SNAPSHOT_DIR] {
@@ -102,6 +106,7 @@ impl RestoreDir {
     pub fn record_conversion_attempt(&self, attempt: u64) -> Result<(), DataDirError> {
         let dir = &self.dir;
         let mut peers = known::KnownPeers::open(RealIo::new(&dir.path)).map_err(|error| error.at(&dir.path))?;
+        // Members compare their cohorts in every handshake, and reject a peer whose entry differs.
         let cohort = [(known::CONVERSION_ATTEMPT, attempt)].into();
         peers.set_cohort(cohort).map_err(|error| dir.failed("write its `known-peers` file", error))
     }
@@ -183,7 +188,7 @@ impl DataDir {
         match read_identity(&dir.io).map_err(|error| error.at(path))? {
             Some(identity) => Ok((Self { dir, identity }, successor)),
             None => {
-                dir.must_be_empty()?;
+                dir.check_unused()?;
                 Err(failed(std::io::Error::other("it is empty: no member was ever started in it")))
             }
         }
@@ -226,6 +231,7 @@ impl DataDir {
     /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn succeed(self, identity: &Identity) -> Result<(), DataDirError> {
         let dir = &self.dir;
+        // If they are equal, an interrupted attempt has done everything but remove the marker.
         if self.identity.incarnation != identity.incarnation {
             let failed = |error| dir.failed("replace its log", error);
             let log = self.log_dir();
@@ -259,6 +265,7 @@ impl DataDir {
     }
 }
 
+/// Deletes a file, a link or a whole directory, if it exists.
 pub(super) fn remove(dir: &LockedDir, name: &str) -> Result<(), DataDirError> {
     let path = dir.path.join(name);
     let removed = match fs::symlink_metadata(&path) {

@@ -1,4 +1,7 @@
 //! The file `etcd-conversion`, which ties Conclave's files to the etcd files that they replace.
+//!
+//! The members of a stopped etcd cluster elect one *source*, which converts its data. The others receive that as a
+//! snapshot (`server::conversion`).
 
 use std::{
     fs::File,
@@ -31,7 +34,7 @@ pub(super) const FILE: Sealed = Sealed {
 pub struct Conversion {
     /// Hash of the start of etcd's database. It covers the meta pages, which every commit changes.
     pub fingerprint: String,
-    /// The member to which this one has given its vote.
+    /// The member that this one has voted for as the source.
     pub vote: Option<u64>,
     /// The converted data that this member holds, or waits to receive.
     pub source: Option<ConversionSource>,

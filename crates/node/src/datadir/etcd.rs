@@ -37,8 +37,10 @@ const LOG_COPYING: &str = "log.copying";
 #[must_use]
 pub fn has_data(dir: &Path) -> bool {
     // Data that this user may not read must not look like an empty directory.
-    let exists =
-        |part| !dir.join(part).symlink_metadata().is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied);
+    let exists = |part| match dir.join(part).symlink_metadata() {
+        Ok(_) => true,
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    };
     dir.join(MEMBER).is_dir() && (exists(DATABASE) || exists(WAL))
 }
 
@@ -86,6 +88,7 @@ pub fn move_log_out_of_member(path: &Path) -> Result<bool, DataDirError> {
     let link = path.join(LOG);
     let moved = path.join(LOG_MOVED);
     let needs_moving = link.is_symlink() && is_in_member(path, &link);
+    // `moved` exists only if an earlier call was interrupted.
     if !needs_moving && !moved.is_dir() {
         return Ok(false);
     }
@@ -159,11 +162,12 @@ pub fn hand_back(path: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
     let conversion = Conversion::read(path)?.unwrap_or_default();
     if conversion.undoing || has_conclave_files(path) {
         let log_dir = conversion.log_dir(wal_dir);
+        // After a crash, this keeps a member from starting on the remaining files, and lets the next call continue.
         Conversion { undoing: true, ..conversion }.write(path)?;
 
-        let own = [identity::FILE.name, unfinished::FILE.name, LOG_MOVED, LOG_COPYING];
+        let unreserved = [identity::FILE.name, unfinished::FILE.name, LOG_MOVED, LOG_COPYING];
         for name in names(path).map_err(failed(path, "list it"))? {
-            if is_reserved(&name) || own.contains(&name.as_str()) {
+            if is_reserved(&name) || unreserved.contains(&name.as_str()) {
                 remove(&dir, &name)?;
             }
         }
@@ -173,7 +177,7 @@ pub fn hand_back(path: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
         dir.sync()?;
     }
 
-    // The vote must be gone before etcd can start.
+    // The conversion file, with this member's vote for a source of the data, must be gone before etcd can start.
     for name in [conversion::FILE.name, BLOCKER] {
         remove(&dir, name)?;
         dir.sync()?;

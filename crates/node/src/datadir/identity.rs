@@ -62,6 +62,7 @@ impl Identity {
     /// The options with which this member's Raft log must be opened.
     #[must_use]
     pub fn log_options(&self, segment_bytes: u64) -> LogOptions {
+        // A restored directory has a log before its member first runs.
         LogOptions { segment_bytes, log_id: self.incarnation, must_exist: self.initialised || self.origin.is_some() }
     }
 }
@@ -115,7 +116,7 @@ pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError>
     })
 }
 
-/// Replaces the identity atomically and durably.
+/// Replaces the identity atomically and durably, and keeps the directory's format.
 ///
 /// # Errors
 /// Fails if a file operation fails. The stored identity is then uncertain, and the process must stop.
@@ -137,7 +138,7 @@ fn is_raised(io: &impl LogIo) -> Result<bool, IdentityError> {
     }
 }
 
-/// Raises the format of the data directory at this path.
+/// Lets the store raise the data directory at this path from format 1 to [`FORMAT`].
 #[derive(Debug)]
 pub(crate) struct DirectoryFormat(pub(crate) PathBuf);
 

@@ -1,6 +1,8 @@
 //! The `known-peers` file, which records each peer's incarnation. It has a first line `conclave-known-peers FORMAT
 //! CRC32C`, then JSON.
 //!
+//! An *incarnation* is a random number that identifies one data directory.
+//!
 //! A member that returns with a different incarnation has lost its data directory, including its votes and
 //! acknowledgements. Each peer durably records the incarnation before accepting any of those, so every peer that could
 //! be misled detects the loss.
@@ -121,6 +123,7 @@ impl<Io: LogIo> KnownPeers<Io> {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let mut peers = self.content.peers.clone();
+        // Forget the peers that the cohort lists under another incarnation.
         peers.retain(|member, known| cohort.get(member).is_none_or(|listed| listed == known));
         self.store(Content { peers, cohort, ..self.content })
     }

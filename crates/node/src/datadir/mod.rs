@@ -204,7 +204,8 @@ pub fn has_member(path: &Path) -> bool {
     identity::FILE.names().any(|name| path.join(name).is_file())
 }
 
-/// Returns the file that fences the member in `data_dir` for as long as it has its current store.
+/// Returns the file that marks the store in `data_dir` as different from the majority's. A member that starts with it
+/// serves no clients. It is inside the store, and so disappears when that is replaced.
 #[must_use]
 pub fn diverged_marker(data_dir: &Path) -> PathBuf {
     data_dir.join(KV).join(DIVERGED_FILE)
@@ -224,21 +225,21 @@ impl DataDir {
     /// # Errors
     /// See [`DataDirError`].
     pub fn open_with_log(path: &Path, log_at: Option<&Path>) -> Result<Opened, DataDirError> {
-        let mut temp_dir = LockedDir::open(path)?;
-        temp_dir.log_at = log_at.map(Path::to_owned);
-        if let Some(unfinished) = Unfinished::read(&temp_dir.io).map_err(|error| error.at(path))? {
+        let mut locked = LockedDir::open(path)?;
+        locked.log_at = log_at.map(Path::to_owned);
+        if let Some(unfinished) = Unfinished::read(&locked.io).map_err(|error| error.at(path))? {
             return Err(DataDirError::Unfinished { path: path.to_owned(), command: unfinished.command() });
         }
-        match read_identity(&temp_dir.io).map_err(|error| error.at(path))? {
+        match read_identity(&locked.io).map_err(|error| error.at(path))? {
             Some(identity) => {
-                let dir = Self { dir: temp_dir, identity };
-                dir.make_parts()?;
+                let dir = Self { dir: locked, identity };
+                dir.ensure_subdirectories()?;
                 dir.repair();
                 Ok(Opened::Existing(dir))
             }
             None => {
-                temp_dir.must_be_empty()?;
-                Ok(Opened::Fresh(FreshDir { dir: temp_dir }))
+                locked.check_unused()?;
+                Ok(Opened::Fresh(FreshDir { dir: locked }))
             }
         }
     }
@@ -254,7 +255,7 @@ impl DataDir {
         match read_identity(&RealIo::read_only(path)).map_err(|error| error.at(path))? {
             Some(identity) => Ok(Self { dir, identity }),
             None => {
-                dir.must_be_empty()?;
+                dir.check_unused()?;
                 Err(failed(io::Error::other("it is empty: no member was ever started in it")))
             }
         }
@@ -335,7 +336,7 @@ impl DataDir {
         }
         std::fs::rename(self.kv_dir(), &quarantined).map_err(|error| self.dir.failed("quarantine its store", error))?;
         self.dir.sync()?;
-        self.make_parts()?;
+        self.ensure_subdirectories()?;
         Ok(Some(quarantined))
     }
 
@@ -363,14 +364,16 @@ impl DataDir {
     }
 
     /// Creates `log/` and `kv/` during bootstrap. Later their absence is an error.
-    fn make_parts(&self) -> Result<(), DataDirError> {
+    fn ensure_subdirectories(&self) -> Result<(), DataDirError> {
         for (name, path) in [(LOG, self.log_dir()), (KV, self.kv_dir())] {
             if path.is_dir() {
                 continue;
             }
             // The state was just quarantined, so its directory must be recreated.
             let quarantined = name == KV && self.quarantined_state_dir().exists();
-            if (self.identity.initialised || self.identity.origin.is_some()) && !quarantined {
+            // A restored directory, which has an origin, is complete before its member first runs.
+            let must_exist = self.identity.initialised || self.identity.origin.is_some();
+            if must_exist && !quarantined {
                 return Err(DataDirError::Incomplete { path: self.dir.path.clone(), missing: name });
             }
             match &self.dir.log_at {
@@ -398,13 +401,13 @@ impl FreshDir {
     /// # Errors
     /// [`DataDirError::Failed`] if a file or directory cannot be created.
     pub fn found(self, identity: Identity) -> Result<DataDir, DataDirError> {
-        self.dir.sync_above()?;
+        self.dir.sync_ancestors()?;
         if let Some(log_at) = &self.dir.log_at {
-            self.dir.free_for_log(log_at)?;
+            self.dir.check_log_dir_is_empty(log_at)?;
         }
         write_identity(&self.dir.io, &identity).map_err(|error| error.at(&self.dir.path))?;
         let dir = DataDir { dir: self.dir, identity };
-        dir.make_parts()?;
+        dir.ensure_subdirectories()?;
         Ok(dir)
     }
 }
@@ -427,6 +430,7 @@ impl LockedDir {
             }
             Err(error) => return Err(failed("inspect it")(error)),
         }
+
         let lock = File::open(path).map_err(failed("open it"))?;
         rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)
             .map_err(|errno| failed("read and write it")(errno.into()))?;
@@ -435,8 +439,10 @@ impl LockedDir {
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(DataDirError::Locked(path.to_owned())),
             Err(errno) => return Err(failed("lock it")(errno.into())),
         }
+
         let mode = lock.metadata().map_err(failed("inspect it"))?.permissions().mode() & 0o777;
-        let loose_permissions = (mode & 0o077 != 0).then_some(mode);
+        let others_have_access = mode & !MODE != 0;
+        let loose_permissions = others_have_access.then_some(mode);
         Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose_permissions, lock })
     }
 
@@ -445,14 +451,14 @@ impl LockedDir {
     fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
         let failed = |error| self.failed("create its log directory (--wal-dir)", error);
         DirBuilder::new().recursive(true).mode(MODE).create(log_at).map_err(failed)?;
-        self.free_for_log(log_at)?;
+        self.check_log_dir_is_empty(log_at)?;
         let log_at = log_at.canonicalize().map_err(failed)?;
-        sync_above(&log_at).map_err(failed)?;
+        sync_ancestors(&log_at).map_err(failed)?;
         std::os::unix::fs::symlink(&log_at, self.path.join(LOG)).map_err(failed)
     }
 
     /// Checks that creating a log at `log_at` would overwrite nothing.
-    fn free_for_log(&self, log_at: &Path) -> Result<(), DataDirError> {
+    fn check_log_dir_is_empty(&self, log_at: &Path) -> Result<(), DataDirError> {
         let entries = match std::fs::read_dir(log_at) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -466,19 +472,23 @@ impl LockedDir {
         }
     }
 
-    fn must_be_empty(&self) -> Result<(), DataDirError> {
+    /// Checks that a directory without an identity holds no unconverted etcd data and no reserved name. Other files
+    /// only cause a warning.
+    fn check_unused(&self) -> Result<(), DataDirError> {
         let entries = std::fs::read_dir(&self.path).map_err(|error| self.failed("list it", error))?;
         let mut names = Vec::new();
         for entry in entries {
             names
                 .push(entry.map_err(|error| self.failed("list it", error))?.file_name().to_string_lossy().into_owned());
         }
+
         if etcd::has_data(&self.path) && !names.iter().any(|name| name == conversion::FILE.name) {
             return Err(DataDirError::Etcd(self.path.clone()));
         }
         if let Some(found) = names.iter().filter(|name| is_reserved(name)).min() {
             return Err(DataDirError::NotOurs { path: self.path.clone(), found: found.clone() });
         }
+
         let expected = [
             IGNORED,
             CERTIFICATES,
@@ -508,9 +518,9 @@ impl LockedDir {
     ///
     /// An interrupted earlier start may have created any ancestor, so all are synced. Inaccessible or read-only ones
     /// cannot have been created by this program and are skipped.
-    fn sync_above(&self) -> Result<(), DataDirError> {
+    fn sync_ancestors(&self) -> Result<(), DataDirError> {
         let path = self.path.canonicalize().map_err(|error| self.failed("resolve its path", error))?;
-        sync_above(&path).map_err(|error| self.failed("sync its parent directories", error))
+        sync_ancestors(&path).map_err(|error| self.failed("sync its parent directories", error))
     }
 
     fn failed(&self, action: &'static str, source: io::Error) -> DataDirError {
@@ -519,11 +529,11 @@ impl LockedDir {
 }
 
 fn is_reserved(name: &str) -> bool {
-    RESERVED.iter().any(|own| name == *own || own.ends_with('-') && name.starts_with(own))
+    RESERVED.iter().any(|reserved| name == *reserved || (reserved.ends_with('-') && name.starts_with(reserved)))
 }
 
 /// Syncs every ancestor of `path`.
-fn sync_above(path: &Path) -> io::Result<()> {
+fn sync_ancestors(path: &Path) -> io::Result<()> {
     for above in path.ancestors().skip(1) {
         match File::open(above).and_then(|dir| dir.sync_all()) {
             Err(error) if !NOT_OURS_TO_SYNC.contains(&error.kind()) => return Err(error),

@@ -46,13 +46,13 @@ impl From<io::Error> for SealError {
 impl Sealed {
     /// Reads the file, or returns `None` if it does not exist.
     pub(super) fn read<T: DeserializeOwned>(&self, io: &impl LogIo) -> Result<Option<T>, SealError> {
-        self.read_valid(io)?.map(|bytes| self.decode(&bytes)).transpose()
+        self.read_either_copy(io)?.map(|bytes| self.decode(&bytes)).transpose()
     }
 
     /// Repairs the file or its copy from the intact one. Returns whether a repair was made.
     pub(super) fn repair(&self, io: &impl LogIo) -> io::Result<bool> {
-        let Ok(Some(intact)) = self.read_valid(io) else { return Ok(false) };
-        let differs = |name: &&str| self.read_checked(io, name).ok().flatten().as_ref() != Some(&intact);
+        let Ok(Some(intact)) = self.read_either_copy(io) else { return Ok(false) };
+        let differs = |name: &&str| !matches!(self.read_checked(io, name), Ok(Some(bytes)) if bytes == intact);
         let Some(damaged) = self.names().find(differs) else { return Ok(false) };
         self.replace(io, damaged, &intact)?;
         Ok(true)
@@ -62,7 +62,8 @@ impl Sealed {
         [self.name].into_iter().chain(self.copy)
     }
 
-    fn read_valid(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, SealError> {
+    /// Reads the file, or its copy if the file is missing or corrupt.
+    fn read_either_copy(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, SealError> {
         match (self.read_checked(io, self.name), self.copy) {
             (Ok(None), Some(copy)) => self.read_checked(io, copy),
             (Err(reason @ SealError::Corrupt(_)), Some(copy)) => self.read_checked(io, copy)?.ok_or(reason).map(Some),
@@ -70,6 +71,7 @@ impl Sealed {
         }
     }
 
+    /// Returns the bytes of the file `name` after validating them, or `None` if it does not exist.
     fn read_checked(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, SealError> {
         if !io.list()?.iter().any(|listed| listed == name) {
             return Ok(None);

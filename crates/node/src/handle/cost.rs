@@ -28,13 +28,14 @@ const LOOKUP_US: u64 = 4;
 const STEP_US: u64 = 1;
 const BYTES_PER_US: usize = 1_024;
 /// The time that counting may take for one command. It runs on the thread that serves the client.
-const COUNTING_US: u64 = 256;
+const COUNTING_BUDGET_US: u64 = 256;
 /// The [`weight`] of an unknown number of keys.
 const SCAN_WEIGHT: u32 = 256;
 
 /// Returns the demand of a command whose entry has `bytes`, or `None` if it never has to wait.
 pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Option<Demand> {
-    let mut estimator = Estimator { published, counting_us: Some(COUNTING_US), signature: DefaultHasher::new() };
+    let mut estimator =
+        Estimator { published, counting_budget_us: Some(COUNTING_BUDGET_US), signature: DefaultHasher::new() };
     let (work_us, order) = match command {
         Kind::DeleteRange(delete) => (estimator.delete(delete), None),
         Kind::Txn(txn) | Kind::EssentialTxn(txn) => (estimator.txn(txn), None),
@@ -45,14 +46,15 @@ pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Opt
         Kind::Zookeeper(ZkCommand { action: Some(Action::Close(order)), .. }) => (WRITE_US, Some(*order)),
         _ => (WRITE_US, None),
     };
-    let cost = match estimator.counting_us {
+    let cost = match estimator.counting_budget_us {
         Some(_) => Cost::Micros(work_us + (bytes / BYTES_PER_US) as u64),
         None => Cost::Scan { signature: estimator.signature.finish() },
     };
 
+    // Even a cheap ZooKeeper write has a demand, because it must not pass a waiting write of its session.
     match order {
         Some(order) => Some(Demand { client: order.session.cast_unsigned(), cost, is_ordered: true }),
-        None => (!cost.is_trivial()).then(|| Demand { client: connection(), cost, is_ordered: false }),
+        None => (!cost.is_trivial()).then(|| Demand { client: connection_id(), cost, is_ordered: false }),
     }
 }
 
@@ -82,8 +84,9 @@ fn range_weight(range_end: &[u8]) -> u32 {
     if range_end.is_empty() { 1 } else { SCAN_WEIGHT }
 }
 
-/// The server runs all calls of a connection in one task, whatever its protocol.
-fn connection() -> u64 {
+/// Identifies the client's connection by the current task. The server runs all calls of a connection in one task,
+/// whatever its protocol.
+fn connection_id() -> u64 {
     let mut hasher = DefaultHasher::new();
     tokio::task::try_id().hash(&mut hasher);
     hasher.finish()
@@ -93,7 +96,8 @@ fn connection() -> u64 {
 struct Estimator<'a> {
     published: &'a Published,
     /// The time left for counting, or `None` once that has given up.
-    counting_us: Option<u64>,
+    counting_budget_us: Option<u64>,
+    /// Hashes the ranges and what is done to them. If counting gives up, this identifies commands that cost the same.
     signature: DefaultHasher,
 }
 
@@ -120,7 +124,7 @@ impl Estimator<'_> {
             (range.limit, range.revision, range.sort_target, range.count_only).hash(&mut self.signature);
             // The current keys say nothing about a past revision.
             if range.revision > 0 {
-                self.counting_us = None;
+                self.counting_budget_us = None;
             }
         }
         self.range(&range.key, &range.range_end, STEP_US)
@@ -132,6 +136,7 @@ impl Estimator<'_> {
 
     fn range(&mut self, from: &[u8], range_end: &[u8], per_key_us: u64) -> u64 {
         let to = match range_end {
+            // In etcd's API, this range has no upper end.
             [0] => None,
             // A single key, or an empty range.
             end if end <= from => return per_key_us.max(LOOKUP_US),
@@ -156,7 +161,7 @@ impl Estimator<'_> {
 
     /// Returns the cost of the records that `walk` visits, as far as there is time to count them.
     fn count(&mut self, per_key_us: u64, walk: impl FnOnce(&View, &mut Visitor<'_>) -> ControlFlow<()>) -> u64 {
-        let Some(available_us) = self.counting_us else { return 0 };
+        let Some(available_us) = self.counting_budget_us else { return 0 };
         let mut spent_us = LOOKUP_US;
         let mut keys = 0;
         let mut visit = |bytes: usize| {
@@ -166,7 +171,8 @@ impl Estimator<'_> {
         };
 
         let walked = self.published.load().view.with_bounded_scans(|view| walk(&view, &mut visit));
-        self.counting_us = walked.and(available_us.checked_sub(spent_us));
+        // `walked` is `None` if the scan gave up at a long run of deleted keys.
+        self.counting_budget_us = if walked.is_some() { available_us.checked_sub(spent_us) } else { None };
         LOOKUP_US + keys * per_key_us
     }
 }

@@ -58,6 +58,7 @@ impl Handle {
     /// # Errors
     /// `NoLeader` or `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
     pub async fn lease_renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+        // Stream 0 stands for a lease that is not a session.
         self.session_renew(id, 0).await
     }
 
@@ -109,14 +110,17 @@ impl Handle {
             return Err(Error::Stopped);
         }
 
-        // A sole member need not confirm its leadership.
+        // A sole member need not confirm its leadership, so it answers at once unless an unapplied entry affects the
+        // lease.
         if shared.reads_are_local() && shared.pending_queries.is_independent(&shared.lessor, op, id, shared.applied()) {
             let now_ms = shared.now_ms();
             let renews = op.renews();
             let found = shared.lessor.with_target(op, shared.term(), |expiry| {
                 op.execute(expiry, id, now_ms);
-                // Otherwise the renewal is queued until the lease's checkpoint is cleared.
-                (!renews || expiry.is_settled(id)).then(|| pending_queries::lease_times(expiry, id, renews, now_ms))
+                // A later leader would count from the lease's stored checkpoint, so a renewal is queued until that is
+                // cleared.
+                let may_answer = !renews || expiry.is_settled(id);
+                may_answer.then(|| pending_queries::lease_times(expiry, id, renews, now_ms))
             });
             if let Ok(Some(lease)) = found {
                 return Ok(Progress::Answered(Ok(lease)));

@@ -153,6 +153,7 @@ enum SlotState {
 
 #[derive(Debug)]
 struct Slot {
+    /// Counts the uses of the slot, so that a late result cannot reach a later request.
     generation: u64,
     state: SlotState,
     kind: Kind,
@@ -160,7 +161,8 @@ struct Slot {
     deadline_ms: u64,
     /// Tells the Raft thread whether a proposal may still be submitted.
     call: CallState,
-    /// The token of an expensive proposal, whose end the Raft thread must learn of.
+    /// The token of an expensive proposal. Those take turns (`raft::turns`), so the Raft thread must learn when one
+    /// ends.
     turn: Option<RequestToken>,
 }
 
@@ -187,7 +189,8 @@ pub(crate) struct Mailbox {
     runtime: u8,
     waiters: Mutex<WaiterTable>,
     outcomes: Mutex<OutcomeQueue>,
-    sweep: AtomicBool,
+    /// Asks the dispatch task to time out overdue waiters.
+    sweep_requested: AtomicBool,
     in_flight: Arc<InFlight>,
 }
 
@@ -201,7 +204,7 @@ impl Mailbox {
             runtime,
             waiters: Mutex::default(),
             outcomes: Mutex::default(),
-            sweep: AtomicBool::new(false),
+            sweep_requested: AtomicBool::new(false),
             in_flight,
         }
     }
@@ -219,13 +222,14 @@ impl Mailbox {
             return Err(Error::RequestTooManyRequests);
         }
         let mut waiters = lock(&self.waiters);
-        let Some(token) = waiters.open(self.runtime, Kind::Proposal, urgency, size, deadline_ms) else {
+        let Some(token) = waiters.take_slot(self.runtime, Kind::Proposal, urgency, size, deadline_ms) else {
             self.in_flight.release(1, size);
             return Err(Error::RequestTooManyRequests);
         };
 
         let slot = &mut waiters.slots[token.slot()];
-        slot.turn = demand.is_some_and(|demand| !demand.cost.is_trivial()).then_some(token);
+        let is_expensive = demand.is_some_and(|demand| !demand.cost.is_trivial());
+        slot.turn = is_expensive.then_some(token);
         slot.call.set(token, Interest::Waiting);
         let mut proposal = Proposal::for_call(token, encode(token), slot.call.clone());
         proposal.demand = demand;
@@ -239,7 +243,7 @@ impl Mailbox {
     pub(crate) fn read(self: &Arc<Self>, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut waiters = lock(&self.waiters);
         let token = waiters
-            .open(self.runtime, Kind::Read, Urgency::Bulk, 0, deadline_ms)
+            .take_slot(self.runtime, Kind::Read, Urgency::Bulk, 0, deadline_ms)
             .ok_or(Error::RequestTooManyRequests)?;
         waiters.reads.push(token);
         waiters.wake_dispatcher();
@@ -250,8 +254,9 @@ impl Mailbox {
     pub(crate) fn query_lease(self: &Arc<Self>, id: LeaseId, op: LeaseOp, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut waiters = lock(&self.waiters);
         let urgency = if op == LeaseOp::Nothing { Urgency::Bulk } else { Urgency::Urgent };
-        let token =
-            waiters.open(self.runtime, Kind::Lease, urgency, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
+        let token = waiters
+            .take_slot(self.runtime, Kind::Lease, urgency, 0, deadline_ms)
+            .ok_or(Error::RequestTooManyRequests)?;
         waiters.lease_queries.push(LeaseQuery { token, id, op });
         waiters.wake_dispatcher();
         Ok(Waiting { mailbox: Arc::clone(self), token })
@@ -259,7 +264,7 @@ impl Mailbox {
 
     /// Returns whether more than half of the slots are free.
     pub(crate) fn has_spare_slots(&self) -> bool {
-        lock(&self.waiters).waiting() < SLOTS / 2
+        lock(&self.waiters).used_slots() < SLOTS / 2
     }
 
     /// Delivers results from a member thread with a single wake-up. Leaves `outcomes` empty.
@@ -282,10 +287,10 @@ impl Mailbox {
 
     /// Makes the dispatch task time out overdue waiters.
     pub(crate) fn sweep(&self) {
-        if lock(&self.waiters).waiting() == 0 {
+        if lock(&self.waiters).used_slots() == 0 {
             return;
         }
-        self.sweep.store(true, Relaxed);
+        self.sweep_requested.store(true, Relaxed);
         let dispatcher = lock(&self.outcomes).dispatcher.take();
         if let Some(dispatcher) = dispatcher {
             dispatcher.wake();
@@ -295,7 +300,7 @@ impl Mailbox {
     /// Fails every pending request with `error`.
     pub(crate) fn fail_all(&self, error: Error) {
         let mut waiters = lock(&self.waiters);
-        let all: Vec<_> = (0..waiters.slots.len()).filter(|slot| waiters.slots[*slot].is_open()).collect();
+        let all: Vec<_> = (0..waiters.slots.len()).filter(|slot| waiters.slots[*slot].is_unanswered()).collect();
         let wakers = waiters.fail(&all, error, &self.in_flight);
         drop(waiters);
         wakers.into_iter().for_each(Waker::wake);
@@ -304,14 +309,14 @@ impl Mailbox {
 
 impl Slot {
     /// Returns whether the slot is still waiting for a result.
-    fn is_open(&self) -> bool {
+    fn is_unanswered(&self) -> bool {
         matches!(self.state, SlotState::Waiting(_) | SlotState::Abandoned)
     }
 }
 
 impl WaiterTable {
     /// Takes a free slot for a request. Returns `None` if there is none for its urgency.
-    fn open(
+    fn take_slot(
         &mut self,
         runtime: u8,
         kind: Kind,
@@ -319,7 +324,7 @@ impl WaiterTable {
         size: usize,
         deadline_ms: u64,
     ) -> Option<RequestToken> {
-        if urgency == Urgency::Bulk && self.waiting() >= SLOTS - RESERVED_SLOTS {
+        if urgency == Urgency::Bulk && self.used_slots() >= SLOTS - RESERVED_SLOTS {
             return None;
         }
         let slot = match self.free.pop() {
@@ -350,20 +355,20 @@ impl WaiterTable {
         }
     }
 
-    fn waiting(&self) -> usize {
+    fn used_slots(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    fn close(&mut self, slot: usize) {
+    fn free_slot(&mut self, slot: usize) {
         self.slots[slot].state = SlotState::Free;
         self.free.push(u16::try_from(slot).expect("SLOTS fits 16 bits"));
     }
 
-    /// Stores a result in its slot. A late or duplicate result is ignored, because the slot is closed or has another
-    /// generation.
+    /// Stores a result in its slot, and returns the handler's waker. Adds a proposal's share of the in-flight limits to
+    /// `freed`. A late or duplicate result is ignored, because the slot is answered, free or of another generation.
     fn settle(&mut self, token: RequestToken, outcome: Outcome, freed: &mut Load) -> Option<Waker> {
         let slot = self.slots.get_mut(token.slot())?;
-        if slot.generation != token.generation() || !slot.is_open() {
+        if slot.generation != token.generation() || !slot.is_unanswered() {
             return None;
         }
         if slot.kind == Kind::Proposal {
@@ -375,7 +380,8 @@ impl WaiterTable {
         match std::mem::replace(&mut slot.state, SlotState::Ready(outcome)) {
             SlotState::Waiting(waker) => waker,
             _ => {
-                self.close(token.slot());
+                // The slot was abandoned, so no handler will take the result.
+                self.free_slot(token.slot());
                 None
             }
         }
@@ -386,6 +392,7 @@ impl WaiterTable {
         let mut wakers = Vec::with_capacity(slots.len());
         for &slot in slots {
             let entry = &self.slots[slot];
+            // The runtime is left at 0, because slot and generation identify a request within this table.
             let token = RequestToken::new(entry.generation, u16::try_from(slot).expect("SLOTS fits 16 bits"), 0);
             let outcome = entry.kind.failed(error);
             wakers.extend(self.settle(token, outcome, &mut freed));
@@ -416,7 +423,7 @@ impl Waiting {
 
     fn if_unanswered(&self, change: impl FnOnce(&mut Slot)) {
         let slot = &mut lock(&self.mailbox.waiters).slots[self.token.slot()];
-        if slot.generation == self.token.generation() && slot.is_open() {
+        if slot.generation == self.token.generation() && slot.is_unanswered() {
             change(slot);
         }
     }
@@ -432,8 +439,9 @@ impl Future for Waiting {
         assert_eq!(entry.generation, self.token.generation(), "a slot is not reused while its handler waits");
         match std::mem::replace(&mut entry.state, SlotState::Free) {
             SlotState::Ready(outcome) => {
-                waiters.close(slot);
+                waiters.free_slot(slot);
                 if let Outcome::Response(Ok(result)) = &outcome {
+                    // Count the entry's apply time as work of the call that is being polled.
                     work::add(result.apply_time);
                 }
                 Poll::Ready(outcome)
@@ -455,6 +463,7 @@ impl Drop for Waiting {
         let mut waiters = lock(&self.mailbox.waiters);
         let slot = self.token.slot();
         let entry = &mut waiters.slots[slot];
+        // The result was taken, and the slot now serves another request.
         if entry.generation != self.token.generation() {
             return;
         }
@@ -463,7 +472,7 @@ impl Drop for Waiting {
                 entry.state = SlotState::Abandoned;
                 entry.call.set(self.token, Interest::Ended);
             }
-            SlotState::Ready(_) => waiters.close(slot),
+            SlotState::Ready(_) => waiters.free_slot(slot),
             SlotState::Free | SlotState::Abandoned => {}
         }
     }
@@ -510,9 +519,9 @@ impl Dispatcher {
         }
         self.mailbox.in_flight.release(freed.writes, freed.bytes);
 
-        if self.mailbox.sweep.swap(false, Relaxed) {
+        if self.mailbox.sweep_requested.swap(false, Relaxed) {
             let now_ms = (self.now_ms)();
-            let is_overdue = |slot: &Slot| slot.is_open() && slot.deadline_ms <= now_ms;
+            let is_overdue = |slot: &Slot| slot.is_unanswered() && slot.deadline_ms <= now_ms;
             let slots: Vec<_> = (0..waiters.slots.len()).filter(|slot| is_overdue(&waiters.slots[*slot])).collect();
             self.wakers.extend(waiters.fail(&slots, Error::Timeout, &self.mailbox.in_flight));
         }
@@ -530,8 +539,10 @@ impl Dispatcher {
             (!queries.is_empty()).then_some(Event::LeaseQueries(queries)),
             (!ended_turns.is_empty()).then_some(Event::TurnsEnded(ended_turns)),
         ];
-        events.iter().all(Option::is_none)
-            || self.raft.with_inline_steps(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
+        if events.iter().all(Option::is_none) {
+            return true;
+        }
+        self.raft.with_inline_steps(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
     }
 }
 

@@ -1,6 +1,8 @@
 //! The only async interface to a member.
 //!
 //! A proposal that exceeds the quota or the agreed feature level is rejected before it reaches the log.
+//! The *feature level* says which commands all members understand. A new cluster starts at level 1. An upgrade is
+//! *finalized* once the cluster has agreed on this version's level.
 //!
 //! # Why local reads are linearizable
 //!
@@ -105,6 +107,7 @@ pub struct Handle {
     known_level: Arc<AtomicU32>,
     /// The second in which a proposal last checked for a finalization.
     finalization_checked_s: Arc<AtomicU64>,
+    /// When [`Self::wait_for_first_level`] stops waiting. Its first call sets this for all later ones.
     level_deadline_ms: Arc<OnceLock<u64>>,
 }
 
@@ -151,7 +154,8 @@ impl Handle {
             return true;
         }
         let now_s = self.shared.coarse_ms() / 1_000;
-        self.finalization_checked_s.swap(now_s, Relaxed) != now_s && self.is_at_level(state::LEVEL)
+        let last_checked_s = self.finalization_checked_s.swap(now_s, Relaxed);
+        last_checked_s != now_s && self.is_at_level(state::LEVEL)
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -196,6 +200,8 @@ impl Handle {
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
         let state::Properties { level, cost, .. } = state::Properties::of(&command);
+        // The waits are rare. They are boxed to keep this future small, and skipped when possible to avoid the
+        // allocation.
         if !self.is_at_level(level) && !Box::pin(self.has_level(level)).await {
             return Err(if level > version::LAST_AUTOMATIC_LEVEL {
                 Error::UpgradeNotFinalized
@@ -205,9 +211,8 @@ impl Handle {
         }
 
         // The level also decides how idempotent requests are hashed, and how large an entry may be.
-        if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64)
-            && !self.is_at_level(state::SHA256_LEVEL)
-        {
+        let depends_on_level = !idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64;
+        if depends_on_level && !self.is_at_level(state::SHA256_LEVEL) {
             Box::pin(self.wait_for_first_level()).await;
         }
 
@@ -257,8 +262,9 @@ impl Handle {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
         let disks_full = shared.space.is_low() && shared.is_sole();
-        let fits = || shared.quota.admits(cost, || self.engine.logical_bytes()) || self.reclaims_znodes_for(cost);
-        if cost == 0 || (!disks_full && fits()) {
+        // A request that fits is also counted against the quota.
+        let try_admit = || shared.quota.admits(cost, || self.engine.logical_bytes()) || self.reclaims_znodes_for(cost);
+        if cost == 0 || (!disks_full && try_admit()) {
             return None;
         }
         Some(if disks_full {
@@ -277,6 +283,7 @@ impl Handle {
         self.submit(None, proposer::raise(alarm), Bytes::new()).ok()
     }
 
+    /// Like [`Self::propose_until`], without checking the command's feature level or the quota.
     async fn propose_unchecked(
         &self,
         call_ended: impl Future<Output = ()>,
@@ -322,6 +329,7 @@ impl Handle {
         if size > self.limits.max_request_bytes + HEADER_BYTES {
             return Err(Error::RequestTooLarge);
         }
+        // The caller is added only now, so it does not count against the request's size limit.
         if let Some(caller) = caller {
             entry.header.as_mut().expect("encode::entry makes a header").caller = Some(caller);
             size = entry.encoded_len();
@@ -410,8 +418,12 @@ impl Handle {
             Err(ReadError::Truncated | ReadError::Unavailable) => None,
             Err(failed) => stop_process(failed),
         };
+        if first > last {
+            return None;
+        }
+
         // Read the first entry separately. The caller already has it and must make progress however large it is.
-        let mut entries = read(first, (first <= last).then(|| first.next())?)?;
+        let mut entries = read(first, first.next())?;
         entries.extend(read(first.next(), last.next())?);
         self.shared.record_backup_read(first);
         Some(entries)
@@ -474,7 +486,8 @@ impl Handle {
     #[must_use]
     pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
         let all = self.shared.stats.traffic();
-        all.into_iter().find(|(other, _)| *other == member)?.1.connected_for()
+        let (_, traffic) = all.into_iter().find(|(other, _)| *other == member)?;
+        traffic.connected_for()
     }
 
     /// Returns the leader's recent view of each member's progress.
@@ -535,6 +548,7 @@ impl Handle {
     pub fn logical_size(&self) -> Size {
         let physical = self.size();
         let logical = self.engine.logical_bytes();
+        // The share that is in use is taken from the physical size.
         let in_use = u128::from(logical) * u128::from(physical.in_use) / u128::from(physical.on_disk.max(1));
         Size { on_disk: logical, in_use: u64::try_from(in_use).unwrap_or(logical) }
     }

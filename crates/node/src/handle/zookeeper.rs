@@ -141,7 +141,7 @@ impl Handle {
     }
 
     /// Znodes have no history, so their overwritten versions must not raise NOSPACE. Just below the quota, writes wait
-    /// until a full compaction has shown how much of the store is live.
+    /// until a full compaction has shown how much of the store is live. This starts one if it may free enough.
     fn must_wait_for_reclaim(&self, cost: u64) -> bool {
         let shared = &self.shared;
         cost > 0
@@ -174,7 +174,8 @@ impl Handle {
     /// # Errors
     /// As for [`Handle::propose`].
     pub async fn zk_reap(&self) -> Result<(), Error> {
-        // Followers ask too, because the leader may have no ZooKeeper listener. They leave the time to the leader.
+        // Followers ask too, because the leader may have no ZooKeeper listener. They send the time 0, which the leader
+        // replaces with its own, and treat every candidate as possibly due.
         let now_ms = self.shared.leading().then(|| self.shared.host.wall_clock_ms());
         let reap = ZkCommand { time_ms: now_ms.unwrap_or(0), action: Some(Action::Reap(ZkReap {})) };
 

@@ -54,14 +54,15 @@ impl Backup {
         let revision = point.revision;
         let sender = BackupSender { channel, remaining: estimate, uncharged: 0, applied: point.index, shared };
 
-        let work = move || {
+        let write_backup = move || {
+            // Keeps the view's history from being reclaimed until the backup ends.
             let _pin = pin;
             match format {
                 BackupFormat::Snapshot => sender.write_snapshot(view, point),
                 BackupFormat::Etcd => sender.write_etcd_file(view, point),
             }
         };
-        spawn_background("backup", work).ok().map(|_| Self { revision, chunks })
+        spawn_background("backup", write_backup).ok().map(|_| Self { revision, chunks })
     }
 }
 
@@ -103,6 +104,7 @@ impl BackupSender {
         let export = Export::measure(view, point, &self.shared.temp_dir.clone(), &mut |bytes| self.throttle(bytes));
         self.remaining = export.bytes();
         export.write(&mut BufWriter::with_capacity(ETCD_CHUNK_BYTES, self)).inspect_err(|error| {
+            // A broken pipe only means that the client has gone.
             if error.kind() != io::ErrorKind::BrokenPipe {
                 tracing::error!(target: "conclave", %error, "cannot complete the snapshot");
             }
@@ -121,7 +123,9 @@ impl BackupSender {
         if self.uncharged >= QUANTUM_BYTES && !self.channel.is_closed() {
             let throttle = &self.shared.throttle;
             let applied = self.shared.applied();
-            let is_idle = std::mem::replace(&mut self.applied, applied) == applied;
+            // The throttle may exempt a backup while no writes are applied.
+            let is_idle = applied == self.applied;
+            self.applied = applied;
             throttle.pause(throttle.charge_backup(std::mem::take(&mut self.uncharged), is_idle));
         }
     }

@@ -36,10 +36,14 @@ impl Digests {
 
     /// Adds an entry's digest. A gap or a missing digest resets the sums.
     pub(crate) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
-        let Some(digest) = digest.filter(|_| index == self.last.next()) else {
-            *self = Self::after(index);
-            return;
+        let digest = match digest {
+            Some(digest) if index == self.last.next() => digest,
+            _ => {
+                *self = Self::after(index);
+                return;
+            }
         };
+
         if self.sums.len() == MAX_SUMS {
             self.sums.pop_front();
         }
@@ -47,10 +51,12 @@ impl Digests {
         self.last = index;
     }
 
+    /// The index of the oldest running sum.
     fn first(&self) -> LogIndex {
         LogIndex(self.last.0 + 1 - self.sums.len() as u64)
     }
 
+    /// Sums the digests of the entries above `after` up to `last`. Returns `None` unless all of them are covered.
     fn sum(&self, after: LogIndex, last: LogIndex) -> Option<u64> {
         let running_sum =
             |index: LogIndex| self.sums.get(usize::try_from(index.0.checked_sub(self.first().0)?).ok()?).copied();
@@ -87,7 +93,7 @@ struct Round {
     after: LogIndex,
     last: LogIndex,
     since_ms: u64,
-    /// Includes this member's sum.
+    /// The responses so far, and this member's own sum. `None` means that a member's sums do not cover the range.
     sums: BTreeMap<MemberId, Option<u64>>,
 }
 

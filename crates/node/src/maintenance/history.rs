@@ -42,10 +42,12 @@ pub(crate) struct ReclaimWork {
     /// History from here on may still take space.
     from: Revision,
     ranges: Vec<CompactionRange>,
+    /// The pause after each chunk that etcd's flags ask for. `paused_until` is the end of the current one.
     pause: Duration,
     paused_until: Option<Instant>,
     /// Rewritten bytes not yet charged to the throttle. Charging a whole chunk at once would stall other jobs.
     uncharged: u64,
+    /// The end of the delay that the member's background rate ([`Throttle`]) asks for.
     throttled_until: Option<Instant>,
 }
 
@@ -69,7 +71,7 @@ impl ReclaimWork {
     }
 
     /// Plans the work after history below `floor` was dropped. A non-empty plan subsumes any unfinished one.
-    pub(crate) fn dropped(&mut self, engine: &Engine, floor: Revision) {
+    pub(crate) fn plan(&mut self, engine: &Engine, floor: Revision) {
         let chunks = engine.stale(floor);
         if !chunks.is_empty() {
             self.begin(chunks, floor);
@@ -84,12 +86,13 @@ impl ReclaimWork {
     }
 
     /// Discards the pending work, which a full compaction covers.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         self.ranges.clear();
     }
 
     /// Returns the delay before the next step, or `None` if no work is left.
-    pub(crate) fn wait(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn next_delay(&self, now: Instant) -> Option<Duration> {
+        // Charging the last chunk continues during the pause. Only the next chunk waits for both.
         let until = if self.uncharged > 0 { self.throttled_until } else { self.throttled_until.max(self.paused_until) };
         let delay = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
         (self.uncharged > 0 || !self.ranges.is_empty()).then_some(delay)
@@ -97,7 +100,7 @@ impl ReclaimWork {
 
     /// Compacts a chunk if one is due. `hurry` skips all pauses when the space is needed.
     pub(crate) fn step(&mut self, engine: &Engine, throttle: &Throttle, now: Instant, hurry: bool) {
-        let is_due = self.uncharged == 0 && self.wait(now) == Some(Duration::ZERO);
+        let is_due = self.uncharged == 0 && self.next_delay(now) == Some(Duration::ZERO);
         if (hurry || is_due)
             && let Some(chunk) = self.ranges.pop()
         {
@@ -154,23 +157,23 @@ mod tests {
             count
         };
         let mut work = ReclaimWork::new(&engine, ReclaimThrottle { batch: 1, pause_ms: 3 });
-        assert_eq!((work.from, work.wait(Instant::now())), (Revision(5), None));
+        assert_eq!((work.from, work.next_delay(Instant::now())), (Revision(5), None));
         engine.drop_history(Revision(2_005));
-        work.dropped(&engine, Revision(2_005));
+        work.plan(&engine, Revision(2_005));
         // One chunk for each of three small families. 2,000 revisions at 3 ms each are spread over three pauses.
         let now = Instant::now();
         let pause = Duration::from_secs(2);
-        assert_eq!((work.ranges.len(), work.wait(now)), (3, Some(Duration::ZERO)));
+        assert_eq!((work.ranges.len(), work.next_delay(now)), (3, Some(Duration::ZERO)));
         work.step(&engine, &Throttle::default(), now, false);
         work.step(&engine, &Throttle::default(), now + pause / 2, false);
-        assert_eq!((work.ranges.len(), work.wait(now + pause / 2)), (2, Some(pause / 2)));
+        assert_eq!((work.ranges.len(), work.next_delay(now + pause / 2)), (2, Some(pause / 2)));
         assert_eq!(entries(), 2_996, "the index comes next");
         let slow = Throttle::new(ThrottleRates { background_bytes: 1, ..Default::default() }, Host::default());
         work.step(&engine, &slow, now + pause, false);
-        assert!(work.wait(now + pause) > Some(100 * pause), "the background rate applies too");
+        assert!(work.next_delay(now + pause) > Some(100 * pause), "the background rate applies too");
         assert_eq!((work.ranges.len(), entries()), (1, 995));
         // There is no pause when the space is needed.
         work.step(&engine, &Throttle::default(), now + pause, true);
-        assert_eq!(work.wait(now + pause), None);
+        assert_eq!(work.next_delay(now + pause), None);
     }
 }

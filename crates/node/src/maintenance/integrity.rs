@@ -57,11 +57,14 @@ impl<Io: LogIo> RaftStage<Io> {
         None
     }
 
+    /// Acts on a finished comparison, sends the due requests, and exits if the others can repair damage that a scrub
+    /// found.
     pub(crate) fn poll_integrity(&mut self, now_ms: u64) {
         let voters = self.transport.member_list().borrow().voters();
         match self.comparing.finish_round(now_ms, &voters) {
             // Raising the alarm again would stop the healthy majority for nothing.
             _ if self.shared.readiness.has_diverged() => {
+                // The member still votes, but no longer leads.
                 self.driver.fence();
                 self.shared.findings.may_discard_store.store(self.others_can_repair(&voters), Relaxed);
             }

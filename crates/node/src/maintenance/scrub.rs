@@ -30,7 +30,8 @@ struct Scrubber<Io: LogIo> {
     shared: Arc<Shared>,
     store: Box<dyn Scrub>,
     log: LogReader<Io>,
-    end: mpsc::Receiver<Infallible>,
+    /// Carries no messages. It disconnects when the member stops.
+    stop: mpsc::Receiver<Infallible>,
 }
 
 /// The member is stopping, so the scrub ends early.
@@ -64,9 +65,11 @@ pub(crate) fn start<Io: LogIo>(
         return Ok(None);
     }
 
-    let (alive, end) = mpsc::sync_channel(0);
-    let first_delay = interval.min(MAX_FIRST_DELAY).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
-    let scrubber = Scrubber { shared, store, log, end };
+    let (alive, stop) = mpsc::sync_channel(0);
+    // From 0.5 to 1.
+    let jitter = 0.5 + f32::from(seed as u8) / 512.0;
+    let first_delay = interval.min(MAX_FIRST_DELAY).mul_f32(jitter);
+    let scrubber = Scrubber { shared, store, log, stop };
     let thread = spawn_background("scrub", move || {
         let Err(Stopping) = scrubber.run(first_delay, interval);
     })?;
@@ -98,7 +101,7 @@ impl<Io: LogIo> Scrubber<Io> {
     }
 
     fn pause(&self, time: Duration) -> Result<(), Stopping> {
-        if self.end.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopping) }
+        if self.stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopping) }
     }
 
     fn throttle(&self, bytes: usize) -> Result<(), Stopping> {

@@ -1,4 +1,6 @@
 //! Calls started and handled, by method and code.
+//!
+//! In `Durations<FIRST_US, BUCKETS>`, the first bucket ends at `FIRST_US` microseconds, and each further bound doubles.
 
 use std::time::Duration;
 

@@ -1,4 +1,14 @@
 //! Peer admission. A peer is validated and recorded on disk before its messages are accepted.
+//!
+//! The dialing member sends [`Gate::hello`]. Its peer answers with [`Gate::validate_hello`], and the dialer checks that
+//! answer with [`Gate::validate_reply`]. Both ends decide in [`Gate::admit`].
+//!
+//! - An *incarnation* is the random ID of a data directory. A member that returns with another one has lost its data.
+//! - A *cohort* lists the incarnations that created the cluster (`bootstrap`). Cohorts that disagree about a member
+//!   *conflict*: the cluster was created twice.
+//! - A member is *undecided* while it may still create a cluster, and *late* if its cohort does not list it.
+//!
+//! Each `mutants::is` marks a defect that is planted to check the tests. It is always false in a release.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,11 +45,11 @@ pub struct Gate<Io: LogIo> {
     role: StartRole,
     /// The other members according to the join response. Empty if this process did not ask to join.
     joined_with: BTreeSet<MemberId>,
-    inner: Mutex<Inner<Io>>,
+    state: Mutex<GateState<Io>>,
 }
 
 #[derive(Debug)]
-struct Inner<Io: LogIo> {
+struct GateState<Io: LogIo> {
     member_list: MemberList,
     /// Addresses that members advertised. Some members are not in the table yet: a lagging member must be able to
     /// respond to a leader that was added in the meantime.
@@ -52,12 +62,13 @@ struct Inner<Io: LogIo> {
     unidentified: BTreeSet<MemberId>,
 }
 
-impl<Io: LogIo> Inner<Io> {
+impl<Io: LogIo> GateState<Io> {
     /// Classifies a peer. A removed member keeps voting until it is notified, so only a voter may notify it: the other
     /// voters may not know of the removal yet, and learn of it only from voters.
     fn belongs(&self, local_id: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
         let MemberList { members, learners, removed } = &self.member_list;
         if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
+            // `Once` makes the reply say that the peer was removed.
             return if learners.contains(&local_id) { Belongs::Unknown } else { Belongs::Once };
         }
         let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
@@ -138,7 +149,7 @@ impl<Io: LogIo> Gate<Io> {
             identity,
             role,
             joined_with,
-            inner: Mutex::new(Inner {
+            state: Mutex::new(GateState {
                 member_list,
                 advertised: members_at_join,
                 known,
@@ -149,23 +160,23 @@ impl<Io: LogIo> Gate<Io> {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner<Io>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, GateState<Io>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the membership.
     pub fn follow(&self, member_list: MemberList) {
-        let mut inner = self.lock();
-        inner.advertised.retain(|member, _| !member_list.removed.contains(member));
-        inner.member_list = member_list;
+        let mut state = self.lock();
+        state.advertised.retain(|member, _| !member_list.removed.contains(member));
+        state.member_list = member_list;
     }
 
     /// Returns the addresses of all members, including this one, from the table and from hellos.
     #[must_use]
     pub fn addresses(&self) -> BTreeMap<MemberId, Vec<String>> {
-        let inner = self.lock();
-        let mut all = inner.member_list.members.clone();
-        for (member, urls) in &inner.advertised {
+        let state = self.lock();
+        let mut all = state.member_list.members.clone();
+        for (member, urls) in &state.advertised {
             let known = all.entry(*member).or_default();
             let more: Vec<_> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
             known.extend(more);
@@ -176,23 +187,24 @@ impl<Io: LogIo> Gate<Io> {
     /// Returns this member's peer URLs.
     #[must_use]
     pub fn my_urls(&self) -> Vec<String> {
-        let inner = self.lock();
-        inner
+        let state = self.lock();
+        state
             .member_list
             .members
             .get(&self.identity.member)
-            .or(inner.advertised.get(&self.identity.member))
+            .or(state.advertised.get(&self.identity.member))
             .cloned()
             .unwrap_or_default()
     }
 
     /// Records the addresses that an admitted member advertised. Returns true if they are new.
     pub fn record_advertised(&self, admitted: Admitted, urls: Vec<String>) -> bool {
-        let mut inner = self.lock();
-        if urls.is_empty() || inner.member_list.members.get(&admitted.member) == Some(&urls) {
+        let mut state = self.lock();
+        if urls.is_empty() || state.member_list.members.get(&admitted.member) == Some(&urls) {
             return false;
         }
-        inner.advertised.insert(admitted.member, urls.clone()) != Some(urls)
+        let previous = state.advertised.insert(admitted.member, urls.clone());
+        previous != Some(urls)
     }
 
     #[must_use]
@@ -211,56 +223,61 @@ impl<Io: LogIo> Gate<Io> {
         theirs: &Bootstrap,
         may_be_new: bool,
     ) -> Result<Admitted, AdmissionError> {
-        let mut inner = self.lock();
+        let mut state = self.lock();
         let PeerIdentity { member, incarnation, .. } = *other;
-        let conflicts = theirs.conflicts(&self.identity, self.role, &inner.known);
-        // A member of an abandoned conversion knows outdated incarnations, and must not make their owners exit.
+        let conflicts = theirs.conflicts(&self.identity, self.role, &state.known);
+        // A member of an abandoned conversion from etcd knows outdated incarnations, and must not make their owners
+        // exit.
         if conflicts && other.cluster == self.identity.cluster && theirs.cohort.contains_key(&CONVERSION_ATTEMPT) {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known: None });
         }
 
-        // Validate the peer against its own cohort, if this member has none yet.
-        let adopts_cohort = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
-        let cohort = if adopts_cohort { &theirs.cohort } else { inner.known.cohort() };
+        // A member that has no cohort yet adopts the peer's, and validates the peer against that.
+        let adopts_cohort = !conflicts && state.known.cohort().is_empty() && !theirs.cohort.is_empty();
+        let cohort = if adopts_cohort { &theirs.cohort } else { state.known.cohort() };
         let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);
         let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
-        let known = cohort.get(&member).copied().or(inner.known.get(member));
-        validate(&self.identity, other, inner.belongs(self.identity.member, member, may_be_new), known)
+        let known = cohort.get(&member).copied().or(state.known.get(member));
+        validate(&self.identity, other, state.belongs(self.identity.member, member, may_be_new), known)
             .map_err(|rejection| AdmissionError::Rejected { rejection, known })?;
+        // Planted defect: admits a member that has lost its data.
         if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {
             return Ok(admitted);
         }
 
         // Even a peer with another history shows that a cluster exists.
         if adopts_cohort {
-            inner.known.set_cohort(theirs.cohort.clone()).map_err(AdmissionError::Disk)?;
-            inner.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
+            state.known.set_cohort(theirs.cohort.clone()).map_err(AdmissionError::Disk)?;
+            state.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
         } else if !theirs.undecided {
-            self.record_cluster_seen(&mut inner).map_err(AdmissionError::Disk)?;
+            self.record_cluster_seen(&mut state).map_err(AdmissionError::Disk)?;
         }
         if conflicts {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known });
         }
 
-        if theirs.cohort.get(&member) == Some(&incarnation) && !inner.known.cohort().contains_key(&member) {
-            bootstrap::add_to_cohort(&mut inner.known, member, incarnation).map_err(AdmissionError::Disk)?;
+        // A late peer may have added itself to its cohort to complete a majority. Every member that it meets adds it
+        // too.
+        if theirs.cohort.get(&member) == Some(&incarnation) && !state.known.cohort().contains_key(&member) {
+            bootstrap::add_to_cohort(&mut state.known, member, incarnation).map_err(AdmissionError::Disk)?;
         }
-        inner.known.remember(member, incarnation).map_err(AdmissionError::Disk)?;
+        state.known.remember(member, incarnation).map_err(AdmissionError::Disk)?;
         Ok(admitted)
     }
 
     /// Keeps this directory from ever creating a cluster with a mere majority.
-    fn record_cluster_seen(&self, inner: &mut Inner<Io>) -> io::Result<()> {
-        if bootstrap::is_undecided(self.role, &inner.known) { inner.known.set_seen_cluster() } else { Ok(()) }
+    fn record_cluster_seen(&self, state: &mut GateState<Io>) -> io::Result<()> {
+        if bootstrap::is_undecided(self.role, &state.known) { state.known.set_seen_cluster() } else { Ok(()) }
     }
 
     /// Records a handshake that either end refused. If the peer has data, this directory must not create a cluster.
     fn record_refusal(&self, peer: PeerIdentity, peer_urls: Vec<String>, rejection: Rejection) -> io::Result<()> {
-        let mut inner = self.lock();
-        let may_create = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &inner.known);
-        if may_create && peer.last > LogIndex(0) && !mutants::is(Mutant::RefusalCountsAsAbsence) {
-            inner.objection.get_or_insert(Objection { peer, peer_urls, rejection });
-            self.record_cluster_seen(&mut inner)?;
+        let mut state = self.lock();
+        let may_create = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &state.known);
+        let peer_has_data = peer.last > LogIndex(0);
+        if may_create && peer_has_data && !mutants::is(Mutant::RefusalCountsAsAbsence) {
+            state.objection.get_or_insert(Objection { peer, peer_urls, rejection });
+            self.record_cluster_seen(&mut state)?;
         }
         Ok(())
     }
@@ -297,8 +314,11 @@ impl<Io: LogIo> Gate<Io> {
     #[must_use]
     pub fn is_current(&self, peer: Admitted) -> bool {
         let allows = |cohort: &Cohort| cohort.is_empty() || cohort.get(&peer.member) == Some(&peer.incarnation);
-        (!peer.provisional || allows(self.lock().known.cohort()))
-            && (!peer.was_late || bootstrap::is_late(&self.identity, &self.lock().known))
+        if peer.provisional && !allows(self.lock().known.cohort()) {
+            return false;
+        }
+        let has_added_itself = peer.was_late && !bootstrap::is_late(&self.identity, &self.lock().known);
+        !has_added_itself
     }
 
     /// Returns whether an initial member's first start may run Raft, after it has dialed the others for `waited`.
@@ -306,13 +326,14 @@ impl<Io: LogIo> Gate<Io> {
     /// # Errors
     /// Fails if the decision cannot be stored.
     pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
-        let Inner { member_list, known, accepted, objection, unidentified, .. } = &mut *self.lock();
-        let may_exist = objection.is_some() || !unidentified.is_empty();
-        if may_exist && self.role == StartRole::Initial && !bootstrap::is_late(&self.identity, known) {
+        let GateState { member_list, known, accepted, objection, unidentified, .. } = &mut *self.lock();
+        let cluster_may_exist = objection.is_some() || !unidentified.is_empty();
+        if cluster_may_exist && self.role == StartRole::Initial && !bootstrap::is_late(&self.identity, known) {
             return Ok(false);
         }
 
-        // Initial members may have left. No current member has heard from an earlier directory.
+        // A member that asked to join waits for the current members, because initial ones may have left. If all accept
+        // it, none has heard from an earlier directory with its ID.
         if !self.joined_with.is_empty() && self.joined_with.iter().all(|member| accepted.contains_key(member)) {
             return Ok(true);
         }
@@ -336,12 +357,16 @@ impl<Io: LogIo> Gate<Io> {
         let urls = reachable(&hello.peer_urls);
         let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
         let rejected = |rejection| Err((peer.member, rejection));
-        let (admission, known) = match purpose.map(|purpose| (self.admit(&peer, &theirs, !urls.is_empty()), purpose)) {
-            Some((Ok(admitted), purpose)) => (Ok((admitted, purpose, peer.last)), Some(peer.incarnation)),
-            Some((Err(AdmissionError::Rejected { rejection, known }), _)) => (rejected(rejection), known),
-            Some((Err(AdmissionError::Disk(error)), _)) => return Err(error),
+        let may_be_new = !urls.is_empty();
+        let (admission, known) = match purpose {
+            Some(purpose) => match self.admit(&peer, &theirs, may_be_new) {
+                Ok(admitted) => (Ok((admitted, purpose, peer.last)), Some(peer.incarnation)),
+                Err(AdmissionError::Rejected { rejection, known }) => (rejected(rejection), known),
+                Err(AdmissionError::Disk(error)) => return Err(error),
+            },
             None => (rejected(Rejection::Malformed), None),
         };
+
         // `admit` has recorded a conflict of histories, and the reply to this member's own hello will name its cause.
         if let Err((_, rejection)) = admission
             && rejection != Rejection::History
@@ -349,8 +374,11 @@ impl<Io: LogIo> Gate<Io> {
             self.record_refusal(peer, urls.clone(), rejection)?;
         }
 
-        let moved = admission.as_ref().is_ok_and(|(admitted, ..)| self.record_advertised(*admitted, urls));
-        let decision = admission.as_ref().map(|_| ()).map_err(|(_, rejection)| *rejection);
+        let (decision, moved) = match admission {
+            Ok((admitted, ..)) => (Ok(()), self.record_advertised(admitted, urls)),
+            Err((_, rejection)) => (Err(rejection), false),
+        };
+
         // A refused peer learns only whether this member is known to be empty.
         let ours = self.bootstrap();
         let is_empty = ours.undecided && self.role == StartRole::Initial;
@@ -372,7 +400,8 @@ impl<Io: LogIo> Gate<Io> {
         reply: &pb::HelloReply,
     ) -> Result<(Admitted, LogIndex), HandshakeFailure> {
         let outcome = self.admit_reply(target, reply);
-        self.set_unidentified(target, outcome.is_err() && !Bootstrap::decode(reply.bootstrap.as_ref()).undecided);
+        let is_unidentified = outcome.is_err() && !Bootstrap::decode(reply.bootstrap.as_ref()).undecided;
+        self.set_unidentified(target, is_unidentified);
         if let Err(HandshakeFailure::Rejected(rejection) | HandshakeFailure::RejectedByPeer(rejection)) = outcome {
             let (peer, _) = handshake::read_reply(reply, self.identity.member);
             let urls = self.addresses().remove(&target).unwrap_or_default();
@@ -388,6 +417,7 @@ impl<Io: LogIo> Gate<Io> {
         if peer.member != target && is_same_cluster {
             return Err(HandshakeFailure::Rejected(Rejection::Addressee));
         }
+        // The peer knows this member's ID from earlier, so the cluster exists.
         if is_same_cluster && matches!(rejected, Some(Rejection::Incarnation | Rejection::Removed)) {
             self.record_cluster_seen(&mut self.lock()).map_err(HandshakeFailure::Disk)?;
         }

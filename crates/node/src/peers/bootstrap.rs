@@ -3,6 +3,9 @@
 //! The directories that create a cluster together are its *cohort*. Each member stores one cohort, and passes it on in
 //! every handshake. A cohort is a majority of the initial members, so any two overlap. If they disagree about a member's
 //! incarnation, the cluster was created twice. `docs/peer-protocol.md` has the argument and its limits.
+//!
+//! An *incarnation* is the random ID of a data directory. An initial member is *late* if the cohort does not list it. A
+//! *witness* of a directory is a member that has recorded its incarnation, and so would reject any other.
 
 use std::{collections::BTreeSet, io, time::Duration};
 
@@ -69,6 +72,7 @@ impl Bootstrap {
     }
 }
 
+/// Returns whether this member may still create a cluster with a majority.
 pub(crate) fn is_undecided(role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
     matches!(role, StartRole::Initial | StartRole::Restored) && known.cohort().is_empty() && !known.has_seen_cluster()
 }
@@ -97,7 +101,8 @@ pub(crate) fn try_start(
     waited: Duration,
 ) -> io::Result<bool> {
     let majority = size / 2 + 1;
-    let may_start = if accepted.len() + 1 == size {
+    let all_accepted = accepted.len() + 1 == size;
+    let may_start = if all_accepted {
         true
     } else if role == StartRole::StrictInitial || waited < GRACE_PERIOD {
         false
@@ -106,9 +111,11 @@ pub(crate) fn try_start(
     } else {
         // A late member does not count itself, so its majority includes a witness of any earlier directory.
         // A listed member needs witnesses too: the others in its cohort may have chosen one without it.
-        accepted.len() + usize::from(known.cohort().contains_key(&local.member)) >= majority
+        let is_listed = known.cohort().contains_key(&local.member);
+        accepted.len() + usize::from(is_listed) >= majority
     };
 
+    // After the longer wait, a late member does count itself, and joins the cohort.
     let cohort_witnesses = accepted.iter().filter(|member| known.cohort().contains_key(member)).count();
     let may_complete_majority = matches!(role, StartRole::Initial | StartRole::Restored) && waited >= LATE_GRACE_PERIOD;
     if !may_start && may_complete_majority && is_late(local, known) && cohort_witnesses + 1 >= majority {
@@ -116,6 +123,7 @@ pub(crate) fn try_start(
         return Ok(true);
     }
 
+    // This start creates the cluster. The members that accepted it become the cohort.
     if may_start && known.cohort().is_empty() {
         let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));
         let cohort = others.chain([(local.member, local.incarnation)]).collect();

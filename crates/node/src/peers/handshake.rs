@@ -17,7 +17,7 @@ pub enum Purpose {
     Join,
 }
 
-/// The local member's identity.
+/// The local member's identity. `incarnation` is the random ID of its data directory, and `level` its feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalIdentity {
     pub cluster: ClusterId,
@@ -36,6 +36,7 @@ pub struct PeerIdentity {
     /// The intended recipient.
     pub to: MemberId,
     pub level: u32,
+    /// The end of the peer's log.
     pub last: LogIndex,
 }
 
@@ -60,6 +61,7 @@ pub enum Rejection {
 /// The peer's membership status, as known locally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Belongs {
+    /// The peer counts as a current member.
     Now,
     /// The peer was removed.
     Once,
@@ -68,6 +70,7 @@ pub enum Belongs {
 }
 
 impl Rejection {
+    /// Each rejection, and its code on the wire.
     pub const ALL: [(Self, pb::Refusal); 9] = [
         (Self::Protocol, pb::Refusal::Protocol),
         (Self::Cluster, pb::Refusal::Cluster),
@@ -132,6 +135,7 @@ pub fn validate(
         return Err(Rejection::Malformed);
     }
     match known {
+        // The mutant is a defect planted for tests, which skips this check.
         Some(known) if known != other.incarnation && !mutants::is(Mutant::EmptiedComesBack) => {
             Err(Rejection::Incarnation)
         }
@@ -196,14 +200,12 @@ pub fn reply(
     decision: Result<(), Rejection>,
     known: Option<u64>,
 ) -> pb::HelloReply {
-    let rejection = match decision {
+    let refusal = match decision {
         Ok(()) => pb::Refusal::None,
         Err(rejection) => {
-            Rejection::ALL
-                .into_iter()
-                .find(|(own, _)| *own == rejection)
-                .expect("the table has every rejection reason")
-                .1
+            let row = Rejection::ALL.into_iter().find(|(listed, _)| *listed == rejection);
+            let (_, refusal) = row.expect("the table has every rejection reason");
+            refusal
         }
     };
     pb::HelloReply {
@@ -213,7 +215,7 @@ pub fn reply(
         incarnation: local.incarnation,
         level: local.level,
         last_index: last.0,
-        refusal: rejection.into(),
+        refusal: refusal.into(),
         known_incarnation: known.unwrap_or(0),
         join: None,
         bootstrap: None,
@@ -228,8 +230,8 @@ pub fn read_reply(reply: &pb::HelloReply, local_id: MemberId) -> (PeerIdentity, 
         other => Some(
             Rejection::ALL
                 .into_iter()
-                .find(|(_, theirs)| *theirs == other)
-                .map_or(Rejection::Malformed, |(own, _)| own),
+                .find(|(_, refusal)| *refusal == other)
+                .map_or(Rejection::Malformed, |(rejection, _)| rejection),
         ),
     };
     let peer = PeerIdentity {

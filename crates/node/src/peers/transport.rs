@@ -1,4 +1,4 @@
-//! Message queues between this member's threads and the `peer` module.
+//! Message queues between this member's threads and the server's `peer` module, which owns the connections.
 //!
 //! Each peer has one [`Outbox`] with two lanes, so that a heartbeat never waits behind megabytes of entries. The Raft
 //! and log threads never wait for a peer: messages that a lane cannot take are dropped and counted, and Raft resends as
@@ -99,7 +99,7 @@ struct LaneQueue {
 }
 
 impl LaneQueue {
-    fn clear(&mut self) -> VecDeque<Message> {
+    fn take_all(&mut self) -> VecDeque<Message> {
         self.bytes = 0;
         std::mem::take(&mut self.messages)
     }
@@ -178,7 +178,11 @@ impl Outbox {
                 queue.messages.push_back(message);
             }
         }
-        lost.notify = lost.messages > 0 && !std::mem::replace(&mut queue.loss_reported, true);
+
+        if lost.messages > 0 {
+            lost.notify = !queue.loss_reported;
+            queue.loss_reported = true;
+        }
         drop(queue);
         self.lane(lane).arrived.notify_one();
         lost
@@ -211,6 +215,7 @@ struct Inner {
     stats: Arc<Stats>,
     events: Arc<Queue<Event>>,
     outboxes: RwLock<BTreeMap<MemberId, Arc<Outbox>>>,
+    /// Whether Raft, or a recovery before it, consumes `events`.
     running: AtomicBool,
     last: AtomicU64,
     member_lists: Arc<MemberListPublisher>,
@@ -223,23 +228,23 @@ struct Inner {
 /// A channel that passes pipes between `node` and `peer`.
 #[derive(Debug)]
 struct Pipes<End> {
-    put: mpsc::Sender<End>,
+    sender: mpsc::Sender<End>,
     /// There is only one consumer; the lock just provides interior mutability.
-    take: Mutex<Option<mpsc::Receiver<End>>>,
+    receiver: Mutex<Option<mpsc::Receiver<End>>>,
 }
 
 impl<End> Pipes<End> {
     fn new() -> Self {
-        let (put, take) = mpsc::channel(WAITING_PIPES);
-        Self { put, take: Mutex::new(Some(take)) }
+        let (sender, receiver) = mpsc::channel(WAITING_PIPES);
+        Self { sender, receiver: Mutex::new(Some(receiver)) }
     }
 
     fn put_back(&self, receiver: mpsc::Receiver<End>) {
-        *lock(&self.take) = Some(receiver);
+        *lock(&self.receiver) = Some(receiver);
     }
 
     fn take_receiver(&self) -> Option<mpsc::Receiver<End>> {
-        lock(&self.take).take()
+        lock(&self.receiver).take()
     }
 }
 
@@ -289,7 +294,7 @@ impl Transport {
         self.0.running.store(true, Release);
     }
 
-    /// Stops delivery when a temporary consumer is done, and drops unread messages.
+    /// Stops delivery between a recovery and the start of Raft, and drops unread messages.
     pub(crate) fn pause(&self) {
         self.0.running.store(false, Release);
         let _ = self.0.events.take(&mut Vec::new(), Some(std::time::Duration::ZERO));
@@ -310,8 +315,8 @@ impl Transport {
     #[must_use]
     pub fn outbox(&self, member: MemberId) -> Arc<Outbox> {
         let mut outboxes = self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner);
-        let make = || Arc::new(Outbox::new(member, self.0.stats.traffic_with(member)));
-        Arc::clone(outboxes.entry(member).or_insert_with(make))
+        let new_outbox = || Arc::new(Outbox::new(member, self.0.stats.traffic_with(member)));
+        Arc::clone(outboxes.entry(member).or_insert_with(new_outbox))
     }
 
     pub(crate) fn send(&self, messages: Vec<Message>) {
@@ -336,8 +341,9 @@ impl Transport {
             let mut queue = outbox.queue(lane);
             assert!(queue.open, "only an open lane is closed");
             queue.open = false;
-            let mut lost = Losses { notify: !std::mem::replace(&mut queue.loss_reported, true), ..Losses::default() };
-            queue.clear().into_iter().for_each(|message| lost.add(message));
+            let mut lost = Losses { notify: !queue.loss_reported, ..Losses::default() };
+            queue.loss_reported = true;
+            queue.take_all().into_iter().for_each(|message| lost.add(message));
             lost
         };
         outbox.traffic.connected.fetch_sub(1, Relaxed);
@@ -393,8 +399,9 @@ impl Transport {
     /// `None` if too many pipes are pending.
     #[must_use]
     pub fn open_pipe(&self, to: MemberId) -> Option<SenderEnd> {
-        let (own, theirs) = pipe(to);
-        self.0.outgoing.put.try_send(theirs).ok().map(|()| own)
+        let (sender_end, receiver_end) = pipe(to);
+        self.0.outgoing.sender.try_send(receiver_end).ok()?;
+        Some(sender_end)
     }
 
     /// Gives `peer` the pipes that `node` opens. Only the first caller gets the receiver.
@@ -407,8 +414,12 @@ impl Transport {
     /// it.
     #[must_use]
     pub fn accept_pipe(&self, from: MemberId) -> Option<SenderEnd> {
-        let (own, theirs) = pipe(from);
-        (self.0.running.load(Acquire) && self.0.incoming.put.try_send(theirs).is_ok()).then_some(own)
+        let (sender_end, receiver_end) = pipe(from);
+        if !self.0.running.load(Acquire) {
+            return None;
+        }
+        self.0.incoming.sender.try_send(receiver_end).ok()?;
+        Some(sender_end)
     }
 
     /// Gives `node` the pipes of incoming snapshots. Only the first caller gets the receiver.

@@ -34,7 +34,7 @@ use super::{
     identity::Identity,
     queue::Queue,
     readiness::Integrity,
-    shared::{OutcomesByRuntime, Shared},
+    shared::{OutcomesByRuntime, Shared, SharedOptions},
     thread::spawn,
 };
 use crate::{
@@ -166,9 +166,13 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
     let config = &parts.config;
     let inbox = Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES.min(config.host.watch_buffer_bytes)));
     let lessor = Lessor::new(config.election_ms);
-    let bounds = (config.quota_bytes, config.max_writes);
-    let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
-    let shared = Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, bounds, tokens);
+    let options = SharedOptions {
+        quota_bytes: config.quota_bytes,
+        max_writes: config.max_writes,
+        tokens: Tokens::new(config.token_ttl_ms),
+        tokens_above: parts.log.reader().last_index(),
+    };
+    let shared = Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, options);
     shared.with_host(config.host.clone(), config.throttle, config.data_dir.clone())
 }
 
@@ -244,7 +248,8 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
 /// Starts the threads. Returns when the store is consistent.
 pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     let Replica { raft, log, apply, watch, reclaim, catch_up_reader, shared, engine, config, .. } = replica;
-    // The Raft thread must see this from its start, or it would compare replayed entries and raise the alarm again.
+    // An earlier process may have found that the store differs from the majority's. The Raft thread must see this from
+    // its start, or it would compare replayed entries and raise the alarm again.
     if diverged_marker(&config.data_dir).exists() {
         shared.readiness.set_integrity(Integrity::Diverged);
     }
@@ -329,6 +334,7 @@ impl Running {
         // Stop the threads in pipeline order, so that each drains its input.
         self.events.close();
         join(self.raft);
+        // The Raft thread closes the log's queue when it ends.
         join(self.log);
         self.snapshot_sender.close();
         self.catch_up_reader.close();

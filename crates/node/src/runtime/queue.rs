@@ -81,7 +81,8 @@ impl<T> Queue<T> {
             inner = self.lock();
         }
 
-        // Give the queue back to the consumer, which may also have timed out meanwhile.
+        // Give the queue back to the consumer. If that has timed out meanwhile, it has cleared `sleeping` itself and
+        // now waits for this step to end, so it must be notified too.
         drop(step);
         inner.stepping_inline = false;
         if must_wake || !inner.items.is_empty() {
@@ -95,6 +96,8 @@ impl<T> Queue<T> {
         outcome
     }
 
+    /// Takes the right to step inline. Returns `None` if the consumer is awake, another producer has that right, or
+    /// inline steps are not enabled.
     fn try_claim_step(&self) -> Option<Arc<dyn Step<T>>> {
         let mut inner = self.lock();
         if !inner.sleeping || inner.stepping_inline {
@@ -143,7 +146,10 @@ impl<T> Queue<T> {
         let before = inner.items.len();
         inner.items.extend(items.into_iter().take(bound.saturating_sub(before)));
         let taken = inner.items.len() - before;
-        let wake = taken > 0 && !inner.stepping_inline && std::mem::take(&mut inner.sleeping);
+        let wake = taken > 0 && !inner.stepping_inline && inner.sleeping;
+        if wake {
+            inner.sleeping = false;
+        }
         drop(inner);
         if wake {
             self.arrived.notify_one();

@@ -23,6 +23,7 @@ pub enum Integrity {
 /// The conditions for serving clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
+    /// How far the member has caught up since it started.
     pub replay: Replay,
     pub integrity: Integrity,
     /// This read replica may be further behind than its operator allows.
@@ -46,6 +47,7 @@ impl Readiness {
     #[must_use]
     pub fn obstacle(self) -> Option<&'static str> {
         match self.replay {
+            // The mutant is a defect planted for tests, which skips this check.
             _ if self.integrity == Integrity::Diverged && !mutants::is(Mutant::DivergedMemberServes) => {
                 Some("the member's data differs from the majority's")
             }
@@ -65,7 +67,7 @@ impl Readiness {
 /// Shares the [`Readiness`] between threads.
 #[derive(Debug, Default)]
 pub struct ReadinessGate {
-    /// Mirrors `state`, so that calls take no lock.
+    /// Whether `state` has no obstacle, kept separately so that calls take no lock.
     open: AtomicBool,
     state: watch::Sender<Readiness>,
     verification_requested: AtomicBool,
@@ -89,6 +91,7 @@ impl ReadinessGate {
     }
 
     pub(crate) fn set_replay(&self, replay: Replay) {
+        // Every Raft step calls this. An open gate means that the replay is done, so the lock is not needed.
         if !self.is_open() {
             self.update(|state| state.replay = replay);
         }

@@ -81,8 +81,9 @@ pub(crate) struct Shared {
 
     // Inputs of the stages.
     pub(crate) events: Arc<Queue<Event>>,
+    /// The input of the watch stage.
     pub(crate) inbox: Arc<Inbox>,
-    /// Set once the watch thread runs.
+    /// The watch stage's state, through which apply delivers small changes itself. Set once the watch thread runs.
     pub(crate) hub: OnceLock<Weak<Mutex<Hub>>>,
     pub(crate) reclaim: ReclaimSignals,
     pub(crate) prefetcher: Arc<Prefetcher>,
@@ -95,10 +96,12 @@ pub(crate) struct Shared {
     read_waits: Mutex<Vec<ConfirmedReads>>,
 
     // Published by the Raft stage.
+    /// The leader's ID, or 0 if none is known.
     leader: AtomicU64,
     term: AtomicU64,
     leading: AtomicBool,
     voter: AtomicBool,
+    /// Whether this member is the only voter.
     sole: AtomicBool,
     committed: AtomicU64,
     /// Reads need no ReadIndex round once this index is applied.
@@ -143,6 +146,15 @@ pub(crate) struct Shared {
     draining_channel: watch::Sender<bool>,
 }
 
+/// The limits and the authentication tokens with which a [`Shared`] starts.
+pub(crate) struct SharedOptions {
+    pub(crate) quota_bytes: Option<u64>,
+    pub(crate) max_writes: usize,
+    pub(crate) tokens: Tokens,
+    /// The end of the log at start-up.
+    pub(crate) tokens_above: LogIndex,
+}
+
 impl Shared {
     pub(crate) fn new(
         identity: Identity,
@@ -150,8 +162,7 @@ impl Shared {
         inbox: Arc<Inbox>,
         lessor: Lessor,
         transport: &Transport,
-        (quota_bytes, max_writes): (Option<u64>, usize),
-        (tokens, tokens_above): (Tokens, LogIndex),
+        SharedOptions { quota_bytes, max_writes, tokens, tokens_above }: SharedOptions,
     ) -> Self {
         let applied = published.load().applied;
         let read_replica = AtomicBool::new(is_read_replica(&published, identity.member));
@@ -207,6 +218,7 @@ impl Shared {
         }
     }
 
+    /// Replaces the default clock, throttle and directory that [`Shared::new`] sets.
     pub(crate) fn with_host(self, host: Host, rates: ThrottleRates, temp_dir: PathBuf) -> Self {
         let snapshots = Arc::new(OpenSnapshots::in_chunks_of(host.snapshot_chunk_bytes));
         let throttle = Arc::new(Throttle::new(rates, host.clone()));
@@ -377,7 +389,8 @@ impl Shared {
     }
 
     pub(crate) fn progress(&self) -> Option<Survey> {
-        lock(&self.progress).clone().filter(|_| self.leading())
+        let progress = lock(&self.progress);
+        if self.leading() { progress.clone() } else { None }
     }
 
     pub(crate) fn is_draining(&self) -> bool {

@@ -107,7 +107,7 @@ pub struct Traffic {
     pub send_failures: AtomicU64,
     /// Incoming connections closed because of invalid input.
     pub receive_failures: AtomicU64,
-    /// Lanes that are connected now.
+    /// Lanes that are connected now. A peer has two: one for control messages and one for entries.
     pub connected: AtomicU64,
     /// Lanes whose connection ended.
     pub disconnects: AtomicU64,
@@ -156,7 +156,8 @@ impl Stats {
     pub(crate) fn nearest_peer_us(&self) -> u64 {
         let mean = |(_, peer): (MemberId, Arc<Traffic>)| {
             let (counts, total_us) = peer.round_trips();
-            peer.connected_for().and(total_us.checked_div(counts.iter().sum()))
+            let is_connected = peer.connected_for().is_some();
+            if is_connected { total_us.checked_div(counts.iter().sum()) } else { None }
         };
         self.traffic().into_iter().filter_map(mean).min().unwrap_or(0)
     }

@@ -11,7 +11,7 @@ use conclave_storage::{
     types::{ClusterId, MemberId},
 };
 
-use super::sessions::{OpenSnapshots, Outgoing};
+use super::sessions::{OpenSnapshots, Outgoing, RecoverySnapshot};
 use crate::{
     runtime::event::Event,
     stages::{apply::ApplyItem, raft::RaftStage},
@@ -36,7 +36,7 @@ pub(crate) struct SnapshotActions {
 }
 
 impl SnapshotActions {
-    /// Extracts the snapshot actions from a step's effects.
+    /// Takes the snapshot actions out of a step's effects, and opens the snapshots that they need.
     #[must_use]
     pub(crate) fn of(
         effects: &mut Effects,
@@ -53,11 +53,14 @@ impl SnapshotActions {
             actions.opened.extend(snapshots.open(to, cluster, published, now_ms).map(|snapshot| (to, snapshot)));
         }
         for recovery in effects.recoveries.drain(..) {
-            let (outgoing, closed) =
+            let RecoverySnapshot { outgoing, closed_older } =
                 snapshots.open_for_recovery(recovery, effects.raft_status.term, cluster, published, now_ms);
-            actions.closed.extend(closed.then_some(recovery.to));
+            if closed_older {
+                actions.closed.push(recovery.to);
+            }
             actions.recoveries.extend(outgoing);
         }
+        // Raft's snapshot message is not sent as it is. It starts a transfer on a separate connection.
         for message in effects.send.extract_if(.., |message| message.kind == MessageKind::Snapshot) {
             match snapshots.send(&message) {
                 Some(outgoing) => actions.outgoing.push(outgoing),
@@ -93,8 +96,8 @@ impl<Io: LogIo> RaftStage<Io> {
             self.events.push(Event::SnapshotOffered { to, snapshot });
         }
         for outgoing in actions.recoveries {
-            let (to, index) = (format_args!("{:x}", outgoing.to.0), outgoing.meta().index.0);
-            tracing::info!(target: "conclave", %to, index, "sending snapshot to a recovering member");
+            let index = outgoing.meta().index.0;
+            tracing::info!(target: "conclave", to = %format_args!("{:x}", outgoing.to.0), index, "sending snapshot to a recovering member");
             self.snapshot_sender.push(outgoing);
         }
         for outgoing in actions.outgoing {

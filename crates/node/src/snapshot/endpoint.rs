@@ -1,4 +1,7 @@
 //! Sends and receives the frames of a snapshot connection, and reports the result to the Raft stage.
+//!
+//! The sender starts each connection with `Begin`, and then sends chunks. The receiver answers every frame: with `Have`
+//! to report its progress and ask for more, with `Staged` once the whole snapshot is on its disk, or with `Rejected`.
 
 use std::{
     fmt,
@@ -78,9 +81,9 @@ impl<I: LogIo> SnapshotEndpoint<I> {
     pub fn next_chunk(&self, outgoing: &mut Outgoing) -> Option<(ToReceiver, Duration)> {
         let chunk = outgoing.sender.next_chunk()?;
         let cost = if self.shared.snapshots.is_urgent() { 0 } else { chunk.bytes.len() as u64 };
-        let throttled = self.shared.throttle.charge(WorkClass::Recovery, cost);
-        let yielded = self.shared.snapshots.chunk_sent(outgoing, self.shared.now_ms());
-        Some((ToReceiver::Chunk(chunk), throttled.max(yielded)))
+        let throttle_delay = self.shared.throttle.charge(WorkClass::Recovery, cost);
+        let priority_delay = self.shared.snapshots.chunk_sent(outgoing, self.shared.now_ms());
+        Some((ToReceiver::Chunk(chunk), throttle_delay.max(priority_delay)))
     }
 
     /// Handles a response of the follower, and notifies Raft when the transfer ends.

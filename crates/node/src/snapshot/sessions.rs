@@ -82,7 +82,8 @@ struct Inner {
     pins: Vec<(MemberId, Weak<Pin>)>,
     /// Pins of backups. They retain no log, since no follower resumes from them.
     backups: Vec<Weak<Pin>>,
-    opened: u64,
+    /// The `number` of the snapshot that was opened last.
+    last_number: u64,
 }
 
 /// Retains history and log while a snapshot is read from its view.
@@ -99,6 +100,14 @@ pub struct Outgoing {
     pub(super) sender: Sender,
     _pin: Arc<Pin>,
     number: u64,
+}
+
+/// The result of [`OpenSnapshots::open_for_recovery`].
+pub struct RecoverySnapshot {
+    /// The snapshot to transfer now, if any.
+    pub outgoing: Option<Outgoing>,
+    /// An older snapshot for the member was closed, and Raft must be notified.
+    pub closed_older: bool,
 }
 
 /// The state of a transfer after a response from the follower.
@@ -136,7 +145,7 @@ struct OpenSnapshot {
     priority: Priority,
     /// The history after this revision is pinned.
     compacted: Revision,
-    progress_ms: u64,
+    last_progress_ms: u64,
     /// Distinguishes it from an earlier one for the same follower.
     number: u64,
     /// Present until Raft sends the snapshot.
@@ -160,7 +169,7 @@ impl OpenSnapshots {
     /// A snapshot that was never sent is replaced. Raft cannot use it once the log after it has been truncated.
     pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<SnapshotMeta> {
         let mut inner = self.lock();
-        if inner.open.get(&to).is_some_and(|open| open.unsent.is_some() && now_ms >= open.progress_ms + OFFER_MS) {
+        if inner.open.get(&to).is_some_and(|open| open.unsent.is_some() && now_ms >= open.last_progress_ms + OFFER_MS) {
             inner.open.remove(&to);
         }
         inner.pins.retain(|(_, pin)| pin.strong_count() > 0);
@@ -178,13 +187,13 @@ impl OpenSnapshots {
             Sender::new(SnapshotWriter::new(view.view.clone(), meta.clone(), compacted).in_chunks_of(self.chunk_bytes));
         let pin = Arc::new(Pin { index, compacted });
         inner.pins.push((to, Arc::downgrade(&pin)));
-        inner.opened += 1;
-        let number = inner.opened;
+        inner.last_number += 1;
+        let number = inner.last_number;
         let open = OpenSnapshot {
             meta: meta.clone(),
             priority,
             compacted,
-            progress_ms: now_ms,
+            last_progress_ms: now_ms,
             number,
             unsent: Some((sender, pin)),
         };
@@ -202,14 +211,12 @@ impl OpenSnapshots {
         self.record_progress(outgoing, now_ms);
         let inner = self.lock();
         let yields = inner.open.get(&outgoing.to).is_some_and(|own| {
-            inner.open.values().any(|other| other.priority > own.priority && now_ms < other.progress_ms + YIELD_MS)
+            inner.open.values().any(|other| other.priority > own.priority && now_ms < other.last_progress_ms + YIELD_MS)
         });
         if yields { Duration::from_millis(YIELD_MS) } else { Duration::ZERO }
     }
 
     /// Opens a snapshot for a recovering member, which is not running Raft, unless a recent enough one is in flight.
-    ///
-    /// Returns the snapshot to transfer, if any, and whether Raft must be notified that its own snapshot was closed.
     #[must_use]
     pub fn open_for_recovery(
         &self,
@@ -218,8 +225,8 @@ impl OpenSnapshots {
         cluster: ClusterId,
         published: &Published,
         now_ms: u64,
-    ) -> (Option<Outgoing>, bool) {
-        let mut closed = false;
+    ) -> RecoverySnapshot {
+        let mut closed_older = false;
         let must_send = {
             let mut inner = self.lock();
             match inner.open.get(&recovery.to) {
@@ -228,7 +235,7 @@ impl OpenSnapshots {
                 _ if published.load().applied < recovery.min_index => false,
                 Some(_) => {
                     inner.open.remove(&recovery.to);
-                    closed = true;
+                    closed_older = true;
                     true
                 }
                 None => true,
@@ -236,17 +243,19 @@ impl OpenSnapshots {
         };
 
         if !must_send {
-            return (None, closed);
+            return RecoverySnapshot { outgoing: None, closed_older };
         }
 
         // This opens nothing if a recent snapshot waits to be sent, and that one is taken below.
         let _ = self.open(recovery.to, cluster, published, now_ms);
         let mut inner = self.lock();
-        let Some(open) = inner.open.get_mut(&recovery.to) else { return (None, closed) };
+        let Some(open) = inner.open.get_mut(&recovery.to) else {
+            return RecoverySnapshot { outgoing: None, closed_older };
+        };
         let unsent = open.unsent.take();
         let outgoing =
             unsent.map(|(sender, pin)| Outgoing { to: recovery.to, term, sender, _pin: pin, number: open.number });
-        (outgoing, closed)
+        RecoverySnapshot { outgoing, closed_older }
     }
 
     /// Pins the published view for a backup. Returns `None` if too many are running or the state cannot be exported.
@@ -278,7 +287,7 @@ impl OpenSnapshots {
         let mut inner = self.lock();
         match inner.open.get_mut(&outgoing.to) {
             Some(open) if open.number == outgoing.number => {
-                open.progress_ms = now_ms;
+                open.last_progress_ms = now_ms;
                 true
             }
             _ => false,
@@ -291,10 +300,11 @@ impl OpenSnapshots {
         match outgoing.sender.handle_response(response) {
             TransferState::InProgress if self.record_progress(outgoing, now_ms) => TransferProgress::InProgress,
             TransferState::InProgress => TransferProgress::Closed,
-            end_state if self.close(outgoing, end_state == TransferState::Done, now_ms) => {
-                TransferProgress::Finished(end_state == TransferState::Done)
+            end_state => {
+                let delivered = end_state == TransferState::Done;
+                let was_open = self.close(outgoing, delivered, now_ms);
+                if was_open { TransferProgress::Finished(delivered) } else { TransferProgress::Closed }
             }
-            _ => TransferProgress::Closed,
         }
     }
 
@@ -307,12 +317,12 @@ impl OpenSnapshots {
     /// Returns `false` if the snapshot was already closed.
     fn close(&self, outgoing: &Outgoing, delivered: bool, now_ms: u64) -> bool {
         let mut inner = self.lock();
-        let same = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
-        if same && delivered {
+        let is_open = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
+        if is_open && delivered {
             let delivered = Delivered { matched: outgoing.meta().index, last_contact_ms: now_ms };
             inner.delivered.insert(outgoing.to, delivered);
         }
-        same && inner.open.remove(&outgoing.to).is_some()
+        is_open && inner.open.remove(&outgoing.to).is_some()
     }
 
     /// Closes stalled snapshots, or all of them if this member is not the leader. Returns their followers, to report to
@@ -325,6 +335,8 @@ impl OpenSnapshots {
         let mut inner = self.lock();
         let leading = status.leading;
         let previous_commit = std::mem::replace(&mut inner.committed, status.commit);
+
+        // Unpin the log of the followers that have caught up or fallen silent.
         inner.delivered.retain(|member, delivered| {
             if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
                 *delivered = Delivered { matched: delivered.matched.max(*matched), last_contact_ms: now_ms };
@@ -334,7 +346,7 @@ impl OpenSnapshots {
 
         inner.close_where(|open| {
             let timeout_ms = if open.unsent.is_some() { IDLE_MS } else { STALL_MS };
-            !leading || now_ms >= open.progress_ms + timeout_ms
+            !leading || now_ms >= open.last_progress_ms + timeout_ms
         })
     }
 
@@ -350,7 +362,7 @@ impl OpenSnapshots {
     pub fn floor(&self, compacted: Revision) -> Revision {
         let inner = self.lock();
         let backups = inner.backups.iter().filter_map(Weak::upgrade);
-        inner.live().chain(backups).map(|pin| pin.compacted).fold(compacted, Revision::min)
+        inner.live_pins().chain(backups).map(|pin| pin.compacted).fold(compacted, Revision::min)
     }
 
     /// Sets whether the pinned log is near its limit. Called periodically by the reclaim thread.
@@ -364,21 +376,21 @@ impl OpenSnapshots {
 
     /// Returns the lowest index after which the log is pinned.
     #[must_use]
-    pub fn lowest(&self) -> Option<LogIndex> {
+    pub fn lowest_pinned_index(&self) -> Option<LogIndex> {
         let inner = self.lock();
         let delivered = inner.delivered.values().map(|delivered| delivered.matched);
-        inner.live().map(|pin| pin.index).chain(delivered).min()
+        inner.live_pins().map(|pin| pin.index).chain(delivered).min()
     }
 }
 
 impl Inner {
-    fn live(&self) -> impl Iterator<Item = Arc<Pin>> + '_ {
+    fn live_pins(&self) -> impl Iterator<Item = Arc<Pin>> + '_ {
         self.pins.iter().filter_map(|(_, pin)| pin.upgrade())
     }
 
     /// Returns the holders of the slots that `to` could use, or nothing if one is free.
     fn ahead_of(&self, to: MemberId, priority: Priority, now_ms: u64) -> Vec<MemberId> {
-        let holds_slot = |open: &OpenSnapshot| open.priority >= priority && now_ms < open.progress_ms + IDLE_MS;
+        let holds_slot = |open: &OpenSnapshot| open.priority >= priority && now_ms < open.last_progress_ms + IDLE_MS;
         let holders = self.open.iter().filter(|(member, open)| **member != to && holds_slot(open));
         let holders: Vec<_> = holders.map(|(member, _)| *member).collect();
         if holders.len() < SLOTS { Vec::new() } else { holders }

@@ -70,6 +70,7 @@ pub(crate) enum ApplyItem {
 struct Installation {
     install: Install,
     snapshot: SnapshotMeta,
+    /// The store's revisions before the snapshot replaced it.
     before: Position,
     started: Instant,
 }
@@ -97,6 +98,7 @@ pub(crate) struct ApplyStage<Io: LogIo> {
 impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyStage<Io>> {
     fn step(&self, items: &mut Vec<ApplyItem>) -> bool {
         run_as("apply", || lock(self).drain(items));
+        // Apply has no timers, so its thread never has to wake early.
         false
     }
 }
@@ -160,8 +162,9 @@ impl<Io: LogIo> ApplyStage<Io> {
     /// installation with [`Self::finish_install`] before the next step.
     pub(crate) fn step(&mut self, items: &mut Vec<ApplyItem>) -> Result<(), Failure> {
         let mut batch = Batch::default();
-        let snapshot = items.iter().position(|item| matches!(item, ApplyItem::Install(_)));
-        for item in items.drain(..snapshot.map_or(items.len(), |at| at + 1)) {
+        let first_install = items.iter().position(|item| matches!(item, ApplyItem::Install(_)));
+        let count = first_install.map_or(items.len(), |position| position + 1);
+        for item in items.drain(..count) {
             match item {
                 ApplyItem::Entries(entries) => {
                     if let Some(term) = self.deferred_promotion.take() {
@@ -247,6 +250,8 @@ impl<Io: LogIo> ApplyStage<Io> {
             simulator.applied(&applied);
         }
         self.record_stats(count, &applied, elapsed);
+
+        // Members compare these digests to detect divergence (`maintenance::compare`).
         let mut digests = self.shared.findings.digests();
         applied.iter().for_each(|result| digests.add(result.index, result.digest));
         drop(digests);
@@ -280,8 +285,8 @@ impl<Io: LogIo> ApplyStage<Io> {
     fn publish_snapshot(&mut self, Installation { snapshot, before, started, .. }: Installation) {
         let after = self.state.read_view().position;
         if after.revision > before.revision {
-            // The skipped revisions produced no events. Watchers read them from the new change log, or get a compaction
-            // error.
+            // The skipped revisions produced no events. `TooMany` makes watchers read them from the new change log, or
+            // get a compaction error.
             self.shared.inbox.publish(after.revision, watch::Published::TooMany);
         }
         if after.compacted > before.compacted {
@@ -325,10 +330,13 @@ impl<Io: LogIo> ApplyStage<Io> {
             }
             match effects.events {
                 Events::None => {}
-                Events::Changes(changes)
-                    if is_only_entry && super::watch::deliver_now(&self.shared, result.revision, &changes) => {}
                 Events::Changes(changes) => {
-                    self.shared.inbox.publish(result.revision, watch::Published::Changes(changes));
+                    // A lone write may reach its watchers from this thread, which saves waking the watch thread.
+                    let is_delivered =
+                        is_only_entry && super::watch::deliver_now(&self.shared, result.revision, &changes);
+                    if !is_delivered {
+                        self.shared.inbox.publish(result.revision, watch::Published::Changes(changes));
+                    }
                 }
                 Events::TooMany => self.shared.inbox.publish(result.revision, watch::Published::TooMany),
             }
@@ -346,8 +354,10 @@ impl<Io: LogIo> ApplyStage<Io> {
             // Only the process that proposed the entry has a request that waits for it.
             let identity = self.shared.identity;
             let Some(request) = result.request else { continue };
+            // The mutant is a defect planted for tests, which ignores the boot.
             let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
-            if request.member == identity.member.0 && same_boot && request.sequence != 0 {
+            let has_waiter = request.sequence != 0;
+            if request.member == identity.member.0 && same_boot && has_waiter {
                 let apply_time = time_per_weight * *weight;
                 let response =
                     result.reply.map(|reply| ProposalResult { reply, revision: result.revision, term, apply_time });
@@ -358,7 +368,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         if members_changed {
             self.shared.publish_members();
         }
-        let more_expired = !leases.is_empty() && self.notify_lessor(leases);
+        let more_expired = if leases.is_empty() { false } else { self.notify_lessor(leases) };
         self.znodes.publish(&self.shared);
 
         let (index, _) = self.state.applied();
@@ -382,6 +392,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         let now_ms = shared.now_ms();
         let has_checkpoint = effects.iter().any(|effect| matches!(effect, LeaseEffect::Checkpointed { .. }));
         let more_expired = shared.lessor.follow(effects.into_iter(), now_ms);
+        // Renewals wait until their lease's checkpoint is cleared, so some may be answered now.
         if has_checkpoint {
             shared.send_lease_responses(shared.pending_queries.settled(&shared.lessor, now_ms));
         }
@@ -425,6 +436,7 @@ pub fn decode(log_entry: LogEntry) -> Committed {
     let LogEntry { index, term, kind, data } = log_entry;
     let unreadable = |error: String| -> ! { super::poison::stop_at(index, term, &format!("is not readable: {error}")) };
     let data = match kind {
+        // An empty entry, such as a new leader's first, has no command.
         EntryKind::Normal => (!data.is_empty()).then_some(data),
         EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error.to_string())),
         EntryKind::ConfChange => unreadable("unsupported entry type".to_owned()),

@@ -1,5 +1,8 @@
 //! The log thread, the only writer of the Raft log. It merges queued batches into one write and sync, reports to Raft,
-//! and releases the held messages.
+//! and sends the votes and acknowledgements that were *held* until that sync.
+//!
+//! The *sync watermark* records how far the log is durable. At start-up, damage above it counts as an interrupted
+//! write, and damage below it as corruption.
 //!
 //! Its queue is bounded by Raft's limit on uncommitted entries. Any failure stops the process before the batch is
 //! acknowledged.
@@ -63,12 +66,12 @@ pub(crate) struct LogStage<Io: LogIo> {
 impl<Io: LogIo> LogStage<Io> {
     /// Runs until the queue is closed and its batches are durable, then writes the sync watermark.
     pub(crate) fn run(mut self) {
-        if let Err(failed) = self.work() {
+        if let Err(failed) = self.run_until_closed() {
             stop_process(failed);
         }
     }
 
-    fn work(&mut self) -> Result<(), LogFailed> {
+    fn run_until_closed(&mut self) -> Result<(), LogFailed> {
         let mut waiting: Vec<Persist> = Vec::new();
         while self.batches.take(&mut waiting, Some(self.idle_timeout())) != TakeResult::Closed {
             self.step(&mut waiting)?;
@@ -128,6 +131,8 @@ impl<Io: LogIo> LogStage<Io> {
         } else {
             report()
         }
+
+        // Prepare a part of the next segment, now that the batch is acknowledged.
         self.store.prepare()
     }
 }

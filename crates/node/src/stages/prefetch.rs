@@ -57,7 +57,7 @@ impl Prefetcher {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let start_thread = |_| {
             let prefetcher = Arc::clone(self);
-            spawn("prefetch", move || prefetcher.work())
+            spawn("prefetch", move || prefetcher.run_jobs())
         };
         (0..(cores / 4).clamp(1, 4)).map(start_thread).collect()
     }
@@ -96,13 +96,14 @@ impl Prefetcher {
         if is_pending(&mut jobs) {
             let waited = self.finished.wait_timeout_while(jobs, MAX_WAIT, is_pending);
             let (mut jobs, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            // After a timeout, forget the unfinished jobs, so that later batches do not wait for them.
             jobs.waiting.retain(|job| job.first > last);
             jobs.running.retain(|first| *first > last);
         }
     }
 
-    fn work(&self) {
-        while let Some((engine, job)) = self.take() {
+    fn run_jobs(&self) {
+        while let Some((engine, job)) = self.take_job() {
             let mut keys = Vec::new();
             for entry in job.entries {
                 add_keys_to_prefetch(entry, &mut keys);
@@ -117,7 +118,7 @@ impl Prefetcher {
     }
 
     /// Waits for a job. Returns `None` once the pool is stopped.
-    fn take(&self) -> Option<(Engine, Job)> {
+    fn take_job(&self) -> Option<(Engine, Job)> {
         let is_idle = |jobs: &mut Jobs| jobs.engine.is_some() && jobs.waiting.is_empty();
         let mut jobs = self.queued.wait_while(lock(&self.jobs), is_idle).unwrap_or_else(PoisonError::into_inner);
         let job = jobs.waiting.pop_front()?;

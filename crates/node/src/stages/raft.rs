@@ -5,6 +5,8 @@
 //! up to `MAX_MESSAGES` messages.
 //!
 //! While it sleeps, the producer of a proposal, message or sync report runs the step inline (`queue`).
+//!
+//! An idle member *rests*: its thread sleeps through several ticks, and the next step gives them to Raft late (`rest`).
 
 use std::{
     sync::{Arc, Mutex},
@@ -68,6 +70,7 @@ const SWEEP_MS: u64 = 500;
 /// The Raft stage, with the queues of the stages that it feeds.
 pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) driver: Driver<Io>,
+    /// Holds expensive writes back until it is their client's turn.
     pub(crate) turns: Turns,
     pub(crate) shared: Arc<Shared>,
     pub(crate) events: Arc<Queue<Event>>,
@@ -80,7 +83,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) comparing: DigestComparison,
     /// An active alarm that names a member without a vote, and when this leader first saw it.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
-    /// See [`crate::maintenance::integrity::IntegrityOptions`].
+    /// Whether damaged data is repaired from the peers, instead of only reported.
     pub(crate) heals: bool,
     /// Reads old entries for followers.
     pub(crate) catch_up_reader: Arc<Queue<Fetch>>,
@@ -91,6 +94,14 @@ pub(crate) struct RaftStage<Io: LogIo> {
     /// The leadership after the previous step, to detect changes.
     pub(crate) was_leading: bool,
     pub(crate) last_leader: Option<MemberId>,
+}
+
+/// The thread on which a step runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StepThread {
+    Raft,
+    /// A producer of events, which steps inline.
+    Producer,
 }
 
 /// When the periodic work is due.
@@ -146,7 +157,8 @@ impl<Io: LogIo> Step<Event> for Mutex<RaftStage<Io>> {
     fn step(&self, events: &mut Vec<Event>) -> bool {
         run_as("raft", || {
             let mut raft = lock(self);
-            let next_step = raft.step(events, false);
+            let next_step = raft.step(events, StepThread::Producer);
+            // Wake the Raft thread if it would sleep past the next step.
             next_step.is_some_and(|next_step| next_step < raft.timers.wakes_at)
         })
     }
@@ -174,6 +186,7 @@ impl<Io: LogIo> RaftStage<Io> {
         timers.rests_until = None;
         let until_ms = timers.rest.until_ms(self.shared.now_ms(), &self.shared, timers.last_heartbeat_ms);
         let Some(until_ms) = until_ms else { return Duration::ZERO };
+        // A step is due before the next tick.
         if timers.wakes_at != timers.next_tick {
             return Duration::ZERO;
         }
@@ -203,15 +216,15 @@ impl<Io: LogIo> RaftStage<Io> {
 
     /// Handles the events and all due timers. Returns the time until the next step is due even without events.
     pub(crate) fn step_with_timers(&mut self, events: &mut Vec<Event>) -> Duration {
-        let next_step = self.step(events, true);
+        let next_step = self.step(events, StepThread::Raft);
         let timers = &mut self.timers;
         timers.wakes_at = next_step.map_or(timers.next_tick, |next_step| next_step.min(timers.next_tick));
         timers.wakes_at.saturating_duration_since(self.shared.host.now())
     }
 
-    /// Drives Raft once, and returns when to step again without events. `with_timers` includes timer work, which may read
-    /// the store and so runs only on the Raft thread itself.
-    fn step(&mut self, events: &mut Vec<Event>, with_timers: bool) -> Option<Instant> {
+    /// Drives Raft once, and returns when to step again without events. Timer work may read the store, and so runs only
+    /// on the Raft thread itself.
+    fn step(&mut self, events: &mut Vec<Event>, thread: StepThread) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
         let mut inputs = Vec::with_capacity(events.len() + 3);
         let ends_rest = self.catch_up_on_rest(now_ms, events, &mut inputs);
@@ -226,7 +239,7 @@ impl<Io: LogIo> RaftStage<Io> {
                 lessor.due_expiry(term, &self.shared.throttle, now_ms).into_iter().collect()
             });
         }
-        if with_timers {
+        if thread == StepThread::Raft {
             self.run_timers(now_ms, &mut inputs);
         }
         inputs.extend(self.release_writes());
@@ -265,6 +278,7 @@ impl<Io: LogIo> RaftStage<Io> {
             }
             Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
             Event::LeaseResponses(responses) => Input::LeaseResponses(responses),
+            // `step` handles this event.
             Event::MoreLeasesExpired => return None,
             Event::TransferLeader(to, response) => return self.request_transfer(now_ms, to, response),
             Event::StepDown => Input::StepDown,
@@ -297,6 +311,7 @@ impl<Io: LogIo> RaftStage<Io> {
     /// Adds the due ticks, and does the periodic work that is due.
     fn run_timers(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let ticks = self.timers.take_due_ticks(self.shared.host.now());
+        // After a rest, the periodic work is due even without ticks, because `catch_up_on_rest` has taken them.
         if ticks == 0 && self.timers.rests_until.is_none() {
             return;
         }
@@ -442,11 +457,13 @@ impl<Io: LogIo> RaftStage<Io> {
         }
     }
 
+    /// Records when this leader sends heartbeats, and reports late ones.
     fn track_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
         if !self.was_leading {
             self.timers.last_heartbeat_ms = None;
         } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {
-            let since_ms = now_ms - self.timers.last_heartbeat_ms.replace(now_ms).unwrap_or(now_ms);
+            let since_ms = self.timers.last_heartbeat_ms.map_or(0, |last_ms| now_ms - last_ms);
+            self.timers.last_heartbeat_ms = Some(now_ms);
             if since_ms > LATE_HEARTBEATS * self.timers.heartbeat_ms {
                 Stats::add(&self.shared.stats.late_heartbeats, 1);
                 tracing::warn!(target: "conclave", since_ms, "this leader sent heartbeats late; it is overloaded");

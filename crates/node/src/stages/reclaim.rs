@@ -11,6 +11,9 @@
 //! - When the quota is tight, it rewrites the parts of the store that hold enough garbage. It rewrites all of it on
 //!   `Defragment`, and when the quota is exhausted. This runs in chunks, interleaved with the other work.
 //!
+//! A *compaction* is etcd's: it discards old revisions. Their large values are deleted afterwards in several steps, the
+//! *release*. A *rewrite* is the engine's compaction of its files, and a *full compaction* is a rewrite of all of them.
+//!
 //! It does not wait for historical reads or lagging watchers, which check the compacted revision before and after
 //! reading.
 
@@ -59,9 +62,10 @@ pub(crate) struct Reclaim<Io: LogIo> {
     truncate_below: Arc<TruncationIndex>,
     keep: KeepLog,
     history: ReclaimWork,
-    /// The newest compaction that is known, and when the first one since the last flush was seen.
+    /// The newest compaction that is known.
     compacted: Option<Revision>,
-    pending_since: Option<Instant>,
+    /// Since when a compaction, or progress of its release, has waited for a flush.
+    flush_wanted_since: Option<Instant>,
     /// The position of an unfinished release of large values, and when it was first seen.
     release: Option<(Bytes, Instant)>,
     /// History below this is dropped.
@@ -78,14 +82,20 @@ pub(crate) struct Reclaim<Io: LogIo> {
 struct Rewrite {
     /// Number of the latest request for a full compaction.
     requested: u64,
-    /// The remaining chunks and, for a full compaction, the last request that it satisfies.
-    in_progress: Option<(Vec<CompactionRange>, Option<u64>)>,
+    in_progress: Option<RunningRewrite>,
     /// The number of the last completed request.
     done: u64,
     /// The store's smallest size since the last rewrite.
     size_after: u64,
     /// Whether history was compacted since the last rewrite began.
     compacted: bool,
+}
+
+#[derive(Debug)]
+struct RunningRewrite {
+    remaining: Vec<CompactionRange>,
+    /// For a full compaction, the last request that it satisfies.
+    request: Option<u64>,
 }
 
 impl<Io: LogIo> Reclaim<Io> {
@@ -105,7 +115,7 @@ impl<Io: LogIo> Reclaim<Io> {
             truncate_below,
             keep,
             compacted: None,
-            pending_since: None,
+            flush_wanted_since: None,
             release: None,
             dropped: Revision::NEVER,
             was_low_on_space: false,
@@ -118,7 +128,7 @@ impl<Io: LogIo> Reclaim<Io> {
     pub(crate) fn run(mut self) {
         self.resume();
         loop {
-            let history = self.history.wait(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
+            let history = self.history.next_delay(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
             let wait = if self.rewrite.in_progress.is_some() { Duration::ZERO } else { history.min(POLL_INTERVAL) };
             if self.shared.reclaim.wait(wait, self.compacted, self.rewrite.requested).stop {
                 return;
@@ -140,12 +150,12 @@ impl<Io: LogIo> Reclaim<Io> {
         if signal.compacted != self.compacted {
             self.compacted = signal.compacted;
             self.rewrite.compacted = true;
-            self.pending_since.get_or_insert(now);
+            self.flush_wanted_since.get_or_insert(now);
         }
 
-        let releasing = self.is_releasing(now);
+        let releasing = self.poll_release(now);
         if self.poll_flush_due(now, releasing) {
-            self.pending_since = None;
+            self.flush_wanted_since = None;
             let started = self.shared.host.now();
             self.engine.flush();
             self.shared.stats.flushes.record(self.shared.host.now() - started);
@@ -164,7 +174,7 @@ impl<Io: LogIo> Reclaim<Io> {
     /// Returns whether to flush now. Low space and a coming mass expiry each cause one flush, when they begin.
     fn poll_flush_due(&mut self, now: Instant, releasing: bool) -> bool {
         let compaction_due =
-            !releasing && self.pending_since.is_some_and(|since| now - since >= COMPACTION_FLUSH_DELAY);
+            !releasing && self.flush_wanted_since.is_some_and(|since| now - since >= COMPACTION_FLUSH_DELAY);
 
         // A flush allows log truncation, and reduces the space that a later flush needs.
         let is_low_on_space = self.shared.space.is_low();
@@ -184,29 +194,34 @@ impl<Io: LogIo> Reclaim<Io> {
     }
 
     /// Returns whether the large values of a compaction are still being deleted. Rewriting files now would miss them.
-    fn is_releasing(&mut self, now: Instant) -> bool {
+    fn poll_release(&mut self, now: Instant) -> bool {
         let position = mvcc::pending_release(&self.shared.published.load().view);
         if position.as_ref() != self.release.as_ref().map(|(seen, _)| seen) {
             self.release = position.map(|position| (position, now));
-            self.pending_since.get_or_insert(now);
+            self.flush_wanted_since.get_or_insert(now);
         }
         self.release.as_ref().is_some_and(|(_, since)| now - *since < RELEASE_STALL)
     }
 
     /// Runs the next chunk of a rewrite, or starts a rewrite if one is due.
     fn step_rewrite(&mut self) {
-        if let Some(chunk) = self.rewrite.in_progress.as_mut().and_then(|(chunks, _)| chunks.pop()) {
+        if let Some(running) = &mut self.rewrite.in_progress
+            && let Some(chunk) = running.remaining.pop()
+        {
             return self.engine.compact(&chunk);
         }
 
         let quota = &self.shared.quota;
+        // There is nothing to finish or start. Once the quota becomes tight, the whole size will count as growth.
         if self.rewrite.in_progress.is_none() && self.rewrite.requested == self.rewrite.done && !quota.is_tight() {
             self.rewrite.size_after = 0;
             return;
         }
+
         let size = self.engine.logical_bytes();
         quota.set_measured(size);
-        if let Some((_, request)) = self.rewrite.in_progress.take() {
+        // A rewrite without remaining chunks has finished.
+        if let Some(RunningRewrite { request, .. }) = self.rewrite.in_progress.take() {
             self.rewrite.size_after = size;
             if let Some(request) = request {
                 self.rewrite.done = request;
@@ -217,13 +232,16 @@ impl<Io: LogIo> Reclaim<Io> {
         }
 
         self.rewrite.size_after = self.rewrite.size_after.min(size);
-        let has_changed = self.rewrite.compacted || size - self.rewrite.size_after >= quota.step();
+        let growth = size - self.rewrite.size_after;
+        let may_have_new_garbage = self.rewrite.compacted || growth >= quota.step();
         // A rewrite uses space before it frees any, so with low disk space it runs only on request.
-        let is_automatic = quota.is_tight() && !self.was_low_on_space && has_changed;
+        let is_automatic = quota.is_tight() && !self.was_low_on_space && may_have_new_garbage;
         let is_requested = self.rewrite.requested > self.rewrite.done;
         if is_requested || is_automatic {
-            // Estimates can miss garbage, so they are not used once writes have stopped.
-            self.begin_rewrite(is_requested || self.shared.has_space_alarm());
+            // A partial rewrite relies on estimates, which can miss garbage. So it is not used once the alarm has
+            // stopped writes.
+            let is_full = is_requested || self.shared.has_space_alarm();
+            self.begin_rewrite(is_full);
         }
     }
 
@@ -240,10 +258,11 @@ impl<Io: LogIo> Reclaim<Io> {
 
         let quota = &self.shared.quota;
         self.rewrite.in_progress = Some(if is_full {
-            self.history.forget();
-            (self.engine.compaction_ranges(), Some(self.rewrite.requested))
+            self.history.cancel();
+            RunningRewrite { remaining: self.engine.compaction_ranges(), request: Some(self.rewrite.requested) }
         } else {
-            (self.engine.ranges_with_garbage(&|bytes| quota.garbage_worth_rewriting(bytes)), None)
+            let remaining = self.engine.ranges_with_garbage(&|bytes| quota.garbage_worth_rewriting(bytes));
+            RunningRewrite { remaining, request: None }
         });
     }
 
@@ -251,19 +270,21 @@ impl<Io: LogIo> Reclaim<Io> {
     fn drop_flushed_data(&mut self) {
         let keep = if self.was_low_on_space { self.keep.on_a_full_disk() } else { self.keep };
         let snapshots = &self.shared.snapshots;
-        let rewrite_remainder = |floor| self.history.dropped(&self.engine, floor);
-        let floor = |compacted| {
+        let rewrite_remainder = |floor| self.history.plan(&self.engine, floor);
+        // The floor is the revision below which history is dropped. `Revision::NEVER` drops nothing.
+        let choose_floor = |compacted| {
+            // Pending hashes read the history that is about to be dropped.
             self.shared.compaction_hashes.compute_all();
             // The rewrite is planned once per floor, so it must see all deletes of large values.
             let is_releasing = !self.was_low_on_space && self.engine.persisted(MetaKey::Releasing).is_some();
             if is_releasing { Revision::NEVER } else { snapshots.floor(compacted) }
         };
-        let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rewrite_remainder);
+        let flushed = drop_history(&self.engine, &choose_floor, &mut self.dropped, rewrite_remainder);
 
-        let needed = NeededEntries { follower: self.shared.needed_from(), snapshot: snapshots.lowest() };
+        let needed = NeededEntries { follower: self.shared.needed_from(), snapshot: snapshots.lowest_pinned_index() };
         let bytes_from = |index| self.reader.bytes_from(index);
         snapshots.set_urgent(keep.is_near_limit(flushed, needed.snapshot, bytes_from));
-        self.truncate_below.set(keep.from(flushed, needed, bytes_from));
+        self.truncate_below.set(keep.first_kept(flushed, needed, bytes_from));
     }
 }
 
@@ -274,22 +295,24 @@ pub fn reclaim_history(engine: &Engine, keep_entries: u64, dropped: &mut Revisio
     LogIndex(flushed.0.saturating_sub(keep_entries))
 }
 
-/// Drops durably compacted history, up to the limit that `floor` returns. Returns the flushed index.
+/// Drops durably compacted history, up to the limit that `choose_floor` returns. Returns the flushed index.
 fn drop_history(
     engine: &Engine,
-    floor: &dyn Fn(Revision) -> Revision,
+    choose_floor: &dyn Fn(Revision) -> Revision,
     dropped: &mut Revision,
     rewrite_remainder: impl FnOnce(Revision),
 ) -> LogIndex {
     let (flushed, compacted) = State::persisted(engine);
-    let now = || Point::of_view(&engine.view()).map_or((flushed, compacted), |now| (now.index, now.compacted));
-    let floor = floor(if mutants::is(Mutant::HistoryGoesEarly) { now().1 } else { compacted });
+    // Only the two mutants use this. They are defects planted for tests, which drop data before it is flushed.
+    let unflushed = || Point::of_view(&engine.view()).map_or((flushed, compacted), |now| (now.index, now.compacted));
+
+    let floor = choose_floor(if mutants::is(Mutant::HistoryGoesEarly) { unflushed().1 } else { compacted });
     if floor > *dropped {
         *dropped = floor;
         engine.drop_history(floor);
         rewrite_remainder(floor);
     }
-    if mutants::is(Mutant::LogGoesEarly) { now().0 } else { flushed }
+    if mutants::is(Mutant::LogGoesEarly) { unflushed().0 } else { flushed }
 }
 
 /// The log entries that peers still need.
@@ -341,16 +364,21 @@ impl KeepLog {
         snapshot_index.is_some_and(|snapshot_index| retained_bytes(snapshot_index) > self.bytes / 2)
     }
 
-    /// Returns the index below which the log may be truncated. `bytes_from` must decrease as the index rises.
+    /// Returns the index below which the log may be truncated. `bytes_from` gives the log's size from an index on.
     #[must_use]
-    pub fn from(&self, flushed: LogIndex, needed: NeededEntries, bytes_from: impl Fn(LogIndex) -> u64) -> LogIndex {
+    pub fn first_kept(
+        &self,
+        flushed: LogIndex,
+        needed: NeededEntries,
+        bytes_from: impl Fn(LogIndex) -> u64,
+    ) -> LogIndex {
         let before_flushed = |entries: u64| LogIndex(flushed.0.saturating_sub(entries));
         let follower = needed.follower.map(|index| index.max(before_flushed(self.follower_entries)));
         let snapshot_index = needed.snapshot.map(LogIndex::next);
         let wanted = [follower, snapshot_index].into_iter().flatten().fold(before_flushed(self.entries), LogIndex::min);
 
         let unflushed_bytes = bytes_from(flushed.next());
-        // The lowest index from which the bytes fit.
+        // Search for the lowest index from which the flushed entries fit the byte limit.
         let mut low = wanted.0;
         let mut high = flushed.next().0;
         while low < high {
@@ -375,7 +403,7 @@ mod tests {
     fn from(flushed: u64, follower: Option<u64>, snapshot: Option<u64>) -> u64 {
         let bytes_from = |index: LogIndex| 20 * (501 - index.0.min(501));
         let needed = NeededEntries { follower: follower.map(LogIndex), snapshot: snapshot.map(LogIndex) };
-        KEEP.from(LogIndex(flushed), needed, bytes_from).0
+        KEEP.first_kept(LogIndex(flushed), needed, bytes_from).0
     }
 
     #[test]
@@ -400,6 +428,6 @@ mod tests {
         assert_eq!(from(400, None, Some(50)), 151, "bytes win: 250 entries of 20");
         assert_eq!((from(0, None, None), from(5, Some(1), None)), (0, 0));
         let large = |index: LogIndex| 20_000 * (501 - index.0.min(501));
-        assert_eq!(KEEP.from(LogIndex(400), NeededEntries::default(), large).0, 400, "over large entries too");
+        assert_eq!(KEEP.first_kept(LogIndex(400), NeededEntries::default(), large).0, 400, "over large entries too");
     }
 }

@@ -62,11 +62,13 @@ pub struct NodeConfig {
     /// The initial members, among which `name` identifies this one. Used at the first start, and an error is reported
     /// only then.
     pub initial: Result<Vec<InitialMember>, InitialClusterError>,
+    /// The cluster token, from which the IDs of the initial members are derived.
     pub token: String,
     /// The membership received when joining. See [`Opening::record_admission`].
     pub join_grant: Option<JoinGrant>,
     /// How long the only initial member listens for former peers before its first start.
     pub bootstrap_delay: Duration,
+    /// The clock and the randomness, which the simulator replaces.
     pub host: Host,
     pub engine: EngineOptions,
     pub log_segment_bytes: u64,

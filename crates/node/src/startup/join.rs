@@ -87,15 +87,15 @@ impl Handle {
     }
 
     async fn decide_join(&self, request: JoinRequest) -> Result<JoinResponse, Error> {
-        if let Some(response) = request.has_claimed(&self.read_view().view) {
+        if let Some(response) = request.confirm_earlier_claim(&self.read_view().view) {
             return Ok(response);
         }
         let view = self.linearizable().await?;
         match request.decide(&view.view) {
             JoinDecision::Respond(response) => Ok(response),
-            JoinDecision::Claims { command, join_grant } => {
+            JoinDecision::Propose { command, pending } => {
                 let outcome = self.propose(command, Bytes::new()).await.map(drop);
-                join_grant.when_claimed(outcome)
+                pending.into_response(outcome)
             }
         }
     }
@@ -105,16 +105,16 @@ impl Handle {
 #[derive(Clone, Debug, PartialEq)]
 pub enum JoinDecision {
     Respond(JoinResponse),
-    /// Propose `command`, and pass its result to [`Claims::when_claimed`].
-    Claims {
+    /// Propose `command`, and pass its result to [`PendingClaim::into_response`].
+    Propose {
         command: Kind,
-        join_grant: Claims,
+        pending: PendingClaim,
     },
 }
 
 /// The response to send if a claim succeeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claims {
+pub struct PendingClaim {
     member: MemberId,
     join_grant: JoinGrant,
 }
@@ -123,7 +123,7 @@ impl JoinRequest {
     /// Returns the response if this directory has already claimed the ID. The view may be stale: a member removed since
     /// then finds out in the handshake.
     #[must_use]
-    pub fn has_claimed(&self, view: &View) -> Option<JoinResponse> {
+    pub fn confirm_earlier_claim(&self, view: &View) -> Option<JoinResponse> {
         let (claimed, incarnation) = self.claim?;
         let all = members::all(view);
         let is_claimant = |member: &&Member| member.id == claimed && member.joined == Joined::As(incarnation);
@@ -147,9 +147,9 @@ impl JoinRequest {
             }
             // Apply decides between two claims.
             (Some((claimed, incarnation)), Joined::Unclaimed | Joined::As(_)) if claimed == id => {
-                JoinDecision::Claims {
+                JoinDecision::Propose {
                     command: Kind::MemberJoin(MemberJoin { id: id.0, incarnation, voter: !member.learner }),
-                    join_grant: Claims { member: id, join_grant: grant },
+                    pending: PendingClaim { member: id, join_grant: grant },
                 }
             }
             // An initial member that starts late claims nothing through the log.
@@ -163,10 +163,10 @@ impl JoinRequest {
     }
 }
 
-impl Claims {
+impl PendingClaim {
     /// # Errors
     /// Fails if the claim's outcome cannot be determined now.
-    pub fn when_claimed(self, outcome: Result<(), Error>) -> Result<JoinResponse, Error> {
+    pub fn into_response(self, outcome: Result<(), Error>) -> Result<JoinResponse, Error> {
         let Self { member, join_grant } = self;
         match outcome {
             Ok(()) => Ok(JoinResponse::Expected { member, join_grant }),

@@ -94,9 +94,10 @@ pub(super) enum DataCondition<Io: LogIo> {
 /// A log that is consistent with the state.
 pub(super) struct ConsistentLog<Io: LogIo> {
     pub(super) log: LogStore<Io>,
+    /// The result of opening the log. It is unrelated to a recovery from peers.
     pub(super) recovered: Recovered,
     /// The initial members to bootstrap with, or `None` if a state exists.
-    first: Option<Vec<Member>>,
+    initial_members: Option<Vec<Member>>,
     /// Whether the member has just recovered from its peers.
     pub(super) healed: bool,
 }
@@ -190,11 +191,11 @@ impl<V: Volume> Opening<V> {
 
         let view = engine.view();
         // A recovering member reports an empty log, since it may have lost any entry.
-        let (last, known) = match &condition {
-            DataCondition::Intact(consistent) => (consistent.recovered.last, consistent.first.as_ref()),
+        let (last, members_outside_store) = match &condition {
+            DataCondition::Intact(consistent) => (consistent.recovered.last, consistent.initial_members.as_ref()),
             DataCondition::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
         };
-        let member_list = match known {
+        let member_list = match members_outside_store {
             Some(all) => MemberList::from(members::Members::from(all.clone())),
             None => MemberList::of(&view),
         };
@@ -217,7 +218,7 @@ impl<V: Volume> Prepared<V> {
         match &self.condition {
             DataCondition::NeedsRecovery(damaged) => damaged.members.clone(),
             DataCondition::Intact(consistent) => {
-                consistent.first.clone().unwrap_or_else(|| members::all(&self.engine.view()).into_list())
+                consistent.initial_members.clone().unwrap_or_else(|| members::all(&self.engine.view()).into_list())
             }
         }
     }
@@ -269,14 +270,14 @@ impl<V: Volume> Prepared<V> {
     pub fn assemble(self) -> Result<(Replica<V::Io>, V), StartError> {
         let members = self.members();
         let Self { config, mut dir, engine, mut state, staging, condition, transport } = self;
-        let ConsistentLog { log, recovered, first, healed } = match condition {
+        let ConsistentLog { log, recovered, initial_members, healed } = match condition {
             DataCondition::Intact(consistent) => *consistent,
             DataCondition::NeedsRecovery(damaged) => {
                 return Err(StartError::Recovering(damaged.recovery.reason().to_owned()));
             }
         };
 
-        if let Some(all) = first {
+        if let Some(all) = initial_members {
             let voters: Vec<_> = all.iter().map(|member| member.id).collect();
             state.bootstrap(&all, core::first_conf_state(&voters));
         }
@@ -307,7 +308,7 @@ impl<V: Volume> Prepared<V> {
         let parts = Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config };
         let replica = member::assemble(parts)?;
         if healed {
-            transport.send(recovery::recovered(&members, identity.member, &recovered));
+            transport.send(recovery::recovered_messages(&members, identity.member, &recovered));
         }
         Ok((replica, dir))
     }
@@ -415,6 +416,7 @@ pub(super) fn open_log<V: Volume>(
     }
 
     // A crash may have come after the log restarted for a snapshot, but before the store was replaced.
+    // The mutant is a defect planted for tests, which skips this.
     if reconcile::install_due(&recovered, &state_position(state), staging.staged())
         && !mutants::is(Mutant::StartSkipsSnapshot)
     {
@@ -425,14 +427,15 @@ pub(super) fn open_log<V: Volume>(
     }
     staging.discard_applied(state.applied().0)?;
 
-    let first = if reconcile::may_bootstrap(stored.initialised, &recovered, &state_position(state))? {
+    let initial_members = if reconcile::may_bootstrap(stored.initialised, &recovered, &state_position(state))? {
         Some(bootstrap_members(config, stored)?)
     } else {
+        // Detect a mismatch now, while a recovery is still possible. `assemble` repeats the call for its result.
         let reader = log.reader();
         reconcile::fit(&recovered, |index| reader.term(index), state_position(state))?;
         None
     };
-    Ok(ConsistentLog { log, recovered, first, healed: false })
+    Ok(ConsistentLog { log, recovered, initial_members, healed: false })
 }
 
 /// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
@@ -463,9 +466,8 @@ fn open_dir(config: &NodeConfig, opener: &'static dyn Opener) -> Result<Mounted<
 /// Warns if `--wal-dir` differs from the log's location. Start-up never moves a log.
 fn warn_if_wal_dir_differs(config: &NodeConfig, dir: &DataDir) {
     let Some(wanted) = &config.log_dir else { return };
-    let actual = dir.log_dir().canonicalize().ok();
-    if actual.is_some() && actual != wanted.canonicalize().ok() {
-        let actual = actual.unwrap_or_default();
+    let Ok(actual) = dir.log_dir().canonicalize() else { return };
+    if !wanted.canonicalize().is_ok_and(|wanted| wanted == actual) {
         let wanted = wanted.display();
         tracing::warn!(target: "conclave", is = %actual.display(), %wanted, "ignoring --wal-dir; the log directory is fixed at the first start");
     }
@@ -477,6 +479,7 @@ fn bootstrap_members(config: &NodeConfig, stored: &StoredIdentity) -> Result<Vec
         return Ok(grant.initial_members.iter().map(|(id, urls)| Member::initial(*id, urls.clone())).collect());
     }
     let mut first = first_members(config, stored.origin.as_ref())?;
+    // The flags give another ID than at the interrupted first start that wrote the identity.
     if first.this != stored.member {
         // No peer knows a sole initial member, so it keeps its stored IDs, like a member that has run.
         let [alone] = &mut first.all[..] else { return Err(StartError::OtherMember(config.name.clone())) };

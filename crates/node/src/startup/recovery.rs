@@ -144,7 +144,7 @@ impl Recovery {
     }
 
     /// Sets the phase and returns whether it changed.
-    fn set(&self, phase: Phase) -> bool {
+    fn set_phase(&self, phase: Phase) -> bool {
         let mut current = lock(&self.phase);
         let changed = *current != phase;
         *current = phase;
@@ -175,11 +175,8 @@ pub(crate) fn diagnose(
         return Err(error);
     }
 
-    let members = if state.conf_state().is_empty() {
-        startup::members_without_store(config, dir)
-    } else {
-        stored_members(engine)
-    };
+    let store_is_empty = state.conf_state().is_empty();
+    let members = if store_is_empty { startup::members_without_store(config, dir) } else { stored_members(engine) };
     let others: Vec<_> = members.iter().map(|member| member.id).filter(|id| *id != identity.member).collect();
     if !knows_another_voter(config, dir, &members) {
         return Err(error);
@@ -196,10 +193,13 @@ pub(crate) fn diagnose(
 pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
     let open = || dir.open_store(&config.engine);
     if config.integrity.heals {
+        // The previous process leaves a report if it exits because of corruption.
         if let Some(found) = dir.damage_report() {
             // If there is no majority without this member, a damaged store that opens is better than waiting forever.
             let voters = startup::members_without_store(config, dir).voters();
-            if !voters.has_quorum(|voter| voter != dir.identity().member) || !quarantine(config, dir, &found)? {
+            let others_have_quorum = voters.has_quorum(|voter| voter != dir.identity().member);
+            let is_quarantined = others_have_quorum && quarantine(config, dir, &found)?;
+            if !is_quarantined {
                 tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
             }
         }
@@ -209,7 +209,7 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
     // Ignore errors here. The real open reports them.
     let inspected = dir.open_store_read_only(&config.engine).ok();
     let unlisted_tables = inspected.as_ref().map_or(Ok(0), Engine::unlisted_tables);
-    // Opening for writing deletes the tables that the manifest does not list.
+    // Opening for writing deletes the table files that RocksDB's manifest does not list.
     if let (Some(inspected), Ok(1..)) = (inspected, &unlisted_tables) {
         protect_sole_copy(config, dir, &inspected)?;
     }
@@ -256,6 +256,7 @@ fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) ->
     let (applied, _) = State::persisted(engine);
     match log::inspect(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
         _ if known.is_empty() => Err(Mismatch::StateLost),
+        // `base` is the index and term of the entry before the log's first.
         Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),
         _ => Ok(()),
     }
@@ -326,14 +327,16 @@ impl<V: Volume> Prepared<V> {
     /// See [`StartError`].
     pub fn finish_recovery(&mut self, recovery_loop: RecoveryLoop<V::Io>, begin: Begin) -> Result<(), StartError> {
         self.transport.pause();
-        recovery_loop.recovery.set(Phase::Installing(begin.base.0));
+        let (base_index, _) = begin.base;
+        recovery_loop.recovery.set_phase(Phase::Installing(base_index));
+
         let options = self.dir.identity().log_options(self.config.log_segment_bytes);
         let quarantined = log::renew(self.dir.files(Area::Log, &self.config), options, begin.base, begin.term)?;
         let mut consistent = startup::open_log(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
         self.transport.set_last(consistent.recovered.last);
         tracing::warn!(
             target: "conclave",
-            index = begin.base.0.0,
+            index = base_index.0,
             own_state = !begin.staged,
             took_ms = recovery_loop.elapsed_ms(),
             data_dir = %self.config.data_dir.display(),
@@ -348,7 +351,7 @@ impl<V: Volume> Prepared<V> {
 
 /// Builds the messages that notify the leader that this member's log is intact again.
 #[must_use]
-pub fn recovered(members: &[Member], local_id: MemberId, consistent: &log::Recovered) -> Vec<Message> {
+pub fn recovered_messages(members: &[Member], local_id: MemberId, consistent: &log::Recovered) -> Vec<Message> {
     let others = members.iter().map(|member| member.id).filter(|id| *id != local_id);
     let term = consistent.hard_state.term.max(conclave_storage::types::Term(1));
     others
@@ -358,11 +361,13 @@ pub fn recovered(members: &[Member], local_id: MemberId, consistent: &log::Recov
 
 /// The event loop of a member that is recovering. Raft does not run meanwhile.
 pub struct RecoveryLoop<Io: LogIo> {
+    /// The protocol's state machine.
     recovering: Arc<Mutex<Recovering>>,
     applied: LogIndex,
     transport: Transport,
     staging: Arc<Mutex<Staging<Io>>>,
     recovery: Arc<Recovery>,
+    /// The number of threads that are receiving a snapshot.
     incoming: Arc<AtomicUsize>,
     host: Host,
     started: Instant,
@@ -377,7 +382,7 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         let mut begin = None;
         while begin.is_none() && !stop.load(Acquire) {
             while let Ok(pipe) = pipes.try_recv() {
-                self.receive(pipe);
+                self.spawn_receiver(pipe);
             }
             begin = self.step(POLL_INTERVAL);
         }
@@ -404,11 +409,12 @@ impl<Io: LogIo> RecoveryLoop<Io> {
             recovering.progress(now_ms)
         };
 
-        if self.recovery.set(Phase::Asking(progress)) || self.host.now() - self.logged >= LOG_INTERVAL {
+        let phase_changed = self.recovery.set_phase(Phase::Asking(progress));
+        if phase_changed || self.host.now() - self.logged >= LOG_INTERVAL {
             self.logged = self.host.now();
             tracing::warn!(target: "conclave", "{}", self.recovery.text());
         }
-        self.begin()
+        self.try_finish()
     }
 
     /// A handler for snapshot frames (see [`Incoming::handle_frame`]) that accepts only a snapshot which completes the recovery.
@@ -433,7 +439,8 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         u64::try_from((self.host.now() - self.started).as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn begin(&self) -> Option<Begin> {
+    /// Returns where the new log begins, once this member's own state or a staged snapshot is recent enough.
+    fn try_finish(&self) -> Option<Begin> {
         let mut staging = lock(&self.staging);
         let begin = lock(&self.recovering).begin(staging.staged())?;
         if begin.staged {
@@ -445,7 +452,7 @@ impl<Io: LogIo> RecoveryLoop<Io> {
 
     /// Receives a snapshot on a new thread, since that blocks on the peer and the disk. Excess connections are dropped,
     /// and their senders retry.
-    fn receive(&self, mut pipe: ReceiverEnd) {
+    fn spawn_receiver(&self, mut pipe: ReceiverEnd) {
         if self.incoming.load(Relaxed) >= MAX_INCOMING {
             return;
         }

@@ -66,17 +66,17 @@ pub struct ClusterAlive {
     peers: Vec<OldPeer>,
 }
 
-/// Checks that the member `own` may abandon its cluster, and returns the other members.
+/// Checks that the member `local_id` may abandon its cluster, and returns the other members.
 ///
 /// # Errors
 /// If the cluster has a leader, or could elect one with this member.
 pub fn ensure_cluster_is_dead(
     cluster: ClusterId,
     members: &[Member],
-    own: MemberId,
+    local_id: MemberId,
     known: &BTreeMap<MemberId, PeerState>,
 ) -> Result<Vec<OldPeer>, ClusterAlive> {
-    let peers = probe(members.iter().filter(|member| member.id != own), known);
+    let peers = probe(members.iter().filter(|member| member.id != local_id), known);
     let voters = Members::from(members.to_vec()).voters();
     match liveness_evidence(&peers, &voters, cluster) {
         Some(reason) => Err(ClusterAlive { reason, peers }),
@@ -106,6 +106,7 @@ fn listens(url: &str) -> bool {
         let Ok(mut stream) = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) else { return false };
         match stream.set_read_timeout(Some(HANG_UP_TIMEOUT)).and_then(|()| stream.read(&mut [0])) {
             Ok(bytes) => bytes > 0,
+            // A timeout is the usual sign of a member: it has kept the connection open.
             Err(error) => error.kind() != ErrorKind::ConnectionReset,
         }
     })
@@ -113,16 +114,19 @@ fn listens(url: &str) -> bool {
 
 /// Why the old cluster must not be abandoned, if it has a leader or could elect one together with this member.
 fn liveness_evidence(peers: &[OldPeer], voters: &Voters, cluster: ClusterId) -> Option<String> {
-    let serving = |has_leader| PeerState::Serving { cluster, has_leader };
-    if peers.iter().any(|peer| peer.state == serving(true)) {
+    let with_leader = PeerState::Serving { cluster, has_leader: true };
+    let without_leader = PeerState::Serving { cluster, has_leader: false };
+    if peers.iter().any(|peer| peer.state == with_leader) {
         return Some(format!("cluster {:x} is alive: it has a leader", cluster.0));
     }
+
     // An open port counts: stopping an unrelated process costs less than splitting a cluster.
     let listening = |peer: &OldPeer| {
+        // The mutant is a defect planted for tests, which ignores open ports.
         matches!(peer.state, PeerState::Listening(_)) && !mutants::is(Mutant::RecoversBesideLiveCluster)
     };
     let peer = |id| peers.iter().find(|peer| peer.member.id == id);
-    let is_available_peer = |id| peer(id).is_some_and(|peer| peer.state == serving(false) || listening(peer));
+    let is_available_peer = |id| peer(id).is_some_and(|peer| peer.state == without_leader || listening(peer));
     // The only voter that is no peer is this member.
     let is_available = |id| peer(id).is_none() || is_available_peer(id);
 

@@ -322,7 +322,7 @@ fn a_repeated_request_replaces_only_an_unsent_snapshot() {
     let old = open(10, 0).unwrap();
     assert_eq!(open(20, 999), None, "Raft may not have seen the first one yet");
     let new = open(20, 1_000).unwrap();
-    assert_eq!(snapshots.lowest(), Some(LogIndex(20)));
+    assert_eq!(snapshots.lowest_pinned_index(), Some(LogIndex(20)));
     assert!(send(&old).is_none());
     let outgoing = send(&new).unwrap();
     assert_eq!(open(30, 9_000), None);
@@ -341,13 +341,13 @@ fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
         assert!(snapshots.close_stalled(&is_leader(20), &[], 50).is_empty());
         assert_eq!(snapshots.handle_response(&mut outgoing, ToSender::Staged, 100), TransferProgress::Finished(true));
         drop(outgoing);
-        assert_eq!(snapshots.lowest(), Some(LogIndex(10)));
+        assert_eq!(snapshots.lowest_pinned_index(), Some(LogIndex(10)));
         snapshots
     };
     let snapshots = delivered();
     let check = |commit, matched, now_ms| {
         assert!(snapshots.close_stalled(&is_leader(commit), &[(MemberId(3), LogIndex(matched))], now_ms).is_empty());
-        snapshots.lowest().map(|index| index.0)
+        snapshots.lowest_pinned_index().map(|index| index.0)
     };
     assert_eq!(check(1_000, 4, 200), Some(10), "of the time before");
     assert_eq!(check(2_000, 500, 90_000), Some(500));
@@ -356,13 +356,13 @@ fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
 
     let snapshots = delivered();
     assert!(snapshots.close_stalled(&is_leader(1_000), &[], 60_099).is_empty());
-    assert_eq!(snapshots.lowest(), Some(LogIndex(10)), "it may be putting it in");
+    assert_eq!(snapshots.lowest_pinned_index(), Some(LogIndex(10)), "it may be putting it in");
     assert!(snapshots.close_stalled(&is_leader(1_000), &[], 60_100).is_empty());
-    assert_eq!(snapshots.lowest(), None, "it is gone");
+    assert_eq!(snapshots.lowest_pinned_index(), None, "it is gone");
 
     let snapshots = delivered();
     assert!(snapshots.close_stalled(&RaftStatus::default(), &[(MemberId(3), LogIndex(11))], 200).is_empty());
-    assert_eq!(snapshots.lowest(), None, "only a leader sends it entries");
+    assert_eq!(snapshots.lowest_pinned_index(), None, "only a leader sends it entries");
 }
 
 #[test]

@@ -32,7 +32,7 @@ use crate::{
     runtime::{
         identity::Identity,
         queue::{Queue, TakeResult},
-        shared::{OutcomesByRuntime, Shared},
+        shared::{OutcomesByRuntime, Shared, SharedOptions},
     },
 };
 
@@ -44,8 +44,7 @@ fn shared() -> Shared {
         Arc::new(Inbox::new(1, 1)),
         Lessor::new(1_000),
         &Transport::new(LogIndex(5), MemberList::default()),
-        (None, 1),
-        (Tokens::new(u64::MAX), LogIndex(5)),
+        SharedOptions { quota_bytes: None, max_writes: 1, tokens: Tokens::new(u64::MAX), tokens_above: LogIndex(5) },
     )
 }
 

@@ -78,10 +78,11 @@ impl SpaceStatus {
     }
 
     /// Waits for one poll interval and returns whether to stop.
-    fn wait(&self) -> bool {
+    fn wait_for_stop(&self) -> bool {
         let stop = lock(&self.stop);
         let waited = self.stopped.wait_timeout_while(stop, POLL_INTERVAL, |stop| !*stop);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+        let (stop, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        *stop
     }
 
     pub(crate) fn publish(&self, space: Space) {
@@ -111,7 +112,7 @@ impl SpaceMonitor {
 
     /// Runs until stopped.
     pub(crate) fn run(mut self) {
-        while !self.status.wait() {
+        while !self.status.wait_for_stop() {
             self.poll(true);
         }
     }
@@ -122,7 +123,9 @@ impl SpaceMonitor {
         let previous = self.status.read();
         if let Some(ballast) = &self.ballast {
             let bytes = floors.ballast_for(free, ballast.bytes());
-            if free < floors.last && ballast.release() {
+            let is_nearly_full = free < floors.last;
+            // `release` and `make` return whether they deleted or created the file.
+            if is_nearly_full && ballast.release() {
                 tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
             } else if may_create_ballast && free >= floors.resume_at + bytes && ballast.make(bytes) {
                 tracing::info!(target: "conclave", bytes, "created the ballast file");
@@ -144,7 +147,8 @@ impl SpaceMonitor {
         match measure(&self.dir) {
             Ok(found) => Some(found),
             Err(error) => {
-                if !std::mem::replace(&mut self.error_logged, true) {
+                if !self.error_logged {
+                    self.error_logged = true;
                     tracing::warn!(target: "conclave", %error, "cannot measure free disk space");
                 }
                 None
