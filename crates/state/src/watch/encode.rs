@@ -31,10 +31,13 @@ const EVENT_PREV_KV: u8 = 0x1a;
 const DELETE: u8 = 1;
 
 /// The most that a watch id adds to a message: a tag and a varint of 64 bits.
-const MAX_WATCH_ID: usize = 11;
+const MAX_WATCH_ID_BYTES: usize = 11;
+
+/// The longest header field: a tag, a length, and four tagged varints of 64 bits.
+const MAX_HEADER_BYTES: usize = 2 + 4 * 11;
 
 /// The most that a response holds beside its events: the watch ID, a header of four numbers and the fragment flag.
-pub(super) const MAX_ENVELOPE_BYTES: usize = MAX_WATCH_ID + 46 + MORE_FRAGMENTS.len();
+pub(super) const MAX_ENVELOPE_BYTES: usize = MAX_WATCH_ID_BYTES + MAX_HEADER_BYTES + MORE_FRAGMENTS.len();
 
 /// The encoded field `fragment: true`.
 pub(super) const MORE_FRAGMENTS: [u8; 2] = [RESPONSE_FRAGMENT, 1];
@@ -89,6 +92,7 @@ impl Encoder {
         WatchResponse { header: Some(self.header(revision)), ..WatchResponse::default() }
     }
 
+    /// Encodes a response that has no events.
     fn control(&self, response: WatchResponse) -> Bytes {
         debug_assert_eq!(response.watch_id, 0, "the stream writes the watch id");
         response.encode_to_vec().into()
@@ -109,16 +113,16 @@ impl Encoder {
         let header = self.header(revision);
         let header_len = 1 + delimited_len(header.encoded_len());
         let events_len: usize = events.iter().map(|change| field_len(change, shape)).sum();
-        let unsplit_len = header_len + events_len + MAX_WATCH_ID;
+        let unsplit_len = header_len + events_len + MAX_WATCH_ID_BYTES;
         if !shape.fragment || unsplit_len < self.max_fragment_bytes || events.len() < 2 {
-            return vec![body(&header, header_len + events_len, events, shape, false)];
+            let more_fragments = false;
+            return vec![body(&header, header_len + events_len, events, shape, more_fragments)];
         }
 
         let mut bodies = Vec::new();
         let mut rest = events;
         while !rest.is_empty() {
-            // The fragment flag counts too: a tag and one byte.
-            let mut len = header_len + MAX_WATCH_ID + 2;
+            let mut len = header_len + MAX_WATCH_ID_BYTES + MORE_FRAGMENTS.len();
             let mut count = 0;
             for change in rest {
                 let change_len = field_len(change, shape);
@@ -147,7 +151,7 @@ pub(super) struct Shape {
 
 impl Shape {
     /// Returns the key-value to send, without its value if `keys_only` is set.
-    fn of(self, kv: &KeyValue) -> Cow<'_, KeyValue> {
+    fn project(self, kv: &KeyValue) -> Cow<'_, KeyValue> {
         if self.keys_only && !kv.value.is_empty() {
             Cow::Owned(KeyValue { value: Bytes::new(), ..kv.clone() })
         } else {
@@ -156,7 +160,7 @@ impl Shape {
     }
 }
 
-fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], shape: Shape, more: bool) -> Bytes {
+fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], shape: Shape, more_fragments: bool) -> Bytes {
     let mut out = BytesMut::with_capacity(capacity);
     out.put_u8(RESPONSE_HEADER);
     encode_varint(header.encoded_len() as u64, &mut out);
@@ -164,20 +168,20 @@ fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], shape: Sha
     for change in events {
         write_field(change, shape, &mut out);
     }
-    if more {
+    if more_fragments {
         out.put_slice(&MORE_FRAGMENTS);
     }
     out.freeze()
 }
 
-/// Length of an encoded `mvccpb.Event`.
+/// Length of an encoded `mvccpb.Event`. Each field has a tag of one byte.
 fn event_len(change: &Change, shape: Shape) -> usize {
-    let kind = if change.kind == Kind::Delete { 2 } else { 0 };
+    let kind = if change.kind == Kind::Delete { [EVENT_TYPE, DELETE].len() } else { 0 };
     let prev = match &change.prev {
-        Some(prev) if shape.prev_kv => 1 + delimited_len(shape.of(prev).encoded_len()),
+        Some(prev) if shape.prev_kv => 1 + delimited_len(shape.project(prev).encoded_len()),
         _ => 0,
     };
-    kind + 1 + delimited_len(shape.of(&change.kv).encoded_len()) + prev
+    kind + 1 + delimited_len(shape.project(&change.kv).encoded_len()) + prev
 }
 
 /// The number of bytes that [`write_field`] writes.
@@ -193,13 +197,13 @@ pub(super) fn write_field(change: &Change, shape: Shape, out: &mut BytesMut) {
         out.put_slice(&[EVENT_TYPE, DELETE]);
     }
     out.put_u8(EVENT_KV);
-    let kv = shape.of(&change.kv);
+    let kv = shape.project(&change.kv);
     encode_varint(kv.encoded_len() as u64, out);
     kv.encode_raw(out);
     if shape.prev_kv
         && let Some(prev) = &change.prev
     {
-        let prev = shape.of(prev);
+        let prev = shape.project(prev);
         out.put_u8(EVENT_PREV_KV);
         encode_varint(prev.encoded_len() as u64, out);
         prev.encode_raw(out);

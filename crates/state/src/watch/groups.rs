@@ -1,4 +1,7 @@
 //! Groups watchers with identical requests, so that they share one match and one encoding.
+//!
+//! A group counts all its watchers, but lists only the *synced* ones: those that are up to date, and so receive each
+//! change as it is published.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -88,19 +91,21 @@ pub(super) struct Groups {
     free: Vec<GroupId>,
     keys: HashMap<Bytes, Vec<GroupId>>,
     ranges: IntervalMap<Vec<GroupId>>,
+    /// Synced watchers in all groups.
     synced: usize,
-    created: u64,
+    last_serial: u64,
 }
 
 impl Groups {
     /// Adds a watcher to the group for `options`, creating the group if needed.
     pub(super) fn join(&mut self, options: WatchOptions) -> GroupId {
+        // A group is indexed under each of its ranges, so any one of them finds an equal group.
         let first = options.ranges.first().expect("a watcher has at least one range");
-        let known = match self.groups_at(first) {
+        let candidates = match self.groups_at(first) {
             Some(ids) => ids.clone(),
             None => Vec::new(),
         };
-        for id in known {
+        for id in candidates {
             if self.group(id).options == options {
                 self.group_mut(id).watchers += 1;
                 return id;
@@ -108,8 +113,8 @@ impl Groups {
         }
 
         let ranges = options.ranges.clone();
-        self.created += 1;
-        let group = Group { options, serial: self.created, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
+        self.last_serial += 1;
+        let group = Group { options, serial: self.last_serial, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
         let id = match self.free.pop() {
             Some(id) => {
                 self.slab[id] = Some(group);
@@ -229,7 +234,7 @@ impl Groups {
     }
 
     /// Records the matching `changes` in each group's `hits`, and adds matched groups to `touched`. Considers only
-    /// groups that `is_affected` accepts.
+    /// groups that `is_affected` accepts. The caller must pass `touched` to [`Self::clear_hits`] afterwards.
     pub(super) fn match_all<'a>(
         &mut self,
         changes: impl Iterator<Item = &'a Change>,
@@ -238,7 +243,7 @@ impl Groups {
     ) {
         let Self { slab, keys, ranges, .. } = self;
         for (position, change) in changes.enumerate() {
-            let mut hit = |ids: &Vec<GroupId>| {
+            let mut record_hit = |ids: &Vec<GroupId>| {
                 for &id in ids {
                     let group = slab[id].as_mut().expect("a listed group exists");
                     if !group.options.wants(change.kind) || !is_affected(id, group) {
@@ -256,9 +261,9 @@ impl Groups {
             };
 
             if let Some(ids) = keys.get(change.kv.key.as_ref()) {
-                hit(ids);
+                record_hit(ids);
             }
-            ranges.stab(&change.kv.key, &mut hit);
+            ranges.stab(&change.kv.key, &mut record_hit);
         }
     }
 
@@ -296,6 +301,7 @@ impl Groups {
         self.slab[id].as_mut().expect("the requested group exists")
     }
 
+    /// Returns the groups that watch exactly this range.
     fn groups_at(&mut self, range: &KeyRange) -> Option<&mut Vec<GroupId>> {
         match IndexEntry::of(range.clone()) {
             IndexEntry::Key(key) => self.keys.get_mut(&key),

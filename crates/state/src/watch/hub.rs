@@ -1,4 +1,8 @@
 //! The hub, which tracks watchers and processes their input.
+//!
+//! A watcher is *synced* (it gets each revision as it is published), *lagging* (it is catching up from history) or
+//! *future* (its start revision does not exist yet). A stream is *held* from when its outbox rejects a frame until its
+//! task has drained it. A watcher is identified by its stream and its watch ID, an `i64`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -116,8 +120,11 @@ pub struct Hub {
     pub(super) future: BTreeSet<(Revision, StreamId, i64)>,
     /// Streams by when progress is due.
     pub(super) ticks: BTreeSet<(u64, StreamId)>,
+    /// Chooses the lagging watchers that get the next batch of history.
     pub(super) turns: Turns,
+    /// The latest changes, for watchers that lag only a little.
     pub(super) ring: Ring,
+    /// Scans of revisions that are too large for memory.
     pub(super) wide: WideRevisions,
     /// Outboxes that got frames and whose tasks are still to be woken.
     pub(super) pending_wakes: Vec<Arc<Outbox>>,
@@ -193,7 +200,7 @@ impl Hub {
             match arrival {
                 Arrival::Changes { revision, changes, bytes } => self.publish(revision, changes, bytes),
                 Arrival::Missed { to } => self.skip_to(to),
-                Arrival::Input(input) => self.input(input, now_ms),
+                Arrival::Input(input) => self.handle_input(input, now_ms),
             }
         }
         self.arrivals = arrivals;
@@ -222,7 +229,8 @@ impl Hub {
     /// Delivers a revision without queueing it, if that is cheap and nothing in the inbox must come first. No step is
     /// needed afterwards. If this returns false, the caller must publish the revision to the inbox.
     pub fn deliver_now(&mut self, inbox: &Inbox, revision: Revision, changes: &Arc<[Change]>) -> bool {
-        if !(1..=MAX_INLINE_EVENTS).contains(&(self.watchers * changes.len())) || revision != self.revision.next() {
+        let max_events = self.watchers * changes.len();
+        if !(1..=MAX_INLINE_EVENTS).contains(&max_events) || revision != self.revision.next() {
             return false;
         }
         let bytes = changes.iter().map(cost).sum();
@@ -236,14 +244,14 @@ impl Hub {
         true
     }
 
-    fn input(&mut self, input: Input, now_ms: u64) {
+    fn handle_input(&mut self, input: Input, now_ms: u64) {
         match input {
             Input::Open { stream, outbox } => self.open(stream, outbox, now_ms),
             Input::Create { stream, create } => self.create(stream, create),
             Input::Reject { stream, reason } => self.reject(stream, &reason),
             Input::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
             Input::Progress { stream } => self.progress_all(stream),
-            Input::Drained { stream } => self.drained(stream),
+            Input::Drained { stream } => self.resume(stream),
             // The requester may have given up.
             Input::Census { reply } => drop(reply.try_send(self.census())),
             Input::Close { stream } => self.close(stream),
@@ -253,7 +261,8 @@ impl Hub {
     fn open(&mut self, id: StreamId, outbox: Arc<Outbox>, now_ms: u64) {
         let stream = Stream::new(outbox, now_ms, progress::period_ms(self.options.progress_interval_ms, id));
         self.ticks.insert((stream.due_ms, id));
-        assert!(self.streams.insert(id, stream).is_none(), "the inbox numbers streams, each opens once");
+        let replaced = self.streams.insert(id, stream);
+        assert!(replaced.is_none(), "the inbox numbers streams, each opens once");
     }
 
     /// Creates a watcher. Checks run in etcd's order, so a request with two errors gets etcd's response.
@@ -294,12 +303,14 @@ impl Hub {
         });
 
         let next = self.revision.next();
+        // Planted defect for tests: a watcher of a future revision starts at the next one.
         let start = if mutants::is(Mutant::FutureIsNow) { create.start.min(next) } else { create.start };
         if start > self.revision {
             stream.watchers.insert(watch_id, Watcher::Future { group, start });
             stream.future += 1;
             self.future.insert((start, id, watch_id));
         } else if start.0 == 0 {
+            // The client named no revision, so it needs no history.
             stream.watchers.insert(watch_id, Watcher::Synced { group });
             self.groups.sync(group, id, &stream.outbox, GroupMember { watch_id, had_events: false });
         } else {
@@ -324,7 +335,8 @@ impl Hub {
     /// Marks a lagging watcher as synced once it has reached the hub's revision.
     pub(super) fn mark_synced(&mut self, id: StreamId, group: GroupId, member: GroupMember) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        assert!(stream.lagging.remove(&member.watch_id), "only a lagging watcher catches up");
+        let was_lagging = stream.lagging.remove(&member.watch_id);
+        assert!(was_lagging, "only a lagging watcher catches up");
         self.lagging -= 1;
         stream.watchers.insert(member.watch_id, Watcher::Synced { group });
         self.groups.sync(group, id, &stream.outbox, member);
@@ -414,6 +426,7 @@ impl Hub {
     }
 
     /// Pauses a stream with a full outbox until it has drained.
+    /// `responses` are the control responses that the outbox rejected.
     pub(super) fn hold(&mut self, id: StreamId, responses: VecDeque<Frame>) {
         let stream = self.streams.get_mut(&id).expect("only an open stream is offered frames");
         if !stream.is_free() {
@@ -430,7 +443,7 @@ impl Hub {
     }
 
     /// Resumes a drained stream: first its buffered responses, then its lagging watchers.
-    fn drained(&mut self, id: StreamId) {
+    fn resume(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.outbox.release();
         self.pending_wakes.push(stream.outbox.clone());

@@ -45,7 +45,7 @@ pub(super) enum Arrival {
 pub struct Inbox {
     max_inputs: usize,
     max_publish_bytes: usize,
-    streams: AtomicU64,
+    last_stream_id: AtomicU64,
     inner: Mutex<Inner>,
     arrived: Condvar,
 }
@@ -53,7 +53,9 @@ pub struct Inbox {
 #[derive(Debug)]
 struct Inner {
     queue: VecDeque<Arrival>,
+    /// The stream requests in `queue` that count towards `max_inputs`.
     inputs: usize,
+    /// The size of the changes in `queue`.
     publish_bytes: usize,
     /// There are no watchers: only revisions are recorded, and the hub is not woken.
     idle: bool,
@@ -79,7 +81,7 @@ impl Inbox {
         Self {
             max_inputs,
             max_publish_bytes,
-            streams: AtomicU64::new(0),
+            last_stream_id: AtomicU64::new(0),
             inner: Mutex::new(inner),
             arrived: Condvar::new(),
         }
@@ -87,7 +89,7 @@ impl Inbox {
 
     /// Returns a unique ID for a new stream.
     pub fn next_stream(&self) -> StreamId {
-        StreamId(self.streams.fetch_add(1, Ordering::Relaxed) + 1)
+        StreamId(self.last_stream_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Queues a revision's changes. Apply calls this in revision order. Never blocks: if the queue is full, only the
@@ -100,11 +102,13 @@ impl Inbox {
                 if inner.publish_bytes + bytes <= self.max_publish_bytes {
                     inner.publish_bytes += bytes;
                     inner.queue.push_back(Arrival::Changes { revision, changes, bytes });
-                } else if !mutants::is(Mutant::EventLost) {
-                    inner.miss(revision);
+                } else if mutants::is(Mutant::EventLost) {
+                    // Planted defect for tests: the revision is not recorded.
+                } else {
+                    inner.record_missed(revision);
                 }
             }
-            Published::Changes(_) | Published::TooMany => inner.miss(revision),
+            Published::Changes(_) | Published::TooMany => inner.record_missed(revision),
         }
         if !inner.idle {
             self.notify(inner);
@@ -208,7 +212,7 @@ impl Inbox {
 
 impl Inner {
     /// Records a missed revision. Consecutive misses are merged, so the other arrivals bound their number.
-    fn miss(&mut self, revision: Revision) {
+    fn record_missed(&mut self, revision: Revision) {
         if let Some(Arrival::Missed { to }) = self.queue.back_mut() {
             *to = revision;
         } else {

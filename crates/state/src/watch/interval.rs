@@ -59,6 +59,7 @@ pub(super) struct IntervalMap<T> {
     nodes: Vec<Option<Node<T>>>,
     free: Vec<NodeIndex>,
     root: NodeIndex,
+    /// Counts all insertions so far, and seeds the priorities.
     inserted: u64,
 }
 
@@ -87,7 +88,7 @@ impl<T> IntervalMap<T> {
         let priority = scatter(self.inserted);
         let (left, right) = self.split(self.root, &interval);
         let index = self.allocate(Node { interval, value, priority, left: NIL, right: NIL, furthest: NIL });
-        self.refresh(index);
+        self.update_furthest(index);
         let left = self.merge(left, index);
         self.root = self.merge(left, right);
     }
@@ -95,8 +96,10 @@ impl<T> IntervalMap<T> {
     pub(super) fn remove(&mut self, interval: &Interval) -> Option<T> {
         let (root, removed) = self.unlink(self.root, interval);
         self.root = root;
-        let node = self.nodes[removed? as usize].take().expect("a tree index refers to a node");
-        self.free.push(removed?);
+
+        let removed = removed?;
+        let node = self.nodes[removed as usize].take().expect("a tree index refers to a node");
+        self.free.push(removed);
         Some(node.value)
     }
 
@@ -133,12 +136,12 @@ impl<T> IntervalMap<T> {
         if self.node(at).interval < *interval {
             let (left, right) = self.split(self.node(at).right, interval);
             self.node_mut(at).right = left;
-            self.refresh(at);
+            self.update_furthest(at);
             (at, right)
         } else {
             let (left, right) = self.split(self.node(at).left, interval);
             self.node_mut(at).left = right;
-            self.refresh(at);
+            self.update_furthest(at);
             (left, at)
         }
     }
@@ -154,12 +157,12 @@ impl<T> IntervalMap<T> {
         if self.node(left).priority > self.node(right).priority {
             let joined = self.merge(self.node(left).right, right);
             self.node_mut(left).right = joined;
-            self.refresh(left);
+            self.update_furthest(left);
             left
         } else {
             let joined = self.merge(left, self.node(right).left);
             self.node_mut(right).left = joined;
-            self.refresh(right);
+            self.update_furthest(right);
             right
         }
     }
@@ -184,12 +187,12 @@ impl<T> IntervalMap<T> {
                 removed
             }
         };
-        self.refresh(at);
+        self.update_furthest(at);
         (at, removed)
     }
 
     /// Recomputes `furthest` from the node and its children.
-    fn refresh(&mut self, at: NodeIndex) {
+    fn update_furthest(&mut self, at: NodeIndex) {
         let node = self.node(at);
         let mut furthest = at;
         for child in [node.left, node.right] {

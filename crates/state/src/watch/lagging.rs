@@ -1,4 +1,8 @@
 //! Catches up lagging watchers, one bounded batch per step.
+//!
+//! Each step picks one lagging watcher's next revision (`turns`), and reads a batch from there: from the ring of recent
+//! changes if possible, or else from the store. Watchers whose next revision lies in the batch share it. A revision
+//! that is too large for memory is instead *scanned* over several steps (`wide`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -87,7 +91,11 @@ impl Hub {
         self.end_compacted(compacted);
 
         let Some(from) = self.turns.take(&self.lagging_by_revision) else { return };
-        if from < compacted || self.serve_scanned(from, compacted) {
+        if from < compacted {
+            // `end_compacted` has reached its limit. A later step cancels these watchers.
+            return;
+        }
+        if self.serve_scanned(from, compacted) {
             return;
         }
         if self.wide.waits_for_scan(from) {
@@ -96,7 +104,8 @@ impl Hub {
 
         let Some(batch) = self.read(from, &history, open_history) else { return };
         self.stats.add_catch_up_chunk();
-        if batch.end == from {
+        let is_too_large = batch.end == from;
+        if is_too_large {
             return self.request_scan(from, compacted);
         }
         let served = self.choose(from..batch.end);
@@ -106,11 +115,10 @@ impl Hub {
     /// Cancels watchers that need a compacted revision.
     fn end_compacted(&mut self, compacted: Revision) {
         for _ in 0..WATCHERS_PER_STEP {
-            let Some((_, stream, watch_id)) =
-                self.lagging_by_revision.first().filter(|(next, ..)| *next < compacted).copied()
-            else {
+            let Some(&(next, stream, watch_id)) = self.lagging_by_revision.first() else { return };
+            if next >= compacted {
                 return;
-            };
+            }
             self.end_watcher(stream, watch_id);
             self.stats.add_compacted();
             self.respond(stream, Frame::new(watch_id, self.encoder.compacted(compacted)));
@@ -123,7 +131,8 @@ impl Hub {
         if from > history.position.compacted
             && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
         {
-            let end = runs.last().expect("the ring gives at least one revision").0.next();
+            let (last_revision, _) = runs.last().expect("the ring gives at least one revision");
+            let end = last_revision.next();
             return Some(RevisionBatch { runs, end });
         }
 
@@ -132,7 +141,11 @@ impl Hub {
         let ranges: Vec<&KeyRange> = groups.iter().flat_map(|id| &self.groups.group(*id).options.ranges).collect();
         if let Some(next_event) = (history.first_change)(&ranges, from).filter(|revision| *revision > from) {
             let end = next_event.min(self.revision.next());
-            return (open_history().position.compacted < from).then_some(RevisionBatch { runs: Vec::new(), end });
+            // `first_change` reads the state before `from`, so even a compaction at `from` invalidates its result.
+            if open_history().position.compacted >= from {
+                return None;
+            }
+            return Some(RevisionBatch { runs: Vec::new(), end });
         }
 
         let interest = |key: &[u8]| self.groups.needs(key, |id, _| groups.contains(&id));
@@ -152,7 +165,8 @@ impl Hub {
         Some(RevisionBatch { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
     }
 
-    /// The first watchers whose next revision lies in `revisions`, each after its group and that revision.
+    /// Returns up to [`WATCHERS_PER_STEP`] watchers whose next revision lies in `revisions`, each as
+    /// `((group, next revision), (stream, watch ID))`.
     fn lagging_in(&self, revisions: Range<Revision>) -> impl Iterator<Item = ((GroupId, Revision), (StreamId, i64))> {
         let first_at = |revision| (revision, StreamId(0), i64::MIN);
         let listed = self.lagging_by_revision.range(first_at(revisions.start)..first_at(revisions.end));
@@ -178,6 +192,7 @@ impl Hub {
         served
     }
 
+    /// Sends each group its events of the batch, until the step's budget of bytes is spent.
     fn serve(&mut self, batch: &RevisionBatch, served: Served) {
         let changes: Vec<(Revision, &Change)> = batch
             .runs
@@ -193,15 +208,15 @@ impl Hub {
             if budget == 0 {
                 break;
             }
-            // A stream that filled up during this step takes nothing more.
-            if !watchers.iter().any(|(stream, _)| self.streams[stream].is_free())
-                && !self.groups.group(id).hits.is_empty()
-            {
+            // A stream that filled up during this step takes nothing more, but its watchers may pass a batch without events.
+            let all_streams_held = !watchers.iter().any(|(stream, _)| self.streams[stream].is_free());
+            if all_streams_held && !self.groups.group(id).hits.is_empty() {
                 continue;
             }
 
             let group = self.groups.group(id);
             let hits = group.hits.iter().map(|hit| changes[*hit as usize]);
+            // The batch may start before `next`. `EventTwice` is a planted defect for tests, which resends those events.
             let events: Vec<&Change> = hits
                 .skip_while(|(revision, _)| *revision < next && !mutants::is(Mutant::EventTwice))
                 .map(|(_, change)| change)
@@ -217,7 +232,8 @@ impl Hub {
         self.touched = touched;
     }
 
-    /// Hands a watcher the whole response, or, if its stream does not take it, leaves it where it is.
+    /// Hands a watcher the whole response, and makes `end` its next revision. If the outbox is full, holds the stream and
+    /// leaves the watcher where it is.
     pub(super) fn advance(&mut self, id: StreamId, watch_id: i64, end: Revision, response: &Response) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         let Some(&Watcher::Lagging { group, next, had_events }) = stream.watchers.get(&watch_id) else {

@@ -1,4 +1,7 @@
 //! The queue of responses from the hub to one stream's task.
+//!
+//! Two limits apply: the outbox's own `max_bytes`, and the member's memory budget. The first counts queued frames,
+//! including the events that they refer to in the store. The second counts only memory, until the frames are sent.
 
 use std::{
     sync::{
@@ -111,8 +114,10 @@ pub struct Outbox {
 #[derive(Debug)]
 struct Account {
     queued: Sizes,
+    /// The frames of the last take, which the stream may still be sending.
     taken: Sizes,
     charge: Charge,
+    /// This outbox's part of the connection's backlog, by which a stalled client is detected.
     pending: Pending,
     /// The stream waits for the server, so its frames do not count against the client.
     is_reading_store: bool,
@@ -121,23 +126,23 @@ struct Account {
 #[derive(Clone, Copy, Debug, Default)]
 struct Sizes {
     all: usize,
-    /// Without the bodies that carry their own charge.
-    own: usize,
+    /// Without large bodies, which are charged once for all the outboxes that share them.
+    unshared: usize,
 }
 
 impl Account {
-    fn fits(&mut self, own: usize) -> bool {
-        self.charge.grow_to(round_down_to_step(self.queued.own + self.taken.own + own)).is_ok()
+    fn try_reserve(&mut self, unshared: usize) -> bool {
+        self.charge.grow_to(round_down_to_step(self.queued.unshared + self.taken.unshared + unshared)).is_ok()
     }
 
     fn add(&mut self, sizes: Sizes) {
         self.queued.all += sizes.all;
-        self.queued.own += sizes.own;
+        self.queued.unshared += sizes.unshared;
         self.update();
     }
 
     fn update(&mut self) {
-        self.charge.set(round_down_to_step(self.queued.own + self.taken.own));
+        self.charge.set(round_down_to_step(self.queued.unshared + self.taken.unshared));
         self.pending.set(if self.is_reading_store { 0 } else { round_down_to_step(self.queued.all + self.taken.all) });
     }
 }
@@ -148,8 +153,10 @@ fn round_down_to_step(bytes: usize) -> usize {
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// `None` if the outbox is outside the memory budget.
     account: Option<Account>,
     frames: Vec<Frame>,
+    /// What `frames` count towards `max_bytes`.
     bytes: usize,
     hold: Hold,
     closed: bool,
@@ -263,9 +270,11 @@ impl Outbox {
     pub(super) fn offer(&self, frame: Frame) -> Offered {
         let mut inner = self.lock();
         let cost = frame.body.len() + FRAME_OVERHEAD;
-        let accepted = inner.admit(self.max_bytes, cost, Sizes { all: cost, own: cost }, false);
-        inner.frames.extend(accepted.then_some(frame));
-        inner.offered(accepted.into())
+        if !inner.admit(self.max_bytes, cost, Sizes { all: cost, unshared: cost }, OverBudget::Accept) {
+            return inner.finish_offer(0);
+        }
+        inner.frames.push(frame);
+        inner.finish_offer(1)
     }
 
     /// Queues the whole response for each of `ids`, in order, until it does not fit.
@@ -273,13 +282,13 @@ impl Outbox {
         let Response { bodies, stored, is_charged, .. } = response;
         let overhead = bodies.len() * FRAME_OVERHEAD;
         let all = overhead + bodies.iter().map(Bytes::len).sum::<usize>();
-        let sizes = Sizes { all, own: if *is_charged { overhead } else { all } };
+        let sizes = Sizes { all, unshared: if *is_charged { overhead } else { all } };
         let cost = all + stored.as_ref().map_or(0, |stored| stored.bytes());
 
         let mut inner = self.lock();
         let mut served = 0;
         for watch_id in ids {
-            if !inner.admit(self.max_bytes, cost, sizes, true) {
+            if !inner.admit(self.max_bytes, cost, sizes, OverBudget::Reject) {
                 break;
             }
             inner.frames.extend(bodies.iter().map(|body| Frame {
@@ -289,7 +298,7 @@ impl Outbox {
             }));
             served += 1;
         }
-        inner.offered(served)
+        inner.finish_offer(served)
     }
 
     /// Accepts frames again. The caller must offer the rejected frames first, and wake the task, which may have stopped
@@ -327,21 +336,26 @@ impl Outbox {
 /// The result of an offer. With `needs_wake`, the caller must call [`Outbox::wake`] later.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Offered {
+    /// The number of watchers whose response was queued.
     pub(super) served: usize,
     pub(super) needs_wake: bool,
 }
 
+/// What happens to frames that exceed the memory budget.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OverBudget {
+    Accept,
+    Reject,
+}
+
 impl Inner {
     /// Counts frames that the caller then queues. An empty outbox admits anything, because only a take ends a hold.
-    fn admit(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, must_fit_budget: bool) -> bool {
+    fn admit(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, over_budget: OverBudget) -> bool {
         if self.hold != Hold::Free || self.closed {
             return false;
         }
 
-        // A closure, because the check takes memory from the budget.
-        let mut over_budget =
-            || must_fit_budget && self.account.as_mut().is_some_and(|account| !account.fits(sizes.own));
-        if !self.frames.is_empty() && (self.bytes + cost > max_bytes || over_budget()) {
+        if !self.frames.is_empty() && !self.try_reserve(max_bytes, cost, sizes, over_budget) {
             self.hold = Hold::Held;
             return false;
         }
@@ -353,7 +367,23 @@ impl Inner {
         true
     }
 
-    fn offered(&mut self, served: usize) -> Offered {
-        Offered { served, needs_wake: served > 0 && !std::mem::replace(&mut self.wake_pending, true) }
+    /// Checks the outbox's own limit, and then takes the memory from the budget if that may reject the frames.
+    fn try_reserve(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, over_budget: OverBudget) -> bool {
+        if self.bytes + cost > max_bytes {
+            return false;
+        }
+        match &mut self.account {
+            Some(account) if over_budget == OverBudget::Reject => account.try_reserve(sizes.unshared),
+            _ => true,
+        }
+    }
+
+    /// Only the first accepted offer since the last wake asks for another one.
+    fn finish_offer(&mut self, served: usize) -> Offered {
+        let needs_wake = served > 0 && !self.wake_pending;
+        if needs_wake {
+            self.wake_pending = true;
+        }
+        Offered { served, needs_wake }
     }
 }

@@ -21,6 +21,7 @@ impl Hub {
     /// Delivers the next revision's changes.
     pub(super) fn publish(&mut self, revision: Revision, changes: Arc<[Change]>, bytes: usize) {
         if revision != self.revision.next() {
+            // Either the hub already has this revision, or earlier ones are missing.
             return self.skip_to(revision);
         }
         self.revision = revision;
@@ -41,6 +42,7 @@ impl Hub {
         if to <= self.revision {
             return;
         }
+        // Planted defect for tests: watchers receive their last revision again.
         let next = if mutants::is(Mutant::WatchGoesBack) { self.revision } else { self.revision.next() };
         self.revision = to;
         self.ring.clear();
@@ -107,6 +109,7 @@ impl Hub {
         self.touched = touched;
     }
 
+    /// Offers the response to the group's synced watchers. Those whose outbox is full start to lag.
     fn deliver_to_group(&mut self, id: GroupId, response: &Response) {
         let mut full_streams = Vec::new();
         let mut served = 0;

@@ -31,13 +31,14 @@ impl WideRevisions {
     }
 }
 
-/// Where each group's events are in one revision.
+/// Where each group's events are in one revision. `E` is a `Box` while the scan adds events, and then an `Arc` that the
+/// streams share.
 #[derive(Debug)]
 struct EventIndex<E> {
     revision: Revision,
     /// The compacted revision when the scan began.
     compacted: Revision,
-    /// The events of each group that was lagging then, by the group's serial number.
+    /// The events of each group that was lagging then, by the group's serial number. `None` if it has no events.
     groups: BTreeMap<u64, Option<E>>,
 }
 
@@ -83,6 +84,7 @@ impl Hub {
         let EventIndex { revision, compacted, .. } = index;
         let compacted_now = open_history().position.compacted;
         if !index.is_valid(compacted_now) {
+            // Drop the scan. On their next turn, its watchers are canceled or request another.
             return;
         }
         let next =
@@ -91,10 +93,10 @@ impl Hub {
 
         self.groups.match_all(changes.iter(), |_, group| index.groups.contains_key(&group.serial), &mut self.touched);
         for group in self.touched.iter().map(|id| self.groups.group(*id)) {
-            let new = || {
-                StoredEvents::new(group.options.clone(), self.options.max_fragment_bytes, &self.options.memory).into()
-            };
-            let events = index.groups.entry(group.serial).or_default().get_or_insert_with(new);
+            let events = index.groups.entry(group.serial).or_default().get_or_insert_with(|| {
+                let options = group.options.clone();
+                Box::new(StoredEvents::new(options, self.options.max_fragment_bytes, &self.options.memory))
+            });
             group.hits.iter().for_each(|hit| events.push(&changes[*hit as usize]));
         }
         self.groups.clear_hits(&mut self.touched);
@@ -122,7 +124,10 @@ impl Hub {
             let serial = self.groups.group(group).serial;
             let mut indexes = self.wide.finished.iter().filter(|index| index.revision == revision);
             let Some(events) = indexes.find_map(|index| index.groups.get(&serial)) else { continue };
-            let response = events.clone().map_or_else(Response::default, |events| self.stored_response(events));
+            let response = match events {
+                Some(events) => self.stored_response(Arc::clone(events)),
+                None => Response::default(),
+            };
             for (stream, watch_id) in watchers {
                 self.advance(stream, watch_id, revision.next(), &response);
             }
