@@ -41,6 +41,7 @@ pub(super) fn from_stored(acl: Vec<Acl>) -> Arc<[Acl]> {
 
 /// Returns the size of the entries on the wire.
 pub(super) fn size(acl: &[Acl]) -> usize {
+    // The three integers are the permissions and the lengths of the two strings.
     acl.iter().map(|entry| 3 * size_of::<i32>() + entry.scheme.len() + entry.id.len()).sum()
 }
 
@@ -53,7 +54,7 @@ pub fn digest_identity(credentials: &[u8]) -> Identity {
     Identity { scheme: "digest".to_owned(), id: format!("{user}:{hash}") }
 }
 
-/// Returns whether the ACL grants any of `perms` to any of the identities.
+/// Returns whether the ACL grants any of `perms` to any of the identities. The scheme `super` bypasses the ACL.
 #[must_use]
 pub fn permits(acl: &[Acl], perms: i32, identities: &[Identity]) -> bool {
     let applies = |entry: &Acl| is_anyone(entry) || identities.iter().any(|identity| matches_identity(entry, identity));
@@ -83,7 +84,12 @@ pub(super) fn resolve(requested: &[Acl], identities: &[Identity]) -> Result<Arc<
     let mut seen = BTreeSet::new();
     let mut acl = Vec::new();
     let mut bytes = 0;
-    for entry in requested.iter().filter(|entry| seen.insert((entry.perms, &entry.scheme, &entry.id))) {
+    for entry in requested {
+        let is_duplicate = !seen.insert((entry.perms, &entry.scheme, &entry.id));
+        if is_duplicate {
+            continue;
+        }
+
         let len_before = acl.len();
         if entry.scheme == "auth" {
             let proven =
@@ -106,11 +112,13 @@ fn is_valid(entry: &Acl) -> bool {
     let id = entry.id.as_str();
     match entry.scheme.as_str() {
         "ip" => parse_network(id).is_some(),
+        // `user:hash`.
         "digest" => id.trim_end_matches(':').split(':').count() == 2,
         // A user name, or a principal `service[/host]@realm`.
         "sasl" => {
             id.split_once('@').is_none_or(|(name, realm)| name.matches('/').count() < 2 && !realm.contains(['/', '@']))
         }
+        // A distinguished name, such as `CN=client`.
         "x509" => id.is_empty() || id.find('=').is_some_and(|at| at > 0),
         _ => is_anyone(entry),
     }

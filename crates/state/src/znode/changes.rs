@@ -40,6 +40,7 @@ pub enum SessionChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     pub events: Vec<Event>,
+    /// Each changed znode after its change, so that the tree can be read at a zxid between two commands.
     pub versions: Vec<Version>,
     /// The writes that took a zxid, whether they succeeded or not.
     pub writes: Vec<(Order, Zxid)>,

@@ -1,4 +1,7 @@
 //! Changes znodes in memory, and stores all changes or none.
+//!
+//! A parent keeps its children's names in one extra record, the *child list*. If that grows too large, the parent
+//! becomes `unlisted`, and its children are found by a scan until the list is small enough to rebuild.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,7 +30,7 @@ pub(super) struct Edit<'b> {
     events: Vec<Event>,
 }
 
-/// A path that the edit has read.
+/// The znode at a path that the edit has read, before and after the edit. `None` if it does not exist.
 struct Slot {
     before: Option<Node>,
     after: Option<Node>,
@@ -91,7 +94,7 @@ impl<'b> Edit<'b> {
         fields.list_bytes += child_list::entry_bytes(name.as_bytes()) as u64;
         fields.unlisted |= fields.list_bytes > child_list::MAX_BYTES;
         if !fields.unlisted {
-            child_list::insert(self.list(parent), name.as_bytes());
+            child_list::insert(self.child_list_mut(parent), name.as_bytes());
         }
     }
 
@@ -127,12 +130,12 @@ impl<'b> Edit<'b> {
         fields.list_bytes -= child_list::entry_bytes(name.as_bytes()) as u64;
         fields.pzxid = zxid;
         if !fields.unlisted {
-            child_list::remove(self.list(parent), name.as_bytes());
+            child_list::remove(self.child_list_mut(parent), name.as_bytes());
         }
         quota::account(self, path, Usage { count: -count, bytes: -bytes });
     }
 
-    fn list(&mut self, path: &str) -> &mut Vec<u8> {
+    fn child_list_mut(&mut self, path: &str) -> &mut Vec<u8> {
         let slot = self.slots.get_mut(path).expect("the znode was read");
         let is_stored = slot.before.as_ref().is_some_and(child_list::is_stored);
         let read = || if is_stored { table::get_part(self.batch, table::CHILD_LISTS, path).into() } else { Vec::new() };
@@ -163,6 +166,7 @@ impl<'b> Edit<'b> {
 
 impl Slot {
     fn update_totals(&self, summary: &mut Summary, path: &str) {
+        // `share` is what one znode contributes to the total.
         let update = |total: &mut u64, share: &dyn Fn(&Node) -> u64| {
             *total = *total + self.after.as_ref().map_or(0, share) - self.before.as_ref().map_or(0, share);
         };
@@ -172,6 +176,7 @@ impl Slot {
         update(&mut summary.quotas, &|_| quota::is_limits_node(path).into());
     }
 
+    /// Updates the znode's entry among its session's ephemerals, or among the containers and TTL nodes to be deleted.
     fn update_index(&self, batch: &mut Batch, path: &str) {
         let key = |node: &Node| match node.kind() {
             NodeKind::Ephemeral(session) => Some(table::numbered_key(table::EPHEMERALS, session, path)),

@@ -29,8 +29,15 @@ pub(super) fn apply(
     changes: &mut Changes,
 ) -> Result<(), Error> {
     let summary = Summary::read(writer.batch());
-    let step = request.step.as_ref().filter(|_| request.id != 0).ok_or(Error::ZnodeImportInvalid)?;
+    // 0 stands for no import in the summary.
+    if request.id == 0 {
+        return Err(Error::ZnodeImportInvalid);
+    }
+    let step = request.step.as_ref().ok_or(Error::ZnodeImportInvalid)?;
+
+    // `import` is the ID of the latest import. Until it finishes, `importing` is the number of znodes received.
     match (step, summary.importing) {
+        // Only `staging` implements these steps.
         (Step::Abort(_) | Step::BeginSubtree(_), _) => return Err(Error::ZnodeImportInvalid),
         // A repeated step of the latest import.
         (Step::Begin(_), _) | (Step::Finish(_) | Step::FinishSubtree(_), None) if request.id == summary.import => {}
@@ -71,6 +78,7 @@ pub(super) fn append(batch: &mut Batch, records: &[Record]) -> Result<(), Error>
     Ok(())
 }
 
+/// Completes the running import. Skips an epoch of zxids, because clients may have seen later changes at the source.
 pub(super) fn finish(batch: &mut Batch, source_zxid: Zxid) -> Result<(), Error> {
     finish_records(batch, source_zxid)?;
     start_epoch(batch, 0);

@@ -10,6 +10,9 @@ use super::{Acl, SessionId, Zxid, acl};
 pub(super) const MAX_TTL_MS: i64 = (1 << 40) - 1;
 
 /// A znode's metadata as clients see it. Times are in milliseconds since the Unix epoch.
+///
+/// The names are ZooKeeper's. `czxid`, `mzxid` and `pzxid` mark the creation, the last change of the data and the last
+/// change of the children. `version`, `cversion` and `aversion` count the changes of the data, the children and the ACL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stat {
     pub czxid: Zxid,
@@ -72,6 +75,7 @@ pub(super) struct Fields {
     /// The children have outgrown their list, so it is not stored.
     #[prost(bool, tag = "11")]
     pub(super) unlisted: bool,
+    /// The session of an ephemeral znode, or 0.
     #[prost(int64, tag = "12")]
     pub(super) owner: SessionId,
     #[prost(bool, tag = "13")]
@@ -142,7 +146,8 @@ impl Node {
     /// Returns the total length of the children's names.
     #[must_use]
     pub fn child_name_bytes(&self) -> usize {
-        self.fields.list_bytes as usize - self.fields.children as usize * super::child_list::entry_bytes(b"")
+        let length_prefix_bytes = super::child_list::entry_bytes(b"");
+        self.fields.list_bytes as usize - self.fields.children as usize * length_prefix_bytes
     }
 
     pub(super) fn data_bytes(&self) -> u64 {

@@ -23,14 +23,14 @@ impl Usage {
         Self { count: 1, bytes: node.data_bytes().cast_signed() }
     }
 
-    fn read(edit: &mut Edit<'_>, quota: &str) -> Option<Self> {
-        let text = edit.data(&[QUOTAS, quota, STATS].concat())?;
+    fn read(edit: &mut Edit<'_>, quota_path: &str) -> Option<Self> {
+        let text = edit.data(&[QUOTAS, quota_path, STATS].concat())?;
         Some(Self { count: field(&text, "count").unwrap_or(-1), bytes: field(&text, "bytes").unwrap_or(-1) })
     }
 
     /// As in ZooKeeper, this changes no version and fires no watch.
-    fn write(self, edit: &mut Edit<'_>, quota: &str) {
-        if let Some(node) = edit.node(&[QUOTAS, quota, STATS].concat()) {
+    fn write(self, edit: &mut Edit<'_>, quota_path: &str) {
+        if let Some(node) = edit.node(&[QUOTAS, quota_path, STATS].concat()) {
             node.set_data(Some(Bytes::from(format!("count={},bytes={}", self.count, self.bytes))));
         }
     }
@@ -65,7 +65,10 @@ fn find<'p>(edit: &mut Edit<'_>, path: &'p str) -> Option<&'p str> {
         return None;
     }
     let mut found = None;
-    for prefix in path.match_indices('/').skip(1).map(|(at, _)| &path[..at]).chain([path]) {
+    // For `/a/b`, these are `/a` and `/a/b`.
+    let prefixes = path.match_indices('/').skip(1).map(|(at, _)| &path[..at]).chain([path]);
+    for prefix in prefixes {
+        // Without this znode, no longer prefix has a quota either.
         if edit.node(&[QUOTAS, prefix].concat()).is_none() {
             break;
         }
@@ -78,29 +81,29 @@ fn find<'p>(edit: &mut Edit<'_>, path: &'p str) -> Option<&'p str> {
 
 /// Adds a change at `path` to the usage of its quota.
 pub(super) fn account(edit: &mut Edit<'_>, path: &str, change: Usage) {
-    if let Some(quota) = find(edit, path)
-        && let Some(used) = Usage::read(edit, quota)
+    if let Some(quota_path) = find(edit, path)
+        && let Some(used) = Usage::read(edit, quota_path)
     {
-        used.plus(change).write(edit, quota);
+        used.plus(change).write(edit, quota_path);
     }
 }
 
 /// Fails if a change at `path` would leave a hard limit exceeded. Reports an exceeded soft limit in `changes`.
 pub(super) fn check(edit: &mut Edit<'_>, path: &str, change: Usage, changes: &mut Changes) -> Result<(), Code> {
-    let Some(quota) = find(edit, path) else { return Ok(()) };
-    let Some(after) = Usage::read(edit, quota).map(|used| used.plus(change)) else { return Ok(()) };
-    let limits = edit.data(&[QUOTAS, quota, LIMITS].concat()).unwrap_or_default();
+    let Some(quota_path) = find(edit, path) else { return Ok(()) };
+    let Some(after) = Usage::read(edit, quota_path).map(|used| used.plus(change)) else { return Ok(()) };
+    let limits = edit.data(&[QUOTAS, quota_path, LIMITS].concat()).unwrap_or_default();
 
     // The same rule applies to the count and to the bytes. A negative limit means none.
     for (change, after, hard, soft) in
         [(change.count, after.count, "countHardLimit", "count"), (change.bytes, after.bytes, "byteHardLimit", "bytes")]
     {
-        let exceeds = |name| change != 0 && field(&limits, name).is_some_and(|limit| (0..after).contains(&limit));
+        let exceeds = |name| change != 0 && field(&limits, name).is_some_and(|limit| limit >= 0 && after > limit);
         if exceeds(hard) {
             return Err(Code::QuotaExceeded);
         }
         if exceeds(soft) {
-            changes.over_quota = Some(quota.to_owned());
+            changes.over_quota = Some(quota_path.to_owned());
         }
     }
     Ok(())
@@ -108,13 +111,13 @@ pub(super) fn check(edit: &mut Edit<'_>, path: &str, change: Usage, changes: &mu
 
 /// Measures the subtree whose usage the znode at `path` holds. Does nothing for other znodes.
 pub(super) fn measure(batch: &mut Batch, path: &str, changes: &mut Changes) {
-    let Some(quota) = subject(path, STATS) else { return };
-    let top = table::node(batch, quota).map(|node| Usage::of(&node)).unwrap_or_default();
-    let below = table::descendants(batch, quota, |key, value| Usage::of(&table::decode_node(key, value)));
+    let Some(quota_path) = subject(path, STATS) else { return };
+    let top = table::node(batch, quota_path).map(|node| Usage::of(&node)).unwrap_or_default();
+    let below = table::descendants(batch, quota_path, |key, value| Usage::of(&table::decode_node(key, value)));
     let used = below.fold(top, Usage::plus);
 
     let mut edit = Edit::amend(batch);
-    used.write(&mut edit, quota);
+    used.write(&mut edit, quota_path);
     edit.commit(changes);
 }
 

@@ -1,4 +1,7 @@
 //! Opens, resumes and ends sessions, and orders their writes. The leader's lessor tracks their deadlines.
+//!
+//! Each connection that attaches to a session starts a new *generation*, identified by the log index of that entry, and
+//! numbers its writes from 1. A write applies only if it is the next one of the current generation.
 
 use std::cmp::Ordering;
 
@@ -51,7 +54,8 @@ pub fn all_sessions(read: &impl Read) -> impl Iterator<Item = Attached> {
     let zxid = Summary::read(read).zxid;
     table::scan(read, &[table::SESSIONS], &[table::SESSIONS + 1], move |key, value| {
         let Session { generation, timeout_ms, .. } = table::decode(key, value);
-        Attached { session: table::split_numbered_key(key).0, generation, timeout_ms, zxid }
+        let (session, _) = table::split_numbered_key(key);
+        Attached { session, generation, timeout_ms, zxid }
     })
 }
 
@@ -64,7 +68,13 @@ pub(super) fn attach(
 ) -> Option<Attached> {
     let ZkAttach { session, password_hash, timeout_ms } = request.clone();
     let session = match session {
-        Some(session) => (get(batch, session)?.password_hash == password_hash).then_some(session)?,
+        Some(session) => {
+            if get(batch, session)?.password_hash != password_hash {
+                return None;
+            }
+            session
+        }
+        // A new session takes a zxid, which becomes its ID. The first session also creates the built-in znodes.
         None => {
             let mut edit = Edit::begin(batch);
             import::add_built_in(&mut edit);
@@ -75,6 +85,7 @@ pub(super) fn attach(
             zxid
         }
     };
+
     table::put(batch, &key(session), &Session { password_hash, timeout_ms, generation, sequence: 0 });
     let attached = Attached { session, generation, timeout_ms, zxid: Summary::read(batch).zxid };
     changes.sessions.push(SessionChange::Attached(attached));
@@ -84,11 +95,15 @@ pub(super) fn attach(
 /// Returns the session if `order` is its next request.
 fn check_order(batch: &Batch, order: Order) -> Result<Session, WriteOutcome> {
     let session = get(batch, order.session).ok_or(WriteOutcome::Expired)?;
+    // Planted defect for tests: writes apply in any order.
     if mutants::is(Mutant::ZkWritesUnordered) {
         return Ok(session);
     }
+
+    if order.generation != session.generation {
+        return Err(WriteOutcome::Moved);
+    }
     match order.sequence.cmp(&(session.sequence + 1)) {
-        _ if order.generation != session.generation => Err(WriteOutcome::Moved),
         Ordering::Less => Err(WriteOutcome::Duplicate),
         Ordering::Equal => Ok(session),
         Ordering::Greater => Err(WriteOutcome::Early),
@@ -109,6 +124,7 @@ pub(super) fn close(writer: &mut impl ChunkedWriter, order: Order, changes: &mut
     }
 }
 
+/// Ends the sessions that the leader found expired, except those that a connection has resumed since.
 pub(super) fn expire(writer: &mut impl ChunkedWriter, request: &ZkExpire, changes: &mut Changes) {
     for (&session, &generation) in &request.generations {
         if get(writer.batch(), session).is_some_and(|stored| stored.generation == generation) {
@@ -128,6 +144,7 @@ pub(crate) fn end_all_sessions(writer: &mut impl ChunkedWriter, changes: &mut Ch
 /// change last, so a repetition after a crash has the same result.
 fn end(writer: &mut impl ChunkedWriter, session: SessionId, changes: &mut Changes) -> Zxid {
     let mut from = String::new();
+    // Planted defect for tests: the loop is skipped, so the ephemeral znodes stay.
     let mut more = !mutants::is(Mutant::ZkEphemeralsOutliveSession);
     while more {
         writer.write_if_full();
@@ -138,6 +155,7 @@ fn end(writer: &mut impl ChunkedWriter, session: SessionId, changes: &mut Change
         more = paths.len() == table::STEP_RECORDS;
         from = paths.pop().unwrap_or_default();
     }
+
     let batch = writer.batch();
     let summary = Summary::read(batch);
     let zxid = summary.zxid + 1;

@@ -56,12 +56,19 @@ pub(super) fn apply(
     no_space: bool,
     changes: &mut Changes,
 ) -> Result<(), Error> {
-    let step = request.step.as_ref().filter(|_| request.id != 0).ok_or(Error::ZnodeImportInvalid)?;
+    if request.id == 0 {
+        return Err(Error::ZnodeImportInvalid);
+    }
+    let step = request.step.as_ref().ok_or(Error::ZnodeImportInvalid)?;
+
     let summary = Summary::read(writer.batch());
+    // The tree is worth protecting unless it is empty, half imported, or the result of this very import.
     let has_old_tree = summary.holds_znodes() && summary.importing.is_none() && summary.import != request.id;
     let staging = Staging::read(writer.batch());
 
-    match (step, staging.clone().filter(|staging| staging.import == request.id)) {
+    let this_import = staging.clone().filter(|staging| staging.import == request.id);
+    match (step, this_import) {
+        // A repeated step.
         (Step::Begin(_) | Step::BeginSubtree(_), Some(_)) => {}
         (Step::Begin(begin), None) if begin.replace && has_old_tree && !no_space => {
             discard(writer);
@@ -73,9 +80,9 @@ pub(super) fn apply(
             let subtree = Some(Subtree { chroot: begin.chroot.clone(), zxid: 0, added: None });
             table::put(writer.batch(), table::STAGING, &Staging { import: request.id, received: 0, subtree });
         }
-        (Step::FinishSubtree(finish), Some(own)) => add_subtree(writer, &own, *finish, changes)?,
-        (Step::Batch(znodes), Some(own)) => stage(writer.batch(), own, znodes)?,
-        (Step::Finish(finish), Some(own)) => replace_tree(writer, &own, *finish, changes)?,
+        (Step::FinishSubtree(finish), Some(staged)) => add_subtree(writer, &staged, *finish, changes)?,
+        (Step::Batch(znodes), Some(staged)) => stage(writer.batch(), staged, znodes)?,
+        (Step::Finish(finish), Some(staged)) => replace_tree(writer, &staged, *finish, changes)?,
         (Step::Abort(_), _) if staging.is_some() => discard(writer),
         _ => import::apply(writer, request, no_space, changes)?,
     }
@@ -90,7 +97,8 @@ fn stage(batch: &mut Batch, mut staging: Staging, znodes: &ZnodeImportBatch) -> 
     if znodes.offset > staging.received {
         return Err(Error::ZnodeImportInvalid);
     }
-    if znodes.offset < staging.received || znodes.nodes.is_empty() {
+    let is_repeated = znodes.offset < staging.received;
+    if is_repeated || znodes.nodes.is_empty() {
         return Ok(());
     }
 
@@ -124,6 +132,7 @@ fn replace_tree(
     }
 
     if Summary::read(writer.batch()).import != staging.import {
+        // The tree's tables sort before the staged batches, which therefore survive this.
         import::begin(writer, staging.import, &[table::STAGED_BATCHES], changes);
     }
     while let Some(offset) = Summary::read(writer.batch()).importing.filter(|added| *added < finish.total) {
@@ -144,8 +153,11 @@ fn add_subtree(
     finish: ZnodeImportFinish,
     changes: &mut Changes,
 ) -> Result<(), Error> {
-    let is_complete = staging.is_complete(finish) && finish.total > 0;
-    let target = staging.subtree.as_ref().filter(|_| is_complete).ok_or(Error::ZnodeImportInvalid)?;
+    if !staging.is_complete(finish) || finish.total == 0 {
+        return Err(Error::ZnodeImportInvalid);
+    }
+    let target = staging.subtree.as_ref().ok_or(Error::ZnodeImportInvalid)?;
+
     if target.added.is_none() {
         // A client may have taken the path since the import began.
         subtree::check_vacant(writer.batch(), &target.chroot)?;

@@ -167,9 +167,10 @@ pub(super) fn scan<'r, R: Read, T, F: FnMut(&[u8], &[u8]) -> T>(
     let mut cursor = read.scan(Family::Zk, from, Some(to));
     let mut started = false;
     std::iter::from_fn(move || {
-        if std::mem::replace(&mut started, true) && cursor.valid() {
+        if started && cursor.valid() {
             cursor.next();
         }
+        started = true;
         cursor.valid().then(|| map(cursor.key(), cursor.value()))
     })
 }
@@ -197,6 +198,7 @@ pub(super) fn children<T>(
     after: &str,
     mut map: impl FnMut(&str, &[u8]) -> T,
 ) -> impl Iterator<Item = T> {
+    // A child's key is the stem, a zero and its name. A further zero gives the first key after that of `after`.
     let stem = path_key(NODES, path::stem(path));
     let from = [&stem[..], &[0], after.as_bytes(), &[0]].concat();
     let to = [&stem[..], &[1]].concat();
@@ -226,5 +228,7 @@ pub(super) fn ephemerals(read: &impl Read, session: SessionId, from: &str) -> im
 
 /// Returns the paths of the containers and TTL nodes that are due for deletion.
 pub(super) fn reapable(read: &impl Read, now_ms: i64) -> impl Iterator<Item = String> {
-    scan(read, &[REAPABLE], &numbered_key(REAPABLE, now_ms.max(1), ""), |key, _| split_numbered_key(key).1.to_owned())
+    // An emptied container is listed at time 0, which the exclusive bound must always cover.
+    let to = numbered_key(REAPABLE, now_ms.max(1), "");
+    scan(read, &[REAPABLE], &to, |key, _| split_numbered_key(key).1.to_owned())
 }

@@ -1,4 +1,7 @@
 //! Reads the tree.
+//!
+//! The store has views only between batches of entries, but a read between two pipelined writes needs the tree within
+//! a batch. Such a tree is the view before the batch, overlaid with the batch's *recent versions* of the changed znodes.
 
 use std::{
     collections::BTreeMap,
@@ -31,10 +34,12 @@ impl Tree {
         Self { recent: Some((recent, zxid)), ..Self::new(self.view.clone()) }
     }
 
+    /// Returns the overlay's versions of a znode, newest first. `None` is a deletion.
     fn recent_versions(&self, path: &str) -> impl Iterator<Item = Option<&Node>> {
         self.recent.as_ref().map(|(recent, zxid)| recent.of(path, *zxid)).into_iter().flatten()
     }
 
+    /// Returns the newest version of each descendant in the overlay. `None` is a deletion.
     fn recent_below(&self, path: &str) -> Vec<(&str, Option<&Node>)> {
         self.recent.as_ref().map(|(recent, zxid)| recent.below(path, *zxid)).unwrap_or_default()
     }
@@ -59,7 +64,10 @@ impl Tree {
     /// Returns the znode at a path, which need not be valid.
     #[must_use]
     pub fn node(&self, path: &str) -> Option<Node> {
-        self.recent_versions(path).next().map_or_else(|| table::node(&self.view, path), |node| node.cloned())
+        match self.recent_versions(path).next() {
+            Some(newest) => newest.cloned(),
+            None => table::node(&self.view, path),
+        }
     }
 
     /// Returns the data of `node`, which this view has at `path`. `None` is ZooKeeper's null.
@@ -77,7 +85,10 @@ impl Tree {
         }
 
         // Merges two sorted lists: the stored children that have not changed, and the changed ones that still exist.
-        let as_child = |(below, node)| Some((path::split_path(below).filter(|(parent, _)| *parent == path)?.1, node));
+        let as_child = |(below, node)| {
+            let (parent, name) = path::split_path(below)?;
+            (parent == path).then_some((name, node))
+        };
         let changed: BTreeMap<&str, Option<&Node>> = self.recent_below(path).into_iter().filter_map(as_child).collect();
         let mut present = changed.iter().filter(|(_, node)| node.is_some()).map(|(name, _)| *name).peekable();
         if let Some(stored) = table::node(&self.view, path) {
@@ -95,6 +106,7 @@ impl Tree {
 
     fn stored_children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
         if node.fields.unlisted {
+            // The names do not fit one record. Stop the scan at the last child, because tombstones may follow.
             table::children(&self.view, path, "", |name, _| visit(name))
                 .take(node.fields.children as usize)
                 .for_each(drop);
@@ -119,7 +131,8 @@ impl Tree {
             table::descendants(&self.view, path, |_, _| 1_u64).sum()
         };
         self.recent_below(path).into_iter().fold(stored, |count, (below, node)| {
-            count + u64::from(node.is_some()) - u64::from(table::node(&self.view, below).is_some())
+            let existed = table::node(&self.view, below).is_some();
+            count + u64::from(node.is_some()) - u64::from(existed)
         })
     }
 
@@ -129,7 +142,9 @@ impl Tree {
         let stored = table::ephemerals(&self.view, session, "");
         let mut paths: Vec<_> = stored.filter(|path| self.recent_versions(path).next().is_none()).collect();
         for (path, node) in self.recent_below(path::ROOT) {
-            paths.extend(node.filter(|node| node.fields.owner == session).map(|_| path.to_owned()));
+            if node.is_some_and(|node| node.fields.owner == session) {
+                paths.push(path.to_owned());
+            }
         }
         paths.sort();
         paths

@@ -47,6 +47,8 @@ pub(super) fn apply(
     let ops = write.ops.iter().enumerate();
     let results: Result<Vec<_>, _> =
         ops.map(|(index, op)| executor.execute(op.op.as_ref()).map_err(|code| Failed { index, code })).collect();
+
+    // A failed write changes no znode, but still takes its zxid.
     let mut edit = executor.edit;
     if results.is_err() {
         edit.roll_back();
@@ -56,6 +58,7 @@ pub(super) fn apply(
     edit.commit(changes);
     changes.writes.push((write.order.unwrap_or_default(), zxid));
 
+    // A new quota starts with the usage of its existing subtree.
     // A multi can create one znode many times, and each measurement scans a subtree.
     let mut measured = BTreeSet::new();
     for result in results.iter().flatten() {
@@ -101,9 +104,11 @@ impl Executor<'_, '_> {
             }
             _ => create.path.clone(),
         };
+
         require(is_valid_path(&path), Code::BadArguments)?;
         require(self.edit.node(&path).is_none(), Code::NodeExists)?;
         require(parent_owner == 0, Code::NoChildrenForEphemerals)?;
+
         let node = Node { acl, fields };
         self.check_quotas(&path, Usage::of(&node))?;
         let stat = node.stat();
@@ -149,7 +154,8 @@ impl Executor<'_, '_> {
         let zxid = self.edit.zxid;
         let node = self.edit.existing(path);
         node.fields.version = version;
-        (node.fields.mzxid, node.fields.mtime) = (zxid, self.time_ms);
+        node.fields.mzxid = zxid;
+        node.fields.mtime = self.time_ms;
         node.set_data(data.clone());
         let stat = node.stat();
         quota::account(&mut self.edit, path, change);
@@ -186,6 +192,7 @@ impl Executor<'_, '_> {
         Ok(if next == ANY_VERSION && self.edit.level() >= VERSION_SKIP_LEVEL { 0 } else { next })
     }
 
+    /// Returns a znode, and counts its ACL towards [`MAX_ACL_BYTES_PER_WRITE`].
     fn node(&mut self, path: &str) -> Result<&mut Node, Code> {
         let node = self.edit.node(path).ok_or(Code::NoNode)?;
         self.acl_bytes += acl::size(&node.acl);
@@ -201,7 +208,9 @@ impl Executor<'_, '_> {
     }
 
     fn resolve_acl(&mut self, requested: &[Acl]) -> Result<Arc<[Acl]>, Code> {
-        acl::resolve(requested, &self.write.identities).inspect(|acl| self.acl_bytes += acl::size(acl))
+        let resolved = acl::resolve(requested, &self.write.identities)?;
+        self.acl_bytes += acl::size(&resolved);
+        Ok(resolved)
     }
 
     fn check_quotas(&mut self, path: &str, change: Usage) -> Result<(), Code> {
@@ -217,7 +226,9 @@ fn require(condition: bool, otherwise: Code) -> Result<(), Code> {
 
 /// Returns the parent of a path that is not validated yet.
 fn parent_of(path: &str) -> Result<&str, Code> {
-    split_path(path).filter(|_| !path.contains('\0')).map(|(parent, _)| parent).ok_or(Code::BadArguments)
+    let (parent, _) = split_path(path).ok_or(Code::BadArguments)?;
+    require(!path.contains('\0'), Code::BadArguments)?;
+    Ok(parent)
 }
 
 fn check_version(current: i32, expected: i32) -> Result<(), Code> {
