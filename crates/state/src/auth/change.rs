@@ -1,5 +1,5 @@
 //! Changes to the auth table. Each is validated before any write. A change increments the auth revision, and a no-op
-//! does not.
+//! does not. Enabling authentication is the exception: it keeps the revision.
 
 use bytes::Bytes;
 use conclave_storage::engine::{Batch, Key, Read};
@@ -68,6 +68,7 @@ pub fn delete_user(batch: &mut Batch, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Sets the password, which invalidates the user's earlier tokens (see [`User::since`]).
 pub fn set_password(batch: &mut Batch, name: &str, password_hash: &Bytes) -> Result<(), Error> {
     let user = user(batch, name).ok_or(Error::UserNotFound)?;
     // A user without a password must not gain one, which would bypass the certificate.

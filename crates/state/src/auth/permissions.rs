@@ -16,6 +16,7 @@ pub enum Access {
 /// The ranges that a user may read, or write, with adjacent ranges merged.
 #[derive(Clone, Debug, Default)]
 pub struct PermittedRanges {
+    /// The end of each span, by its first key.
     spans: BTreeMap<Vec<u8>, End>,
 }
 
@@ -85,13 +86,13 @@ impl PermittedRanges {
     }
 
     pub(super) fn grant(&mut self, permission: &Permission, access: Access) {
-        let gives = match Type::try_from(permission.perm_type) {
+        let grants_access = match Type::try_from(permission.perm_type) {
             Ok(Type::Readwrite) => true,
             Ok(Type::Read) => access == Access::Read,
             Ok(Type::Write) => access == Access::Write,
             Err(_) => false,
         };
-        if gives {
+        if grants_access {
             self.insert(permission.key.to_vec(), End::parse(&permission.key, &permission.range_end));
         }
     }
@@ -99,6 +100,7 @@ impl PermittedRanges {
     /// Joins the span with those that it overlaps or touches.
     fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
         loop {
+            // Spans are disjoint, so if the last one that starts at or before `to` does not reach `from`, none does.
             let below = match &to {
                 End::Before(to) => self.spans.range::<Vec<u8>, _>(..=to).next_back(),
                 End::Open => self.spans.last_key_value(),

@@ -124,7 +124,7 @@ pub(super) fn encode_status(status: Status) -> Bytes {
 
 pub(super) fn decode_status(value: &[u8]) -> Option<Status> {
     let mut rest = after_version(value)?;
-    let enabled = flag(&mut rest)?;
+    let enabled = take_bool(&mut rest)?;
     let revision = decode_varint(&mut rest).ok()?;
     let tokens_since = decode_varint(&mut rest).ok()?;
     rest.is_empty().then_some(Status { enabled, revision, tokens_since })
@@ -143,7 +143,7 @@ pub(super) fn encode_user(user: &User) -> Bytes {
 
 pub(super) fn decode_user(value: &[u8]) -> Option<User> {
     let mut rest = after_version(value)?;
-    let no_password = flag(&mut rest)?;
+    let no_password = take_bool(&mut rest)?;
     let since = decode_varint(&mut rest).ok()?;
     let password_hash = take_bytes(&mut rest)?;
     let count = decode_varint(&mut rest).ok()?;
@@ -180,7 +180,7 @@ fn after_version(value: &[u8]) -> Option<&[u8]> {
     value.split_first().filter(|(version, _)| **version == VERSION).map(|(_, rest)| rest)
 }
 
-fn flag(rest: &mut &[u8]) -> Option<bool> {
+fn take_bool(rest: &mut &[u8]) -> Option<bool> {
     match rest.try_get_u8().ok()? {
         0 => Some(false),
         1 => Some(true),

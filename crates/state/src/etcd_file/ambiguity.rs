@@ -32,9 +32,9 @@ fn in_txn(view: &View, txn: &pb::TxnRequest, caller: &Caller, is_before_3_7: boo
     let is_restricted =
         auth::status(view).enabled && !auth::user(view, &caller.user).is_some_and(|user| user.is_root());
     if is_restricted {
-        let mut certain = txn.clone();
-        remove_empty_ranges(&mut certain);
-        if certain != *txn && permits(&certain) {
+        let mut without_empty_ranges = txn.clone();
+        remove_empty_ranges(&mut without_empty_ranges);
+        if without_empty_ranges != *txn && permits(&without_empty_ranges) {
             return Some("a transaction with an empty range, which etcd permits or denies by the order of the grants");
         }
     }
@@ -56,7 +56,8 @@ fn in_grant(view: &View, grant: &pb::AuthRoleGrantPermissionRequest, is_before_3
     on_same_key.retain(|old| old.key == new.key);
 
     let is_invalid_range = new.key.is_empty() || is_empty_range(&new.key, &new.range_end);
-    if is_invalid_range && is_before_3_7 || Type::try_from(new.perm_type).is_err() {
+    let is_unknown_type = Type::try_from(new.perm_type).is_err();
+    if (is_invalid_range && is_before_3_7) || is_unknown_type {
         return Some("an invalid grant, which etcd may have stored");
     }
     // etcd looks for the range only in the first permission on the key.
@@ -101,7 +102,10 @@ fn always_checked(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     remove_empty_ranges(&mut txn);
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
-            Some(Operation::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),
+            Some(Operation::RequestPut(put)) => {
+                put.lease = 0;
+                put.prev_kv = false;
+            }
             Some(Operation::RequestTxn(_)) => op.request = None,
             _ => {}
         }

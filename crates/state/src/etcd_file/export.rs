@@ -89,12 +89,13 @@ impl Export {
     #[must_use]
     pub fn measure(view: View, point: Point, temp_dir: &Path, progress: &mut dyn FnMut(usize)) -> Self {
         let export = Self { view, point, bytes: 0, compacted: None };
-        let mut sizes = vec![Size::default(); small_buckets().count() + 1];
-        let (keys, small_sizes) = sizes.split_first_mut().expect("there is a size for the keys");
-        for (size, (_, read_records)) in small_sizes.iter_mut().zip(small_buckets()) {
+        let mut sizes = vec![Size::default(); small_buckets().count()];
+        for (size, (_, read_records)) in sizes.iter_mut().zip(small_buckets()) {
             read_records(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
         }
 
+        // The pass that measures the compacted records also feeds them to the sorter.
+        let mut keys = Size::default();
         let mut measure = |record: Exported<'_>| {
             let len = record.encoded_len();
             keys.add(MAX_POSITION_BYTES, len);
@@ -111,12 +112,17 @@ impl Export {
             ControlFlow::Continue(())
         });
 
-        let sizes: Vec<_> = sizes.into_iter().chain(export.measure_znodes(progress)).collect();
+        sizes.push(keys);
+        sizes.extend(export.measure_znodes(progress));
         Self { bytes: Size::of_file(&sizes), compacted, ..export }
     }
 
     fn measure_znodes(&self, progress: &mut dyn FnMut(usize)) -> Option<Size> {
-        let mut size = znodes::exist(&self.view).then(Size::default)?;
+        if !znodes::exist(&self.view) {
+            return None;
+        }
+
+        let mut size = Size::default();
         let Ok(()) = znodes::export::<Infallible>(&self.view, |key, value| {
             size.add(key.len(), value.len());
             progress(key.len() + value.len());
@@ -146,9 +152,11 @@ impl Export {
 
         // etcd orders keys by revision. Those up to the compaction need sorting, and the history is in that order.
         while let Some(sorter) = self.compacted.take() {
-            let next = sorter.finish(|rank, value| file.add(&key_of(rank), value))?;
-            self.compacted = next.map(|sorter| self.sort(sorter, &mut |_| {}));
+            // A sorter that lacked disk space yields only the lowest records, and needs another pass for the rest.
+            let next_pass = sorter.finish(|rank, value| file.add(&key_of(rank), value))?;
+            self.compacted = next_pass.map(|sorter| self.sort(sorter, &mut |_| {}));
         }
+
         let mut written = Ok(());
         let mut value = Vec::new();
         mvcc::export_history(&self.view, self.position(), &mut |record| {
@@ -201,6 +209,7 @@ impl Export {
     /// Records the level, so that a restore neither finalizes an upgrade nor undoes a finalization.
     fn feature_level(&self) -> Records {
         match version::cluster(&self.view).level {
+            // A store without the record has level 1.
             1 => Vec::new(),
             level => vec![(schema::FEATURE_LEVEL.to_vec(), u64::from(level).to_be_bytes().to_vec())],
         }
@@ -279,6 +288,7 @@ fn rank_of(record: Exported<'_>) -> Rank {
         | Rank::from(record.kind() == Kind::Delete)
 }
 
+/// Unpacks the result of [`rank_of`] into the record's key in the file.
 fn key_of(rank: Rank) -> Vec<u8> {
     let kind = if rank & 1 == 1 { Kind::Delete } else { Kind::Put };
     encode_position(Revision((rank >> 64) as i64), Sub((rank >> 1) as u32), kind)

@@ -29,7 +29,7 @@ use crate::{
     alarm::{self, Alarm},
     auth, lease,
     members::Member,
-    mvcc::{Adoption, Change, Kind},
+    mvcc::{Change, KeyImporter, Kind},
     quotas,
     state::{LEVEL, Point},
     table::Table,
@@ -69,6 +69,7 @@ pub struct EtcdFile<R> {
     bolt: Reader<R>,
     /// Lacks the revision, which is known only after reading the keys.
     point: Point,
+    /// The file's applied index as stored, which may be 0. `point.index` is at least 1.
     consistent_index: u64,
     auth: auth::Status,
     version: String,
@@ -154,14 +155,14 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut consistent_index = 0;
         for bucket in [schema::META, schema::AUTH] {
             bolt.walk(bucket, &mut |key, value| {
-                let number =
+                let at_least_one =
                     || decode_number(&value).map(|number| number.max(1)).ok_or_else(|| unreadable(bucket, &key));
                 match &key[..] {
                     schema::INDEX => {
-                        point.index = LogIndex(number()?);
+                        point.index = LogIndex(at_least_one()?);
                         consistent_index = decode_number(&value).unwrap_or(0);
                     }
-                    schema::TERM => point.term = Term(number()?),
+                    schema::TERM => point.term = Term(at_least_one()?),
                     // Clients see a compaction from the moment it is scheduled.
                     schema::COMPACTED | schema::COMPACTING => {
                         let (revision, ..) = decode_position(&value).ok_or_else(|| unreadable(bucket, &key))?;
@@ -169,7 +170,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                     }
                     schema::STORAGE_VERSION => version = known_version(&value)?,
                     schema::AUTH_ENABLED => auth.enabled = value[..] != [0],
-                    schema::AUTH_REVISION => auth.revision = number()?,
+                    schema::AUTH_REVISION => auth.revision = at_least_one()?,
                     _ => {}
                 }
                 Ok(())
@@ -246,7 +247,12 @@ impl<R: Read + Seek> EtcdFile<R> {
                     let revision = change.kv.mod_revision;
                     if change.kind == Kind::Put {
                         live_keys.insert(key_hash);
-                    } else if !live_keys.remove(&key_hash) && revision > compacted.0 {
+                        return Ok(());
+                    }
+
+                    // Up to the compacted revision, the put before a deletion may be missing.
+                    let was_live = live_keys.remove(&key_hash);
+                    if !was_live && revision > compacted.0 {
                         return Err(InvalidFile::Damaged(format!(
                             "revision {revision} deletes a key that does not exist"
                         )));
@@ -290,7 +296,7 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// Fails if the file has changed since it was opened. The store is then unusable.
     pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), InvalidFile> {
         let mut batch = Batch::new(engine.view());
-        let mut keys = Adoption::new(self.point.compacted);
+        let mut keys = KeyImporter::new(self.point.compacted);
         let index = self.point.index;
         let since = self.auth.revision;
         let revision = self.visit_items(progress, &mut |item| {
@@ -324,7 +330,10 @@ impl<R: Read + Seek> EtcdFile<R> {
         batch.put(&Key::Meta(MetaKey::Applied), Point { revision, ..self.point.clone() }.into_value());
         engine.write(batch);
 
-        if verify_digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
+        // `open` has already decided whether a trailing digest is required. This pass only detects a change since then.
+        let digest_is_optional = true;
+        let digest = verify_digest(&mut self.bolt.source, digest_is_optional)?;
+        if digest == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
     }
 
     /// Visits all records, and returns the final revision.
@@ -345,7 +354,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 // Skip the placeholder that `etcdutl snapshot restore --bump-revision` writes to raise the revision.
                 if bucket == schema::KEY
                     && value.is_empty()
-                    && decode_position(&key).is_some_and(|at| at.0 <= compacted)
+                    && decode_position(&key).is_some_and(|(revision, ..)| revision <= compacted)
                 {
                     return Ok(());
                 }
@@ -426,7 +435,7 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
 }
 
 /// Stores one version of a key, and moves the key to that version's lease.
-fn import_change(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
+fn import_change(batch: &mut Batch, keys: &mut KeyImporter, change: &Change) {
     let old_lease = keys.add(batch, change);
     let new_lease = LeaseId(change.kv.lease);
     if old_lease != LeaseId::NONE {
@@ -441,6 +450,7 @@ fn import_change(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
 fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), InvalidFile> {
     let limits = quotas::Limits { keys, bytes, writes };
     quotas::set(batch, &prefix, limits).map_err(|error| InvalidFile::Damaged(error.to_string()))?;
+    // Each call counts one batch of the existing keys. `counted_to` is `None` after the last.
     while quotas::get(batch, &prefix).is_some_and(|quota| quota.counted_to.is_some()) {
         quotas::count(batch, &prefix);
     }

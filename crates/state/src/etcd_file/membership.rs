@@ -82,6 +82,7 @@ impl Membership {
 
         match (change.kind, position) {
             (UPDATE, Some(at)) => self.members[at].peer_urls = peer_urls,
+            // A promotion.
             (ADD_VOTER, Some(at)) if peer_urls.is_empty() => self.members[at].learner = false,
             (ADD_VOTER | ADD_LEARNER, None) if !peer_urls.is_empty() => {
                 self.members.push(Member {
@@ -100,24 +101,27 @@ impl Membership {
 ///
 /// Before 3.6, etcd read its members from the v2 store, and its database can list former members and promoted learners.
 fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
-    let Some(snapshot) = wal.snapshot.as_ref().filter(|snapshot| snapshot.index == 0 || snapshot.conf_state.is_some())
-    else {
+    let Some(snapshot) = &wal.snapshot else { return Ok(None) };
+    // Before 3.5, a snapshot record lists no members. One at index 0 needs none, because all changes follow it.
+    if snapshot.index != 0 && snapshot.conf_state.is_none() {
         return Ok(None);
-    };
-    let mut roles = BTreeMap::new();
+    }
+
+    let mut is_learner = BTreeMap::new();
     if let Some(state) = &snapshot.conf_state {
-        roles.extend(state.voters.iter().map(|id| (*id, false)).chain(state.learners.iter().map(|id| (*id, true))));
+        is_learner
+            .extend(state.voters.iter().map(|id| (*id, false)).chain(state.learners.iter().map(|id| (*id, true))));
     }
 
     // Up to the database's index, `Wal` keeps only membership changes.
     for entry in wal.entries.iter().filter(|entry| entry.index > snapshot.index && entry.index <= wal.applied) {
         let ConfChange { kind, member, .. } = wal::decode(&entry.data)?;
         match kind {
-            ADD_VOTER => _ = roles.insert(member, false),
-            ADD_LEARNER => _ = roles.entry(member).or_insert(true),
-            REMOVE => _ = roles.remove(&member),
+            ADD_VOTER => _ = is_learner.insert(member, false),
+            ADD_LEARNER => _ = is_learner.entry(member).or_insert(true),
+            REMOVE => _ = is_learner.remove(&member),
             _ => {}
         }
     }
-    Ok(Some(roles))
+    Ok(Some(is_learner))
 }

@@ -85,12 +85,15 @@ enum Operation {
 /// # Errors
 /// If an entry cannot be decoded, or if its outcome in etcd is unknown. A request that fails is no error: it failed in etcd too.
 pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<(), InvalidFile> {
-    let term = Term(wal.hard_state.term).max(state.applied().1);
+    let (_, database_term) = state.applied();
+    let term = Term(wal.hard_state.term).max(database_term);
+    // `None` applies an empty entry, which only advances the index and term.
     let mut apply = |entry: Option<entry::Entry>| {
         if let Some(entry) = &entry {
             check_outcome_is_known(state, entry, database)?;
         }
-        let committed = Committed { index: state.applied().0.next(), term, entry, membership: false };
+        let (applied_index, _) = state.applied();
+        let committed = Committed { index: applied_index.next(), term, entry, membership: false };
         state.apply(vec![committed]).map(drop).map_err(|stop| InvalidFile::Damaged(stop.to_string()))
     };
 
@@ -123,6 +126,7 @@ fn check_outcome_is_known(state: &State, entry: &entry::Entry, database: &Conten
 
 /// Names a caller for which Conclave's permission check decides as etcd's does when it applies the entry.
 fn with_caller(kind: Kind, RequestHeader { user, auth_revision }: RequestHeader) -> entry::Entry {
+    // The highest auth revision is never rejected as outdated.
     let caller = match (&kind, Properties::of(&kind).permission) {
         // etcd checks these before it proposes them.
         (Kind::Compact(_) | Kind::Alarm(_), _) => Caller { user: "root".to_owned(), auth_revision: u64::MAX },

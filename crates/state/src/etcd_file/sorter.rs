@@ -72,10 +72,15 @@ impl Sorter {
         while self.data.len() + size_of_val(&self.index[..]) > self.space.memory_bytes && self.index.len() > 1 {
             self.index.sort_unstable_by_key(|(rank, _)| *rank);
             // A failed write leaves part of a run, so nothing is appended after it.
-            if self.window.end < Rank::MAX || self.spill().is_err() {
+            if self.has_postponed() || self.spill().is_err() {
                 self.postpone_highest();
             }
         }
+    }
+
+    /// Whether a spill has failed, so that this pass leaves some ranks to the next.
+    fn has_postponed(&self) -> bool {
+        self.window.end < Rank::MAX
     }
 
     /// Moves the sorted buffer to the file.
@@ -119,7 +124,8 @@ impl Sorter {
     /// Leaves the highest quarter of the sorted buffer, and all ranks above it, to the next pass.
     fn postpone_highest(&mut self) {
         let kept = self.index.len() * 3 / 4;
-        self.window.end = self.index[kept].0;
+        let (first_postponed, _) = self.index[kept];
+        self.window.end = first_postponed;
         self.index.truncate(kept);
 
         // Close the gaps in `data`.
@@ -152,19 +158,19 @@ impl Sorter {
         // Merge the runs with the records that are still in memory.
         let mut buffered = self.index.iter().peekable();
         let mut record = Vec::new();
-        while let Some(Reverse((header, number))) = heads.pop() {
+        while let Some(Reverse((header, run_index))) = heads.pop() {
             // Verify even a postponed record, because a corrupt rank would hide the rest of its run.
-            runs[number].record(&header, &mut record)?;
+            runs[run_index].read_record(&header, &mut record)?;
             if header.rank < self.window.end {
                 while let Some((rank, place)) = buffered.next_if(|(rank, _)| *rank < header.rank) {
                     visit(*rank, &self.data[place.clone()])?;
                 }
                 visit(header.rank, &record)?;
-                heads.extend(runs[number].read_header()?.map(|header| Reverse((header, number))));
+                heads.extend(runs[run_index].read_header()?.map(|header| Reverse((header, run_index))));
             }
         }
         buffered.try_for_each(|(rank, place)| visit(*rank, &self.data[place.clone()]))?;
-        Ok((self.window.end < Rank::MAX).then(|| Self::new(self.space.clone(), self.window.end)))
+        Ok(self.has_postponed().then(|| Self::new(self.space.clone(), self.window.end)))
     }
 }
 
@@ -203,7 +209,8 @@ impl Run<'_> {
         Ok(Some(Header { rank: fields.get_u128(), len: fields.get_u64(), checksum: fields.get_u32() }))
     }
 
-    fn record(&mut self, header: &Header, record: &mut Vec<u8>) -> io::Result<()> {
+    fn read_record(&mut self, header: &Header, record: &mut Vec<u8>) -> io::Result<()> {
+        // The length is not verified yet, so bound the allocation.
         record.resize(header.len.min(conclave_storage::types::MAX_ENTRY_BYTES as u64) as usize, 0);
         self.input.read_exact(record)?;
         if checksum(header.rank, record) != header.checksum {

@@ -18,6 +18,11 @@ const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
+/// The size of a frame's length field.
+const LENGTH_BYTES: usize = 8;
+/// Clears the top byte of that field, which holds the padding.
+const LENGTH_MASK: u64 = u64::MAX >> 8;
+const FRAME_ALIGNMENT: usize = 8;
 const SECTOR_BYTES: usize = 512;
 /// Bounds the entries held in memory. etcd commits its database every 100 ms, so a real tail is far smaller.
 const MAX_TAIL_BYTES: usize = 1 << 30;
@@ -135,7 +140,8 @@ impl Wal {
 
     /// The entries that the database lacks. Those left over from before a leader's snapshot do not count.
     pub(super) fn tail(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| entry.index > self.applied && entry.index <= self.end().1)
+        let (_, end_index) = self.end();
+        self.entries.iter().filter(move |entry| entry.index > self.applied && entry.index <= end_index)
     }
 
     /// Reads the next segment. Only the last one may end in an interrupted write, which etcd never acknowledged.
@@ -152,7 +158,8 @@ impl Wal {
 
         // etcd preallocates segments, so zeros follow the last record.
         let is_clean = segment[offset..].chunks(SECTOR_BYTES).all(is_zero);
-        if !(is_clean || is_last && is_torn(&segment, offset)) {
+        let has_valid_end = is_clean || (is_last && is_torn(&segment, offset));
+        if !has_valid_end {
             return Err(InvalidFile::Damaged(format!("the WAL record at offset {offset} fails its checksum")));
         }
         if is_last { self.check_complete() } else { Ok(()) }
@@ -162,6 +169,7 @@ impl Wal {
     fn read_frame(&mut self, segment: &[u8], offset: usize) -> Result<Option<usize>, InvalidFile> {
         let Some((record, end)) = record_at(segment, offset) else { return Ok(None) };
         let expected = match record.kind {
+            // This record repeats the checksum so far. In the first segment that is read, it gives the initial value.
             CRC => self.crc.unwrap_or(record.crc),
             _ => crc32c::crc32c_append(self.crc.unwrap_or(0), &record.data),
         };
@@ -177,7 +185,8 @@ impl Wal {
             ENTRY => self.append(decode(&record.data)?)?,
             SNAPSHOT => {
                 let snapshot: Snapshot = decode(&record.data)?;
-                if (self.snapshot.as_ref().map_or(0, |known| known.index)..=self.applied).contains(&snapshot.index) {
+                let newest_index = self.snapshot.as_ref().map_or(0, |known| known.index);
+                if (newest_index..=self.applied).contains(&snapshot.index) {
                     self.snapshot = Some(snapshot);
                 }
             }
@@ -206,7 +215,7 @@ impl Wal {
     fn check_complete(&self) -> Result<(), InvalidFile> {
         let applied = self.applied;
         let commit = self.hard_state.commit;
-        let end = self.end().1;
+        let (_, end) = self.end();
         if self.metadata.member == 0 {
             return Err(InvalidFile::Damaged("the WAL has no member ID".to_owned()));
         }
@@ -221,15 +230,16 @@ impl Wal {
 
 /// The end of the record whose frame starts at `offset`.
 fn record_end(segment: &[u8], offset: usize) -> Option<usize> {
-    let length = u64::from_le_bytes(*segment.get(offset..)?.first_chunk()?) & (u64::MAX >> 8);
-    usize::try_from(length).ok()?.checked_add(offset + 8)
+    let length = u64::from_le_bytes(*segment.get(offset..)?.first_chunk()?) & LENGTH_MASK;
+    usize::try_from(length).ok()?.checked_add(offset + LENGTH_BYTES)
 }
 
 /// Decodes the frame at `offset`. Returns its record and the offset of the next frame.
 fn record_at(segment: &[u8], offset: usize) -> Option<(Record, usize)> {
     let end = record_end(segment, offset)?;
-    let record = Record::decode(segment.get(offset + 8..end)?).ok()?;
-    let padded = end.next_multiple_of(8);
+    let record = Record::decode(segment.get(offset + LENGTH_BYTES..end)?).ok()?;
+    let padded = end.next_multiple_of(FRAME_ALIGNMENT);
+    // Preallocated zeros decode as an empty record of kind 0.
     (record.kind != 0 && padded <= segment.len()).then_some((record, padded))
 }
 
@@ -242,10 +252,11 @@ fn is_torn(segment: &[u8], offset: usize) -> bool {
     let Some(end) = record_end(segment, offset) else { return true };
 
     // A sector that was not written still holds zeros.
-    let frame = &segment[offset + 8..end.next_multiple_of(8).min(segment.len())];
-    let (first, rest) = frame.split_at(frame.len().min(SECTOR_BYTES - (offset + 8) % SECTOR_BYTES));
-    let is_incomplete =
-        end.next_multiple_of(8) > segment.len() || is_zero(first) || rest.chunks(SECTOR_BYTES).any(is_zero);
+    let frame = &segment[offset + LENGTH_BYTES..end.next_multiple_of(FRAME_ALIGNMENT).min(segment.len())];
+    let (first, rest) = frame.split_at(frame.len().min(SECTOR_BYTES - (offset + LENGTH_BYTES) % SECTOR_BYTES));
+    let is_incomplete = end.next_multiple_of(FRAME_ALIGNMENT) > segment.len()
+        || is_zero(first)
+        || rest.chunks(SECTOR_BYTES).any(is_zero);
 
     // Two later records with matching checksums show that etcd went on writing, so this is corruption.
     let starts_chain = |at| {
@@ -255,7 +266,7 @@ fn is_torn(segment: &[u8], offset: usize) -> bool {
     };
     let written_bytes =
         segment.chunks(SECTOR_BYTES).rposition(|sector| !is_zero(sector)).map_or(0, |last| (last + 1) * SECTOR_BYTES);
-    is_incomplete && (offset + 8..written_bytes).step_by(8).find_map(starts_chain).is_none()
+    is_incomplete && (offset + LENGTH_BYTES..written_bytes).step_by(FRAME_ALIGNMENT).find_map(starts_chain).is_none()
 }
 
 #[cfg(test)]

@@ -1,4 +1,10 @@
 //! Tracks lease deadlines on the leader's monotonic clock. The caller passes `now_ms`.
+//!
+//! Renewals do not use the log, so a new leader must give each lease its full TTL. To keep leader changes from
+//! prolonging an abandoned lease for ever, the leader logs its remaining TTL as a *checkpoint*, from which a successor
+//! counts. If the lease is renewed after all, the checkpoint is *cleared* through the log before the client is answered.
+//!
+//! A *session* is a lease that its client holds through a stream. Streams are numbered from 1, and 0 means none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,6 +71,7 @@ struct Lease {
     /// Time of the last renewal or checkpoint.
     since: u64,
     checkpoint: CheckpointState,
+    /// It was taken for expiry, so it is listed in `retries` instead of `due`.
     expiring: bool,
     /// For a session, the latest stream on which it was renewed. See [`Expiry::held`].
     stream: u64,
@@ -115,6 +122,7 @@ impl Expiry {
         let mut deadlines = Deadlines { grace_ms, ..Deadlines::default() };
         for (id, StoredLease { grant, remaining_ms }) in leases {
             let ttl_ms = millis(grant.ttl_ms);
+            // Planted defect for tests: a lease without a checkpoint gets no TTL.
             let full_ttl_ms = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
             let remaining = remaining_ms.map_or(full_ttl_ms, millis).min(ttl_ms);
             // The elapsed time was measured on another member's clock.
@@ -168,7 +176,8 @@ impl Expiry {
     pub fn checkpoint_applied(&mut self, id: LeaseId, checkpointed: bool, number: Option<u64>, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
-        if !checkpointed && number.is_none() {
+        let is_cleared_by_earlier_leader = !checkpointed && number.is_none();
+        if is_cleared_by_earlier_leader {
             let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
             let deadline = lease.deadline.max(renewed);
             deadlines.set(id, Lease { deadline, due: deadline, expiring: false, ..lease });
@@ -188,6 +197,7 @@ impl Expiry {
     #[must_use]
     pub fn is_settled(&self, id: LeaseId) -> bool {
         let lease = self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id));
+        // `NoteStays` is a planted defect for tests, which acknowledges despite a checkpoint.
         lease.is_none_or(|lease| lease.checkpoint == CheckpointState::No || mutants::is(Mutant::NoteStays))
     }
 
@@ -202,9 +212,11 @@ impl Expiry {
         }
 
         let needs_clearing = match lease.checkpoint {
+            // Planted defect for tests: the checkpoint stays.
             CheckpointState::Yes if mutants::is(Mutant::NoteStays) => false,
             CheckpointState::No => false,
             CheckpointState::Yes => true,
+            // The earlier proposal may have been lost.
             CheckpointState::Clearing { at, .. } => at.saturating_add(RETRY_MS) <= now_ms,
         };
         if needs_clearing {
@@ -239,7 +251,8 @@ impl Expiry {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
         let deadline = now_ms.saturating_add(remaining_ms).max(lease.promised_until);
-        if stream > 0 && lease.stream == stream && deadline < lease.deadline {
+        let is_latest_stream = stream > 0 && lease.stream == stream;
+        if is_latest_stream && deadline < lease.deadline {
             deadlines.set(id, Lease { deadline, due: deadline, ..lease });
         }
     }
@@ -288,18 +301,18 @@ impl Expiry {
             .is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].checkpoint == CheckpointState::Yes)
     }
 
-    /// Takes up to `awaited` checkpoint clears that renewals wait for, and up to `others` checkpoints that are due.
-    pub fn take_checkpoints(&mut self, now_ms: u64, awaited: usize, others: usize) -> Vec<TtlCheckpoint> {
+    /// Takes up to `max_clears` checkpoint clears that renewals wait for, and up to `max_due` checkpoints that are due.
+    pub fn take_checkpoints(&mut self, now_ms: u64, max_clears: usize, max_due: usize) -> Vec<TtlCheckpoint> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
         let mut checkpoints = Vec::new();
-        while checkpoints.len() < awaited
+        while checkpoints.len() < max_clears
             && let Some(id) = deadlines.clears.pop_first()
         {
             checkpoints.extend(deadlines.clear_checkpoint(id, now_ms));
         }
 
-        // Each iteration examines one lease and reschedules it, so `others` also bounds the work.
-        for _ in 0..others {
+        // Each iteration examines one lease and reschedules it, so `max_due` also bounds the work.
+        for _ in 0..max_due {
             let Some(&(_, id)) = deadlines.checkpoints.first().filter(|(at, _)| *at <= now_ms) else { break };
             checkpoints.extend(deadlines.checkpoint(id, now_ms));
         }
@@ -355,6 +368,7 @@ impl Deadlines {
         [new, self.retries.first()].into_iter().flatten().min().copied()
     }
 
+    /// Stores a lease, and moves its entries in `due`, `retries` and `checkpoints` to match.
     fn set(&mut self, id: LeaseId, lease: Lease) {
         let before = self.leases.insert(id, lease);
         if let Some(before) = before {
@@ -404,8 +418,10 @@ impl Deadlines {
         let due = lease.since.saturating_add(interval_ms);
         let remaining = lease.deadline.saturating_sub(now_ms);
         let is_clearing = self.clears.contains(&id) || matches!(lease.checkpoint, CheckpointState::Clearing { .. });
-        if due > now_ms || remaining == 0 || remaining >= lease.ttl_ms || is_clearing {
-            let checkpoint_at = if due > now_ms { due } else { now_ms.saturating_add(interval_ms) };
+        let was_renewed = due > now_ms;
+        let is_partly_used = remaining > 0 && remaining < lease.ttl_ms;
+        if was_renewed || !is_partly_used || is_clearing {
+            let checkpoint_at = if was_renewed { due } else { now_ms.saturating_add(interval_ms) };
             self.set(id, Lease { checkpoint_at, ..lease });
             return None;
         }

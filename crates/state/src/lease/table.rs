@@ -90,8 +90,8 @@ pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
 pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
     let (Some(first), Some(last)) = (leases.first(), leases.last()) else { return Vec::new() };
     let from = Key::LeaseKey { lease: *first, key: from }.encode();
-    let next = last.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());
-    let mut cursor = read.scan(Family::LeaseKeys, &from, next.as_deref());
+    let to = last.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());
+    let mut cursor = read.scan(Family::LeaseKeys, &from, to.as_deref());
 
     // The range may include other leases. Seek past their keys.
     let mut wanted = leases.iter().copied().peekable();
@@ -117,7 +117,12 @@ pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Ve
 #[must_use]
 pub fn count(read: &impl Read) -> u64 {
     let mut cursor = read.scan(Family::Leases, &[], None);
-    std::iter::from_fn(|| cursor.valid().then(|| cursor.next())).count() as u64
+    let mut leases = 0;
+    while cursor.valid() {
+        leases += 1;
+        cursor.next();
+    }
+    leases
 }
 
 /// All leases, by id.

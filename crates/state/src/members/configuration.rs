@@ -12,6 +12,13 @@ use bytes::{Buf, Bytes, BytesMut};
 use conclave_storage::types::MemberId;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 
+// The field numbers of `ConfState`.
+const VOTERS_FIELD: u32 = 1;
+const LEARNERS_FIELD: u32 = 2;
+const OUTGOING_FIELD: u32 = 3;
+const LEARNERS_NEXT_FIELD: u32 = 4;
+const AUTO_LEAVE_FIELD: u32 = 5;
+
 /// A Raft membership configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
@@ -120,14 +127,19 @@ impl Configuration {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        for (field, list) in [(1, &self.voters), (2, &self.learners), (3, &self.outgoing), (4, &self.learners_next)] {
+        for (field, list) in [
+            (VOTERS_FIELD, &self.voters),
+            (LEARNERS_FIELD, &self.learners),
+            (OUTGOING_FIELD, &self.outgoing),
+            (LEARNERS_NEXT_FIELD, &self.learners_next),
+        ] {
             for member in list {
                 encode_key(field, WireType::Varint, &mut out);
                 encode_varint(member.0, &mut out);
             }
         }
         if self.auto_leave {
-            encode_key(5, WireType::Varint, &mut out);
+            encode_key(AUTO_LEAVE_FIELD, WireType::Varint, &mut out);
             encode_varint(1, &mut out);
         }
         out.freeze()
@@ -139,7 +151,7 @@ impl Configuration {
         let mut decoded = Self::default();
         while bytes.has_remaining() {
             let (field, wire) = decode_key(&mut bytes).ok()?;
-            if field > 5 {
+            if field > AUTO_LEAVE_FIELD {
                 skip_field(wire, field, &mut bytes, DecodeContext::default()).ok()?;
                 continue;
             }
@@ -160,10 +172,10 @@ impl Configuration {
             }
 
             let list = match field {
-                1 => &mut decoded.voters,
-                2 => &mut decoded.learners,
-                3 => &mut decoded.outgoing,
-                4 => &mut decoded.learners_next,
+                VOTERS_FIELD => &mut decoded.voters,
+                LEARNERS_FIELD => &mut decoded.learners,
+                OUTGOING_FIELD => &mut decoded.outgoing,
+                LEARNERS_NEXT_FIELD => &mut decoded.learners_next,
                 _ => {
                     decoded.auto_leave = numbers.last() == Some(&1);
                     continue;

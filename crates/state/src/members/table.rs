@@ -20,6 +20,8 @@ use super::{Joined, Member, Members};
 
 /// First byte of every value.
 const VERSION: u8 = 1;
+
+// The flags, in the second byte of a member's value.
 const LEARNER: u8 = 1;
 const REMOVED: u8 = 2;
 const UNCLAIMED: u8 = 4;

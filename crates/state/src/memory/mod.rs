@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - No [`Pool`] takes more than half of the budget, so no kind of traffic can stop the others by itself.
-//! - The last eighth of each limit is kept for small charges.
+//! - The last eighth of each limit is a reserve for small charges: those of at most 1/32 of their pool's limit.
 //! - An empty pool admits one charge of any size, so a low limit cannot make a stored value unreadable.
 //!
 //! This module only counts. Waiting, streaming and closing connections are in `api`.
@@ -56,7 +56,8 @@ pub struct Budget(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     total: usize,
-    pools: [usize; 3],
+    /// Indexed by [`Pool`].
+    pool_limits: [usize; 3],
     usage: Mutex<Usage>,
 }
 
@@ -70,8 +71,8 @@ impl Budget {
     /// A budget of `total` bytes, with further limits for requests and for replies.
     #[must_use]
     pub fn new(total: usize, requests: usize, replies: usize) -> Self {
-        let pools = [requests, replies, total].map(|limit| limit.min(total / 2));
-        Self(Arc::new(Shared { total, pools, usage: Mutex::default() }))
+        let pool_limits = [requests, replies, total].map(|limit| limit.min(total / 2));
+        Self(Arc::new(Shared { total, pool_limits, usage: Mutex::default() }))
     }
 
     #[must_use]
@@ -89,7 +90,7 @@ impl Budget {
     #[must_use]
     #[inline]
     pub fn largest(&self, pool: Pool) -> usize {
-        without_reserve(self.0.pools[pool as usize])
+        without_reserve(self.0.pool_limits[pool as usize])
     }
 
     /// Bytes charged to all pools.
@@ -137,29 +138,37 @@ impl Budget {
     /// Checks that `bytes` would fit without the reserve for small charges.
     #[inline]
     pub fn check(&self, pool: Pool, bytes: usize) -> Result<(), Exhausted> {
-        self.admit(&mut self.usage(), pool, 0, bytes, false)
+        let may_use_reserve = false;
+        self.admit(&mut self.usage(), pool, 0, bytes, may_use_reserve)
     }
 
+    /// Checks that a charge may grow from `current` bytes, which `usage` includes, to `requested`. Counts a shortage if
+    /// other charges prevent it.
     fn admit(
         &self,
         usage: &mut Usage,
         pool: Pool,
-        held: usize,
+        current: usize,
         requested: usize,
-        small: bool,
+        may_use_reserve: bool,
     ) -> Result<(), Exhausted> {
-        let limit = self.0.pools[pool as usize];
+        let limit = self.0.pool_limits[pool as usize];
         let used = usage.pools[pool as usize];
         let fits = |used: usize, limit| {
-            (used - held).saturating_add(requested) <= if small { limit } else { without_reserve(limit) }
+            let usable = if may_use_reserve { limit } else { without_reserve(limit) };
+            (used - current).saturating_add(requested) <= usable
         };
         // A request has its own size limit, so it may also grow while it is alone.
-        let is_alone = used == 0 || (pool == Pool::Requests && used == held);
+        let is_alone = used == 0 || (pool == Pool::Requests && used == current);
         if is_alone || (fits(used, limit) && fits(usage.pools.iter().sum(), self.0.total)) {
             return Ok(());
         }
-        let permanent = held > 0 && requested > self.largest(pool);
-        usage.shortages += u64::from(!permanent);
+
+        // A new charge of any size succeeds once its pool is empty, so only growth can fail permanently.
+        let permanent = current > 0 && requested > self.largest(pool);
+        if !permanent {
+            usage.shortages += 1;
+        }
         let (flag, limit) = if fits(used, limit) { self.total_flag() } else { self.flag(pool) };
         Err(Exhausted { flag, limit, requested, permanent })
     }
@@ -171,8 +180,9 @@ impl Budget {
         Exhausted { flag, limit, requested: self.largest(pool), permanent: true }
     }
 
+    /// Returns the command-line flag that limits the pool, and its value.
     fn flag(&self, pool: Pool) -> (&'static str, usize) {
-        match (pool, self.0.pools[pool as usize]) {
+        match (pool, self.0.pool_limits[pool as usize]) {
             (Pool::Requests, limit) if limit < self.0.total / 2 => ("--max-incomplete-bytes", limit),
             (Pool::Replies, limit) if limit < self.0.total / 2 => ("--max-reply-bytes", limit),
             _ => self.total_flag(),
@@ -210,9 +220,9 @@ impl Charge {
     /// Grows to at least `bytes` if that fits.
     pub fn grow_to(&mut self, bytes: usize) -> Result<(), Exhausted> {
         if bytes > self.bytes {
-            let small = bytes <= self.budget.0.pools[self.pool as usize] / 32;
+            let may_use_reserve = bytes <= self.budget.0.pool_limits[self.pool as usize] / 32;
             let mut usage = self.budget.usage();
-            self.budget.admit(&mut usage, self.pool, self.bytes, bytes, small)?;
+            self.budget.admit(&mut usage, self.pool, self.bytes, bytes, may_use_reserve)?;
             usage.pools[self.pool as usize] += bytes - self.bytes;
             self.bytes = bytes;
         }
@@ -221,6 +231,7 @@ impl Charge {
 
     /// Sets the size even if it does not fit, for memory that exists already and cannot be refused.
     pub fn set(&mut self, bytes: usize) {
+        // Growth goes through `grow_to` first, so that a shortage is counted.
         if bytes < self.bytes || self.grow_to(bytes).is_err() {
             let used = &mut self.budget.usage().pools[self.pool as usize];
             *used = *used - self.bytes + bytes;

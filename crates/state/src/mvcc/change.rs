@@ -1,4 +1,7 @@
 //! Writes the puts and deletes of one revision, with the data needed by historical reads and watchers.
+//!
+//! A change appends a record to `log` and updates the key's current version in `cur`. It also maintains the indexes:
+//! `count` (keys per range), `heads` (versions without their values), `idx` (changes by key) and `gone` (deleted keys).
 
 use std::ops::ControlFlow;
 
@@ -62,7 +65,7 @@ pub struct Changes<'b> {
     revision: Revision,
     next: Sub,
     collecting: bool,
-    separating: bool,
+    separating_large_values: bool,
     returning_values: bool,
     changes: Vec<Change>,
 }
@@ -76,7 +79,7 @@ impl<'b> Changes<'b> {
             revision,
             next: from,
             collecting: true,
-            separating: true,
+            separating_large_values: true,
             returning_values: true,
             changes: Vec::new(),
         }
@@ -91,8 +94,8 @@ impl<'b> Changes<'b> {
     /// Sets whether large values are stored once, which needs feature level 3. A key that already has such a value
     /// proves that level.
     #[must_use]
-    pub fn separating(self, separating: bool) -> Self {
-        Self { separating, ..self }
+    pub fn separating_large_values(self, separating_large_values: bool) -> Self {
+        Self { separating_large_values, ..self }
     }
 
     /// Sets whether the caller needs the values of the previous versions. If not, large ones may be returned empty.
@@ -124,7 +127,8 @@ impl<'b> Changes<'b> {
         let encoded = self.batch.get(&Key::Cur(key));
         let before = encoded.as_ref().map(|bytes| Stored::decode(bytes));
         let is_large = value.len() >= LARGE_VALUE_BYTES
-            && (self.separating || before.is_some_and(|before| before.value.is_large()));
+            && (self.separating_large_values || before.is_some_and(|before| before.value.is_large()));
+        // A large value gets a record of its own, to which `cur` and `log` refer.
         let reference = is_large.then(|| large::store(self.batch, (self.revision, self.next), value));
         let new = NewVersion {
             create: before.map_or(self.revision, |before| before.create),
@@ -133,18 +137,19 @@ impl<'b> Changes<'b> {
             value: reference.as_ref().map_or(Value::Inline(value), Value::Large),
         };
 
-        let sub = self.log(Record { key, new: Some(new), before });
+        let sub = self.append_to_log(Record { key, new: Some(new), before });
         let stored =
             Stored { create: new.create, modified: self.revision, sub, version: new.version, lease, value: new.value };
         self.batch.put(&Key::Cur(key), stored.encode());
         heads::update(self.batch, key, before, Some(stored));
 
+        if before.is_none() {
+            count::created(self.batch, key);
+        }
+
         let prev = match (before, &encoded) {
             (Some(before), Some(encoded)) => Some(self.previous(key.clone(), &before, encoded)),
-            _ => {
-                count::created(self.batch, key);
-                None
-            }
+            _ => None,
         };
         if self.collecting {
             let kv = KeyValue {
@@ -229,7 +234,7 @@ impl<'b> Changes<'b> {
 
     fn delete_one(&mut self, key: Bytes, encoded: &Bytes) -> KeyValue {
         let before = Stored::decode(encoded);
-        let sub = self.log(Record { key: &key, new: None, before: Some(before) });
+        let sub = self.append_to_log(Record { key: &key, new: None, before: Some(before) });
         self.batch.delete(&Key::Cur(&key));
         heads::update(self.batch, &key, Some(before), None);
         self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
@@ -242,6 +247,7 @@ impl<'b> Changes<'b> {
         prev
     }
 
+    /// Returns the replaced version, which was decoded from `encoded`. Loads a large value only if it is needed.
     fn previous(&self, key: Bytes, before: &Stored<'_>, encoded: &Bytes) -> KeyValue {
         if before.value.is_large() && !self.collecting && !self.returning_values {
             return before.with_value(key, Bytes::new());
@@ -250,7 +256,7 @@ impl<'b> Changes<'b> {
     }
 
     /// Writes the change at the next sub-revision.
-    fn log(&mut self, record: Record<'_>) -> Sub {
+    fn append_to_log(&mut self, record: Record<'_>) -> Sub {
         let sub = self.next;
         log(self.batch, (self.revision, sub), record);
         if let Some(before) = record.before {

@@ -86,7 +86,11 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
             total += count_by_walking(read, &start, if ends_inside { end } else { to });
         }
 
-        let Some(end) = end.filter(|end| to.is_none_or(|to| *end < to)) else { break };
+        // Stop after the last bucket, or at the end of the range.
+        let Some(end) = end else { break };
+        if to.is_some_and(|to| end >= to) {
+            break;
+        }
         start.clear();
         start.extend_from_slice(end);
         starts_inside = true;
@@ -96,7 +100,8 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
 }
 
 fn count_by_walking(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
-    let mut keys = CurrentKeys::new(read, from, to, false);
+    let needs_values = false;
+    let mut keys = CurrentKeys::new(read, from, to, needs_values);
     let mut total = 0;
     while keys.entry().is_some() {
         total += 1;
@@ -138,6 +143,7 @@ pub(super) fn split_last_bucket(read: &impl Read, range: &KeyRange) -> (Option<K
 /// Counts a new key, which must already be in `cur`.
 pub(super) fn created(batch: &mut Batch, key: &[u8]) {
     let Some(mut bucket) = find(batch, key) else {
+        // The store's first key creates the first bucket.
         return put(batch, &AFTER_ALL, 1);
     };
     bucket.keys += 1;
@@ -206,6 +212,7 @@ fn find(batch: &Batch, key: &[u8]) -> Option<Bucket> {
     Some(Bucket { end, keys: decode_count(&keys) })
 }
 
+/// Returns the bucket before the one that ends at `end`.
 fn left_of(read: &impl Read, end: &[u8]) -> Option<Bucket> {
     let (last, just_below) = end.split_last().expect("a bucket's end key is not empty");
     assert_eq!(*last, 0, "a bucket ends immediately after a key, or after all keys");

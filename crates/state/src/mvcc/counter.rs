@@ -34,9 +34,17 @@ pub(super) struct Counter {
 #[derive(Clone, Debug)]
 enum Method {
     NotStarted,
+    /// The count has paused once for lack of effort. The next step uses the index, however little effort it has.
     Index,
-    Undo { current_keys: u64, growth: Growth },
-    Walk { keys: u64 },
+    /// Subtracts from the current number what the range has gained since the revision.
+    Undo {
+        current_keys: u64,
+        growth: Growth,
+    },
+    /// Counts the keys one by one.
+    Walk {
+        keys: u64,
+    },
 }
 
 impl Counter {
@@ -63,8 +71,12 @@ impl Counter {
                     effort.spend(INDEX_UNITS);
                     let current_keys = count::count(read, &self.range);
                     let ReadRevision::Past(past) = revision else { return Ok(Some(current_keys)) };
-                    let growth = Growth::new(read, past, at, current_keys);
-                    growth.map_or(Method::Walk { keys: 0 }, |growth| Method::Undo { current_keys, growth })
+                    // A walk costs about one unit per key, so undoing is worth no more than that.
+                    let max_units = current_keys;
+                    match Growth::new(read, past, at, max_units) {
+                        Some(growth) => Method::Undo { current_keys, growth },
+                        None => Method::Walk { keys: 0 },
+                    }
                 }
                 Method::Undo { current_keys, growth } => match growth.step(read, &self.range, effort) {
                     GrowthStep::Paused => return Ok(None),
@@ -109,7 +121,8 @@ pub(super) enum GrowthStep {
 }
 
 impl Growth {
-    /// Covers the changes after `after`. Returns `None` if they are sure to cost more than `max_units`.
+    /// Covers the changes after `after`. Returns `None` if they are sure to cost more than `max_units`, or if the
+    /// store's counts include part of a revision after `at`.
     pub(super) fn new(read: &impl Read, after: Revision, at: Position, max_units: u64) -> Option<Self> {
         let revisions = u64::try_from(at.revision.0 - after.0).ok()?;
         let next = (after.next(), Sub(0));
@@ -142,6 +155,7 @@ impl Growth {
         if walked.is_err() { GrowthStep::Abandoned } else { interruption.unwrap_or(GrowthStep::Done(self.gained)) }
     }
 
+    /// Estimates the total cost from the share of the revisions that has been read.
     fn expected_units(&self) -> u64 {
         if self.spent_units < SAMPLE_UNITS {
             return self.spent_units;

@@ -1,7 +1,7 @@
 //! Converts the key space to and from etcd's layout, a single list ordered by revision.
 //!
 //! The list holds the versions valid at the compacted revision, that revision's deletions, and every later change.
-//! [`export_compacted`] and [`export_history`] export it, and [`Adoption`] imports it.
+//! [`export_compacted`] and [`export_history`] export it, and [`KeyImporter`] imports it.
 
 use std::ops::ControlFlow;
 
@@ -44,11 +44,11 @@ impl Exported<'_> {
     /// The length that [`Self::encode`] produces. This does not read a large value.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        let field = |len: usize| if len == 0 { 0 } else { 1 + prost::length_delimiter_len(len) + len };
-        let new = |new: NewVersion<'_>| {
-            self.numbers(new).iter().map(Message::encoded_len).sum::<usize>() + field(new.value.len())
-        };
-        field(self.key.len()) + self.new.map_or(0, new)
+        let field_len = |len: usize| if len == 0 { 0 } else { 1 + prost::length_delimiter_len(len) + len };
+        let key_len = field_len(self.key.len());
+        let Some(new) = self.new else { return key_len };
+        let numbers_len: usize = self.numbers(new).iter().map(Message::encoded_len).sum();
+        key_len + numbers_len + field_len(new.value.len())
     }
 
     /// Replaces `out` with the `KeyValue` that etcd stores. Its bytes must be the same, because HashKV covers them.
@@ -96,7 +96,7 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
         ControlFlow::Continue(())
     });
 
-    // etcd also keeps the deletions of the compacted revision.
+    // etcd also keeps the deletions of the compacted revision. Skip a key that the same revision created again.
     if walked.is_ok() && feed::has_changes(read, at.compacted) {
         walked = feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
             let Record { key, new, .. } = Record::decode(encoded);
@@ -132,14 +132,14 @@ fn existed(read: &impl Read, key: &[u8], revision: Revision) -> Result<bool, Mis
 ///
 /// Below the compacted revision the list may have extra records, as etcd's does during compaction. Above it, the list
 /// must have no gaps and delete only existing keys.
-pub struct Adoption {
+pub struct KeyImporter {
     compacted: Revision,
     /// Next sub-revision of the compacted revision. Its changes are renumbered, because etcd keeps only some and `log`
     /// allows no gaps.
     next: Sub,
 }
 
-impl Adoption {
+impl KeyImporter {
     #[must_use]
     pub fn new(compacted: Revision) -> Self {
         Self { compacted, next: Sub(0) }
@@ -158,6 +158,7 @@ impl Adoption {
         let encoded = batch.get(&Key::Cur(key));
         let before = encoded.as_deref().map(Stored::decode);
         let new = (*kind == Kind::Put).then_some(NewVersion { create, version, lease, value });
+        // The log has nothing below the compacted revision, and no replaced versions at it.
         if revision > self.compacted {
             super::change::log(batch, (revision, sub), Record { key, new, before });
         } else if revision == self.compacted {

@@ -85,7 +85,8 @@ pub fn feed_matching(
     let mut bytes = 0;
     let mut revision_bytes = 0;
     walk(read, first, at.revision, &mut |revision, sub, encoded| {
-        if chunk.next <= revision {
+        let starts_revision = chunk.next <= revision;
+        if starts_revision {
             if bytes >= max_bytes && bytes > 0 {
                 return ControlFlow::Break(());
             }
@@ -107,13 +108,14 @@ pub fn feed_matching(
 
         if needs > Needs::Nothing {
             let change = load_change(read, at, (revision, sub), encoded, needs);
-            chunk.changes.last_mut().expect("a revision was begun above").1.push(change);
+            let (_, changes) = chunk.changes.last_mut().expect("a revision was begun above");
+            changes.push(change);
         }
         ControlFlow::Continue(())
     })?;
 
-    for (_, whole) in &mut chunk.changes {
-        fill_prev_values(whole);
+    for (_, changes) in &mut chunk.changes {
+        fill_prev_values(changes);
     }
     chunk.next = chunk.next.max(from);
     Ok(chunk)
@@ -137,9 +139,8 @@ pub fn changes_of(
         let needs = interest(Record::decode(log.value()).key);
         let mut change = load_change(&view.view, view.position, (revision, sub), log.value(), needs);
         // If the revision changed the key twice, watchers get the version from before the revision.
-        if change.prev.take_if(|prev| prev.mod_revision == revision.0).is_some()
-            && change.kv.create_revision != revision.0
-        {
+        let prev_in_same_revision = change.prev.take_if(|prev| prev.mod_revision == revision.0).is_some();
+        if prev_in_same_revision && change.kv.create_revision != revision.0 {
             past::walk_one(&view.view, &change.kv.key, Revision(revision.0 - 1), &mut |_, stored| {
                 change.prev = Some(stored.with_value(change.kv.key.clone(), stored.value.to_bytes(&view.view)));
                 ControlFlow::Continue(())
@@ -151,7 +152,10 @@ pub fn changes_of(
         sub = sub.next();
         log.next();
     }
-    if log.valid() || sub == from { Err(Error::Compacted) } else { Ok(None) }
+
+    // A record that remains is out of sequence. If none was read, the change at `from` is gone.
+    let has_gap = log.valid() || sub == from;
+    if has_gap { Err(Error::Compacted) } else { Ok(None) }
 }
 
 /// Returns whether the compacted revision has changes. Compaction keeps them, so `false` means that it never had any.
@@ -163,9 +167,9 @@ pub(super) fn has_changes(read: &impl Read, revision: Revision) -> bool {
 /// For a key changed repeatedly in one revision, sets each `prev` to the version from before the revision, or to `None`
 /// for a creation.
 fn fill_prev_values(changes: &mut [Change]) {
-    let replaces_own =
+    let prev_in_same_revision =
         |change: &Change| change.prev.as_ref().is_some_and(|prev| prev.mod_revision == change.kv.mod_revision);
-    if !changes.iter().any(replaces_own) {
+    if !changes.iter().any(prev_in_same_revision) {
         return;
     }
     let mut before: BTreeMap<Bytes, Option<KeyValue>> = BTreeMap::new();
@@ -190,7 +194,8 @@ fn load_change(
 
     let record = Record::decode(holder);
     let key = share(holder, record.key);
-    let before = record.before.filter(|_| revision > at.compacted);
+    // The compacted revision's changes have no previous version.
+    let before = if revision > at.compacted { record.before } else { None };
     let prev = before.map(|before| before.with_value(key.clone(), load(before.value, needs == Needs::BothValues)));
 
     let mut kv = KeyValue { key, mod_revision: revision.0, ..KeyValue::default() };
@@ -274,7 +279,9 @@ struct GapCheck {
 impl GapCheck {
     fn accept(&mut self, key: &[u8]) -> Result<ChangePosition, MissingHistory> {
         let Ok(Key::Log { revision, sub }) = Key::decode(Family::Log, key) else { corrupt("change's key", key) };
-        let begins_next = self.expected.1 > Sub(0) && (revision, sub) == (self.expected.0.next(), Sub(0));
+        // Every revision has a change, so the next one may begin only after one was seen.
+        let (current_revision, next_sub) = self.expected;
+        let begins_next = next_sub > Sub(0) && (revision, sub) == (current_revision.next(), Sub(0));
         if (revision, sub) != self.expected && !begins_next {
             return Err(MissingHistory);
         }
@@ -284,6 +291,7 @@ impl GapCheck {
 
     /// The last revision must have been reached, and with it all before it.
     fn finish(self, last: Revision) -> Result<(), MissingHistory> {
-        if self.expected.0 == last && self.expected.1 > Sub(0) { Ok(()) } else { Err(MissingHistory) }
+        let (current_revision, next_sub) = self.expected;
+        if current_revision == last && next_sub > Sub(0) { Ok(()) } else { Err(MissingHistory) }
     }
 }

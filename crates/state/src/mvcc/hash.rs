@@ -66,6 +66,7 @@ pub fn hash_published(published: &Published, revision: Revision) -> Result<(Hash
         let hash = hash_kv(&view.view, view.position, revision);
         if published.load().position.compacted == view.position.compacted {
             let wanted = if revision.0 == 0 { view.position.revision } else { revision };
+            // No compaction ran during the read, so missing history means lost data.
             if wanted >= view.position.compacted && hash == Err(Error::Compacted) {
                 super::lost_history(view.position, wanted);
             }
@@ -94,6 +95,7 @@ pub(super) fn hash_in_passes(
     }
 
     let revision = if requested.0 == 0 { at.revision } else { requested };
+    // Without any key at `revision`, etcd hashes the versions that were valid at the compaction.
     let valid_at = if compacted > Revision(0) && !has_keys(read, at, revision)? { compacted } else { revision };
     hash_records(read, at, revision, valid_at, records_per_pass)
 }
@@ -215,6 +217,7 @@ impl RecordEncoder {
         [&self.head[..], &value, &self.tail].into_iter().fold(hash, crc32c_append)
     }
 
+    /// Returns the CRC and the length of a version's record.
     fn digest_version(&mut self, read: &impl Read, key: &[u8], stored: &Stored<'_>) -> (u32, u32) {
         let Stored { create, modified, sub, version, lease, value } = *stored;
         let value = self.encode_put(key, modified, sub, &NewVersion { create, version, lease, value }).load(read);

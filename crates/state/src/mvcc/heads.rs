@@ -123,7 +123,7 @@ impl<'r> CurrentKeys<'r> {
         Self {
             records: read.scan(Family::Cur, from, to),
             heads: LoadedHeads::default(),
-            view: read.as_view().filter(|_| !needs_values),
+            view: if needs_values { None } else { read.as_view() },
             to,
             bucket_end: Some(Vec::new()),
             skipped_bytes: 0,
@@ -143,7 +143,8 @@ impl<'r> CurrentKeys<'r> {
     #[inline]
     pub(super) fn advance(&mut self) {
         let Some(view) = self.view else { return self.records.next() };
-        if self.heads.entries.pop_front().is_none() {
+        let was_on_head = self.heads.entries.pop_front().is_some();
+        if !was_on_head {
             self.records.next();
             self.switch_if_cheaper(view);
         } else if self.heads.entries.is_empty() {
@@ -151,6 +152,7 @@ impl<'r> CurrentKeys<'r> {
         }
     }
 
+    /// Turns from `cur` to the heads after [`SWITCH_BYTES`] of consecutive long values. Tries each bucket once.
     fn switch_if_cheaper(&mut self, view: &View) {
         if !self.records.valid() {
             return;
@@ -170,11 +172,14 @@ impl<'r> CurrentKeys<'r> {
 
         self.skipped_bytes = 0;
         let key = key.to_vec();
-        if !self.load_bucket(view, &key) && !has_head(view, &key) {
+        let has_switched = self.load_bucket(view, &key);
+        // A bucket also lacks the heads of its short values. Only this key is known to need one.
+        if !has_switched && !has_head(view, &key) {
             view.report_missing_head();
         }
     }
 
+    /// Continues after the last loaded head: with the next bucket's heads if they are complete, or else in `cur`.
     fn enter_next_bucket(&mut self, view: &View) {
         let to = self.to;
         let Some(from) = self.bucket_end.take().filter(|end| to.is_none_or(|to| end.as_slice() < to)) else {

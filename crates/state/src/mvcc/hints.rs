@@ -35,6 +35,7 @@ pub(super) struct ListHints<'r> {
     revision: Revision,
     from: &'r [u8],
     to: Option<&'r [u8]>,
+    /// The pass over the log. It is taken over from the list's previous page, and left for the next one on drop.
     scan: Option<HintScan>,
 }
 
@@ -48,6 +49,7 @@ impl<'r> ListHints<'r> {
         let (revision, sub) = self.view.hints().get(key, self.revision)?;
         let encoded = self.view.get(&Key::Log { revision, sub })?;
         let change = Record::decode(&encoded);
+        // The table of hints does not store keys, so a hint may be wrong.
         let is_right = change.key == key && replaces_version_at(&change, self.revision);
         is_right.then_some(((revision, sub), encoded))
     }

@@ -156,7 +156,10 @@ pub(super) fn supersede(batch: &mut Batch, revision: Revision, value: Value<'_>)
 /// Returns the encoded key at which [`release_values`] continues, or `None` if it has nothing left to delete.
 pub fn pending_release(read: &impl Read) -> Option<Bytes> {
     let stored = read.get(&Key::Meta(MetaKey::Releasing))?;
-    Some(if stored.first() == Some(&V1) { stored.slice(1..) } else { corrupt("release position", &stored) })
+    if stored.first() != Some(&V1) {
+        corrupt("release position", &stored);
+    }
+    Some(stored.slice(1..))
 }
 
 /// Deletes at most `max` values that no read at or above `compacted` needs. `previous` is the compacted revision of the
@@ -189,6 +192,7 @@ pub fn release_values(batch: &mut Batch, previous: Revision, compacted: Revision
     }
 }
 
+/// Returns the lowest key in `superseded` above those of `revision`.
 pub(super) fn first_superseded_after(revision: Revision) -> Vec<u8> {
     let value = ValueId { revision: Revision(0), sub: Sub(0), bytes: 0 };
     Key::Superseded { revision: revision.next(), value }.encode()

@@ -105,7 +105,7 @@ pub use compact::{compact, forget_replaced};
 pub use count::count_all;
 pub use deleted::{deletion_of_key, visit_deleted};
 pub use effort::Effort;
-pub use exchange::{Adoption, Exported, export_compacted, export_history};
+pub use exchange::{Exported, KeyImporter, export_compacted, export_history};
 pub use feed::{FeedChunk, Interest, Needs, changes_of, feed, feed_matching};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
 pub use heads::Backfill;

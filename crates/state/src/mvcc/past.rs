@@ -54,7 +54,7 @@ struct Candidate<'a> {
     may_be_deleted: bool,
 }
 
-/// Merges `cur` and `gone`. Returns the key that `visit` declined, if any.
+/// Visits the current keys (`cur`) and the deleted ones (`gone`) in key order. Returns the key that `visit` declined, if any.
 fn candidates(
     read: &impl Read,
     span: Span<'_>,
@@ -117,9 +117,10 @@ pub(super) fn walk(
         }
         effort.spend(current.map_or(1, |current| fields.units(key, &current)));
 
-        if let Some(current) = current.filter(|current| history.is_answer(current)) {
+        if let Some(current) = current.filter(|current| history.matches_revision(current)) {
             return Ok(visit(key, current));
         }
+        // The key did not exist at the revision: it is absent or newer, and has not been deleted since.
         if !may_be_deleted && current.is_none_or(|current| current.create > revision) {
             return Ok(ControlFlow::Continue(()));
         }
@@ -127,7 +128,7 @@ pub(super) fn walk(
         let latest = current.map(|current| current.change_position());
         let change = history.deciding_change(key, latest, effort)?;
         let replaced = change.as_ref().and_then(|(_, encoded)| Record::decode(encoded).before);
-        let Some(version) = replaced.filter(|version| history.is_answer(version)) else {
+        let Some(version) = replaced.filter(|version| history.matches_revision(version)) else {
             return Ok(ControlFlow::Continue(()));
         };
         effort.spend(fields.units(key, &version));
@@ -156,7 +157,8 @@ pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Op
         return None;
     }
     let before = Revision(from.0 - 1);
-    let keys = view.view.with_bounded_scans(|bounded| few_keys(&bounded, ranges, before))??;
+    // Gives up at a long run of tombstones, or at too many keys.
+    let keys = view.view.with_bounded_scans(|bounded| few_keys(&bounded, ranges, before)).flatten()?;
 
     let mut effort = Effort::UNLIMITED;
     let mut first = view.position.revision.next();
@@ -166,6 +168,7 @@ pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Op
         }
         let mut history = History::new(&view.view, Span::One(&key), before, Fields::Metadata);
         if let Some(((changed, _), encoded)) = history.deciding_change(&key, latest, &mut effort).ok()? {
+            // If the key was created since `from`, the search stopped early, and the creation is its first change.
             let created = Record::decode(&encoded).before.map(|version| version.create);
             first = first.min(created.filter(|created| *created >= from).unwrap_or(changed));
         }
@@ -174,14 +177,16 @@ pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Op
 }
 
 /// Returns the present and former keys of `ranges`, each with the change that made its current version.
+/// Returns `None` if there are more than [`MAX_PROBED_KEYS`].
 fn few_keys(
     read: &impl Read,
     ranges: &[&KeyRange],
     revision: Revision,
 ) -> Option<Vec<(Vec<u8>, Option<ChangePosition>)>> {
+    let needs_values = false;
     let mut keys = Vec::new();
     for range in ranges {
-        let declined = candidates(read, range.span(), revision, false, |Candidate { key, current, .. }| {
+        let declined = candidates(read, range.span(), revision, needs_values, |Candidate { key, current, .. }| {
             keys.push((key.to_vec(), current.map(|current| current.change_position())));
             Ok(if keys.len() > MAX_PROBED_KEYS { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
@@ -213,12 +218,12 @@ impl<'r, R: Read> History<'r, R> {
     }
 
     /// Whether a version that was still valid after the revision has the fields that the key had at the revision.
-    fn is_answer(&self, version: &Stored<'_>) -> bool {
+    fn matches_revision(&self, version: &Stored<'_>) -> bool {
         let valid_since = if self.fields == Fields::Creation { version.create } else { version.modified };
         valid_since <= self.revision
     }
 
-    /// Follows the changes of `key` backwards, to one that either replaced the answer or shows that the key was created
+    /// Follows the changes of `key` backwards, to one that replaced the wanted version or shows that the key was created
     /// after the revision. `latest` made the current version. Returns `None` if no change follows the revision.
     fn deciding_change(
         &mut self,
@@ -236,7 +241,8 @@ impl<'r, R: Read> History<'r, R> {
             let (revision, sub) = position;
             let encoded = self.read.get(&Key::Log { revision, sub }).ok_or(MissingHistory)?;
             let change = Record::decode(&encoded);
-            let too_new = change.before.filter(|before| before.create <= self.revision && !self.is_answer(before));
+            let too_new =
+                change.before.filter(|before| before.create <= self.revision && !self.matches_revision(before));
             let earlier = too_new.map(|version| version.change_position());
             if change.key != key || earlier.is_some_and(|earlier| earlier >= position) {
                 corrupt("superseding change", &encoded);

@@ -7,6 +7,9 @@
 //! | Emit | | Loads the values of the rows, and sends them |
 //!
 //! A paused read holds no cursor, so another thread can continue it.
+//!
+//! A limited read in descending key order needs only the last keys. It walks the buckets of the count index from the
+//! last to the first, each in ascending order, until it has enough.
 
 use std::ops::ControlFlow;
 
@@ -76,6 +79,7 @@ pub struct RangeRead {
     /// For a page of a list, the range from its first key. Clients derive a page's start from the previous page in
     /// different ways, but this is the same.
     from_first_key: Option<KeyRange>,
+    /// The rows of a sorted result so far.
     best: TopN,
 }
 
@@ -84,7 +88,10 @@ enum Phase {
     Start,
     Walk,
     Count(Counter),
-    Emit { keys: u64 },
+    /// `keys` is the number of keys in the whole range.
+    Emit {
+        keys: u64,
+    },
 }
 
 /// The store as one step sees it.
@@ -205,6 +212,7 @@ impl RangeRead {
             }
             if query.admits(stored.create, stored.modified) {
                 if query.limit > 0 && self.matched == query.limit {
+                    // One match beyond the limit sets `more` in the summary.
                     self.matched += 1;
                     interruption = Interruption::Limit;
                     return ControlFlow::Break(());
@@ -245,8 +253,10 @@ impl RangeRead {
                 return ControlFlow::Continue(());
             }
 
-            let is_at_hand = !stored.value.is_large() && !stored.value.encoded().is_empty();
-            let has_value = query.reads_values() && (fields == Fields::All || is_at_hand);
+            // Keep a value that costs no further read. An empty one does not count, because the walk may have omitted it.
+            let is_inline = !stored.value.is_large() && !stored.value.encoded().is_empty();
+            let has_value = query.reads_values() && (fields == Fields::All || is_inline);
+            // With `Fields::Creation` the walk may yield a later version. `emit_row` reads an incomplete row again.
             let is_later_version = matches!(source.revision, ReadRevision::Past(past) if stored.modified > past);
             let is_complete = (has_value || query.keys_only) && !is_later_version;
             let value = stored.value.load_if(has_value, source.read);
@@ -291,6 +301,7 @@ impl RangeRead {
         None
     }
 
+    /// Returns the cache of earlier reads' counts.
     fn totals<'r, R: Read>(&self, source: &Source<'r, R>) -> Totals<'r> {
         Totals::new(source.read, source.at, self.query.revision)
     }
@@ -308,6 +319,7 @@ impl RangeRead {
 
     fn finish_count(&mut self, source: &Source<'_, impl Read>, keys: u64) {
         if self.is_page() {
+            // `rest` starts at the next page's first key, so that page finds its count in the cache.
             // A read that races with a compaction can see any number of keys. Its revision is never read again.
             self.totals(source).insert(&self.rest, keys.saturating_sub(self.walked));
         }

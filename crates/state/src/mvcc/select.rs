@@ -19,8 +19,10 @@ pub(super) struct Row {
     /// Key, then value: one allocation for both.
     bytes: Box<[u8]>,
     key_len: usize,
-    /// Create revision, mod revision, version and lease.
-    numbers: [i64; 4],
+    create: Revision,
+    modified: Revision,
+    version: i64,
+    lease: LeaseId,
     sort: Sort,
     /// If false, only the key and the sort target are certain, and the version must be read again.
     pub(super) is_complete: bool,
@@ -29,15 +31,8 @@ pub(super) struct Row {
 impl Row {
     pub(super) fn version(&self) -> VersionRef<'_> {
         let (key, value) = self.bytes.split_at(self.key_len);
-        let [create, modified, version, lease] = self.numbers;
-        VersionRef {
-            key,
-            create: Revision(create),
-            modified: Revision(modified),
-            version,
-            lease: LeaseId(lease),
-            value,
-        }
+        let Self { create, modified, version, lease, .. } = *self;
+        VersionRef { key, create, modified, version, lease, value }
     }
 
     /// Counts the row twice, because the nodes of the tree may be half empty.
@@ -87,7 +82,10 @@ impl TopN {
         let row = Row {
             bytes: [version.key, version.value].concat().into(),
             key_len: version.key.len(),
-            numbers: [version.create.0, version.modified.0, version.version, version.lease.0],
+            create: version.create,
+            modified: version.modified,
+            version: version.version,
+            lease: version.lease,
             sort,
             is_complete,
         };

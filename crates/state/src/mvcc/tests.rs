@@ -546,7 +546,7 @@ fn equals_the_model_after_export_and_import() {
         world.revision(&[Op::Put(b"b".to_vec(), Vec::new(), 0), Op::Delete(KeyRange::From("ab".into()))]);
         world.compact(compacted.0.max(world.at.compacted.0 + 1));
         let other = Engine::memory();
-        let (mut batch, mut adoption) = (Batch::new(other.view()), Adoption::new(world.at.compacted));
+        let (mut batch, mut importer) = (Batch::new(other.view()), KeyImporter::new(world.at.compacted));
         let (view, mut changes) = (world.engine.view(), Vec::new());
         export_compacted(&view, world.at, &mut |record| changes.push(decode_exported(&view, record)));
         changes.sort_by_key(|change| (change.kv.mod_revision, change.sub));
@@ -556,7 +556,7 @@ fn equals_the_model_after_export_and_import() {
         });
         assert!(changes.is_sorted_by(|a, b| (a.kv.mod_revision, a.sub) < (b.kv.mod_revision, b.sub)));
         for change in &changes {
-            adoption.add(&mut batch, change);
+            importer.add(&mut batch, change);
         }
         other.write(batch);
         world.engine = other;

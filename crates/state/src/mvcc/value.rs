@@ -20,11 +20,12 @@ const STORED_IS_LARGE: u8 = 1;
 /// Added to the layout byte if the record's [`NewVersion`] does.
 const NEW_IS_LARGE: u8 = 2;
 
+// The kinds of change, in the second byte of a record of `log`.
 const CREATED: u8 = 0;
 const OVERWRITTEN: u8 = 1;
 const DELETED: u8 = 2;
 /// A deletion whose previous version was stripped by compaction.
-const DELETED_BARE: u8 = 3;
+const DELETED_WITHOUT_PREV: u8 = 3;
 
 /// The position of a change in `log`.
 pub(super) type ChangePosition = (Revision, Sub);
@@ -90,7 +91,10 @@ impl<'a> Stored<'a> {
 
     pub(super) fn try_decode(bytes: &'a [u8]) -> Option<Self> {
         let (&layout, rest) = bytes.split_first()?;
-        Reader { rest }.stored(layout == V1 + STORED_IS_LARGE).filter(|stored| stored.layout() == layout)
+        let is_large = layout == V1 + STORED_IS_LARGE;
+        let stored = Reader { rest }.stored(is_large)?;
+        // An unknown layout byte differs from the recomputed one.
+        (stored.layout() == layout).then_some(stored)
     }
 
     fn layout(&self) -> u8 {
@@ -158,6 +162,7 @@ impl<'a> Record<'a> {
             [positive(new.create.0), positive(new.version), new.lease.0 as u64, new.value.encoded().len() as u64]
         });
         let key_len = self.key.len() as u64;
+        // The layout and the kind take a byte each.
         let len = 2
             + varint_len(key_len)
             + self.key.len()
@@ -171,7 +176,7 @@ impl<'a> Record<'a> {
             (Some(_), None) => CREATED,
             (Some(_), Some(_)) => OVERWRITTEN,
             (None, Some(_)) => DELETED,
-            (None, None) => DELETED_BARE,
+            (None, None) => DELETED_WITHOUT_PREV,
         });
         put_varint(&mut out, key_len);
         out.extend_from_slice(self.key);
@@ -209,13 +214,13 @@ impl<'a> Record<'a> {
                 let value = Value::decode(reader.take(len)?, large_flags & NEW_IS_LARGE != 0)?;
                 Some(NewVersion { create, version, lease, value })
             }
-            DELETED | DELETED_BARE => None,
+            DELETED | DELETED_WITHOUT_PREV => None,
             _ => return None,
         };
 
         let before = match kind {
-            CREATED | DELETED_BARE if reader.rest.is_empty() => None,
-            CREATED | DELETED_BARE => return None,
+            CREATED | DELETED_WITHOUT_PREV if reader.rest.is_empty() => None,
+            CREATED | DELETED_WITHOUT_PREV => return None,
             _ => Some(reader.stored(large_flags & STORED_IS_LARGE != 0)?),
         };
         let record = Self { key, new, before };

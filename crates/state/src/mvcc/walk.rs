@@ -77,7 +77,8 @@ impl ReadRevision {
             return past::walk(read, range.span(), revision, fields, effort, visit);
         }
 
-        let mut declines = |key: &[u8], record: &[u8]| {
+        // Returns true if the walk stops at this key.
+        let mut visit_or_stop = |key: &[u8], record: &[u8]| {
             if effort.is_spent() {
                 return true;
             }
@@ -88,13 +89,13 @@ impl ReadRevision {
         match range.span() {
             Span::Empty => Ok(None),
             Span::One(key) => {
-                let is_declined = read.get(&Key::Cur(key)).is_some_and(|record| declines(key, &record));
+                let is_declined = read.get(&Key::Cur(key)).is_some_and(|record| visit_or_stop(key, &record));
                 Ok(is_declined.then(|| Bytes::copy_from_slice(key)))
             }
             Span::List { from, to } => {
                 let mut keys = CurrentKeys::new(read, from, to, fields == Fields::All);
                 while let Some((key, record)) = keys.entry() {
-                    if declines(key, record) {
+                    if visit_or_stop(key, record) {
                         return Ok(Some(Bytes::copy_from_slice(key)));
                     }
                     keys.advance();

@@ -15,8 +15,11 @@ const MAX_DELAY_MS: i64 = 3_600_000;
 /// A session's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Terms {
+    /// How long the session lasts without a renewal.
     ttl_ms: u64,
+    /// How long it lasts after its stream breaks. No guarantee to the client is longer.
     grace_ms: u64,
+    /// The lock delay: how much longer other clients must wait for its locks.
     delay_ms: u64,
 }
 

@@ -1,4 +1,6 @@
 //! The transactions that join and leave a lock's wait queue. They use only standard etcd features.
+//!
+//! Each waiter has one key under the queue's prefix. The key's create revision is the waiter's *token*.
 
 use bytes::Bytes;
 use conclave_storage::types::Revision;
@@ -32,6 +34,7 @@ impl Enter<'_> {
         let Self { prefix, put, is_retry, check_empty, releases } = self;
         let get = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
         let enter = if *check_empty {
+            // Both branches put the key. The compares only report, through `succeeded`, whether the queue was empty.
             Request::RequestTxn(pb::TxnRequest {
                 compare: only_keys(prefix, releases),
                 success: ops([Request::RequestPut(put.clone())]),
@@ -40,15 +43,15 @@ impl Enter<'_> {
         } else {
             Request::RequestPut(put.clone())
         };
-        // A late duplicate must not undo a value that the leader has proclaimed since.
+        // A late duplicate must not undo a value that an election's leader has proclaimed since.
         let take_over = is_retry
             .then(|| Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() }));
         // Release after the put, so that a watcher that reaches this revision has already seen the new key.
-        let leave = || releases.iter().map(|release| Request::RequestTxn(leave(release)));
+        let release_ops = || releases.iter().map(|release| Request::RequestTxn(leave(release)));
         pb::TxnRequest {
             compare: vec![created_at(&put.key, Revision(0))],
-            success: ops([enter].into_iter().chain(leave())),
-            failure: ops(take_over.into_iter().chain([Request::RequestRange(get)]).chain(leave())),
+            success: ops([enter].into_iter().chain(release_ops())),
+            failure: ops(take_over.into_iter().chain([Request::RequestRange(get)]).chain(release_ops())),
         }
     }
 
@@ -64,11 +67,11 @@ impl Enter<'_> {
 #[must_use]
 pub fn leave(release: &ReleaseRequest) -> pb::TxnRequest {
     let ReleaseRequest { key, token, .. } = release;
-    let mut held = created_at(key, Revision(*token));
+    let mut token_matches = created_at(key, Revision(*token));
     if *token == 0 {
-        held.result = CompareResult::Greater.into();
+        token_matches.result = CompareResult::Greater.into();
     }
-    delete_if(key, vec![held])
+    delete_if(key, vec![token_matches])
 }
 
 #[must_use]
@@ -101,16 +104,19 @@ pub fn ops(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
 /// Builds comparisons that hold if the queue contains only the keys in `releases`. Each stops at the first key that it
 /// finds, so apply does not scan a long queue for every new waiter.
 fn only_keys(prefix: &Bytes, releases: &[ReleaseRequest]) -> Vec<Compare> {
-    let mut releases: Vec<_> = releases.iter().filter(|releases| releases.key.starts_with(prefix)).collect();
+    let mut releases: Vec<_> = releases.iter().filter(|release| release.key.starts_with(prefix)).collect();
     releases.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    let existing = releases.iter().map(|releases| created_at(&releases.key, Revision(releases.token)));
-    let from =
-        [prefix.clone()].into_iter().chain(releases.iter().map(|releases| [&releases.key[..], &[0]].concat().into()));
+    let existing = releases.iter().map(|release| created_at(&release.key, Revision(release.token)));
+
+    // The gaps around the released keys must be empty. `0` follows `/` in ASCII, so `NAME0` is the end of the queue.
     let name = prefix.strip_suffix(b"/").unwrap_or(prefix);
-    let to = releases.iter().map(|releases| releases.key.clone()).chain([[name, b"0"].concat().into()]);
-    let between = from.zip(to).filter(|(from, to)| from < to);
-    let between = between.map(|(from, range_end)| Compare { range_end, ..created_at(&from, Revision(0)) });
-    between.chain(existing).collect()
+    let queue_end = Bytes::from([name, b"0"].concat());
+    let after_releases = releases.iter().map(|release| Bytes::from([&release.key[..], &[0]].concat()));
+    let gap_starts = [prefix.clone()].into_iter().chain(after_releases);
+    let gap_ends = releases.iter().map(|release| release.key.clone()).chain([queue_end]);
+    let gaps = gap_starts.zip(gap_ends).filter(|(from, to)| from < to);
+    let empty_gaps = gaps.map(|(from, range_end)| Compare { range_end, ..created_at(&from, Revision(0)) });
+    empty_gaps.chain(existing).collect()
 }
 
 #[cfg(test)]

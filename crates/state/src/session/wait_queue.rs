@@ -56,7 +56,8 @@ pub(super) struct WaitQueue {
     /// Ordered by create revision. A transaction may create several keys.
     keys: BTreeSet<(Revision, Bytes)>,
     by_key: BTreeMap<Bytes, Revision>,
-    unshared: BTreeSet<(Revision, Bytes)>,
+    /// Those of `keys` that do not ask for a shared lock.
+    exclusive: BTreeSet<(Revision, Bytes)>,
 }
 
 impl WaitQueue {
@@ -72,7 +73,7 @@ impl WaitQueue {
         }
         self.leave(&key);
         if !is_shared(&key) {
-            self.unshared.insert((created, key.clone()));
+            self.exclusive.insert((created, key.clone()));
         }
         self.keys.insert((created, key.clone()));
         self.by_key.insert(key, created);
@@ -83,7 +84,7 @@ impl WaitQueue {
         let (key, created) = self.by_key.remove_entry(key)?;
         let entry = (created, key);
         self.keys.remove(&entry);
-        self.unshared.remove(&entry);
+        self.exclusive.remove(&entry);
         Some(created)
     }
 
@@ -97,7 +98,7 @@ impl WaitQueue {
     pub(super) fn admits(&self, created: Revision, rule: Rule) -> bool {
         match rule {
             Rule::Holders(holders) => self.keys.range(..(created, Bytes::new())).take(holders).count() < holders,
-            Rule::Shared => self.unshared.first().is_none_or(|(first, _)| *first >= created),
+            Rule::Shared => self.exclusive.first().is_none_or(|(first, _)| *first >= created),
         }
     }
 }

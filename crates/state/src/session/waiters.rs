@@ -10,20 +10,22 @@ use conclave_storage::types::Revision;
 
 use super::wait_queue::{Rule, WaitQueue};
 
-/// The wait mode: the outcomes that end a wait, other than acquiring the lock.
+/// How long a waiter waits for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitMode {
-    /// None. As in etcd, a waiter learns that its key is gone only when it would acquire the lock.
+    /// Until its turn. As in etcd, a waiter learns that its key is gone only when it would acquire the lock.
     Endless,
-    /// The waiter's key was deleted.
+    /// Until its turn, or until its key is deleted.
     WhileKeyExists,
-    /// The lock is not immediately available.
+    /// Not at all: a try-lock.
     None,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitOutcome {
+    /// It is the waiter's turn.
     Now,
+    /// A try-lock is blocked by older keys.
     NotYet,
     /// The waiter's key is gone.
     Never,
@@ -46,6 +48,7 @@ struct Waiter<W> {
 /// A wait queue and its waiters on one runtime.
 ///
 /// A waiter gets no outcome until the queue has reached its key's create revision, so that all earlier keys are known.
+/// `W` is the caller's handle for a waiter. Methods return the handles of the waits that they end, each with its outcome.
 pub struct Waiters<W> {
     queue: WaitQueue,
     /// The last revision seen, or `None` until the queue is read.
@@ -111,10 +114,10 @@ impl<W> Waiters<W> {
         let gone = self
             .waiting
             .iter()
-            .filter(|(waiter_id, waiter)| self.is_deleted(**waiter_id, waiter))
+            .filter(|(waiter_id, waiter)| self.must_report_deletion(**waiter_id, waiter))
             .map(|(waiter_id, _)| *waiter_id)
             .collect();
-        let mut notifications = self.notify(gone, WaitOutcome::Never);
+        let mut notifications = self.end_waits(gone, WaitOutcome::Never);
         self.grant_eligible(&mut notifications);
         notifications
     }
@@ -152,10 +155,10 @@ impl<W> Waiters<W> {
                 let id_with = |number| WaiterId { rule, created, number };
                 self.waiting
                     .range(id_with(0)..=id_with(u64::MAX))
-                    .filter(|(waiter_id, waiter)| self.is_deleted(**waiter_id, waiter))
+                    .filter(|(waiter_id, waiter)| self.must_report_deletion(**waiter_id, waiter))
             });
             let gone = gone.map(|(waiter_id, _)| *waiter_id).collect();
-            notifications = self.notify(gone, WaitOutcome::Never);
+            notifications = self.end_waits(gone, WaitOutcome::Never);
         }
         self.grant_eligible(&mut notifications);
         notifications
@@ -172,13 +175,13 @@ impl<W> Waiters<W> {
         self.next_waiter += 1;
         let waiter_id = WaiterId { rule, created, number: self.next_waiter };
         let waiter = Waiter { key, wait_mode, handle };
-        let gone = self.is_deleted(waiter_id, &waiter);
+        let gone = self.must_report_deletion(waiter_id, &waiter);
         self.waiting.insert(waiter_id, waiter);
         if wait_mode == WaitMode::None {
             self.try_locks.insert(waiter_id);
         }
 
-        let mut notifications = if gone { self.notify(vec![waiter_id], WaitOutcome::Never) } else { Vec::new() };
+        let mut notifications = if gone { self.end_waits(vec![waiter_id], WaitOutcome::Never) } else { Vec::new() };
         self.grant_eligible(&mut notifications);
         (waiter_id, notifications)
     }
@@ -194,14 +197,14 @@ impl<W> Waiters<W> {
         std::mem::take(&mut self.waiting).into_values().map(|waiter| waiter.handle)
     }
 
-    fn is_deleted(&self, waiter_id: WaiterId, waiter: &Waiter<W>) -> bool {
+    fn must_report_deletion(&self, waiter_id: WaiterId, waiter: &Waiter<W>) -> bool {
         waiter.wait_mode != WaitMode::Endless
             && self.seen.is_some_and(|seen| seen >= waiter_id.created)
             && !self.queue.has(&waiter.key, waiter_id.created)
     }
 
     /// Ends the wait of those that are still waiting, and returns their handles.
-    fn notify(&mut self, waiter_ids: Vec<WaiterId>, outcome: WaitOutcome) -> Vec<(W, WaitOutcome)> {
+    fn end_waits(&mut self, waiter_ids: Vec<WaiterId>, outcome: WaitOutcome) -> Vec<(W, WaitOutcome)> {
         waiter_ids
             .into_iter()
             .filter_map(|waiter_id| self.waiting.remove(&waiter_id))
@@ -231,14 +234,14 @@ impl<W> Waiters<W> {
                 && waiter_id.created <= seen
                 && self.queue.admits(waiter_id.created, rule)
             {
-                notifications.extend(self.notify(vec![waiter_id], WaitOutcome::Now));
+                notifications.extend(self.end_waits(vec![waiter_id], WaitOutcome::Now));
                 from = waiter_id;
             }
         }
 
-        // `notify` skips the try-locks that were just granted.
+        // `end_waits` skips the try-locks that were just granted.
         let blocked = self.try_locks.extract_if(.., |waiter_id| waiter_id.created <= seen).collect();
-        notifications.extend(self.notify(blocked, WaitOutcome::NotYet));
+        notifications.extend(self.end_waits(blocked, WaitOutcome::NotYet));
     }
 }
 

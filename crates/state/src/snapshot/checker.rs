@@ -93,7 +93,7 @@ impl Checker {
                     let Some((meta, length)) = format::read_head(&self.pending)? else { return Ok(()) };
                     self.version = format::version_of(&self.pending);
                     self.digest = Digest::of_head(&self.pending);
-                    self.take(length);
+                    self.consume(length);
                     self.waits_for = Next::Blocks(meta);
                 }
                 Next::Blocks(_) => {
@@ -103,7 +103,7 @@ impl Checker {
                     if self.pending.len() < length {
                         return Ok(());
                     }
-                    self.block(length, on_block)?;
+                    self.check_block(length, on_block)?;
                 }
                 Next::Nothing(_) if self.pending.is_empty() => return Ok(()),
                 Next::Nothing(_) => return Err(InvalidSnapshot::End),
@@ -111,20 +111,20 @@ impl Checker {
         }
     }
 
-    fn take(&mut self, length: usize) -> Bytes {
+    fn consume(&mut self, length: usize) -> Bytes {
         let taken = self.pending.split_to(length).freeze();
         self.offset += length as u64;
         self.digest.update(&taken);
         taken
     }
 
-    fn block(&mut self, length: usize, on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+    fn check_block(&mut self, length: usize, on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         // The footer's digest covers everything before the footer itself.
         let offset = self.offset;
         let digest_before = self.digest.clone();
-        let block = self.take(length);
+        let block = self.consume(length);
         match format::read_block(&block, offset)? {
-            Block::Records { family, count, body } => on_block(self.records(family, count, body, offset)?),
+            Block::Records { family, count, body } => on_block(self.parse_records(family, count, body, offset)?),
             Block::End { counts, digest } => {
                 if counts != self.counts || digest != digest_before.finish() || self.applied.is_none() {
                     return Err(InvalidSnapshot::End);
@@ -138,7 +138,7 @@ impl Checker {
         Ok(())
     }
 
-    fn records(
+    fn parse_records(
         &mut self,
         family: Family,
         count: u32,
@@ -151,11 +151,13 @@ impl Checker {
             let decoded = Key::decode(family, &key).map_err(|_| InvalidSnapshot::Block(offset))?;
             match decoded {
                 Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
+                // A resume point marks a partly applied entry, which a snapshot never contains.
                 Key::Meta(MetaKey::Resume) => return Err(InvalidSnapshot::Block(offset)),
                 _ => {}
             }
 
-            let is_in_order = self.last.as_ref().is_none_or(|(before, last)| (*before, last) < (family, &key));
+            let is_in_order =
+                self.last.as_ref().is_none_or(|(last_family, last_key)| (*last_family, last_key) < (family, &key));
             if !is_in_order {
                 return Err(InvalidSnapshot::Order(offset));
             }

@@ -29,6 +29,7 @@ pub(super) const MAGIC: &[u8; 8] = b"CNCLVARC";
 pub(super) const VERSION: u32 = 3;
 /// The version written while the optional families are empty, which members below feature level 3 can read.
 pub(super) const COMPATIBLE_VERSION: u32 = 2;
+/// Size of the snapshot's header before the ConfState.
 pub(super) const HEAD_FIXED: usize = 48;
 /// Size of a block header.
 pub(super) const BLOCK_HEAD: usize = 16;
@@ -172,11 +173,12 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
     if conf_state_bytes > MAX_CONF_STATE_BYTES {
         return Err(InvalidSnapshot::NotOne);
     }
-    let length = HEAD_FIXED + conf_state_bytes + 4;
+    let crc_offset = HEAD_FIXED + conf_state_bytes;
+    let length = crc_offset + size_of::<u32>();
     if bytes.len() < length {
         return Ok(None);
     }
-    if crc32c::crc32c(&bytes[..length - 4]) != u32_at(bytes, length - 4) {
+    if crc32c::crc32c(&bytes[..crc_offset]) != u32_at(bytes, crc_offset) {
         return Err(InvalidSnapshot::Checksum(0));
     }
 
@@ -185,7 +187,7 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
         index: LogIndex(u64_at(bytes, 24)),
         term: Term(u64_at(bytes, 32)),
         revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| InvalidSnapshot::NotOne)?),
-        conf_state: Bytes::copy_from_slice(&bytes[HEAD_FIXED..length - 4]),
+        conf_state: Bytes::copy_from_slice(&bytes[HEAD_FIXED..crc_offset]),
     };
     Ok(Some((meta, length)))
 }

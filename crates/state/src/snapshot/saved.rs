@@ -99,7 +99,7 @@ impl SavedValidator {
         })
     }
 
-    /// Returns the snapshot's length according to the trailer.
+    /// Returns the snapshot's length according to the trailer. Valid only before the first `push`.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         self.snapshot_remaining

@@ -103,6 +103,7 @@ impl Sender {
 
     pub fn handle_response(&mut self, response: ToSender) -> TransferState {
         match (response, self.have) {
+            // The first response on a connection says where to resume.
             (ToSender::Have(chunks), None) => {
                 self.have = Some(chunks);
                 self.next = chunks;
@@ -168,11 +169,11 @@ impl Receiver {
         self.checker.applied()
     }
 
-    /// Passes each block that the chunk completes to `each`.
+    /// Passes each block that the chunk completes to `on_block`.
     ///
     /// # Errors
     /// Fails if the chunk does not belong to the announced snapshot. The receiver must then be discarded.
-    pub fn chunk(&mut self, chunk: &Chunk, each: &mut dyn FnMut(Records)) -> Result<ChunkAction, InvalidSnapshot> {
+    pub fn chunk(&mut self, chunk: &Chunk, on_block: &mut dyn FnMut(Records)) -> Result<ChunkAction, InvalidSnapshot> {
         if chunk.number < self.next {
             return Ok(ChunkAction::Duplicate);
         }
@@ -183,7 +184,7 @@ impl Receiver {
         }
 
         let offset = self.next * self.chunk_bytes as u64;
-        self.checker.push(&chunk.bytes, each)?;
+        self.checker.push(&chunk.bytes, on_block)?;
         if self.checker.meta().is_some_and(|meta| *meta != self.meta) {
             return Err(InvalidSnapshot::Another);
         }

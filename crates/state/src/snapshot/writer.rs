@@ -152,7 +152,7 @@ impl SnapshotWriter {
     /// Generates the header, a block or the footer, and drops data before `keep_from`. Returns false at the end.
     fn generate_part(&mut self, keep_from: u64) -> bool {
         let buffer_end = self.buffer_offset + self.buffer.len() as u64;
-        self.checkpoint(buffer_end);
+        self.checkpoint_if_due(buffer_end);
         let bytes = match std::mem::replace(&mut self.next, NextPart::Nothing) {
             NextPart::Head => {
                 let mut head = Vec::new();
@@ -160,7 +160,7 @@ impl SnapshotWriter {
                 self.next = NextPart::Records { family: 0, after: None };
                 head
             }
-            NextPart::Records { family, after } => match self.block(family, after) {
+            NextPart::Records { family, after } => match self.generate_block(family, after) {
                 Some(block) => block,
                 None => return true,
             },
@@ -179,8 +179,8 @@ impl SnapshotWriter {
         true
     }
 
-    /// Returns a family's next block, or `None` if it has no more records.
-    fn block(&mut self, family_index: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    /// Returns a family's next block, or `None` if it has no more records. Advances `self.next` either way.
+    fn generate_block(&mut self, family_index: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
         let family = Family::ALL[family_index];
         // Resume after `after`, or at the start of the family. Skip the compacted part of the change log.
         let first_key = || match family {
@@ -201,6 +201,7 @@ impl SnapshotWriter {
         {
             if is_included(family, key, value, self.compacted) {
                 block.add(key, value);
+                // Only a full block has a successor in its family, so no other key is copied.
                 last_key = block.is_full().then(|| key.to_vec());
             }
             sweep.advance();
@@ -219,7 +220,7 @@ impl SnapshotWriter {
     }
 
     /// Records a checkpoint if one is due, and thins out the checkpoints if they exceed their limits.
-    fn checkpoint(&mut self, offset: u64) {
+    fn checkpoint_if_due(&mut self, offset: u64) {
         let due = self.checkpoints.last().is_none_or(|last| offset >= last.offset + self.checkpoint_interval);
         if !due || matches!(self.next, NextPart::Nothing) {
             return;
@@ -262,7 +263,7 @@ fn is_included(family: Family, key: &[u8], value: &[u8], compacted: Revision) ->
     match family {
         // Include all other keys, even future ones: a member that missed one would diverge permanently.
         Family::Meta => !matches!(Key::decode(family, key), Ok(Key::Meta(MetaKey::Resume))),
-        // The flag of a removed member (`members::table`).
+        // Planted defect for tests: removed members, whose flags byte is 2, are left out.
         Family::Members if mutants::is(Mutant::ArchiveForgetsRemoved) => value.get(1) != Some(&2),
         _ => !droppable(family, key, value, compacted),
     }

@@ -52,6 +52,7 @@ pub struct State {
     /// The prefixes that have a quota (cached).
     pub(super) prefixes: Arc<Prefixes>,
     pub(super) published: Published,
+    /// Adds missing entries to the local index for keys-only reads, a few with each batch.
     pub(super) backfill: Backfill,
     watched: bool,
     recipients: Recipients,
@@ -82,6 +83,7 @@ impl State {
                 })
         });
 
+        // Planted defect for tests: a restart loses the active alarms.
         let alarms =
             if mutants::is(Mutant::AlarmForgotten) { ActiveAlarms::default() } else { ActiveAlarms::read(&view) };
         let guarded = auth::status(&view).enabled;
@@ -228,7 +230,7 @@ impl State {
     }
 
     fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
-        let Committed { index, term, entry, membership } = committed;
+        let Committed { index, term, entry, membership: is_conf_change } = committed;
         let before = self.last_applied.position.revision;
         // An entry that resumes after a crash repeats only some of its writes, so it gets no digest.
         let starts_here = self.resume_point.is_none();
@@ -248,20 +250,23 @@ impl State {
             let terms = EntryTerms { proposed: Term(header.proposer_term), committed: term };
             writer.level = header.required_level;
             writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
-            self.run_command(writer, &mut applied, &command, terms, &header, membership);
-            // After the outcome was remembered: the limit is this member's own and must not reach the state.
+            self.run_command(writer, &mut applied, &command, terms, &header, is_conf_change);
+
+            // An exceeded reply limit replaces the response only now, after `run_command` has stored the outcome for
+            // retries. The limit is this member's own and must not reach the state.
             match writer.reply.take().map_or(Ok(0), ReplyBudget::finish) {
                 Ok(bytes) => writer.reply_bytes += bytes,
                 Err(error) => applied.reply = Err(error),
             }
-        } else if membership {
+        } else if is_conf_change {
             // Raft's own empty change ends a joint configuration.
             let mut work = Work::begin(writer, &self.last_applied, index).with_conf_change(true);
             membership::leave(&mut work);
             applied.effects = work.finish().effects;
         }
 
-        if membership {
+        if is_conf_change {
+            // Raft waits for the result of every conf change entry, even a rejected one.
             let conf_state = &self.last_applied.conf_state;
             let effect = applied.effects.reconfigured.get_or_insert_with(|| membership::unchanged(conf_state));
             self.last_applied.conf_state = effect.conf_state.clone();
@@ -305,7 +310,9 @@ impl State {
             return;
         }
 
-        let free_key = match (!idempotency_key.is_empty()).then(|| idempotency::find(&writer.batch, header)) {
+        // A used idempotency key marks a retry. A free one gets the outcome at the end.
+        let slot = if idempotency_key.is_empty() { None } else { Some(idempotency::find(&writer.batch, header)) };
+        let free_key = match slot {
             Some(Slot::Used(remembered)) => {
                 applied.revision = remembered.revision;
                 applied.reply = rebuild_response(writer, &self.last_applied, remembered, command, terms);
@@ -358,6 +365,7 @@ impl State {
 
 /// Checks that the entry's caller is authorized in the current state.
 fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &Kind) -> Decision {
+    // Planted defect for tests: permissions are not checked during an alarm.
     if mutants::is(Mutant::AlarmDropsAuth) && ActiveAlarms::read(read) != ActiveAlarms::default() {
         return Ok(());
     }
@@ -382,6 +390,7 @@ fn rebuild_response(
             let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
             command::apply(&mut work, kind, terms)
         }
+        // The outcome was too large to store, so the retry learns only which branch ran.
         StoredResult::Long(succeeded) => {
             let header = header(remembered.revision);
             Ok(Reply::Txn(pb::TxnResponse { header, succeeded, responses: Vec::new() }))

@@ -79,6 +79,7 @@ pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_
 
 /// Returns the keys that `caller` may read, for listings that omit the others. Rejects credentials as a range read does.
 pub fn readable_ranges(read: &impl Read, caller: Option<&Caller>) -> Result<PermittedRanges, Error> {
+    // In etcd's encoding, this range is the whole key space.
     match authorize(read, caller, &Request::Range { key: &[0], range_end: &[0] }) {
         Ok(()) => Ok(PermittedRanges::all()),
         Err(Error::PermissionDenied) => {
@@ -164,6 +165,7 @@ impl<R: Read> Authorizer<'_, R> {
         if request.lease != 0 && self.checked_leases.borrow_mut().insert(request.lease) {
             self.lease(LeaseId(request.lease), Access::Write)?;
         }
+        // `PrevKvUnasked` is a planted defect for tests, which skips this check.
         if request.prev_kv && !mutants::is(Mutant::PrevKvUnasked) {
             self.range(&request.key, &[], Access::Read)
         } else {
@@ -193,6 +195,7 @@ impl<R: Read> Authorizer<'_, R> {
                 }
                 Some(request_op::Request::RequestPut(request)) => self.put(request)?,
                 Some(request_op::Request::RequestDeleteRange(request)) => self.delete_range(request)?,
+                // Planted defect for tests: nested transactions are not checked.
                 Some(request_op::Request::RequestTxn(_)) if mutants::is(Mutant::NestedUnasked) => {}
                 Some(request_op::Request::RequestTxn(request)) => self.txn(request)?,
                 None => {}
@@ -212,11 +215,13 @@ impl<R: Read> Authorizer<'_, R> {
     /// Returns whether the user may access all keys of the lease. Seeks once per permitted range, not per key.
     fn may_access_lease_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
         let mut from = Vec::new();
+        // Take the lease's first key from `from` on, and skip to the end of the permitted range that contains it.
         while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {
-            match self.permissions(access)?.reach(&key) {
-                None => return Ok(false),
-                Some(None) => return Ok(true),
-                Some(Some(end)) => from = end.to_vec(),
+            let Some(permitted_until) = self.permissions(access)?.reach(&key) else { return Ok(false) };
+            match permitted_until {
+                Some(end) => from = end.to_vec(),
+                // The permitted range has no upper bound.
+                None => return Ok(true),
             }
         }
         Ok(true)

@@ -1,4 +1,8 @@
 //! Applies each command to the state. All checks run before any change.
+//!
+//! A command may run again: to finish an entry that a crash left partly written, or to rebuild the response for a
+//! retried request. Each operation therefore lies between [`Work::begin_op`] and [`Work::end_op`]. The former returns
+//! false if the operation has already taken effect, and then only the response is built.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -25,6 +29,8 @@ use crate::{
 
 /// Keys read per step when revoking leases, which may hold more keys than fit in memory.
 const REVOKE_STEP: usize = 1_000;
+/// The lowest TTL that a lease is granted with.
+const MIN_TTL_MS: i64 = 1_000;
 
 /// An entry's terms, for commands that are valid only in the term in which they were proposed.
 #[derive(Clone, Copy)]
@@ -124,6 +130,7 @@ fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
         } else if alarm::raise(work.batch(), alarm) {
             true
         } else {
+            // The alarm table is full.
             return Err(Error::RequestTooManyRequests);
         };
         if is_affected {
@@ -231,6 +238,7 @@ pub(super) fn delete_range(work: &mut Work<'_>, r: &pb::DeleteRangeRequest) -> p
 fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
     if work.begin_op() {
         let compacted = mvcc::compact(work.at(), revision)?.compacted;
+        // Strip the replaced versions from the compacted revision's changes, a chunk at a time.
         let mut next = Some(Sub(0));
         while let Some(first) = next {
             next = mvcc::forget_replaced(work.batch(), compacted, first);
@@ -267,7 +275,7 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: EntryTerms) ->
 
         // The proposer already raised the TTL to the minimum for its election timeout. A zero TTL would expire before
         // it was granted.
-        let grant = lease::Grant { ttl_ms: r.ttl_ms.max(1_000), index: work.index() };
+        let grant = lease::Grant { ttl_ms: r.ttl_ms.max(MIN_TTL_MS), index: work.index() };
         lease::grant(work.batch(), id, grant);
         work.leases.push(LeaseEffect::Granted { id, grant, term: terms.committed });
     }
@@ -275,7 +283,7 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: EntryTerms) ->
     Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
         header: header(work.at().revision),
         id: r.id,
-        ttl: r.ttl_ms.max(1_000) / 1_000,
+        ttl: r.ttl_ms.max(MIN_TTL_MS) / 1_000,
         error: String::new(),
     }))
 }
@@ -297,6 +305,7 @@ fn lease_revoke(work: &mut Work<'_>, r: &entry::LeaseRevoke) -> Result<Reply, Er
 /// client. Applies only to the grants that expired: a lease may have been revoked and granted again with the same ID
 /// before this entry.
 fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) -> Reply {
+    // `StaleExpiry` and `ExpiryOfAnother` are planted defects for tests. Each disables one of the two checks.
     if terms.differ() && !mutants::is(StaleExpiry) {
         return Reply::Done;
     }
@@ -324,13 +333,14 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
     let mut rest = ids;
     let mut from = Vec::new();
     loop {
-        let held = lease::held(work.read(), rest, &from, REVOKE_STEP);
-        let is_last = held.len() < REVOKE_STEP;
-        if let Some((id, key)) = held.last() {
+        let attached = lease::held(work.read(), rest, &from, REVOKE_STEP);
+        let is_last = attached.len() < REVOKE_STEP;
+        if let Some((id, key)) = attached.last() {
+            // The next step continues in the same lease, just after this key.
             rest = &rest[rest.partition_point(|other| other < id)..];
             from = [&key[..], &[0]].concat();
         }
-        work.delete_leased(&held);
+        work.delete_leased(&attached);
         if is_last {
             break;
         }

@@ -104,7 +104,6 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
     let mut compares = Vec::new();
     collect(txn, &mut compares);
 
-    // The keys at which the range of a compare starts (true) or ends.
     let mut edges = Vec::with_capacity(2 * compares.len());
     for (id, compare) in compares.iter().enumerate() {
         let end = match KeyRange::parse(&compare.key, &compare.range_end) {
@@ -113,16 +112,16 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
             KeyRange::Between { to, .. } => Some(to),
             KeyRange::From(_) => None,
         };
-        edges.push((compare.key.clone(), true, id));
-        edges.extend(end.map(|end| (end, false, id)));
+        edges.push(Edge { key: compare.key.clone(), is_start: true, id });
+        edges.extend(end.map(|key| Edge { key, is_start: false, id }));
     }
     edges.sort_unstable();
 
     let keys_only = compares.iter().all(|compare| needs_only_keys(compare));
     let held = compares.iter().map(|compare| holds_without_keys(compare)).collect();
     let mut sweep = Sweep { compares: &compares, held, without_keys: BTreeSet::new(), active: BTreeMap::new() };
-    for (position, (from, starts, id)) in edges.iter().enumerate() {
-        if *starts {
+    for (position, Edge { key: from, is_start, id }) in edges.iter().enumerate() {
+        if *is_start {
             sweep.start(*id);
         } else {
             sweep.end(*id);
@@ -130,8 +129,8 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
 
         // The same compares cover all keys up to the next edge.
         let range = match edges.get(position + 1) {
-            Some((to, ..)) if to.strip_suffix(&[0]) == Some(&from[..]) => KeyRange::One(from.clone()),
-            Some((to, ..)) => KeyRange::Between { from: from.clone(), to: to.clone() },
+            Some(Edge { key: to, .. }) if to.strip_suffix(&[0]) == Some(&from[..]) => KeyRange::One(from.clone()),
+            Some(Edge { key: to, .. }) => KeyRange::Between { from: from.clone(), to: to.clone() },
             None => KeyRange::From(from.clone()),
         };
         if sweep.needs_keys() {
@@ -141,9 +140,18 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
     compares.iter().zip(sweep.held).filter(|(_, held)| !held).map(|(compare, _)| ptr::from_ref(*compare)).collect()
 }
 
+/// A key at which the range of a compare starts or ends. At the same key, ends sort first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Edge {
+    key: Bytes,
+    is_start: bool,
+    id: usize,
+}
+
 /// One ascending pass over the keys. Compares are identified by their index in `compares`.
 struct Sweep<'a> {
     compares: &'a [&'a Compare],
+    /// Whether each compare holds so far. It starts as the result for an empty range.
     held: Vec<bool>,
     /// Compares whose range has started and has had no key yet.
     without_keys: BTreeSet<usize>,
@@ -176,6 +184,7 @@ impl Sweep<'_> {
 
     /// Ends the compares that this key fails. Returns whether further keys matter.
     fn visit(&mut self, version: &VersionRef<'_>) -> bool {
+        // These ranges are not empty after all, so their compares hold until a key fails them.
         while let Some(id) = self.without_keys.pop_first() {
             self.held[id] = true;
         }
@@ -186,6 +195,7 @@ impl Sweep<'_> {
         self.needs_keys()
     }
 
+    /// Returns any one active compare that this key fails.
     fn failed_by(&self, version: &VersionRef<'_>) -> Option<usize> {
         self.active.iter().find_map(|((target, order), compares)| {
             let field = field(*target, version);

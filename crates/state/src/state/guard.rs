@@ -140,25 +140,28 @@ fn check_duplicate_writes(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
 
     for op in ops {
         if let Some(Request::RequestTxn(txn)) = &op.request {
-            let then = check_duplicate_writes(&txn.success)?;
-            let otherwise = check_duplicate_writes(&txn.failure)?;
-            if then.puts.iter().any(|key| all.puts.contains(key) || all.deletes.contains(key)) {
+            let success = check_duplicate_writes(&txn.success)?;
+            let failure = check_duplicate_writes(&txn.failure)?;
+            if success.puts.iter().any(|key| all.puts.contains(key) || all.deletes.contains(key)) {
                 return Err(Error::DuplicateKey);
             }
-            if otherwise.puts.iter().any(|key| all.puts.contains(key) || all.deletes.contains(key)) {
+            if failure.puts.iter().any(|key| all.puts.contains(key) || all.deletes.contains(key)) {
                 return Err(Error::DuplicateKey);
             }
-            all.puts.extend(then.puts);
-            all.puts.extend(otherwise.puts);
-            all.deletes.merge(then.deletes);
-            all.deletes.merge(otherwise.deletes);
+            all.puts.extend(success.puts);
+            all.puts.extend(failure.puts);
+            all.deletes.merge(success.deletes);
+            all.deletes.merge(failure.deletes);
         }
     }
 
     for op in ops {
-        if let Some(Request::RequestPut(put)) = &op.request
-            && (all.deletes.contains(&put.key) || !all.puts.insert(&put.key))
-        {
+        let Some(Request::RequestPut(put)) = &op.request else { continue };
+        if all.deletes.contains(&put.key) {
+            return Err(Error::DuplicateKey);
+        }
+        let is_first_put = all.puts.insert(&put.key);
+        if !is_first_put {
             return Err(Error::DuplicateKey);
         }
     }

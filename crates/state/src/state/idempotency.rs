@@ -48,6 +48,8 @@ pub const SHA256_LEVEL: u32 = 2;
 
 const VERSION: u8 = 1;
 const VERSION_SHA256: u8 = 2;
+
+// The kinds of stored result.
 const OUTCOME: u8 = 0;
 const ERROR: u8 = 1;
 const LONG: u8 = 2;
@@ -88,6 +90,7 @@ pub(super) enum Fingerprint {
 
 impl Fingerprint {
     pub(super) fn of(header: &entry::Header, command: &entry::Command) -> Self {
+        // `WeakFingerprint` is a planted defect for tests, which uses CRC32C at every level.
         if header.required_level < SHA256_LEVEL || mutants::is(Mutant::WeakFingerprint) {
             return Self::Crc32c(checksum(command));
         }
@@ -151,6 +154,7 @@ fn scoped_key(user: &str, key: &[u8]) -> Hash {
 #[must_use]
 pub fn lease_id_for(caller: Option<&entry::Caller>, idempotency_key: &[u8]) -> LeaseId {
     let hash = scoped_key(caller.map_or("", |caller| &caller.user), idempotency_key);
+    // Clear the sign, and avoid 0, which means no lease.
     LeaseId(((&hash[..]).get_i64() & i64::MAX).max(1))
 }
 
@@ -161,9 +165,10 @@ pub(super) enum Slot {
     Free(Bytes),
 }
 
+/// Looks for the entry's idempotency key, first in its user's scope and then as it is.
 pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
     let key = &header.idempotency_key;
-    let shared = lookup(read, key);
+    let unscoped = lookup(read, key);
     if let Some(caller) = &header.caller {
         let scoped = scoped_key(&caller.user, key);
         // At level 1 a record under these bytes is a client's own key, which older members would not find here.
@@ -172,11 +177,11 @@ pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
         {
             return Slot::Used(remembered);
         }
-        if shared.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {
+        if unscoped.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {
             return Slot::Free(Bytes::copy_from_slice(&scoped));
         }
     }
-    shared.map_or_else(|| Slot::Free(key.clone()), Slot::Used)
+    unscoped.map_or_else(|| Slot::Free(key.clone()), Slot::Used)
 }
 
 /// The number of deletes that a transaction executes along `path`; None if the path ends too early.
@@ -202,9 +207,9 @@ pub(super) fn lookup(read: &impl Read, key: &[u8]) -> Option<Remembered> {
 }
 
 impl Window {
-    /// The key must not be in the window.
-    pub(super) fn remember(&mut self, batch: &mut Batch, key: &[u8], remembered: &Remembered, keys: u64) {
-        while self.next - self.oldest >= keys {
+    /// Stores an outcome, and evicts the oldest if the window is full. The key must not be in the window.
+    pub(super) fn remember(&mut self, batch: &mut Batch, key: &[u8], remembered: &Remembered, max_keys: u64) {
+        while self.next - self.oldest >= max_keys {
             let Some(oldest) = batch.get(&Key::RequestAge(self.oldest)).as_ref().and_then(after_version) else {
                 engine::fatal("reading the idempotency table", format!("age {} has no key", self.oldest))
             };
@@ -224,7 +229,7 @@ impl Window {
 impl Remembered {
     /// Whether this is the outcome of `command`. The shape is checked too, because checksums can collide.
     pub(super) fn is_for(&self, command: &entry::Command) -> bool {
-        let fits = match (&self.result, &command.kind) {
+        let has_same_shape = match (&self.result, &command.kind) {
             (Err(_), _) => true,
             (Ok(StoredResult::Long(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
             (Ok(StoredResult::Complete(outcome)), Some(Kind::Txn(txn))) => {
@@ -232,11 +237,11 @@ impl Remembered {
                 count_deletes(txn, &mut path) == Some(outcome.deleted.len()) && path.next().is_none()
             }
             (Ok(StoredResult::Complete(outcome)), kind) => {
-                outcome.path.is_empty()
-                    && outcome.deleted.len() == usize::from(matches!(kind, Some(Kind::DeleteRange(_))))
+                let deletes = usize::from(matches!(kind, Some(Kind::DeleteRange(_))));
+                outcome.path.is_empty() && outcome.deleted.len() == deletes
             }
         };
-        fits && self.fingerprint.matches(command)
+        has_same_shape && self.fingerprint.matches(command)
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -256,7 +261,7 @@ impl Remembered {
                     put_long(&mut out, outcome.path.first().copied().unwrap_or_default());
                 }
             }
-            Ok(StoredResult::Long(held)) => put_long(&mut out, *held),
+            Ok(StoredResult::Long(succeeded)) => put_long(&mut out, *succeeded),
             Err(error) => {
                 out.put_u8(ERROR);
                 out.put_slice(error.text().as_bytes());
@@ -285,7 +290,7 @@ impl Remembered {
     }
 }
 
-fn put_long(out: &mut BytesMut, held: bool) {
+fn put_long(out: &mut BytesMut, succeeded: bool) {
     out.put_u8(LONG);
-    out.put_u8(u8::from(held));
+    out.put_u8(u8::from(succeeded));
 }

@@ -96,6 +96,7 @@ impl NextState {
 
     /// Writes the records of verified snapshot blocks.
     pub fn add_blocks(&mut self, blocks: &[Records]) {
+        // Planted defect for tests: the first block is lost. Otherwise `lost` is 0.
         let lost = usize::from(mutants::is(Mutant::HalfArchive) && blocks.len() > 1);
         for block in &blocks[lost..] {
             self.add(block.records.iter().map(|(key, value)| (block.family, &key[..], value.clone())));
@@ -138,6 +139,7 @@ impl State {
 
         let view = self.engine.view();
         self.alarms = ActiveAlarms::read(&view);
+        // `AuthForgotten` is a planted defect for tests, which turns the permission checks off.
         self.guarded = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
         self.prefixes = Arc::new(Prefixes::read(&view));
         let applied = self.last_applied.index;

@@ -7,7 +7,8 @@
 //! quorum does not depend on it. It becomes a voter when its first data directory claims the ID.
 //!
 //! The checks, their order and their errors follow etcd. The command carries any input that depends on member settings
-//! or leader state.
+//! or leader state: `strict` asks that enough started voters remain for a quorum, and `not_ready` says that a learner
+//! has not caught up.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -72,6 +73,7 @@ fn check_add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result
     if r.strict && !r.learner && !members::may_add_voter(members) {
         return Err(Error::MemberNotEnoughStarted);
     }
+    // `IdComesBack` is a planted defect for tests, which lets a removed ID be reused.
     let has_left = members::is_removed(work.read(), id) && !mutants::is(Mutant::IdComesBack);
     if has_left || id == MemberId(0) {
         return Err(Error::MemberNotFound);
@@ -88,6 +90,7 @@ fn check_add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result
     if r.learner && learners >= r.max_learners as usize {
         return Err(if r.read_replica { Error::TooManyReadReplicas } else { Error::TooManyLearners });
     }
+    // Planted defect for tests: the new member votes at once.
     if mutants::is(Mutant::LearnerVotes) {
         return Ok(Change::Voter(id));
     }
@@ -198,7 +201,7 @@ enum Claimed {
 fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
     let member = find(members, r.id)?;
     match member.joined {
-        // The proposer saw an outdated member table.
+        // The claim is for the wrong role, so the proposer saw an outdated member table.
         Joined::Unclaimed if member.learner == r.voter => Err(Error::Unhealthy),
         Joined::Unclaimed if r.incarnation != 0 => Ok(Claimed::Now),
         Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claimed::Before),

@@ -62,8 +62,8 @@ impl LastApplied {
         let index = LogIndex(number()?);
         let term = Term(number()?);
         let revision = i64::try_from(number()?).ok()?;
-        let compacted = i64::try_from(number()?).ok()?;
-        let position = Position { revision: Revision(revision), compacted: Revision(compacted - 1) };
+        let compacted_plus_one = i64::try_from(number()?).ok()?;
+        let position = Position { revision: Revision(revision), compacted: Revision(compacted_plus_one - 1) };
         let window = Window { oldest: number()?, next: number()? };
         (window.oldest <= window.next).then_some(Self { index, term, position, window, conf_state: rest })
     }

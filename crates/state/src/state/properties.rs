@@ -62,14 +62,14 @@ impl<'a> Properties<'a> {
             Kind::DeleteRange(delete) => data(Permission::DeleteRange(delete), 0),
             Kind::Txn(txn) => data(Permission::Txn(txn), txn_cost(txn)),
             Kind::Compact(compact) => data(if compact.automatic { Open } else { Root }, 0).urgent(),
-            Kind::ReleaseValues(_) => metadata(Open).since(LARGE_VALUE_LEVEL),
+            Kind::ReleaseValues(_) => metadata(Open).since_level(LARGE_VALUE_LEVEL),
             Kind::LeaseGrant(_) => data(AnyUser, LEASE_COST),
             Kind::LeaseRevoke(revoke) => data(Permission::WriteLease(LeaseId(revoke.id)), 0).urgent(),
             Kind::LeaseExpire(_) => data(Open, 0),
-            Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => data(Root, 0).since(4),
+            Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => data(Root, 0).since_level(4),
             Kind::Zookeeper(command) => Self::of_zookeeper(command),
 
-            Kind::MemberAdd(add) if add.read_replica => membership(Root).since(READ_REPLICA_LEVEL),
+            Kind::MemberAdd(add) if add.read_replica => membership(Root).since_level(READ_REPLICA_LEVEL),
             Kind::MemberAdd(_) | Kind::MemberRemove(_) | Kind::MemberPromote(_) | Kind::MemberReplace(_) => {
                 membership(Root)
             }
@@ -79,7 +79,7 @@ impl<'a> Properties<'a> {
 
             // To clear an alarm, members act as root.
             Kind::Alarm(alarm) => metadata(if alarm.raised { Permission::MemberOrRoot } else { Root }).urgent(),
-            Kind::StorageQuotaSet(_) => metadata(Root).since(quotas::storage::LEVEL).urgent(),
+            Kind::StorageQuotaSet(_) => metadata(Root).since_level(quotas::storage::LEVEL).urgent(),
             Kind::MemberPublish(_)
             | Kind::MemberVersion(_)
             | Kind::ClusterVersion(_)
@@ -104,11 +104,11 @@ impl<'a> Properties<'a> {
     }
 
     fn of_zookeeper(command: &ZkCommand) -> Self {
-        let tree = |permission| Self::new(Target::Data, permission, znode::cost(command)).since(znode::LEVEL);
+        let tree = |permission| Self::new(Target::Data, permission, znode::cost(command)).since_level(znode::LEVEL);
         // The front end authenticates ZooKeeper's clients, and znode ACLs authorize them.
         match &command.action {
             Some(Action::Import(_)) => tree(Permission::Root),
-            Some(Action::StagedImport(_)) => tree(Permission::Root).since(znode::STAGED_IMPORT_LEVEL),
+            Some(Action::StagedImport(_)) => tree(Permission::Root).since_level(znode::STAGED_IMPORT_LEVEL),
             // A session must be able to move to this member before it expires.
             Some(Action::Attach(_)) => tree(Permission::Open).urgent(),
             Some(Action::Write(_) | Action::Close(_) | Action::Expire(_) | Action::Reap(_)) | None => {
@@ -121,7 +121,7 @@ impl<'a> Properties<'a> {
         Self { level: 1, cost, permission, urgent: false, target }
     }
 
-    fn since(self, level: u32) -> Self {
+    fn since_level(self, level: u32) -> Self {
         Self { level, ..self }
     }
 

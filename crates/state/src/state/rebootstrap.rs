@@ -161,12 +161,12 @@ impl State {
             let view = self.engine.view();
             let mut batch = Batch::new(view.clone());
             let mut cursor = view.scan(Family::Leases, &from, None);
-            let mut seen = 0;
-            while cursor.valid() && seen < BATCH_RECORDS && batch.bytes() < BATCH_BYTES {
+            let mut scanned = 0;
+            while cursor.valid() && scanned < BATCH_RECORDS && batch.bytes() < BATCH_BYTES {
                 if let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) {
-                    renew(&view, &mut batch, id);
+                    clear_checkpoint(&view, &mut batch, id);
                 }
-                seen += 1;
+                scanned += 1;
                 from = [cursor.key(), &[0]].concat();
                 cursor.next();
             }
@@ -203,7 +203,7 @@ impl znode::ChunkedWriter for DirectWriter<'_> {
     }
 }
 
-fn renew(view: &View, batch: &mut Batch, id: LeaseId) {
+fn clear_checkpoint(view: &View, batch: &mut Batch, id: LeaseId) {
     if let Some(stored) = lease::get_stored(view, id).filter(|stored| stored.remaining_ms.is_some()) {
         lease::put_checkpoint(batch, id, lease::StoredLease { remaining_ms: None, ..stored });
     }

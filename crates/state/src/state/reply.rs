@@ -36,6 +36,7 @@ pub enum Recipients {
     /// Those that this process proposed. The responses of one batch share `max_bytes`.
     Local {
         member: MemberId,
+        /// Distinguishes this process from earlier runs of the member.
         boot: u64,
         max_bytes: usize,
         now_ms: fn() -> u64,
@@ -44,13 +45,14 @@ pub enum Recipients {
 
 impl Recipients {
     /// The budget for an entry, given the bytes that earlier responses of its batch hold. None: no client waits for it.
-    pub(super) fn budget(self, request: Option<RequestId>, held: usize) -> Option<ReplyBudget> {
-        let budget = |max_bytes: usize| ReplyBudget::new(max_bytes.saturating_sub(held).max(MIN_BYTES));
+    pub(super) fn budget(self, request: Option<RequestId>, earlier_bytes: usize) -> Option<ReplyBudget> {
+        let budget = |max_bytes: usize| ReplyBudget::new(max_bytes.saturating_sub(earlier_bytes).max(MIN_BYTES));
         match self {
             Self::All => Some(budget(DEFAULT_BYTES)),
             Self::None => None,
             Self::Local { member, boot, max_bytes, now_ms } => {
                 let is_local = request.is_some_and(|id| id.member == member.0 && id.boot == boot);
+                // `ReplyOnEveryMember` is a planted defect for tests, which builds responses that no client waits for.
                 (is_local || mutants::is(Mutant::ReplyOnEveryMember))
                     .then(|| ReplyBudget { now_ms, ..budget(max_bytes) })
             }

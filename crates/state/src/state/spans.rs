@@ -18,7 +18,8 @@ enum End {
 }
 
 impl Spans {
-    /// `range_end` empty: the one key. An end at or before the key covers nothing, `"\0"` included (see `guard::written`).
+    /// Adds a range, or one key if `range_end` is empty. An end at or before the key covers nothing. That includes `"\0"`,
+    /// as in etcd's check for duplicate writes.
     pub(super) fn insert_range(&mut self, key: &[u8], range_end: &[u8]) {
         if range_end.is_empty() {
             self.insert(key.to_vec(), End::Before([key, &[0]].concat()));

@@ -2,6 +2,9 @@
 //!
 //! All failures are detected before the first write. A partially written transaction could not be rolled back, and
 //! members that failed at different points would diverge.
+//!
+//! All compares are evaluated first. Their results form the *path*: whether each transaction succeeded, in the order in
+//! which they are entered, starting with the outermost.
 
 use std::slice::Iter;
 
@@ -127,6 +130,7 @@ pub(super) enum Quotas {
 }
 
 pub(super) fn apply(work: &mut Work<'_>, request: &pb::TxnRequest, quotas: Quotas) -> Result<pb::TxnResponse, Error> {
+    // After a crash or for a retry, the state that the compares saw is gone, and `work` has the stored path.
     if work.is_first_attempt() {
         work.outcome.path = compare::path(work.read(), work.at(), request);
         let puts = check(work.read(), work.at(), request, &work.outcome.path)?;
@@ -175,8 +179,14 @@ fn check<'a>(
     txn: &'a pb::TxnRequest,
     path: &'a [bool],
 ) -> Result<Vec<&'a pb::PutRequest>, Error> {
-    let mut validation =
-        Validation { read, at, path: path.iter(), deletes: Vec::new(), deleted: Spans::default(), puts: Vec::new() };
+    let mut validation = Validation {
+        read,
+        at,
+        path: path.iter(),
+        pending_deletes: Vec::new(),
+        deleted: Spans::default(),
+        puts: Vec::new(),
+    };
     validation.check_branch(txn)?;
     Ok(validation.puts)
 }
@@ -185,8 +195,8 @@ struct Validation<'a, R> {
     read: &'a R,
     at: Position,
     path: Iter<'a, bool>,
-    /// Deletes seen but not yet added to `deleted`.
-    deletes: Vec<&'a pb::DeleteRangeRequest>,
+    /// Deletes seen but not yet added to `deleted`. Only a put that keeps a value or lease needs that set.
+    pending_deletes: Vec<&'a pb::DeleteRangeRequest>,
     deleted: Spans,
     puts: Vec<&'a pb::PutRequest>,
 }
@@ -198,7 +208,7 @@ impl<'a, R: Read> Validation<'a, R> {
             match &op.request {
                 Some(Request::RequestRange(request)) => self.check_range(request)?,
                 Some(Request::RequestPut(request)) => self.check_put(request)?,
-                Some(Request::RequestDeleteRange(request)) => self.deletes.push(request),
+                Some(Request::RequestDeleteRange(request)) => self.pending_deletes.push(request),
                 Some(Request::RequestTxn(request)) => self.check_branch(request)?,
                 None => {}
             }
@@ -209,7 +219,10 @@ impl<'a, R: Read> Validation<'a, R> {
     /// Unlike in a standalone Range, etcd compares a negative revision with the compacted revision before treating it
     /// as the current one.
     fn check_range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
+        // Only validates the options.
         query(request)?;
+
+        // `CompactedIsRead` is a planted defect for tests, which skips the last check.
         if request.revision == 0 {
             Ok(())
         } else if request.revision > self.at.revision.0 {
@@ -226,7 +239,7 @@ impl<'a, R: Read> Validation<'a, R> {
         self.puts.push(request);
         if request.ignore_value || request.ignore_lease {
             // An earlier delete in this txn may remove the key. etcd misses this and crashes on every member.
-            for delete in self.deletes.drain(..) {
+            for delete in self.pending_deletes.drain(..) {
                 self.deleted.insert_open_range(&delete.key, &delete.range_end);
             }
             if self.deleted.contains(&request.key) {

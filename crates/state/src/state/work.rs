@@ -110,12 +110,16 @@ impl Writer {
         #[cfg(test)]
         self.die_on_request();
         self.digest = self.digest();
+        // Planted defect for tests: the changes are written before the applied index.
         if mutants::is(Mutant::AppliedOutsideBatch) {
             self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
         }
+
         self.batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         let full = std::mem::replace(&mut self.batch, Batch::new(self.view.clone()));
         self.engine.write(full);
+
+        // The placeholder above has a view from before the write.
         self.view = self.engine.view();
         self.batch = Batch::new(self.view.clone());
     }
@@ -282,6 +286,7 @@ impl<'w> Work<'w> {
     /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
     pub(super) fn begin_op(&mut self) -> bool {
         let due = self.op >= self.first_due_op;
+        // Before an entry's first operation, `State::apply` has already written a full batch.
         if due && self.op > 0 {
             self.write_if_full();
         }
@@ -292,8 +297,8 @@ impl<'w> Work<'w> {
         self.op += 1;
     }
 
-    /// Whether a key-value goes into the response; charges it if so.
-    pub(super) fn reply_admits(&mut self, kv: &KeyValue) -> bool {
+    /// Charges a key-value to the response. Returns false if it does not fit, or if no client waits for the response.
+    pub(super) fn charge_reply(&mut self, kv: &KeyValue) -> bool {
         self.writer.reply.as_mut().is_some_and(|budget| budget.charge(kv_bytes(kv)))
     }
 
@@ -314,12 +319,12 @@ impl<'w> Work<'w> {
     fn changes(&mut self, prev_kv: bool) -> Changes<'_> {
         Changes::new(&mut self.writer.batch, self.revision, self.sub)
             .collecting(matches!(self.events, RevisionChanges::Held { .. }))
-            .separating(self.writer.level >= mvcc::LARGE_VALUE_LEVEL)
+            .separating_large_values(self.writer.level >= mvcc::LARGE_VALUE_LEVEL)
             .returning_values((prev_kv && self.writer.reply.is_some()) || !self.writer.prefixes.is_empty())
     }
 
     /// Takes the new change count and the events of [`Work::changes`].
-    fn record(&mut self, count: Sub, events: Vec<Change>) {
+    fn record_changes(&mut self, count: Sub, events: Vec<Change>) {
         self.sub = count;
         self.events.add(events, self.writer.limits.events_bytes);
     }
@@ -334,7 +339,7 @@ impl<'w> Work<'w> {
         let before = changes.put(key, value, lease);
         let count = changes.count();
         let events = changes.take();
-        self.record(count, events);
+        self.record_changes(count, events);
 
         self.emptied.remove(key);
         self.writer.prefixes.changed(
@@ -353,7 +358,8 @@ impl<'w> Work<'w> {
                 lease::attach(&mut self.writer.batch, lease, key);
             }
         }
-        before.filter(|kv| prev_kv && self.reply_admits(kv))
+
+        if prev_kv { before.filter(|kv| self.charge_reply(kv)) } else { None }
     }
 
     /// One delete operation: all keys of the range, with the count kept in the outcome. Returns the count, and with
@@ -367,7 +373,8 @@ impl<'w> Work<'w> {
             let count = self.outcome.deleted.last_mut().expect("this delete is counted");
             *count += step.kvs.len() as u64;
             let so_far = *count;
-            prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.reply_admits(kv)));
+            prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.charge_reply(kv)));
+
             let Some(rest) = step.rest else {
                 self.emptied.insert_list(range);
                 return (so_far, prev_kvs);
@@ -396,6 +403,7 @@ impl<'w> Work<'w> {
 
     /// Deletes one step's worth of keys from the range and detaches them from their leases.
     fn delete_step(&mut self, range: &KeyRange, prev_kv: bool) -> Deleted {
+        // Moved out for a moment, because `changes` borrows all of `self`.
         let emptied = std::mem::take(&mut self.emptied);
         let mut changes = self.changes(prev_kv);
         let step = changes.delete_parts(range, emptied.gaps(range));
@@ -404,7 +412,7 @@ impl<'w> Work<'w> {
         self.emptied = emptied;
 
         self.written.deletes += count.0 - self.sub.0;
-        self.record(count, events);
+        self.record_changes(count, events);
         self.detach(&step.kvs);
         step
     }
@@ -412,14 +420,15 @@ impl<'w> Work<'w> {
     /// Deletes leased keys, which must all exist.
     pub(super) fn delete_leased(&mut self, leased: &[(LeaseId, Bytes)]) {
         let keys: Vec<_> = leased.iter().map(|(_, key)| key).collect();
+        let prev_kv = false;
         let mut rest = leased;
         while !rest.is_empty() {
-            let mut changes = self.changes(false);
+            let mut changes = self.changes(prev_kv);
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
             let count = changes.count();
             let events = changes.take();
             self.written.deletes += count.0 - self.sub.0;
-            self.record(count, events);
+            self.record_changes(count, events);
             self.detach(&kvs);
 
             for ((id, _), kv) in rest.iter().zip(&kvs) {

@@ -64,8 +64,8 @@ impl Version {
         // Go's semver takes a pre-release and metadata of letters, digits, dots and hyphens.
         let (text, metadata) = text.split_once('+').map_or((text, None), |(text, metadata)| (text, Some(metadata)));
         let (numbers, pre) = text.split_once('-').map_or((text, None), |(numbers, pre)| (numbers, Some(pre)));
-        let fits = |part: &str| part.is_empty() || part.split('.').all(is_identifier);
-        if !pre.is_none_or(fits) || !metadata.is_none_or(fits) {
+        let is_valid_suffix = |part: &str| part.is_empty() || part.split('.').all(is_identifier);
+        if !pre.is_none_or(is_valid_suffix) || !metadata.is_none_or(is_valid_suffix) {
             return None;
         }
 
@@ -73,13 +73,17 @@ impl Version {
         let major = parts.next()??;
         let minor = parts.next()??;
         let patch = parts.next().unwrap_or(Some(0))?;
+        if parts.next().is_some() {
+            return None;
+        }
+
         // Two numbers with a suffix are invalid, even with ".0" appended.
-        let short = numbers.split('.').count() == 2;
-        (parts.next().is_none() && !(short && (pre.is_some() || metadata.is_some()))).then_some(Self {
-            major,
-            minor,
-            patch,
-        })
+        let lacks_patch = numbers.split('.').count() == 2;
+        let has_suffix = pre.is_some() || metadata.is_some();
+        if lacks_patch && has_suffix {
+            return None;
+        }
+        Some(Self { major, minor, patch })
     }
 }
 
@@ -89,8 +93,10 @@ fn is_identifier(part: &str) -> bool {
 
 /// Allows leading zeros. A number that fits etcd's 64 bits but not `u32` saturates, and matches no real version.
 fn number(text: &str) -> Option<u32> {
-    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let number = digits.then(|| text.parse::<i64>().ok())??;
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let number = text.parse::<i64>().ok()?;
     Some(u32::try_from(number).unwrap_or(u32::MAX))
 }
 

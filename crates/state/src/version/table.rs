@@ -82,8 +82,8 @@ pub(super) fn encode_capabilities(capabilities: Capabilities) -> Bytes {
 
 pub(super) fn decode_capabilities(value: &[u8]) -> Option<Capabilities> {
     let (&VERSION, mut rest) = value.split_first()? else { return None };
-    let level = take(&mut rest)?;
-    let serves = Version { major: take(&mut rest)?, minor: take(&mut rest)?, patch: take(&mut rest)? };
+    let level = take_u32(&mut rest)?;
+    let serves = Version { major: take_u32(&mut rest)?, minor: take_u32(&mut rest)?, patch: take_u32(&mut rest)? };
     rest.is_empty().then_some(Capabilities { level, serves })
 }
 
@@ -103,23 +103,23 @@ pub(super) fn encode_agreed(agreed: &AgreedVersions) -> Bytes {
 
 pub(super) fn decode_agreed(value: &[u8]) -> Option<AgreedVersions> {
     let (&VERSION, mut rest) = value.split_first()? else { return None };
-    let level = take(&mut rest)?;
+    let level = take_u32(&mut rest)?;
     let cluster = take_version(&mut rest)?;
     let downgrade = take_version(&mut rest)?;
     rest.is_empty().then_some(AgreedVersions { level, cluster, downgrade })
 }
 
-fn take(rest: &mut &[u8]) -> Option<u32> {
+fn take_u32(rest: &mut &[u8]) -> Option<u32> {
     u32::try_from(decode_varint(rest).ok()?).ok()
 }
 
 #[expect(clippy::option_option, reason = "distinguishes a corrupt value from an absent one")]
 fn take_version(rest: &mut &[u8]) -> Option<Option<Version>> {
-    let (&existing, after) = rest.split_first()?;
+    let (&presence, after) = rest.split_first()?;
     *rest = after;
-    match existing {
+    match presence {
         0 => Some(None),
-        1 => Some(Some(Version { major: take(rest)?, minor: take(rest)?, patch: 0 })),
+        1 => Some(Some(Version { major: take_u32(rest)?, minor: take_u32(rest)?, patch: 0 })),
         _ => None,
     }
 }

@@ -1,4 +1,6 @@
 //! Walks buckets in the order of their keys, with one page of each level in memory.
+//!
+//! The parent module shows the layout. The headers of a page, an element and a bucket all have `HEADER_BYTES`.
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +20,13 @@ const BUFFERED_BYTES: u64 = 2 << 20;
 const MAX_ELEMENT_BYTES: usize = 1 << 30;
 /// etcd has ten.
 const MAX_BUCKETS: usize = 1_000;
+
+/// Offset in a page's header of its kind and its number of elements, a `u16` each.
+const KIND_AND_COUNT_OFFSET: usize = 8;
+/// Offset in a page's header of its number of overflow pages.
+const OVERFLOW_PAGES_OFFSET: usize = 12;
+/// Offset in a branch element of its child's page number.
+const CHILD_PAGE_OFFSET: usize = 8;
 
 /// Receives a key and its value.
 type Visitor<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
@@ -53,7 +62,8 @@ fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Byt
     source.seek(SeekFrom::Start(at))?;
     match source.read_exact(&mut bytes) {
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("unexpected end of file")),
-        read => Ok(read.map(|()| bytes.into())?),
+        Err(error) => Err(error.into()),
+        Ok(()) => Ok(bytes.into()),
     }
 }
 
@@ -119,7 +129,8 @@ impl<R: Read + Seek> Reader<R> {
     /// Visits the records of a bucket. A small bucket has no pages, and holds its leaf after its header.
     fn walk_tree(&mut self, bucket: Bytes, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
         self.budget = self.meta.pages;
-        let root = match bucket.get(..HEADER_BYTES).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le() {
+        let root_page = bucket.get(..HEADER_BYTES).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le();
+        let root = match root_page {
             0 => {
                 Node { buffered: bucket.slice(HEADER_BYTES..), offset: 0, length: (bucket.len() - HEADER_BYTES) as u64 }
             }
@@ -141,7 +152,7 @@ impl<R: Read + Seek> Reader<R> {
         let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
 
         let stored_number = (&page[..]).get_u64_le();
-        let overflow_pages = (&page[12..]).get_u32_le();
+        let overflow_pages = (&page[OVERFLOW_PAGES_OFFSET..]).get_u32_le();
         let page_count = u64::from(overflow_pages) + 1;
         if stored_number != number || page_count > remaining.min(self.budget) {
             return Err(misplaced());
@@ -166,17 +177,18 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     fn walk_node(&mut self, page: &Node, depth: usize, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
-        let mut head = self.read_part(page, 8, 4)?;
+        let mut head = self.read_part(page, KIND_AND_COUNT_OFFSET, 4)?;
         let kind = head.get_u16_le();
         let count = usize::from(head.get_u16_le());
         if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
             return Err(damaged("a tree page is neither a branch nor a leaf"));
         }
 
+        // The element headers follow the page's header.
         for at in (1..=count).map(|position| position * HEADER_BYTES) {
             let mut element = self.read_part(page, at, HEADER_BYTES)?;
             if kind == BRANCH {
-                let child = self.read_node((&element[8..]).get_u64_le())?;
+                let child = self.read_node((&element[CHILD_PAGE_OFFSET..]).get_u64_le())?;
                 self.walk_node(&child, depth + 1, visit)?;
             } else {
                 let [_flags, key_offset, key_len, value_len] = [(); 4].map(|()| element.get_u32_le() as usize);

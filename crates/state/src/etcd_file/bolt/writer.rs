@@ -71,6 +71,7 @@ pub(in crate::etcd_file) struct Writer<W> {
     leaf_data: Vec<u8>,
     /// The open branches above it.
     branches: Vec<Vec<Child>>,
+    /// The root page of each closed bucket.
     buckets: BTreeMap<&'static [u8], u64>,
 }
 
@@ -123,6 +124,7 @@ impl<W: Write> Writer<W> {
                 self.buckets.insert(name, root);
                 return Ok(());
             }
+            // After the removal, the parent level has index 0.
             self.write_branch(0, &lowest)?;
         }
     }
@@ -133,6 +135,7 @@ impl<W: Write> Writer<W> {
     /// Panics if the contents exceed the size given to `begin`.
     pub(in crate::etcd_file) fn finish(mut self) -> io::Result<W> {
         while self.next_page < self.root {
+            // A spare page has no kind and no elements.
             self.write_page(0, 0, &[])?;
         }
 
