@@ -1,5 +1,11 @@
 //! The pipeline that every call passes through: grpc-go's checks in grpc-go's order, metrics, audit, authorization,
 //! the method's handler and the memory budget.
+//!
+//! A transport calls [`check_headers`], then [`Call::start`], and then [`Call::unary`] or [`Call::stream`]. A *nested* call has
+//! no transport: another front end, such as Consul's, makes it as part of a request that was already admitted.
+//!
+//! Three values follow a call. Its `Ticket` collects the sender and the cost, its `Record` is the audit entry, and its `Tally`
+//! reports both, with the metrics, when the call ends.
 
 use std::{
     future::poll_fn,
@@ -20,7 +26,7 @@ use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
 use crate::{
-    Api, InFlightWrites, Method,
+    Api, InFlightWrites, Method, Protocol,
     admission::ticket::Ticket,
     inspect,
     pipeline::{
@@ -60,11 +66,20 @@ pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallKind {
+    /// A client's own call.
+    Direct,
+    /// Part of another front end's request.
+    Nested,
+}
+
 /// A call that has passed the checks of its metadata. It counts as cancelled if it is dropped before it ends.
 pub struct Call {
     api: Rc<Api>,
     method: Method,
     metadata: Metadata,
+    /// Shared by all calls of the connection: its writes, its unread responses and the client's address.
     connection: InFlightWrites,
     /// `None` once a streamed response has taken it over.
     tally: Option<Tally>,
@@ -76,12 +91,15 @@ impl Call {
     /// # Errors
     /// Fails if the metadata is invalid, or if this member cannot serve the method now.
     pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: InFlightWrites) -> Result<Self, Status> {
-        let protocol = parts.extensions.get().copied().unwrap_or_default();
+        // The JSON gateway and the console mark their requests with this extension. The default is gRPC.
+        let protocol = parts.extensions.get::<Protocol>().copied().unwrap_or_default();
         let ticket = Ticket::new(protocol, connection.origin().or_else(|| Origin::of(parts)));
-        Self::open(api, method, parts, connection, Rc::new(ticket), false)
+        Self::record_and_check(api, method, parts, connection, Rc::new(ticket), CallKind::Direct)
     }
 
     /// Starts a call that is part of a request which another front end has admitted for `caller`.
+    ///
+    /// A sign of life keeps a lease, session or health check alive, and is exempt from rate limits.
     pub(crate) fn nested(
         api: Rc<Api>,
         method: Method,
@@ -89,25 +107,34 @@ impl Call {
         caller: Option<Caller>,
         is_sign_of_life: bool,
     ) -> Result<Self, Status> {
-        let (parts, ()) = Request::new(()).into_parts();
-        let mut call = Self::open(api, method, &parts, InFlightWrites::default(), Rc::clone(ticket), true)?;
+        let (empty_parts, ()) = Request::new(()).into_parts();
+        let mut call = Self::record_and_check(
+            api,
+            method,
+            &empty_parts,
+            InFlightWrites::default(),
+            Rc::clone(ticket),
+            CallKind::Nested,
+        )?;
         call.metadata.caller = caller;
         call.metadata.is_sign_of_life = is_sign_of_life;
         Ok(call)
     }
 
+    /// Gives a Registry method a change that is already validated, so that it does not parse one from its message.
     pub(crate) fn set_registry_write(&mut self, write: conclave_registry::Write) {
         self.metadata.registry_write = Some(Box::new(write));
     }
 
+    /// Records the start of the call, and then checks it, so that a rejected call is counted and audited too.
     #[inline]
-    fn open(
+    fn record_and_check(
         api: Rc<Api>,
         method: Method,
         parts: &Parts,
         connection: InFlightWrites,
         ticket: Rc<Ticket>,
-        is_nested: bool,
+        kind: CallKind,
     ) -> Result<Self, Status> {
         let origin = ticket.sender().origin;
         let record = Record::begin(&api, method, origin);
@@ -116,7 +143,11 @@ impl Call {
             .as_ref()
             .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, origin));
         metrics::record_start(&api.calls, method, &parts.headers);
-        let mut tally = Tally::start(&api, method, (!is_nested).then(|| Rc::clone(&ticket)), record.clone(), span);
+
+        // The cost of a nested call is reported with the request that it is part of.
+        let is_nested = kind == CallKind::Nested;
+        let ticket_to_report = if is_nested { None } else { Some(Rc::clone(&ticket)) };
+        let mut tally = Tally::start(&api, method, ticket_to_report, record.clone(), span);
 
         let mut metadata = api.check_call(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
         metadata.in_flight_writes = Some(connection.clone());
@@ -133,6 +164,8 @@ impl Call {
         if let Some(tally) = &self.tally {
             tally.received(message.len());
         }
+
+        // Each poll is measured separately, so that the time spent waiting does not count as work.
         let reply = {
             let mut handler = pin!(Self::dispatch(&self.api, self.method, message, &mut self.metadata));
             poll_fn(|cx| Tally::measure(self.tally.as_ref(), || handler.as_mut().poll(cx))).await
@@ -140,12 +173,14 @@ impl Call {
         reply.and_then(|reply| self.respond(reply)).inspect_err(|status| self.fail(status))
     }
 
+    /// Authorizes the method, and runs its handler. The handler consumes `metadata`, which is left empty.
     async fn dispatch(api: &Rc<Api>, method: Method, message: Bytes, metadata: &mut Metadata) -> Result<Reply, Status> {
         let mut metadata = std::mem::take(metadata);
         if let Some(record) = &metadata.record {
             record.record_request(&message);
         }
-        api.enter(method, &mut metadata).await?;
+        api.authorize_method(method, &mut metadata).await?;
+
         match method {
             Method::Range => range::range(api, message, metadata).await,
             Method::Put => kv::put(api, message, metadata).await.map(Reply::from),
@@ -157,13 +192,17 @@ impl Call {
         }
     }
 
+    /// Charges a unary reply to the memory budget, and turns it into the parts that the transport sends.
     fn respond(&mut self, reply: Reply) -> Result<Responses, Status> {
-        let out = || Outgoing::new(&self.api.memory, self.connection.backlog());
+        let new_output = || Outgoing::new(&self.api.memory, self.connection.backlog());
         let reply = match reply {
             Reply::Complete(reply) => self.api.charge_reply(self.method, reply, self.connection.backlog())?,
+            // This range is read while it is sent, so the call ends only with its stream, which takes the tally.
             Reply::Large(range) => {
                 let api = Rc::clone(&self.api);
-                return Ok(Responses::run(self.tally.take(), out(), |out| async move { range.send(&api, &out).await }));
+                return Ok(Responses::run(self.tally.take(), new_output(), |out| async move {
+                    range.send(&api, &out).await
+                }));
             }
         };
 
@@ -173,7 +212,8 @@ impl Call {
         }
         Ok(match reply.into_small() {
             Ok(message) => Responses::from(message),
-            Err(reply) => Responses::run(None, out(), |out| async move {
+            // A long reply goes out in chunks. The call has already been counted, so this stream needs no tally.
+            Err(reply) => Responses::run(None, new_output(), |out| async move {
                 out.send_encoded(reply).await;
                 Ok(())
             }),
@@ -208,12 +248,13 @@ impl Call {
         let Self { api, method, metadata, connection, tally } = self;
         let requests = Requests::new(requests, &api.calls, method);
         Responses::run(tally, Outgoing::new(&api.memory, connection.backlog()), |out| async move {
-            let stopping = stopping(api.signals.clone(), metadata.require_leader);
-            let work = pin!(api.stream(method, requests, metadata, &out));
+            let interrupted = stopped_or_leaderless(api.signals.clone(), metadata.require_leader);
+            let handler = pin!(api.dispatch_stream(method, requests, metadata, &out));
             tokio::select! {
                 biased;
-                outcome = within(deadline, work) => outcome,
-                status = stopping => Err(status),
+                outcome = within(deadline, handler) => outcome,
+                status = interrupted => Err(status),
+                // This member's state has turned out to be wrong or too old.
                 status = api.turns_clients_away() => Err(status),
             }
         })
@@ -224,9 +265,10 @@ impl Api {
     /// Runs the checks that etcd's interceptors make before a handler.
     fn check_call(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
         let presented = parts.extensions.get::<tls::PresentedCertificate>();
-        let certificate = presented.and_then(|presented| presented.0.clone());
+        let certificate = presented.and_then(|tls::PresentedCertificate(verified)| verified.clone());
         let certified = presented.and_then(tls::PresentedCertificate::user).map(str::to_owned);
         let watcher_count = parts.extensions.get().cloned();
+        // With `--pre-auth-users` or `--client-cert-optional`, some clients are served only while authentication is on.
         let needs_auth = !self.limits.pre_auth.admits(presented);
         let metadata = Metadata {
             is_sign_of_life: method == Method::RegistrySetCheck,
@@ -242,10 +284,8 @@ impl Api {
             record.record_credentials(&metadata);
         }
 
-        if needs_auth
-            && !self.is_guarded()
-            && !matches!(method, Method::HealthCheck | Method::HealthWatch | Method::HealthList)
-        {
+        let is_health_check = matches!(method, Method::HealthCheck | Method::HealthWatch | Method::HealthList);
+        if needs_auth && !self.is_guarded() && !is_health_check {
             return Err(AUTH_IS_OFF);
         }
         if let Some(encoding) = parts.headers.get("grpc-encoding")
@@ -259,11 +299,10 @@ impl Api {
             method,
             Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates | Method::InspectOverview
         );
-        // A learner allows serializable reads, so Range is checked after decoding.
-        if !status.serves_clients()
-            && !is_about_this_member
-            && !matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive)
-        {
+        // A learner, unless it is a read replica, serves only these methods. Range's handler rejects linearizable reads.
+        let is_served_by_learner = is_about_this_member
+            || matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive);
+        if !status.serves_clients() && !is_served_by_learner {
             return Err(Error::NotSupportedForLearner.into());
         }
         // Clients treat this error as a member shutting down, and try another.
@@ -276,18 +315,20 @@ impl Api {
         Ok(metadata)
     }
 
-    /// Returns a trait object, so that rare methods enlarge neither the future of frequent ones nor each caller's code.
+    /// Runs a unary method that [`Call::dispatch`] does not list.
+    ///
+    /// Returns a trait object, so that these methods enlarge neither the future of frequent ones nor each caller's code.
     fn dispatch_boxed<'a>(
         self: &'a Rc<Self>,
         method: Method,
         message: Bytes,
         metadata: Metadata,
     ) -> Pin<Box<dyn Future<Output = Result<Encoded, Status>> + 'a>> {
-        Box::pin(self.dispatch_within_memory(method, message, metadata))
+        Box::pin(self.run_handler_within_memory(method, message, metadata))
     }
 
     /// A read whose response does not fit the budget drops it, waits for memory and runs again.
-    async fn dispatch_within_memory(
+    async fn run_handler_within_memory(
         self: &Rc<Self>,
         method: Method,
         message: Bytes,
@@ -295,14 +336,15 @@ impl Api {
     ) -> Result<Encoded, Status> {
         let mut wait = MemoryWait::new(self);
         loop {
-            let reply = self.dispatch_rare(method, message.clone(), metadata.clone()).await?;
+            let reply = self.run_handler(method, message.clone(), metadata.clone()).await?;
+            // A small reply needs no charge. A write must not run again, so `Call::respond` charges its reply or fails.
             if reply.len() <= UNCHARGED_BYTES || !audit::is_read(method, &message) {
                 return Ok(reply.into());
             }
 
             codec::check_length(reply.len())?;
             match self.memory.charge(Pool::Replies, reply.len()) {
-                Ok(charge) => return Ok(Encoded::from(reply).with(Some(charge))),
+                Ok(charge) => return Ok(Encoded::from(reply).with_charge(Some(charge))),
                 Err(exhausted) => {
                     drop(reply);
                     wait.until_free(exhausted).await?;
@@ -311,12 +353,7 @@ impl Api {
         }
     }
 
-    async fn dispatch_rare(
-        self: &Rc<Self>,
-        method: Method,
-        message: Bytes,
-        metadata: Metadata,
-    ) -> Result<Bytes, Status> {
+    async fn run_handler(self: &Rc<Self>, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
         match method {
             Method::Compact => kv::compact(self, message, metadata).await,
             Method::LeaseGrant => lease::grant(self, message, metadata).await,
@@ -373,17 +410,18 @@ impl Api {
         }
     }
 
-    async fn stream(
+    /// Authorizes a streaming method, and runs its handler.
+    async fn dispatch_stream(
         self: &Rc<Self>,
         method: Method,
         messages: Requests,
         mut metadata: Metadata,
         out: &Outgoing,
     ) -> Result<(), Status> {
-        self.enter(method, &mut metadata).await?;
+        self.authorize_method(method, &mut metadata).await?;
         match method {
-            Method::Watch => watch::watch(self, messages, &metadata, out, watch::of_etcd).await,
-            Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::of_many).await,
+            Method::Watch => watch::watch(self, messages, &metadata, out, watch::decode_etcd_request).await,
+            Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::decode_multi_range_request).await,
             Method::LeaseKeepAlive => keep_alive::serve(self, messages, &metadata, out).await,
             Method::SessionHold => session::hold(self, messages, &metadata, out).await,
             Method::LockSession => Box::pin(crate::lock_session::run(self, messages, metadata, out)).await,
@@ -399,7 +437,7 @@ impl Api {
 }
 
 /// Completes when the member stops or, with `require_leader`, has been without a leader for too long.
-async fn stopping(signals: crate::Signals, require_leader: bool) -> Status {
+async fn stopped_or_leaderless(signals: crate::Signals, require_leader: bool) -> Status {
     let crate::Signals { mut leader_lost, mut stopping } = signals;
     tokio::select! {
         biased;

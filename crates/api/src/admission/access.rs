@@ -114,8 +114,9 @@ impl Admitted {
         };
 
         // The message only names the instance, for authorization and the audit log. The change travels beside it.
+        // All requests but Register start with the fields of a DeregisterRequest, so that stands for them.
         let [service, id, node] = [&instance.service, &instance.id, &instance.node].map(|text| text.to_string());
-        let names = if method == Method::RegistryRegister {
+        let message = if method == Method::RegistryRegister {
             let instance =
                 pb::ServiceInstance { service, id, node, host: instance.host.to_string(), ..Default::default() };
             codec::encode(&pb::RegisterRequest { instance: Some(instance), ..Default::default() })
@@ -123,7 +124,7 @@ impl Admitted {
             codec::encode(&pb::DeregisterRequest { service, id, node })
         };
 
-        let result = self.call_registry(principal, method, names, Write { key: instance.key(), change }).await;
+        let result = self.call_registry(principal, method, message, Write { key: instance.key(), change }).await;
         self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
         result
     }
@@ -140,7 +141,7 @@ impl Admitted {
             Call::nested(Rc::clone(&self.api), method, &self.ticket, principal.caller().cloned(), is_sign_of_life)?;
         call.set_registry_write(write);
         match call.unary(message).await {
-            // etcd's code for this error is `Unknown`.
+            // etcd's code for this error is `Unknown`, from which a front end could not tell that a limit was reached.
             Err(status) if status == Error::RequestTooManyRequests.into() => {
                 Err(Status::new(Code::ResourceExhausted, Error::RequestTooManyRequests.text()))
             }

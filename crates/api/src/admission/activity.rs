@@ -59,7 +59,7 @@ struct Sampler(AtomicU64);
 
 impl Sampler {
     /// Returns the number of events that the next one stands for, or `None` to skip it.
-    fn weight(&self) -> Option<u32> {
+    fn next_weight(&self) -> Option<u32> {
         if self.0.load(Relaxed) < EXACT_REQUESTS {
             self.0.fetch_add(1, Relaxed);
             return Some(1);
@@ -73,6 +73,7 @@ pub(crate) struct Activity {
     is_counting: AtomicBool,
     accesses: Sampler,
     costs: Sampler,
+    /// `None` while requests are not counted.
     windows: Mutex<Option<Windows>>,
     watch_clients: Mutex<HashMap<StreamId, Client>>,
 }
@@ -114,11 +115,14 @@ impl Counts {
 }
 
 /// Attributes a watch stream to its client until dropped.
-pub(crate) struct WatchClient<'a>(&'a Activity, StreamId);
+pub(crate) struct WatchClient<'a> {
+    activity: &'a Activity,
+    stream: StreamId,
+}
 
 impl Drop for WatchClient<'_> {
     fn drop(&mut self) {
-        lock(&self.0.watch_clients).remove(&self.1);
+        lock(&self.activity.watch_clients).remove(&self.stream);
     }
 }
 
@@ -128,16 +132,19 @@ impl Activity {
         self.is_counting.load(Relaxed)
     }
 
+    /// Counts one read or write.
     #[cold]
     pub(super) fn count(&self, sender: Sender<'_>, key: &[u8], is_write: bool) {
-        let Some(weight) = self.accesses.weight().map(u64::from) else { return };
+        let Some(weight) = self.accesses.next_weight().map(u64::from) else { return };
         self.add(sender, key, |counts| if is_write { counts.writes += weight } else { counts.reads += weight });
     }
 
+    /// Adds a request's work and traffic.
     #[cold]
     pub(super) fn charge(&self, sender: Sender<'_>, key: &[u8], cost: Cost) {
         let is_expensive = cost.work >= EXPENSIVE_WORK || cost.received_bytes + cost.sent_bytes >= EXPENSIVE_BYTES;
-        let Some(weight) = is_expensive.then_some(1).or_else(|| self.costs.weight()) else { return };
+        let weight = if is_expensive { Some(1) } else { self.costs.next_weight() };
+        let Some(weight) = weight else { return };
         self.add(sender, key, |counts| {
             counts.work += cost.work * weight;
             counts.received_bytes += cost.received_bytes as u64 * u64::from(weight);
@@ -147,7 +154,7 @@ impl Activity {
 
     fn add(&self, sender: Sender<'_>, key: &[u8], add: impl Fn(&mut Counts)) {
         let client = Client::from(sender);
-        if let Some(windows) = self.windows().as_mut() {
+        if let Some(windows) = self.advance_windows().as_mut() {
             windows.both.add(key, &client, &add);
             windows.current.add(key, &client, &add);
         }
@@ -160,13 +167,14 @@ impl Activity {
 
     pub(crate) fn attribute(&self, stream: StreamId, client: Client) -> WatchClient<'_> {
         lock(&self.watch_clients).insert(stream, client);
-        WatchClient(self, stream)
+        WatchClient { activity: self, stream }
     }
 
     /// Locks the windows, after starting the next one or ending the count if it is time.
-    fn windows(&self) -> MutexGuard<'_, Option<Windows>> {
+    fn advance_windows(&self) -> MutexGuard<'_, Option<Windows>> {
         let mut guard = lock(&self.windows);
-        if guard.take_if(|windows| windows.last_report.elapsed() > COUNTING_TIME).is_some() {
+        if guard.as_ref().is_some_and(|windows| windows.last_report.elapsed() > COUNTING_TIME) {
+            *guard = None;
             self.is_counting.store(false, Relaxed);
             self.restart_sampling();
         }
@@ -179,19 +187,23 @@ impl Activity {
     }
 
     /// Starts or prolongs the count, and returns the requests so far with the time that they cover.
-    fn requests(&self) -> (Table, Duration) {
-        let mut guard = self.windows();
+    fn keep_counting(&self) -> (Table, Duration) {
+        let mut guard = self.advance_windows();
         let now = Instant::now();
-        let (both, current) = Default::default();
-        let windows =
-            guard.get_or_insert(Windows { last_report: now, previous_start: now, current_start: now, both, current });
+        let windows = guard.get_or_insert(Windows {
+            last_report: now,
+            previous_start: now,
+            current_start: now,
+            both: Table::default(),
+            current: Table::default(),
+        });
         windows.last_report = now;
         self.is_counting.store(true, Relaxed);
         (windows.both.clone(), now - windows.previous_start)
     }
 
     pub(crate) fn report(&self, watchers: &[WatcherInfo]) -> pb::ActivityResponse {
-        let (mut table, period) = self.requests();
+        let (mut table, period) = self.keep_counting();
         let clients = lock(&self.watch_clients).clone();
         // The member's own watchers have no client.
         for (watcher, client) in watchers.iter().filter_map(|watcher| Some((watcher, clients.get(&watcher.stream)?))) {
@@ -200,6 +212,7 @@ impl Activity {
                 counts.lagging_watchers += u64::from(watcher.lagging);
             });
         }
+
         let of_client = |(Client { address, user, protocol }, load)| pb::Load {
             protocol: protocol.name().to_owned(),
             address: address.map(|address| address.to_string()).unwrap_or_default(),
@@ -235,6 +248,7 @@ impl From<Counts> for pb::Load {
     }
 }
 
+/// Finds or adds a row. A full table first drops its lighter half.
 fn row<K: Ord>(rows: &mut BTreeMap<K, Counts>, name: K) -> &mut Counts {
     if rows.len() >= MAX_TRACKED {
         *rows = ranked(mem::take(rows)).take(MAX_TRACKED / 2).collect();
@@ -298,7 +312,7 @@ mod tests {
         send(5_000, "heavy", Duration::from_secs(1));
         (5_001..10_000).for_each(|number| send(number, "light", EXPENSIVE_WORK));
 
-        let (table, _) = activity.requests();
+        let (table, _) = activity.keep_counting();
         assert!(table.clients.len() <= MAX_TRACKED && table.prefixes.len() <= MAX_TRACKED);
         let report = activity.report(&[]);
         assert_eq!(report.clients.len(), MAX_REPORTED);

@@ -1,4 +1,7 @@
 //! A request that a [`super::Gate`] has admitted, from its start to its record.
+//!
+//! The gate calls `begin`, authenticates the sender, and passes the result to `decide`. The front end then runs its handler in
+//! `serve`, and sets the outcome with `end`.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -26,6 +29,7 @@ const RATE_LIMITED: Status = Status::new(Code::ResourceExhausted, "conclave: the
 pub struct Admitted {
     pub(super) api: Rc<Api>,
     pub(super) identities: Rc<Identities>,
+    /// Collects the sender and the cost.
     pub(super) ticket: Rc<Ticket>,
     pub(super) kind: OperationKind,
     /// The outcome with which the audit log already has this request.
@@ -64,38 +68,50 @@ impl Admitted {
         operation: Operation<'_>,
     ) -> Self {
         let needs_key = api.admission.audit().is_some() || api.admission.is_reporting();
-        let certified = credentials.presented.as_ref().and_then(PresentedCertificate::user);
+        let has_certified_user = credentials.presented.as_ref().and_then(PresentedCertificate::user).is_some();
+        let credential_kind = if credentials.token.is_some() {
+            Some("token")
+        } else if has_certified_user {
+            Some("certificate")
+        } else {
+            None
+        };
+
         Self {
             api: Rc::clone(api),
             identities: Rc::clone(identities),
             ticket: Rc::new(Ticket::new(operation.protocol, credentials.origin)),
             kind: operation.kind,
             audited: Cell::new(None),
+            // A placeholder, which `decide` replaces.
             principal: Principal::UNRESTRICTED,
             name: operation.name,
             key: if needs_key { operation.key.to_string() } else { String::new() },
             operations: OnceCell::new(),
-            credential_kind: credentials.token.as_ref().map(|_| "token").or(certified.map(|_| "certificate")),
+            credential_kind,
             started: Instant::now(),
             waited: Cell::default(),
             code: Cell::new(Code::Canceled),
         }
     }
 
+    /// Admits the request if its sender was authenticated and is within its rate. A rejected request is recorded too.
     pub(super) fn decide(mut self, principal: Result<Principal, Status>) -> Result<Self, Status> {
-        let principal = principal.and_then(|principal| self.take_turn(&principal).map(|()| principal));
+        let principal = principal.and_then(|principal| self.charge_user_rate(&principal).map(|()| principal));
         if self.api.admission.is_reporting() {
             self.ticket.count_access(&self.api.admission, self.key.as_bytes(), self.kind == OperationKind::Write);
         }
 
         self.principal = principal.inspect_err(|status| self.end(status.code))?;
         if self.kind == OperationKind::Stream {
+            // A stream may last indefinitely, so it is audited at its start.
             self.audit(Code::Ok);
         }
         Ok(self)
     }
 
-    fn take_turn(&self, principal: &Principal) -> Result<(), Status> {
+    /// Notes the user in the ticket, and charges the request to the user's rate. There is no user while authentication is off.
+    fn charge_user_rate(&self, principal: &Principal) -> Result<(), Status> {
         let Some(caller) = principal.caller() else { return Ok(()) };
         self.ticket.identify(&caller.user);
         if matches!(self.kind, OperationKind::SignOfLife | OperationKind::Public) {
@@ -149,17 +165,19 @@ impl Admitted {
         self.code.set(code);
     }
 
+    /// Writes an audit line, unless the log already has this request with the same outcome.
     fn audit(&self, code: Code) {
         let Some(audit) = self.api.admission.audit() else { return };
         let outcome = Outcome::of_code(code);
-        if self.audited.replace(Some(outcome)) == Some(outcome) {
+        if self.audited.get() == Some(outcome) {
             return;
         }
+        self.audited.set(Some(outcome));
 
         let sender = self.ticket.sender();
         let is_read = self.kind != OperationKind::Write;
-        let operations = [(if is_read { "read" } else { "write" }, self.key.as_str())];
-        let named: Vec<_> =
+        let single_operation = [(if is_read { "read" } else { "write" }, self.key.as_str())];
+        let body_operations: Vec<_> =
             self.operations.get().into_iter().flatten().map(|(kind, key)| (*kind, key.as_str())).collect();
         audit.record(&ForeignCall {
             member: self.api.member,
@@ -168,7 +186,7 @@ impl Admitted {
             credential_kind: self.credential_kind,
             service: sender.protocol.name(),
             method: self.name,
-            operations: if self.key.is_empty() { &named[..] } else { &operations[..] },
+            operations: if self.key.is_empty() { &body_operations[..] } else { &single_operation[..] },
             is_read,
             is_denied: outcome == Outcome::Denied,
             error: (code != Code::Ok).then(|| format!("{code:?}")),

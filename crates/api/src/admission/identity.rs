@@ -1,4 +1,7 @@
 //! Finds the user behind the credentials that a front end received.
+//!
+//! A token is `USER:PASSWORD`, a token from etcd's `Authenticate`, or a *fixed* token, which never expires. A client
+//! certificate counts only if there is no token.
 
 use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc};
 
@@ -97,10 +100,12 @@ impl Identities {
         current.ok_or(BAD_CREDENTIALS)
     }
 
+    /// Handles a request while authentication is off, when `--pre-auth-users` may still keep its client out.
     fn without_auth(&self, presented: Option<&PresentedCertificate>) -> Result<Principal, Status> {
         if self.api.limits.pre_auth.admits(presented) { Ok(Principal::UNRESTRICTED) } else { Err(AUTH_IS_OFF) }
     }
 
+    /// Returns `None` if the user does not exist, or has changed its password after the auth revision `verified_at`.
     fn principal(&self, user: &str, verified_at: Option<u64>) -> Option<Principal> {
         self.principals.borrow_mut().get(&self.handle().published().load(), user, verified_at)
     }
@@ -120,6 +125,7 @@ impl Identities {
         Some(Principal { fixed_token: Some(Arc::new(token)), ..principal })
     }
 
+    /// Tries the token as etcd's, and then as a fixed one. If this member knows neither, it catches up and tries again.
     async fn by_token(&self, token: &str) -> Option<Principal> {
         let metadata = Metadata { token: Some(token.parse().ok()?), ..Metadata::default() };
         let identify = |view: Arc<ReadView>| match self.api.authorize_in_view(&view, &metadata, &Request::AnyUser) {
@@ -144,7 +150,10 @@ impl Identities {
         drop(view);
 
         let is_correct = self.api.passwords.fits(stored, password.to_owned()).await?;
-        Ok(self.principal(user, Some(revision)).zip(is_correct.then_some(revision)))
+        match self.principal(user, Some(revision)) {
+            Some(principal) if is_correct => Ok(Some((principal, revision))),
+            _ => Ok(None),
+        }
     }
 
     async fn by_password(
@@ -160,7 +169,7 @@ impl Identities {
             return Ok(principal);
         }
 
-        // A fresh view waits for the writes of other clients.
+        // A fresh view waits for the writes of other clients. A sign of life must not be late, so it tries the local view first.
         let mut checked = None;
         if kind == OperationKind::SignOfLife {
             checked = self.check_password(self.handle().read_view(), user, password).await?;
@@ -169,6 +178,7 @@ impl Identities {
             checked = self.check_password(self.freshest_view().await, user, password).await?;
         }
 
+        // The audit log shows the check as a call of `Authenticate`.
         let outcome = checked.ok_or(BAD_CREDENTIALS);
         if let Some(record) = Record::begin(&self.api, Method::Authenticate, origin) {
             record.record_request(&codec::encode(&AuthenticateRequest { name: user.to_owned(), ..Default::default() }));

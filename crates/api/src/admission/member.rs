@@ -76,7 +76,7 @@ impl Admission {
         self.audit.as_ref()
     }
 
-    /// Returns whether somebody is reading load reports.
+    /// Returns whether a load report was requested recently. Only then are requests counted for it.
     #[must_use]
     #[inline]
     pub fn is_reporting(&self) -> bool {

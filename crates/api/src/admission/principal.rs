@@ -23,6 +23,7 @@ pub(super) struct Grants {
     since: u64,
     /// `None` for a caller without any permission.
     account: Option<Arc<Account>>,
+    /// The permissions on all services and on the nodes, as opposed to those on one service.
     wide_reads: WideGrants,
     wide_writes: WideGrants,
 }
@@ -81,6 +82,7 @@ impl Principal {
     pub fn user_in(&self, view: &ReadView) -> Option<(&str, auth::User)> {
         let caller = self.caller()?;
         let user = auth::user(&view.view, &caller.user)?;
+        // A fixed token is stored as a role of its user, so it survives a change of the password.
         let is_valid = match self.fixed_token() {
             Some(token) => user.roles.contains(&token.role()),
             None => user.since <= caller.auth_revision,
@@ -104,6 +106,7 @@ impl Principal {
 /// Caches permissions until the auth revision changes, so that a DNS query reads nothing from the store.
 #[derive(Default)]
 pub(super) struct PrincipalCache {
+    /// The applied index at which `auth_revision` was last read.
     applied: Option<LogIndex>,
     auth_revision: u64,
     by_user: HashMap<String, Principal>,
@@ -112,9 +115,11 @@ pub(super) struct PrincipalCache {
 impl PrincipalCache {
     /// `verified_at` is the auth revision at which the user's password was checked, if one was.
     pub(super) fn get(&mut self, view: &ReadView, user: &str, verified_at: Option<u64>) -> Option<Principal> {
-        if self.applied.replace(view.applied) != Some(view.applied) {
+        if self.applied != Some(view.applied) {
+            self.applied = Some(view.applied);
             let revision = auth::status(&view.view).revision;
-            if std::mem::replace(&mut self.auth_revision, revision) != revision {
+            if self.auth_revision != revision {
+                self.auth_revision = revision;
                 self.by_user.clear();
             }
         }
@@ -128,7 +133,8 @@ impl PrincipalCache {
         }
 
         let principal = self.by_user.get(user)?;
-        let since = principal.grants.as_ref()?.since;
-        verified_at.is_none_or(|revision| revision >= since).then(|| principal.clone())
+        let password_since = principal.grants.as_ref()?.since;
+        let has_password_changed = verified_at.is_some_and(|revision| revision < password_since);
+        if has_password_changed { None } else { Some(principal.clone()) }
     }
 }

@@ -78,6 +78,7 @@ impl ReadMeter {
     /// Fails if it does not fit the budget.
     pub fn json(&self, value: &impl Serialize) -> Result<Bytes, Exhausted> {
         if !self.may_continue() {
+            // The result will be discarded.
             return Ok(Bytes::new());
         }
         JsonReply::build(&self.memory, |out| out.encode(value)).map(|(bytes, charge)| attach(bytes, charge))
@@ -106,6 +107,7 @@ impl Admitted {
     ) -> Result<(T, Charge), Status> {
         {
             let mut meter = ReadMeter::new(&self.api.memory, INLINE_BYTES);
+            // `None` means that a scan gave up in a long run of deleted keys.
             if let Some(Ok(result)) = with_bounded_scans(view, |view| read(view, &mut meter))
                 && meter.may_continue()
             {
@@ -179,7 +181,8 @@ impl KeyFeed {
             // The history is compacted, a revision is very large, or the member has too many watchers.
             tokio::time::sleep(REWATCH_INTERVAL).await;
             let current = self.api.handle.read_view().position.revision;
-            if std::mem::replace(&mut self.after, current) != current {
+            if self.after != current {
+                self.after = current;
                 report(KeyChange::Unknown);
             }
         }

@@ -15,6 +15,7 @@ use crate::{
 };
 
 const MAX_LEASES: usize = 50;
+/// The keys shown for each lease of a list, and for a lease that is requested by its ID.
 const LISTED_KEYS: usize = 3;
 const DETAILED_KEYS: usize = 200;
 /// The keys that are examined per page, and per lease or lock. Consoles poll these lists, so this is less than for a search.
@@ -73,6 +74,7 @@ fn entry(
         }
     });
 
+    // In etcd's notation, the range from `\0` to `\0` is all keys.
     let may_read_all_keys = || scope.readable.cover(&[0], &[0]);
     (is_readable && (entry.key_count > 0 || may_read_all_keys())).then_some(entry)
 }
@@ -106,7 +108,13 @@ pub(super) fn walk(
 ) -> Option<i64> {
     let mut allowance = Allowance::of_keys(MAX_EXAMINED_KEYS);
     let mut leases = lease::starting_at(&scope.store.view, LeaseId(from.unwrap_or(i64::MIN)));
-    let (last, _) = leases.find(|(id, stored)| !visit(*id, stored.grant, &mut allowance) || allowance.is_spent())?;
+    let last = loop {
+        let (id, stored) = leases.next()?;
+        let wants_more = visit(id, stored.grant, &mut allowance);
+        if !wants_more || allowance.is_spent() {
+            break id;
+        }
+    };
     leases.next().map(|(next, _)| cursor_between(last.0, next.0))
 }
 

@@ -44,6 +44,7 @@ impl LockDirectory {
     #[must_use]
     pub fn find(&self, keys: &[LockKeyId]) -> Vec<LockClient> {
         let entries = self.entries();
+        // If several streams of a session list the key, the newest one counts.
         let find = |key: &LockKeyId| {
             let (_, Entry { client, holds, since_unix_ms }) =
                 entries.range((*key, 0)..=(*key, u64::MAX)).next_back()?;
@@ -53,6 +54,7 @@ impl LockDirectory {
         keys.iter().take(MAX_KEYS_PER_QUERY).filter_map(find).collect()
     }
 
+    /// Returns the guard for a key's entry, which appears at its first update. `token` is the key's create revision.
     pub(crate) fn listing(self: &Arc<Self>, client: &Arc<LockClient>, token: Revision) -> Listing {
         let id = ((LeaseId(client.session), token), client.stream);
         Listing { directory: Arc::clone(self), client: Arc::clone(client), id }
@@ -113,6 +115,7 @@ pub(super) async fn fill(api: &Api, locks: &mut [LockEntry]) {
         let queries = others.map(|member| {
             Box::pin(tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, &keys)))
         });
+        // A member that times out adds nothing.
         clients.extend(join_all(queries.collect()).await.into_iter().flatten().flatten());
     }
 

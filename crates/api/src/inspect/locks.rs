@@ -58,13 +58,16 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
         let marker = format!("/{:x}", id.0);
         let mut prefixes = BTreeSet::new();
         leases::visit_keys(scope, id, allowance, |key| {
-            if prefixes.len() < MAX_LOCKS_PER_LEASE
-                && page_bytes < 2 * PAGE_BYTES
-                && let Some(prefix) = lock_prefix(key, marker.as_bytes())
-                && !locks.contains_key(prefix)
-                && is_readable(prefix)
-                && prefixes.insert(Bytes::copy_from_slice(prefix))
-            {
+            if prefixes.len() >= MAX_LOCKS_PER_LEASE || page_bytes >= 2 * PAGE_BYTES {
+                return;
+            }
+            let Some(prefix) = lock_prefix(key, marker.as_bytes()) else { return };
+            if locks.contains_key(prefix) || !is_readable(prefix) {
+                return;
+            }
+
+            let is_new = prefixes.insert(Bytes::copy_from_slice(prefix));
+            if is_new {
                 page_bytes += prefix.len() + key.len();
             }
         });
@@ -85,9 +88,16 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
 
 /// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`. `marker` is `/LEASE`.
 fn lock_prefix<'a>(key: &'a [u8], marker: &[u8]) -> Option<&'a [u8]> {
-    let with_position = session::queue_prefix(key)
-        .filter(|prefix| key[prefix.len() - 1..].strip_prefix(marker).is_some_and(|rest| rest.starts_with(b"/")));
-    with_position.or_else(|| Some(&key[..=key.strip_suffix(marker)?.len()]))
+    if let Some(prefix) = session::queue_prefix(key) {
+        // The prefix and the marker share a slash.
+        let after_name = &key[prefix.len() - 1..];
+        if after_name.strip_prefix(marker).is_some_and(|position| position.starts_with(b"/")) {
+            return Some(prefix);
+        }
+    }
+
+    let name = key.strip_suffix(marker)?;
+    Some(&key[..=name.len()])
 }
 
 fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut Allowance) -> pb::LockEntry {
@@ -101,6 +111,7 @@ fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut
     });
     let mut lock = pb::LockEntry { prefix: prefix.clone(), length: keys.len() as u64, truncated, ..Default::default() };
     if truncated {
+        // The oldest key, which holds the lock, may be among those that were not read.
         return lock;
     }
 

@@ -45,7 +45,8 @@ pub(super) struct ClusterSample {
     pub(super) leader: Option<MemberId>,
     pub(super) members: Vec<(Member, Probed)>,
     /// When the collection began and ended, in Unix milliseconds.
-    pub(super) period_ms: (i64, i64),
+    pub(super) began_ms: i64,
+    pub(super) ended_ms: i64,
 }
 
 impl Samples {
@@ -64,8 +65,8 @@ impl Samples {
         let probes = members.into_iter().map(|member| Box::pin(self.probe(handle, member))).collect();
         let (leader, members) = tokio::join!(confirmed_leader(handle), join_all(probes));
 
-        let sample =
-            Arc::new(ClusterSample { leader, members, period_ms: (began_ms, chrono::Utc::now().timestamp_millis()) });
+        let ended_ms = chrono::Utc::now().timestamp_millis();
+        let sample = Arc::new(ClusterSample { leader, members, began_ms, ended_ms });
         *latest = Some((Instant::now(), Arc::clone(&sample)));
         sample
     }

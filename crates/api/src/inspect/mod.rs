@@ -64,6 +64,7 @@ struct Scope {
 impl Scope {
     async fn of(api: &Api, metadata: &Metadata) -> Result<Self, Error> {
         api.permit(metadata, &Request::AnyUser).await?;
+        // `permit` has rate-limited and audited the call. The permissions must come from the view that is listed.
         let store = api.handle.read_view();
         let caller = api.authorize_in_view(&store, metadata, &Request::AnyUser)?;
         let readable = state::readable_ranges(&store.view, caller.as_ref())?;
@@ -78,7 +79,9 @@ impl Scope {
             (from, Some(to)) => KeyRange::Between { from, to: Bytes::copy_from_slice(to) },
             (from, None) => KeyRange::From(from),
         };
-        self.readable.within(prefix.max(from), (end[..] != [0]).then_some(&end[..])).map(range).collect()
+        // An end of `\0` means that there is no upper bound.
+        let upper_bound = if end[..] == [0] { None } else { Some(&end[..]) };
+        self.readable.within(prefix.max(from), upper_bound).map(range).collect()
     }
 }
 

@@ -1,4 +1,10 @@
 //! One acquisition of a stream, from entering the queue until its key is gone.
+//!
+//! Its task writes a key into the lock's queue (`enter`), waits for the grant (`wait`), and holds the lock until the client
+//! releases it or the key disappears (`hold`). The task returns the final event. An error ends the whole stream.
+//!
+//! The key is `NAME/SESSION/PLACE`, where the *place* is a number that tells a session's keys apart. The stream's *sweep* deletes
+//! the session's keys that are not in `Context::keys_in_use`.
 
 use std::{rc::Rc, time::Duration};
 
@@ -43,10 +49,12 @@ pub(super) struct Acquisition {
     context: Rc<Context>,
     id: u64,
     options: AcquireOptions,
+    /// The key is `NAME/SESSION`, as etcd's clients write it.
     has_etcd_key: bool,
     released: oneshot::Receiver<ReleaseLock>,
     /// Counts towards the member's limit on waiters until the grant.
     waiter_permit: Option<OwnedSemaphorePermit>,
+    /// Shows operators which client is behind the key.
     listing: Option<Listing>,
     is_held: bool,
     has_ended: bool,
@@ -63,6 +71,7 @@ impl Acquisition {
             lease: context.session.0,
             // A slice would keep the connection's read buffer alive.
             value: Bytes::copy_from_slice(&request.value),
+            // `start` chooses the number.
             kind: AcquireKind::WaiterKey { number: 0, rule, wait_mode },
             releases: Vec::new(),
             // With etcd's key comes etcd's promise that a holder's key is the oldest.
@@ -92,11 +101,13 @@ impl Acquisition {
             return Ok(rejection(self.id, BAD_ETCD_KEY));
         }
         if wait_mode == WaitMode::None {
+            // Otherwise the lock could be busy only because of a key that this client has already released.
             context.released_through(last_release).await;
         }
-        let turn = tokio::select! {
+
+        let creation_permit = tokio::select! {
             biased;
-            turn = context.creations.acquire() => turn,
+            creation_permit = context.creations.acquire() => creation_permit,
             _ = &mut self.released => return Ok(final_event(self.id, State::Released)),
         };
         self.authorize().await?;
@@ -105,13 +116,15 @@ impl Acquisition {
         let numbered = AcquireKind::WaiterKey { number: place, rule, wait_mode };
         self.options.kind = if self.has_etcd_key { AcquireKind::Lock } else { numbered };
         let key = self.options.key(context.session.0);
-        if !context.keys_in_use.borrow_mut().insert(key.clone()) {
+        // Places are unique, so only etcd's key can be in use already.
+        let is_new_key = context.keys_in_use.borrow_mut().insert(key.clone());
+        if !is_new_key {
             return Ok(rejection(self.id, BAD_ETCD_KEY));
         }
 
         let mut was_unknown = false;
         let entered = self.enter(&mut was_unknown).await;
-        drop(turn);
+        drop(creation_permit);
         let event = match entered {
             Ok(Entered { waiter, queue_was_empty, .. }) => {
                 if queue_was_empty {
@@ -127,6 +140,7 @@ impl Acquisition {
 
         context.keys_in_use.borrow_mut().remove(&key);
         if was_unknown {
+            // A delayed write could still create the key, so its place is not used again.
             context.sweep_needed.notify_one();
         } else if event.state() != State::Lost {
             context.free_place(place);
@@ -142,7 +156,12 @@ impl Acquisition {
         let stored = mvcc::get(&self.context.api.handle.read_view().view, &key)?;
 
         let is_own = key.starts_with(&prefix) && stored.lease == lease && stored.create_revision == last.token;
-        let is_adopted = is_own && self.context.keys_in_use.borrow_mut().insert(key.clone());
+        if !is_own {
+            return None;
+        }
+
+        // This fails if another entry of the client's table has named the same key.
+        let is_adopted = self.context.keys_in_use.borrow_mut().insert(key.clone());
         let revision = Revision(last.token);
         is_adopted.then_some(WaiterKey { prefix, key, revision, lease, written: None, is_creator: false })
     }
@@ -150,10 +169,11 @@ impl Acquisition {
     /// Continues from the last event that an earlier stream delivered.
     pub(super) async fn resume(mut self, waiter: WaiterKey, last: LockEvent) -> Result<LockEvent, Error> {
         self.is_held = last.state() == State::Held;
-        if (1..self.since_unix_us / 1_000).contains(&last.since_unix_ms) {
+        let is_in_the_past = (1..self.since_unix_us / 1_000).contains(&last.since_unix_ms);
+        if is_in_the_past {
             self.since_unix_us = last.since_unix_ms * 1_000;
         }
-        self.list(&waiter);
+        self.update_listing(&waiter);
 
         let event = self.wait_and_hold(&waiter).await?;
         self.context.keys_in_use.borrow_mut().remove(&waiter.key);
@@ -165,9 +185,12 @@ impl Acquisition {
     }
 
     /// Writes the key. A release does not interrupt this, so that the deletion follows the write.
+    ///
+    /// Sets `was_unknown` if an attempt failed with an unknown outcome.
     async fn enter(&mut self, was_unknown: &mut bool) -> Result<Entered, Error> {
         let Context { api, metadata, session, offered_release, .. } = &*self.context;
         let prefix = queue_prefix(&self.options.name);
+        // If the client has just released the same lock, this transaction deletes the old key too (`offer_release`).
         let offer = offered_release.borrow_mut().take_if(|offer| offer.request.key.starts_with(&prefix));
         self.options.releases.extend(offer.as_ref().map(|offer| offer.request.clone()));
 
@@ -207,18 +230,21 @@ impl Acquisition {
         };
 
         if outcome == WaitOutcome::NotYet {
-            self.delete(waiter, true).await?;
+            // The client asked not to wait. It never held the lock, so it has no writes in flight under it.
+            let writes_completed = true;
+            self.delete(waiter, writes_completed).await?;
             return Ok(Some(State::Busy));
         }
         self.authorize().await?;
         let view = api.handle.read_view();
-        if outcome == WaitOutcome::Never || !waiter.is_held(&view) {
+        if outcome == WaitOutcome::Never || !waiter.exists_in(&view) {
             return Ok(Some(State::Lost));
         }
         self.grant(waiter, view.position.revision);
         Ok(None)
     }
 
+    /// Waits until the client releases the lock or its key is deleted, and returns the final state.
     async fn hold(&mut self, waiter: &WaiterKey) -> Result<State, Error> {
         let api = Rc::clone(&self.context.api);
         let deleted = async {
@@ -233,7 +259,7 @@ impl Acquisition {
 
         // The next waiter can be granted the lock before this key is gone.
         self.listing = None;
-        if !waiter.is_held(&api.handle.read_view()) {
+        if !waiter.exists_in(&api.handle.read_view()) {
             return Ok(State::Lost);
         }
         if self.offer_release(release_request(waiter, release.writes_completed)).await {
@@ -249,6 +275,7 @@ impl Acquisition {
         self.context.offered_release.replace(Some(OfferedRelease { request, committed }));
         tokio::task::yield_now().await;
 
+        // Withdraw the offer if no acquisition has taken it. That drops `committed`, so `outcome` fails.
         self.context.offered_release.borrow_mut().take_if(|offer| offer.request.token == token);
         outcome.await.is_ok()
     }
@@ -268,7 +295,7 @@ impl Acquisition {
 
     /// Tells the client and operators of the current state.
     fn announce(&mut self, waiter: &WaiterKey, revision: Revision) {
-        self.list(waiter);
+        self.update_listing(waiter);
         let event = LockEvent {
             id: self.id,
             state: if self.is_held { State::Held } else { State::Waiting }.into(),
@@ -282,7 +309,7 @@ impl Acquisition {
         let _ = self.context.progress.send(event);
     }
 
-    fn list(&mut self, waiter: &WaiterKey) {
+    fn update_listing(&mut self, waiter: &WaiterKey) {
         let Context { api, client, .. } = &*self.context;
         let listing = self.listing.get_or_insert_with(|| api.inspector.lock_clients.listing(client, waiter.revision));
         listing.update(self.is_held, self.since_unix_us / 1_000);

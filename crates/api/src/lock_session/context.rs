@@ -1,4 +1,7 @@
 //! The state that the tasks of one stream share, and their writes.
+//!
+//! A lock's key is `NAME/SESSION/PLACE`, where the *place* is a number that tells a session's keys apart. A session's streams
+//! are numbered from 1. Each later one *resumes* the session, and its *sweep* deletes the keys that the client no longer wants.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,7 +28,7 @@ use crate::{
     inspect::lock_clients,
     pipeline::metadata::Metadata,
     services::session::HeldSession,
-    wait_queue::waiter_key::{self, RETRY_DELAY, is_unknown},
+    wait_queue::waiter_key::{self, RETRY_DELAY, has_unknown_outcome},
 };
 
 /// The lower bits of a place count within a stream, and the others are the stream's number.
@@ -72,6 +75,7 @@ impl Context {
         start: &StartSession,
         progress: mpsc::UnboundedSender<LockEvent>,
     ) -> Self {
+        let is_resumed = session.stream > 1;
         Self {
             api: Rc::clone(api),
             metadata: session.metadata.clone(),
@@ -80,7 +84,7 @@ impl Context {
             key_prefix: Bytes::copy_from_slice(&start.key_prefix),
             client: Arc::new(lock_clients::describe(session, &start.process.clone().unwrap_or_default())),
             keys_in_use: RefCell::default(),
-            pending_releases: watch::Sender::new(BTreeSet::from_iter((session.stream > 1).then_some(FIRST_SWEEP))),
+            pending_releases: watch::Sender::new(BTreeSet::from_iter(is_resumed.then_some(FIRST_SWEEP))),
             offered_release: RefCell::default(),
             sweep_needed: Notify::new(),
             has_session_ended: Cell::new(false),
@@ -126,6 +130,7 @@ impl Context {
         loop {
             match retry_write(&mut was_unknown, async || self.try_delete(release).await).await {
                 Err(Error::PrefixBusy | Error::Corrupt) => tokio::time::sleep(RETRY_DELAY).await,
+                // If the key is gone after an attempt with an unknown outcome, that attempt may have deleted it.
                 deleted => return Ok(deleted? || was_unknown),
             }
         }
@@ -154,7 +159,7 @@ pub(super) async fn retry_write<T>(
 ) -> Result<T, Error> {
     loop {
         match write().await {
-            Err(error) if is_unknown(error) => *was_unknown = true,
+            Err(error) if has_unknown_outcome(error) => *was_unknown = true,
             Err(Error::RequestTooManyRequests | Error::AuthOldRevision) => {}
             outcome => return outcome,
         }

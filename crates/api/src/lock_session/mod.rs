@@ -58,9 +58,11 @@ pub(crate) async fn run(
         return Ok(());
     }
 
+    // A client that resumes its session first repeats the acquisitions that it still wants.
     let mut table = Table::new(api, &session, &start);
     let resumed = read_resumed(&mut messages, start.resumed).await?;
     if !resumed.is_empty() {
+        // Their keys are looked up in the local store, which must be current.
         api.handle.linearizable().await.map_err(|error| session.detach(error))?;
     }
     let first = LockSessionResponse {

@@ -43,6 +43,8 @@ pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
         }
 
         context.finish_release(FIRST_SWEEP);
+
+        // Scan again once the store has changed or an acquisition asks for it, but at most once per interval.
         let interval = MIN_INTERVAL.max(INTERVAL_PER_KEY * examined);
         tokio::time::sleep(interval).await;
         while handle.read_view().position.revision == revision {
@@ -65,6 +67,7 @@ async fn scan(context: &Context) -> Result<Scan, Error> {
         let mut bytes = 0;
         let _ = lease::visit_keys(&view.view, session, &mut |key| {
             scan.examined = scan.examined.saturating_add(1);
+            // The keys of a later stream are not this one's to delete.
             if !in_use.contains(key)
                 && creating_stream(key, session).is_some_and(|number| (1..=stream).contains(&number))
             {
@@ -95,6 +98,8 @@ async fn delete_all(context: &Rc<Context>, unwanted: Vec<ReleaseRequest>) -> Res
 /// Returns the stream number in a key of the form `NAME/SESSION/PLACE[/shared]`.
 fn creating_stream(key: &[u8], session: LeaseId) -> Option<u64> {
     let mut parts = std::str::from_utf8(&key[queue_prefix(key)?.len()..]).ok()?.split('/');
-    parts.next().filter(|lease| *lease == hexadecimal(session.0))?;
+    if parts.next()? != hexadecimal(session.0) {
+        return None;
+    }
     Some(u64::from_str_radix(parts.next()?, 16).ok()? >> PLACE_BITS)
 }

@@ -1,4 +1,7 @@
 //! The acquisitions of one stream: admits them, passes on their releases, and collects their events.
+//!
+//! Each acquisition runs in a task, and has an entry here until its final event. A client that lost its stream *resumes* on a new
+//! one by sending its acquisitions again. A *sweep* then deletes the session's other lock keys.
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
@@ -48,11 +51,14 @@ enum Release {
 /// Dropping it stops all tasks, and leaves the keys to the session's next stream.
 pub(super) struct Table {
     context: Rc<Context>,
+    /// By the ID that the client gave the acquisition.
     entries: BTreeMap<u64, Entry>,
     bytes: usize,
+    /// The number of the latest release. Releases are numbered in order of arrival, after the first sweep.
     last_release: u64,
     /// Each returns a final event, or the error that ends the stream.
     tasks: JoinSet<Result<LockEvent, Error>>,
+    /// The events that are not final: waiting and held.
     progress: mpsc::UnboundedReceiver<LockEvent>,
 }
 
@@ -73,6 +79,7 @@ impl Table {
     pub(super) fn resume(&mut self, resumed: Vec<AcquireLock>) -> Result<Vec<LockEvent>, Status> {
         let mut events = Vec::new();
         for mut request in resumed {
+            // `last` is the last event that the client received. Without a token in it, the client knows of no key, and starts anew.
             let Some(last) = request.last.take().filter(|last| last.token != 0) else {
                 events.extend(self.acquire(request)?);
                 continue;
@@ -81,6 +88,7 @@ impl Table {
             let (release, released) = oneshot::channel();
             let acquisition = Acquisition::new(&self.context, &request, released);
             if let Some(waiter) = acquisition.adopt_key(&last) {
+                // The client may already hold this lock, so it is charged even beyond the budget.
                 let memory =
                     self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.force(Pool::Watches, bytes));
                 self.insert(&request, release, memory);
@@ -126,8 +134,8 @@ impl Table {
 
         self.last_release += 1;
         self.context.pending_releases.send_if_modified(|pending| pending.insert(self.last_release));
-        if let Release::NotRequested(task) = std::mem::replace(&mut entry.release, Release::Pending(self.last_release))
-        {
+        let previous = std::mem::replace(&mut entry.release, Release::Pending(self.last_release));
+        if let Release::NotRequested(task) = previous {
             // A task that has just ended responds with its own final event.
             let _ = task.send(request);
         }

@@ -37,32 +37,33 @@ pub(crate) struct Encoded {
     next: Option<Bytes>,
     rest: std::vec::IntoIter<Bytes>,
     /// None for a small message. It is released with the last chunk.
-    held: Option<Box<Held>>,
+    charged: Option<Box<Charged>>,
 }
 
-struct Held {
+/// A message's share of the memory budget and, after [`Encoded::pending_in`], of its connection's backlog.
+struct Charged {
     charge: Charge,
     pending: Option<Pending>,
 }
 
 impl Encoded {
     pub(crate) fn new(first: Bytes, rest: Vec<Bytes>) -> Self {
-        Self { next: Some(first), rest: rest.into_iter(), held: None }
+        Self { next: Some(first), rest: rest.into_iter(), charged: None }
     }
 
     /// Keeps the charge until the transport has dropped the last chunk.
-    pub(crate) fn with(self, charge: Option<Charge>) -> Self {
-        Self { held: charge.map(|charge| Box::new(Held { charge, pending: None })), ..self }
+    pub(crate) fn with_charge(self, charge: Option<Charge>) -> Self {
+        Self { charged: charge.map(|charge| Box::new(Charged { charge, pending: None })), ..self }
     }
 
     pub(crate) fn is_charged(&self) -> bool {
-        self.held.is_some()
+        self.charged.is_some()
     }
 
     /// Counts the charge as waiting for this connection's client.
     pub(crate) fn pending_in(mut self, backlog: &Backlog) -> Self {
-        if let Some(held) = &mut self.held {
-            held.pending = Some(backlog.add(held.charge.bytes()));
+        if let Some(charged) = &mut self.charged {
+            charged.pending = Some(backlog.add(charged.charge.bytes()));
         }
         self
     }
@@ -76,15 +77,19 @@ impl Encoded {
     pub(crate) fn next_chunk(&mut self) -> Option<Bytes> {
         let chunk = match &mut self.next {
             Some(next) if next.len() > SLICE_BYTES => next.split_to(SLICE_BYTES),
+            // Take the whole chunk, and move the following one up.
             next => std::mem::replace(next, self.rest.next())?,
         };
-        if let Some(pending) = self.held.as_ref().and_then(|held| held.pending.as_ref()) {
+        if let Some(pending) = self.charged.as_ref().and_then(|charged| charged.pending.as_ref()) {
             pending.backlog().record_transfer(chunk.len());
         }
-        Some(match self.held.take_if(|_| self.next.is_none()) {
-            Some(held) => memory::attach(chunk, held),
-            None => chunk,
-        })
+
+        // The last chunk carries the charge, which is released when the transport drops that chunk.
+        let is_last = self.next.is_none();
+        if is_last && let Some(charged) = self.charged.take() {
+            return Some(memory::attach(chunk, charged));
+        }
+        Some(chunk)
     }
 
     /// Returns the number of remaining bytes.

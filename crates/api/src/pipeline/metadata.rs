@@ -45,7 +45,7 @@ pub(crate) struct Metadata {
     pub(crate) ticket: Option<Rc<Ticket>>,
     /// The call is part of another front end's request, which was already counted and charged to its user's rate.
     pub(crate) is_nested: bool,
-    /// No rate and no share of the writes limits the call.
+    /// The call keeps a lease, session or health check alive, so no rate and no share of the writes limits it.
     pub(crate) is_sign_of_life: bool,
     /// The change that another front end has validated. The call's message then only names the instance.
     pub(crate) registry_write: Option<Box<conclave_registry::Write>>,
@@ -75,6 +75,7 @@ impl Metadata {
                 "authorization" => &mut authorization,
                 _ => continue,
             };
+            // If a header is repeated, its first value counts.
             first.get_or_insert(value);
         }
         if let Some(version) = version
@@ -96,7 +97,7 @@ impl Metadata {
     }
 
     /// Charges a write of `bytes` to the connection until the returned guard is dropped.
-    pub(crate) fn portion(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
+    pub(crate) fn admit_write(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
         if self.is_sign_of_life {
             return Ok(None);
         }

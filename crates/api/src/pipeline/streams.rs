@@ -66,6 +66,8 @@ impl Requests {
 const FIELD_BYTES: usize = 11;
 
 /// An encoded message: at most one field of its own, and a body that other messages may share.
+///
+/// The field is the ID of a watch, because all watchers of an event share its encoding.
 #[derive(Debug)]
 pub struct SmallMessage {
     field: [u8; FIELD_BYTES],
@@ -144,7 +146,7 @@ impl Outgoing {
     /// Sends a message of bounded size, and charges it even if it does not fit the budget.
     pub(crate) async fn send(&self, message: Bytes) {
         let charge = (message.len() > UNCHARGED_BYTES).then(|| self.memory.force(Pool::Replies, message.len()));
-        self.send_encoded(Encoded::from(message).with(charge).pending_in(&self.backlog)).await;
+        self.send_encoded(Encoded::from(message).with_charge(charge).pending_in(&self.backlog)).await;
     }
 
     /// Sends a message that carries its own charge.
@@ -250,6 +252,7 @@ impl Stream for Responses {
 
 impl Running {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, Status>>> {
+        // The handler runs only once the transport has taken all its earlier output.
         if self.queue.borrow().parts.is_empty()
             && let Some(handler) = &mut self.handler
         {
@@ -272,6 +275,8 @@ impl Running {
         if self.handler.is_some() {
             return Poll::Pending;
         }
+
+        // The handler has finished and its output is sent. A failure becomes the last item.
         if let Some(tally) = &mut self.tally {
             tally.end(self.failure.as_ref().map_or(Ok(()), Err));
         }

@@ -17,7 +17,7 @@ pub(crate) struct Tally {
     api: Rc<Api>,
     method: Method,
     started: Instant,
-    open: bool,
+    has_ended: bool,
     /// `None` if the call is part of another front end's request, which records the cost.
     ticket: Option<Rc<Ticket>>,
     record: Option<Rc<Record>>,
@@ -33,7 +33,7 @@ impl Tally {
         span: Option<Span>,
     ) -> Self {
         api.calls.started(method as usize);
-        Self { api: Rc::clone(api), method, started: Instant::now(), open: true, ticket, record, span }
+        Self { api: Rc::clone(api), method, started: Instant::now(), has_ended: false, ticket, record, span }
     }
 
     /// Counts the request of a unary call.
@@ -56,6 +56,7 @@ impl Tally {
         if let Some(ticket) = &self.ticket {
             ticket.sent(bytes);
             if self.method.shape() != Shape::Unary {
+                // The load report cannot wait for the end of a stream.
                 ticket.report_cost(&self.api.admission);
             }
         }
@@ -70,10 +71,12 @@ impl Tally {
         }
     }
 
+    /// Records the outcome. Only the first one counts.
     pub(crate) fn end(&mut self, outcome: Result<(), &Status>) {
-        if !std::mem::take(&mut self.open) {
+        if self.has_ended {
             return;
         }
+        self.has_ended = true;
 
         let code = outcome.map_or_else(|status| status.code, |()| Code::Ok);
         if let Some(record) = self.record.take() {

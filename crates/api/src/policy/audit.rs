@@ -85,7 +85,7 @@ struct Details {
     succeeded: Option<bool>,
 }
 
-/// The result of a call or an authorization check.
+/// The result of a call or an authorization check. An error has its code, and its message if that is safe to log.
 type Outcome<'a> = Result<(), (Code, Option<&'a str>)>;
 
 impl fmt::Debug for Record {
@@ -118,13 +118,13 @@ impl Record {
         self.details.borrow_mut().message = message.clone();
     }
 
-    pub(crate) fn known(&self, caller: Option<&Caller>) {
+    pub(crate) fn record_caller(&self, caller: Option<&Caller>) {
         if let Some(caller) = caller {
             self.details.borrow_mut().user = Some(caller.user.clone());
         }
     }
 
-    pub(crate) fn succeeded(&self, succeeded: bool) {
+    pub(crate) fn record_txn_branch(&self, succeeded: bool) {
         self.details.borrow_mut().succeeded = Some(succeeded);
     }
 
@@ -135,6 +135,8 @@ impl Record {
             self.details.borrow_mut().denied = is_rejected;
             return;
         }
+
+        // A stream logs each check at once. Its method alone decides whether it is a read, so no message is needed.
         let kind = LineKind::of(is_rejected, describe::is_read(self.method, &Bytes::new()));
         if self.audit.accepts(kind) {
             let outcome = rejection.map_or(Ok(()), |error| Err((error.code(), Some(error.text()))));
@@ -167,6 +169,7 @@ impl Record {
         self.audit.send(self.line(&now(), &details, is_stream.then_some("end"), &operations, outcome));
     }
 
+    /// Formats one line. `stream` is `open` or `end` for a stream, and `None` for a unary call.
     fn line(
         &self,
         now: &str,

@@ -1,7 +1,7 @@
 //! Authenticates and authorizes API calls, using `state::authorize`.
 //!
 //! [`requirement`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler checks
-//! it after decoding. Reads use [`Api::reading`], which returns a view only to an authorized caller. Other calls use
+//! it after decoding. Reads use [`Api::permit_read`], which returns a view only to an authorized caller. Other calls use
 //! [`Api::permit`], whose result is proposed with the command.
 //!
 //! A permission or token may just have been granted through another member, so denials are confirmed against a
@@ -84,7 +84,7 @@ impl Api {
     }
 
     /// Runs the checks that do not depend on the request, and stores the caller in `metadata` for proposals.
-    pub(crate) async fn enter(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
+    pub(crate) async fn authorize_method(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
         if !self.handle.readiness().is_open() {
             Box::pin(self.wait_until_ready(method)).await?;
         }
@@ -107,6 +107,8 @@ impl Api {
             without_auth(metadata)
         };
         self.count_activity(metadata, request);
+
+        // Charge the write quotas of the keys' prefixes. A call that keeps a lease or health check alive is exempt.
         let caller = caller.and_then(|caller| {
             if !metadata.is_sign_of_life {
                 self.rates.take(|| self.handle.read_view(), request, Instant::now())?;
@@ -119,9 +121,10 @@ impl Api {
         caller
     }
 
+    /// Authorizes a request against the local view, and confirms a denial against a linearizable one.
     async fn permit_guarded(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         let rejection = match self.authorize_in_view(&self.handle.read_view(), metadata, request) {
-            Ok(caller) => return self.counted(metadata, caller, request),
+            Ok(caller) => return self.charge_user_rate(metadata, caller, request),
             Err(rejection) => rejection,
         };
         // Without a leader, no fresher view is available.
@@ -130,7 +133,7 @@ impl Api {
         }
         let view = self.handle.linearizable().await.map_err(|_| rejection)?;
         let caller = self.authorize_in_view(&view, metadata, request)?;
-        self.counted(metadata, caller, request)
+        self.charge_user_rate(metadata, caller, request)
     }
 
     #[inline]
@@ -154,12 +157,13 @@ impl Api {
     }
 
     /// Charges a permitted request to its user's rate limit.
-    fn counted(
+    fn charge_user_rate(
         &self,
         metadata: &Metadata,
         caller: Option<Caller>,
         request: &Request<'_>,
     ) -> Result<Option<Caller>, Error> {
+        // A nested call was charged by its own front end. The other two let a throttled user keep its checks and leases.
         let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
         if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
             self.admission.take_turn(ticket.sender().protocol, &caller.user)?;
@@ -169,12 +173,16 @@ impl Api {
 
     /// Authorizes the first step of a multi-step call and remembers the caller, because the call may outlive its token.
     /// Permissions are still checked at each step.
-    pub(crate) async fn begin(&self, mut metadata: Metadata, request: &Request<'_>) -> Result<Metadata, Error> {
+    pub(crate) async fn permit_and_remember(
+        &self,
+        mut metadata: Metadata,
+        request: &Request<'_>,
+    ) -> Result<Metadata, Error> {
         metadata.caller = self.permit(&metadata, request).await?;
         Ok(metadata)
     }
 
-    /// Checks that the caller that [`Api::begin`] remembered may still keep `session` alive.
+    /// Checks that the caller that [`Api::permit_and_remember`] remembered may still keep `session` alive.
     ///
     /// Its token may have expired, but nothing else may have invalidated it, such as a new password.
     pub(crate) async fn authorize_session(&self, metadata: &Metadata, session: LeaseId) -> Result<(), Error> {
@@ -190,6 +198,7 @@ impl Api {
             {
                 let account = auth::account(&view.view, &caller.user);
                 let user = account.user.as_ref().ok_or(Error::InvalidAuthToken)?;
+                // The token predates the user's password, or authentication has been disabled since it was issued.
                 if caller.auth_revision < user.since.max(account.status.tokens_since) {
                     return Err(Error::InvalidAuthToken);
                 }
@@ -208,13 +217,13 @@ impl Api {
     }
 
     /// Authorizes a read and returns the view to serve it from.
-    pub(crate) async fn reading(
+    pub(crate) async fn permit_read(
         &self,
         metadata: &Metadata,
         serializable: bool,
         request: &Request<'_>,
     ) -> Result<Arc<ReadView>, Error> {
-        let view = self.readable(metadata, serializable, request).await;
+        let view = self.authorized_view(metadata, serializable, request).await;
         self.count_activity(metadata, request);
         if let Some(record) = &metadata.record {
             record.record_authorization(request, view.as_ref().err().copied());
@@ -222,7 +231,7 @@ impl Api {
         view
     }
 
-    async fn readable(
+    async fn authorized_view(
         &self,
         metadata: &Metadata,
         serializable: bool,
@@ -233,12 +242,14 @@ impl Api {
             return without_auth(metadata).map(|_| view);
         }
         if let Ok(caller) = self.authorize_in_view(&view, metadata, request) {
-            self.counted(metadata, caller, request)?;
+            self.charge_user_rate(metadata, caller, request)?;
             return Ok(view);
         }
+
+        // Confirm the denial against a linearizable view. Only a serializable read does not have one yet.
         let view = if serializable { self.handle.linearizable().await? } else { view };
         let caller = self.authorize_in_view(&view, metadata, request)?;
-        self.counted(metadata, caller, request)?;
+        self.charge_user_rate(metadata, caller, request)?;
         Ok(view)
     }
 
@@ -251,7 +262,7 @@ impl Api {
     ) -> Result<Option<Caller>, Error> {
         let caller = self.caller(view, metadata)?;
         if let Some(record) = &metadata.record {
-            record.known(caller.as_ref());
+            record.record_caller(caller.as_ref());
         }
         if let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
             ticket.identify(&caller.user);
@@ -262,6 +273,7 @@ impl Api {
         } else {
             state::authorize(&view.view, caller.as_ref(), request)?;
         }
+        // Defining a health check or writing the registry's own keys needs further permissions.
         super::health_checks::authorize(view, caller.as_ref(), request)?;
         Ok(caller)
     }
@@ -285,11 +297,14 @@ impl Api {
             let auth_revision = auth::status(&view.view).revision;
             return Ok(metadata.certified.clone().map(|user| Caller { user, auth_revision }));
         };
+
         let token = token.as_bytes();
         let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
         if let Some(jwt) = &self.jwt {
             return jwt.verify(token).map(Some).ok_or(Error::InvalidAuthToken);
         }
+
+        // A simple token, as opposed to a JWT, is looked up in the replicated state.
         let (hash, index) = tokens::parse(token).ok_or(Error::InvalidAuthToken)?;
         let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
         let account = auth::account(&view.view, &issued.user);

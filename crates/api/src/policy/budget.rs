@@ -81,7 +81,7 @@ impl<'a> MemoryWait<'a> {
         Ok(())
     }
 
-    /// Waits until the charge that failed would fit.
+    /// Waits until the charge that failed would fit. A `permanent` failure is a charge that can never fit.
     pub(crate) async fn until_free(&mut self, exhausted: Exhausted) -> Result<(), Status> {
         if exhausted.permanent {
             return Err(exhausted.into());
@@ -102,6 +102,7 @@ impl Api {
     }
 
     /// Runs `build` on a reader thread once `needed` bytes are free. If it runs out of memory, waits for more and runs it again.
+    /// A caller that cannot estimate the size passes 0.
     ///
     /// It holds no memory while it waits, so waiting reads cannot block each other.
     pub(crate) async fn build<T: Send + 'static>(
@@ -117,20 +118,22 @@ impl Api {
             let memory = self.memory.clone();
             let failure: Status = match check(&memory) {
                 Err(exhausted) => exhausted.into(),
+                // The reader checks again, because the job may wait in the pool's queue.
                 Ok(()) => match self.readers.run(move || check(&memory).map(|()| build(&memory))).await {
-                    Ok(Ok(Ok(built))) => return Ok(built),
-                    Ok(Ok(Err(BuildError::Failed(status)))) => return Err(status),
-                    Ok(Ok(Err(BuildError::Memory(exhausted)))) if exhausted.permanent => return Err(exhausted.into()),
-                    Ok(Ok(Err(BuildError::Memory(exhausted)))) => {
-                        // Doubling keeps the work of all failed attempts proportional to the result.
-                        needed = exhausted
-                            .requested
-                            .saturating_mul(2)
-                            .min(largest_guess(&self.memory))
-                            .max(exhausted.requested);
-                        exhausted.into()
-                    }
+                    Ok(Ok(attempt)) => match attempt {
+                        Ok(built) => return Ok(built),
+                        Err(BuildError::Failed(status)) => return Err(status),
+                        Err(BuildError::Memory(exhausted)) if exhausted.permanent => return Err(exhausted.into()),
+                        Err(BuildError::Memory(exhausted)) => {
+                            // Doubling keeps the work of all failed attempts proportional to the result.
+                            let doubled = exhausted.requested.saturating_mul(2);
+                            needed = doubled.min(largest_guess(&self.memory)).max(exhausted.requested);
+                            exhausted.into()
+                        }
+                    },
+                    // The second check failed, so `build` did not run.
                     Ok(Err(exhausted)) => exhausted.into(),
+                    // The pool's queue is full.
                     Err(error @ Error::RequestTooManyRequests) => error.into(),
                     Err(error) => return Err(error.into()),
                 },
@@ -152,7 +155,7 @@ impl Api {
                 Method::Put | Method::DeleteRange | Method::Txn => applied_without_reply(exhausted),
                 _ => exhausted.into(),
             })?;
-            reply = reply.with(Some(charge));
+            reply = reply.with_charge(Some(charge));
         }
         Ok(reply.pending_in(backlog))
     }

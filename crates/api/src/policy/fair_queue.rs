@@ -43,6 +43,12 @@ impl<J> Account<J> {
         self.charged + self.last_cost
     }
 
+    /// The arrival number of the first waiting job, which must exist.
+    fn first_arrival(&self) -> u64 {
+        let (arrival, _) = &self.jobs[0];
+        *arrival
+    }
+
     fn is_busy(&self) -> bool {
         self.running > 0 || !self.jobs.is_empty()
     }
@@ -109,17 +115,18 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
     fn cheapest_client(&self) -> Option<C> {
         self.waiting_accounts()
             .filter(|(_, account)| account.running == 0 && account.charged <= self.clock)
-            .min_by_key(|&(client, account)| (self.known_costs.get(client).copied(), account.jobs[0].0))
+            .min_by_key(|&(client, account)| (self.known_costs.get(client).copied(), account.first_arrival()))
             .map(|(client, _)| *client)
     }
 
     /// Running jobs are not charged yet, so their number comes first.
     fn least_charged_client(&self) -> Option<C> {
         self.waiting_accounts()
-            .min_by_key(|(_, account)| (account.running, account.expected_charge(), account.jobs[0].0))
+            .min_by_key(|(_, account)| (account.running, account.expected_charge(), account.first_arrival()))
             .map(|(client, _)| *client)
     }
 
+    /// Charges a job that has ended to its client, and forgets the idle clients that owe no time.
     pub(super) fn finish(&mut self, client: C, cost: Duration) {
         let busy_clients = self.accounts.values().filter(|account| account.is_busy()).count();
         let Some(account) = self.accounts.get_mut(&client) else { return };

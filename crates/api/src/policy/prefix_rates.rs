@@ -72,8 +72,8 @@ impl Rates {
         // Check all buckets before charging any, so that a rejected request costs nothing.
         for (prefix, (per_second, bucket)) in buckets.iter_mut() {
             if keys.iter().any(|key| key.starts_with(prefix)) {
-                *bucket = bucket.filled(now, (*per_second).into());
-                if !bucket.has_some() {
+                *bucket = bucket.refilled(now, (*per_second).into());
+                if !bucket.has_token() {
                     return Err(Error::PrefixBusy);
                 }
             }

@@ -25,7 +25,9 @@ thread_local! {
     static JOBS_AHEAD: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Returns how many jobs were ahead of those whose results this thread has received since the last call.
+/// Returns and resets this thread's count of the jobs that its requests waited behind, for the slow-request log.
+///
+/// [`Readers::run`] adds to it when a result arrives, so taking it after a poll attributes it to the polled request.
 #[inline]
 pub fn take_jobs_ahead() -> u64 {
     JOBS_AHEAD.take()
@@ -82,7 +84,7 @@ impl Readers {
         let pool = Self(Arc::new(Shared { state }));
         for number in 0..threads {
             let shared = Arc::clone(&pool.0);
-            thread::Builder::new().name(format!("{name}-{number}")).spawn(move || shared.work())?;
+            thread::Builder::new().name(format!("{name}-{number}")).spawn(move || shared.run_jobs())?;
         }
         Ok(pool)
     }
@@ -130,7 +132,10 @@ impl Shared {
     fn push(&self, run: Run) -> Option<Job> {
         let mut state = lock(&self.state);
         let job = Job { queued: Instant::now(), ended_before: state.ended_jobs, run };
-        let rejected = state.queue.push(task::try_id(), job).inspect(|_| state.load.rejected += 1);
+        let rejected = state.queue.push(task::try_id(), job);
+        if rejected.is_some() {
+            state.load.rejected += 1;
+        }
         let idle = state.idle.pop();
         drop(state);
 
@@ -140,7 +145,7 @@ impl Shared {
         rejected
     }
 
-    fn work(&self) {
+    fn run_jobs(&self) {
         let own_id = thread::current().id();
         let mut state = lock(&self.state);
         while !state.is_closed {

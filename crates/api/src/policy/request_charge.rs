@@ -22,6 +22,7 @@ const MAX_MEMBER_UNREAD_BYTES: usize = 32 << 20;
 /// The memory of the request that a call is receiving.
 pub struct RequestCharge {
     charge: Charge,
+    /// The same bytes in the connection's backlog: memory that only the client can free.
     pending: Pending,
 }
 
@@ -104,6 +105,7 @@ struct Unread<'a> {
 }
 
 impl<'a> Unread<'a> {
+    /// Returns `None` if the total would exceed `max_bytes`. Dropping the unused guard then undoes the addition.
     fn add(total: &'a AtomicUsize, bytes: usize, max_bytes: usize) -> Option<Self> {
         let before = total.fetch_add(bytes, Relaxed);
         let unread = Self { total, bytes };

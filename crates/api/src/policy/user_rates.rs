@@ -1,6 +1,7 @@
 //! Limits each user's request rate with a token bucket that holds one second's allowance.
 //!
-//! Signs of life are exempt, so a throttled user keeps its leases. No limit applies while authentication is disabled.
+//! Renewals of leases, sessions and health checks are exempt, so a throttled user keeps them. No limit applies while
+//! authentication is disabled.
 
 use std::{
     collections::HashMap,
@@ -33,7 +34,7 @@ impl Bucket {
         Self { remaining: per_second, at: now }
     }
 
-    pub(crate) fn has_some(self) -> bool {
+    pub(crate) fn has_token(self) -> bool {
         self.remaining >= 1.0
     }
 
@@ -41,7 +42,7 @@ impl Bucket {
         self.remaining -= 1.0;
     }
 
-    pub(crate) fn filled(self, now: Instant, per_second: f64) -> Self {
+    pub(crate) fn refilled(self, now: Instant, per_second: f64) -> Self {
         let gained = now.saturating_duration_since(self.at).as_secs_f64() * per_second;
         Self { remaining: (self.remaining + gained).min(per_second), at: now }
     }
@@ -61,12 +62,12 @@ impl UserRateLimiter {
         let Some(per_second) = self.per_second else { return Ok(()) };
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         if buckets.len() >= EVICTION_THRESHOLD && !buckets.contains_key(user) {
-            buckets.retain(|_, bucket| bucket.filled(now, per_second).remaining < per_second);
+            buckets.retain(|_, bucket| bucket.refilled(now, per_second).remaining < per_second);
         }
 
         let found = buckets.get(user).copied().unwrap_or_else(|| Bucket::full(now, per_second));
-        let mut bucket = found.filled(now, per_second);
-        let is_allowed = bucket.has_some();
+        let mut bucket = found.refilled(now, per_second);
+        let is_allowed = bucket.has_token();
         if is_allowed {
             bucket.take();
         }

@@ -74,8 +74,9 @@ fn encode_quorum_check(api: &Api, advice: QuorumCheck) -> Bytes {
 pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ReplaceRequest = codec::decode(message)?;
     super::upgrade::require_cluster_level(api, MemberId(request.new_id))?;
+    // The leader sets `not_ready` if the new member has not caught up.
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
-    cluster::changed(api, metadata, Kind::MemberReplace(command)).await?;
+    cluster::propose_change(api, metadata, Kind::MemberReplace(command)).await?;
 
     // The old voter is removed when Raft leaves the joint configuration. Wait up to ten election timeouts for that.
     let mut polls_left = api.limits.election_timeout.as_millis() * 10 / POLL_INTERVAL.as_millis();
@@ -87,7 +88,8 @@ pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
         polls_left = polls_left.checked_sub(1).ok_or(Error::Timeout)?;
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let response = pb::ReplaceResponse { header: Some(api.current_header()), members: cluster::listed(members) };
+    let response =
+        pb::ReplaceResponse { header: Some(api.current_header()), members: cluster::encode_members(members) };
     Ok(codec::encode(&response))
 }
 

@@ -12,7 +12,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
 
-use super::kv::expect_reply;
+use super::kv::encoded_response;
 use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
@@ -30,13 +30,13 @@ pub(crate) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let command = entry::Alarm { r#type: request.alarm, member: request.member_id, raised };
     let caller = api.permit(&metadata, &Request::Root).await?;
     let response = api.handle.propose_for(caller, command::Kind::Alarm(command), Bytes::new()).await?;
-    Ok(expect_reply!(api, response, Alarm))
+    Ok(encoded_response!(api, response, Alarm))
 }
 
 /// Lists the alarms of one type, or all. As in etcd, the request's member ID is ignored. The read is linearizable, so a
 /// cleared alarm is never listed.
 async fn list(api: &Api, metadata: &Metadata, kind: Kind) -> Result<Bytes, Status> {
-    let view = api.reading(metadata, false, &Request::AnyUser).await?;
+    let view = api.permit_read(metadata, /* serializable */ false, &Request::AnyUser).await?;
     let wanted = |alarm: &Alarm| kind == Kind::NONE || alarm.kind == kind;
     let alarms = alarm::all(&view.view).into_iter().filter(wanted);
     let response = pb::AlarmResponse {

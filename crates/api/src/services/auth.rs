@@ -198,7 +198,7 @@ async fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 async fn user_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthUserGetRequest = codec::decode(message)?;
-    let view = api.reading(&metadata, false, &Request::User(&request.name)).await?;
+    let view = api.permit_read(&metadata, /* serializable */ false, &Request::User(&request.name)).await?;
     let user = auth::user(&view.view, &request.name).ok_or(Error::UserNotFound)?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     Ok(codec::encode(&pb::AuthUserGetResponse { header, roles: user.roles }))
@@ -206,7 +206,7 @@ async fn user_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
 
 async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthRoleGetRequest = codec::decode(message)?;
-    let view = api.reading(&metadata, false, &Request::Role(&request.role)).await?;
+    let view = api.permit_read(&metadata, /* serializable */ false, &Request::Role(&request.role)).await?;
     let mut perm = auth::role(&view.view, &request.role).ok_or(Error::RoleNotFound)?;
     if request.role == ROOT {
         // The root role has full access regardless of its grants.
@@ -219,7 +219,7 @@ async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
 
 async fn user_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let _: pb::AuthUserListRequest = codec::decode(message)?;
-    let view = api.reading(&metadata, false, &Request::Root).await?;
+    let view = api.permit_read(&metadata, /* serializable */ false, &Request::Root).await?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let users = api.readers.run(move || auth::users(&view.view)).await?;
     Ok(codec::encode(&pb::AuthUserListResponse { header, users }))
@@ -227,7 +227,7 @@ async fn user_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Byte
 
 async fn role_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let _: pb::AuthRoleListRequest = codec::decode(message)?;
-    let view = api.reading(&metadata, false, &Request::Root).await?;
+    let view = api.permit_read(&metadata, /* serializable */ false, &Request::Root).await?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let roles = api.readers.run(move || auth::roles(&view.view)).await?;
     Ok(codec::encode(&pb::AuthRoleListResponse { header, roles }))

@@ -47,7 +47,7 @@ pub(crate) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Stat
     let view = if request.linearizable { api.handle.linearizable().await? } else { api.handle.read_view() };
     let response = pb::MemberListResponse {
         header: header(api, api.handle.status().term),
-        members: listed(members::all(&view.view)),
+        members: encode_members(members::all(&view.view)),
     };
     Ok(codec::encode(&response))
 }
@@ -56,8 +56,8 @@ pub(crate) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Stat
 /// clients that replace their endpoints with the listed URLs would otherwise be left with none.
 async fn wait_until_listed(api: &Api) {
     for _ in 0..200 {
-        let own = members::get(&api.handle.read_view().view, api.member);
-        if own.is_none_or(|member| member.has_started()) || api.handle.status().leader.is_none() {
+        let this_member = members::get(&api.handle.read_view().view, api.member);
+        if this_member.is_none_or(|member| member.has_started()) || api.handle.status().leader.is_none() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -86,10 +86,10 @@ pub(crate) async fn read_replicas(api: &Api, message: Bytes) -> Result<Bytes, St
 }
 
 async fn add(api: &Api, metadata: Metadata, peer_urls: &[String], role: Role) -> Result<Bytes, Error> {
-    let peer_urls = urls(peer_urls)?;
+    let peer_urls = parse_peer_urls(peer_urls)?;
     let learner = role != Role::Voter;
     let read_replica = role == Role::ReadReplica;
-    may_add(api, learner)?;
+    check_add(api, learner)?;
 
     let id = members::added_id(&peer_urls, unix_seconds());
     let command = Kind::MemberAdd(MemberAdd {
@@ -100,7 +100,7 @@ async fn add(api: &Api, metadata: Metadata, peer_urls: &[String], role: Role) ->
         max_learners: if read_replica { MAX_READ_REPLICAS } else { api.limits.max_learners },
         strict: api.limits.strict_reconfiguration,
     });
-    let (term, members) = changed(api, metadata, command).await?;
+    let (term, members) = propose_change(api, metadata, command).await?;
 
     let member = pb::Member {
         id: id.0,
@@ -115,17 +115,17 @@ async fn add(api: &Api, metadata: Metadata, peer_urls: &[String], role: Role) ->
 
 pub(crate) async fn member_remove(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberRemoveRequest = codec::decode(message)?;
-    may_remove(api, MemberId(request.id))?;
+    check_remove(api, MemberId(request.id))?;
     let command = MemberRemove { id: request.id, strict: api.limits.strict_reconfiguration };
-    let (term, members) = changed(api, metadata, Kind::MemberRemove(command)).await?;
+    let (term, members) = propose_change(api, metadata, Kind::MemberRemove(command)).await?;
     Ok(codec::encode(&pb::MemberRemoveResponse { header: header(api, term), members }))
 }
 
 /// Rejects URLs that can never be dialled. etcd accepts any text here, and exits when it cannot dial it.
 pub(crate) async fn member_update(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberUpdateRequest = codec::decode(message)?;
-    let command = MemberUpdate { id: request.id, peer_urls: urls(&request.peer_ur_ls)? };
-    let (term, members) = changed(api, metadata, Kind::MemberUpdate(command)).await?;
+    let command = MemberUpdate { id: request.id, peer_urls: parse_peer_urls(&request.peer_ur_ls)? };
+    let (term, members) = propose_change(api, metadata, Kind::MemberUpdate(command)).await?;
     Ok(codec::encode(&pb::MemberUpdateResponse { header: header(api, term), members }))
 }
 
@@ -133,22 +133,26 @@ pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata
     let request: pb::MemberPromoteRequest = codec::decode(message)?;
     super::upgrade::require_cluster_level(api, MemberId(request.id))?;
     let command = MemberPromote { id: request.id, strict: api.limits.strict_reconfiguration, not_ready: false };
-    let (term, members) = changed(api, metadata, Kind::MemberPromote(command)).await?;
+    let (term, members) = propose_change(api, metadata, Kind::MemberPromote(command)).await?;
     Ok(codec::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))
 }
 
 /// Proposes a membership change and returns the resulting members.
-pub(crate) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Error> {
+pub(crate) async fn propose_change(
+    api: &Api,
+    metadata: Metadata,
+    command: Kind,
+) -> Result<(Term, Vec<pb::Member>), Error> {
     let response = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
     let ProposalResult { reply: Reply::Members(members), term, .. } = response else {
         unreachable!("applying a membership change returns the member list");
     };
-    Ok((term, listed(members)))
+    Ok((term, encode_members(members)))
 }
 
 /// Requires that a quorum of the resulting cluster, not counting the new member, has started and is stably connected. A
 /// learner does not enlarge the quorum, so one can be added to replace a dead voter.
-fn may_add(api: &Api, learner: bool) -> Result<(), Error> {
+fn check_add(api: &Api, learner: bool) -> Result<(), Error> {
     if !api.limits.strict_reconfiguration {
         return Ok(());
     }
@@ -157,14 +161,15 @@ fn may_add(api: &Api, learner: bool) -> Result<(), Error> {
         return Err(Error::MemberNotEnoughStarted);
     }
     let voters = members.listed_voters();
-    if voters.size() > 1 && connected(api, &voters) < voters.quorum_after(isize::from(!learner)) {
+    let added_voters = isize::from(!learner);
+    if voters.size() > 1 && count_connected(api, &voters) < voters.quorum_after(added_voters) {
         return Err(Error::Unhealthy);
     }
     Ok(())
 }
 
 /// Requires enough started voters. Removing a connected voter also requires a connected quorum of the others.
-fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
+fn check_remove(api: &Api, id: MemberId) -> Result<(), Error> {
     let members = members::all(&api.handle.read_view().view);
     let member = members.iter().find(|member| member.id == id);
     if !api.limits.strict_reconfiguration || member.is_some_and(|member| member.learner) {
@@ -177,19 +182,19 @@ fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
     // The count of connected voters includes the one to remove, hence the 1 more.
     let is_disconnected = id != api.member && api.handle.connected_for(id).is_none();
     let voters = members.listed_voters();
-    if !is_disconnected && connected(api, &voters) < 1 + voters.quorum_after(-1) {
+    if !is_disconnected && count_connected(api, &voters) < 1 + voters.quorum_after(-1) {
         return Err(Error::Unhealthy);
     }
     Ok(())
 }
 
 /// Counts the voters with a stable connection to this member, including itself.
-fn connected(api: &Api, voters: &Voters) -> usize {
+fn count_connected(api: &Api, voters: &Voters) -> usize {
     voters.count(|id| id == api.member || api.handle.connected_for(id).is_some_and(|time| time > HEALTHY_AFTER))
 }
 
 /// Validates peer URLs and sorts them as strings, as etcd does.
-fn urls(given: &[String]) -> Result<Vec<String>, Error> {
+fn parse_peer_urls(given: &[String]) -> Result<Vec<String>, Error> {
     let parse =
         |url: &String| Endpoint::parse(url).ok().filter(|url| url.check_reachable().is_ok()).map(|url| url.to_string());
     let mut urls = given.iter().map(parse).collect::<Option<Vec<_>>>().ok_or(Error::MemberBadURLs)?;
@@ -210,13 +215,13 @@ fn header(api: &Api, term: Term) -> Option<pb::ResponseHeader> {
     Some(api.header(Revision(0), term))
 }
 
-pub(crate) fn listed(members: impl IntoIterator<Item = Member>) -> Vec<pb::Member> {
-    let listed = |member: Member| pb::Member {
+pub(crate) fn encode_members(members: impl IntoIterator<Item = Member>) -> Vec<pb::Member> {
+    let encode = |member: Member| pb::Member {
         id: member.id.0,
         name: member.name,
         peer_ur_ls: member.peer_urls,
         client_ur_ls: member.client_urls,
         is_learner: member.learner,
     };
-    members.into_iter().map(listed).collect()
+    members.into_iter().map(encode).collect()
 }

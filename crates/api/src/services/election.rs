@@ -1,4 +1,6 @@
 //! The `v3electionpb.Election` service: elects and observes leaders.
+//!
+//! Each candidate has a key in the election's wait queue, and the oldest key is the leader's. To *proclaim* is to change its value.
 
 use std::rc::Rc;
 
@@ -24,7 +26,7 @@ use crate::{
     },
     wait_queue::{
         acquire::{self, AcquireKind, AcquireOptions},
-        waiter_key::{self, WaiterKey, raw, retry_transient},
+        waiter_key::{self, WaiterKey, etcd_status, retry_transient},
         watcher::{EventFilter, InternalWatcher},
     },
 };
@@ -33,7 +35,7 @@ use crate::{
 /// out when it proclaims.
 pub(crate) async fn campaign(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let CampaignRequest { name, lease, value } = codec::decode(message)?;
-    let metadata = waiter_key::begin(api, metadata, &name).await.map_err(raw)?;
+    let metadata = waiter_key::authorize_queue(api, metadata, &name).await.map_err(etcd_status)?;
     let options = AcquireOptions {
         name: name.clone(),
         lease,
@@ -52,7 +54,7 @@ pub(crate) async fn proclaim(api: &Api, message: Bytes, metadata: Metadata) -> R
     let request: ProclaimRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
     let waiter = WaiterKey::resumed(api, &metadata, leader).await?;
-    let header = waiter.proclaim(api, &metadata, request.value).await.map_err(raw)?;
+    let header = waiter.proclaim(api, &metadata, request.value).await.map_err(etcd_status)?;
     Ok(codec::encode(&ProclaimResponse { header: Some(header) }))
 }
 
@@ -60,16 +62,18 @@ pub(crate) async fn proclaim(api: &Api, message: Bytes, metadata: Metadata) -> R
 pub(crate) async fn resign(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: ResignRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
-    let header = waiter_key::resign(api, &metadata, &leader.key, Revision(leader.rev)).await.map_err(raw)?;
+    let header = waiter_key::resign(api, &metadata, &leader.key, Revision(leader.rev)).await.map_err(etcd_status)?;
     Ok(codec::encode(&ResignResponse { header: Some(header) }))
 }
 
 pub(crate) async fn leader(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LeaderRequest = codec::decode(message)?;
-    let view = api.handle.linearizable().await.map_err(raw)?;
+    let view = api.handle.linearizable().await.map_err(etcd_status)?;
     let header = api.header(view.position.revision, api.handle.status().term);
-    let kv =
-        waiter_key::head(api, &metadata, view, &request.name).await.map_err(raw)?.ok_or(Error::ElectionNoLeader)?;
+    let kv = waiter_key::head(api, &metadata, view, &request.name)
+        .await
+        .map_err(etcd_status)?
+        .ok_or(Error::ElectionNoLeader)?;
     Ok(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) }))
 }
 
@@ -82,16 +86,17 @@ pub(crate) async fn observe(
 ) -> Result<(), Status> {
     let message = messages.next().await?.ok_or(Status::new(conclave_state::error::Code::Internal, "EOF"))?;
     let request: LeaderRequest = codec::decode_streamed(message)?;
-    let metadata = &waiter_key::begin(api, metadata.clone(), &request.name).await.map_err(raw)?;
+    let metadata = &waiter_key::authorize_queue(api, metadata.clone(), &request.name).await.map_err(etcd_status)?;
     loop {
-        let (header, kv) = elected(api, metadata, &request.name).await.map_err(raw)?;
+        let (header, kv) = wait_for_leader(api, metadata, &request.name).await.map_err(etcd_status)?;
         let key = kv.key.clone();
         let seen = Revision(header.revision);
         send_leader(out, header, kv).await;
 
         // Follow this leader's proclamations until its key is deleted.
-        let mut watcher = InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(raw)?;
-        while let Some((header, event)) = watcher.next().await.map_err(raw)? {
+        let mut watcher =
+            InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(etcd_status)?;
+        while let Some((header, event)) = watcher.next().await.map_err(etcd_status)? {
             match event.kv {
                 Some(kv) if event.r#type == EventType::Put as i32 => send_leader(out, header, kv).await,
                 _ => break,
@@ -105,7 +110,7 @@ async fn send_leader(out: &Outgoing, header: ResponseHeader, kv: KeyValue) {
 }
 
 /// Returns the current leader, or waits for the first one.
-async fn elected(api: &Api, metadata: &Metadata, name: &Bytes) -> Result<(ResponseHeader, KeyValue), Error> {
+async fn wait_for_leader(api: &Api, metadata: &Metadata, name: &Bytes) -> Result<(ResponseHeader, KeyValue), Error> {
     loop {
         let check = async || {
             let view = api.handle.linearizable().await?;

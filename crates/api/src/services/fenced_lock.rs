@@ -27,7 +27,7 @@ pub(crate) async fn acquire(api: &Rc<Api>, message: Bytes, metadata: Metadata) -
     if number == 0 {
         return Err(Error::NotAPlace.into());
     }
-    let metadata = waiter_key::begin(api, metadata, &name).await?;
+    let metadata = waiter_key::authorize_queue(api, metadata, &name).await?;
     let rule = if shared { Rule::Shared } else { Rule::Holders(holders.max(1) as usize) };
     let wait_mode = if now { WaitMode::None } else { WaitMode::WhileKeyExists };
     let options = AcquireOptions {

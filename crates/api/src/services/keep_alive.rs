@@ -28,7 +28,8 @@ use crate::{
     },
 };
 
-/// Renewals that every stream may have in flight. Each takes a mailbox slot, and a stream may use spare slots for more.
+/// Renewals that every stream may have in flight. Each takes a slot in the mailbox through which the member responds to all
+/// requests. A stream may have more while that has slots to spare.
 const GUARANTEED_IN_FLIGHT: usize = 256;
 /// Each overdue renewal is polled for every response.
 const MAX_OVERDUE: usize = 64;
@@ -43,25 +44,27 @@ pub(crate) async fn serve(
     out: &Outgoing,
 ) -> Result<(), Status> {
     let mut in_flight = InFlight::default();
-    let mut end = None;
+    // Set when reading stops. It is returned once the renewals in flight are answered.
+    let mut final_status = None;
     loop {
         let count = in_flight.ordered.len() + in_flight.overdue.len();
-        let may_read = end.is_none() && (count < GUARANTEED_IN_FLIGHT || in_flight.may_use_spare_slot());
+        let may_read = final_status.is_none() && (count < GUARANTEED_IN_FLIGHT || in_flight.may_use_spare_slot());
         tokio::select! {
             biased;
             message = messages.next(), if may_read => match message {
                 Ok(Some(message)) => match Renewal::start(api, metadata, message).await {
                     Ok(renewal) => in_flight.ordered.push_back(renewal),
-                    Err(status) => end = Some(Err(status)),
+                    Err(status) => final_status = Some(Err(status)),
                 },
-                closed => end = Some(closed.map(drop)),
+                Ok(None) => final_status = Some(Ok(())),
+                Err(status) => final_status = Some(Err(status)),
             },
             response = in_flight.next(api.limits.election_timeout / 2), if count > 0 => {
                 let response = response?;
                 api.calls.renewals.add((response.ttl > 0).into());
                 out.send(codec::encode(&response)).await;
             }
-            else => return end.unwrap_or(Ok(())),
+            else => return final_status.unwrap_or(Ok(())),
         }
     }
 }
@@ -108,6 +111,7 @@ impl InFlight<'_> {
 
     /// Returns the next response. It is safe to cancel.
     async fn next(&mut self, overdue_after: Duration) -> Response {
+        // The oldest renewal needs a deadline only while others wait behind it.
         while self.ordered.len() > 1 && self.overdue.len() < MAX_OVERDUE {
             let deadline = self.ordered[0].started + overdue_after;
             match timeout_at(deadline, poll_fn(|cx| self.poll(cx))).await {
@@ -126,7 +130,8 @@ impl InFlight<'_> {
             }
         }
 
-        let response = ready!(self.ordered.front_mut().map_or(Poll::Pending, |oldest| oldest.poll(cx)));
+        let Some(oldest) = self.ordered.front_mut() else { return Poll::Pending };
+        let response = ready!(oldest.poll(cx));
         self.ordered.pop_front();
         if self.ordered.is_empty() {
             self.ordered.shrink_to(GUARANTEED_IN_FLIGHT);

@@ -34,7 +34,7 @@ use crate::{
 const INLINE_TXN_BYTES: usize = 1 << 20;
 
 /// Extracts a response from apply and completes its header with this member's details.
-macro_rules! headed {
+macro_rules! response_with_header {
     ($api:expr, $answer:expr, $variant:ident) => {{
         let conclave_node::ProposalResult {
             reply: conclave_state::state::Reply::$variant(mut response),
@@ -51,14 +51,15 @@ macro_rules! headed {
         response
     }};
 }
-pub(crate) use headed;
+pub(crate) use response_with_header;
 
-macro_rules! expect_reply {
+/// Like `response_with_header`, and encodes the response.
+macro_rules! encoded_response {
     ($api:expr, $answer:expr, $variant:ident) => {
-        $crate::pipeline::codec::encode(&$crate::services::kv::headed!($api, $answer, $variant))
+        $crate::pipeline::codec::encode(&$crate::services::kv::response_with_header!($api, $answer, $variant))
     };
 }
-pub(crate) use expect_reply;
+pub(crate) use encoded_response;
 
 pub(crate) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let size = message.len();
@@ -66,11 +67,12 @@ pub(crate) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result
     state::check_put(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Put(&request)).await?;
-    let _portion = metadata.portion(api, size)?;
+    let _in_flight = metadata.admit_write(api, size)?;
     let response = api.handle.propose_for(caller, command::Kind::Put(request), metadata.idempotency).await?;
-    Ok(expect_reply!(api, response, Put))
+    Ok(encoded_response!(api, response, Put))
 }
 
+/// Puts a key that consists of a prefix and the revision of the put.
 pub(crate) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let size = message.len();
     let PutNumberedRequest { prefix, value, lease } = codec::decode(message)?;
@@ -78,9 +80,9 @@ pub(crate) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) 
     state::check_put(&put)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::PutBelow(&put)).await?;
-    let _portion = metadata.portion(api, size)?;
+    let _in_flight = metadata.admit_write(api, size)?;
     let command = command::Kind::PutNumbered(PutNumbered { put: Some(put) });
-    let reply = headed!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
+    let reply = response_with_header!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
     // A deduplicated retry returns the original revision.
     let revision = Revision(reply.header.as_ref().map_or(0, |header| header.revision));
     Ok(codec::encode(&PutNumberedResponse { header: reply.header, key: state::numbered(&prefix, revision) }))
@@ -92,9 +94,9 @@ pub(crate) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
     state::check_delete_range(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::DeleteRange(&request)).await?;
-    let _portion = metadata.portion(api, size)?;
+    let _in_flight = metadata.admit_write(api, size)?;
     let response = api.handle.propose_for(caller, command::Kind::DeleteRange(request), metadata.idempotency).await?;
-    Ok(expect_reply!(api, response, DeleteRange))
+    Ok(encoded_response!(api, response, DeleteRange))
 }
 
 pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
@@ -108,32 +110,39 @@ pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     }
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
-    let _portion = metadata.portion(api, size)?;
+    let _in_flight = metadata.admit_write(api, size)?;
     let reply = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
-    let response = headed!(api, reply, Txn);
+    let response = response_with_header!(api, reply, Txn);
     if let Some(record) = &metadata.record {
-        record.succeeded(response.succeeded);
+        record.record_txn_branch(response.succeeded);
     }
     Ok(codec::encode(&response).into())
 }
 
 async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> Result<Encoded, Status> {
-    let view = api.reading(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
+    let view = api.permit_read(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
     let encode = move |response| Encoded::from(codec::encode(&pb::TxnResponse { header, ..response }));
 
     if let Some(response) = read_inline(api, &view, &request)? {
         let reply = encode(response);
-        let charge = (reply.len() > UNCHARGED_BYTES).then(|| api.memory.charge(Pool::Replies, reply.len()));
-        if let Ok(charge) = charge.transpose() {
-            return Ok(reply.with(charge));
+        if reply.len() <= UNCHARGED_BYTES {
+            return Ok(reply);
+        }
+        if let Ok(charge) = api.memory.charge(Pool::Replies, reply.len()) {
+            return Ok(reply.with_charge(Some(charge)));
         }
     }
 
+    // The txn is long, or has to wait for memory. It runs on the reader pool, in slices between which other reads get a turn.
     let published = api.handle.published().clone();
     Box::pin(slices::run(api, None, move |memory, paused: Option<LongTxn>| {
-        let txn = paused.map_or_else(|| LongTxn::start(memory, &view, &request, largest_guess(memory) / 64), Ok)?;
+        let txn = match paused {
+            Some(txn) => txn,
+            // The allowance can quadruple three times before it reaches the limit.
+            None => LongTxn::start(memory, &view, &request, largest_guess(memory) / 64)?,
+        };
         txn.step(memory, &published, &view, &request, encode)
     }))
     .await
@@ -142,7 +151,7 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
 /// A read-only txn on the reader pool. Its size is unknown, so it starts again with a larger allowance until it fits.
 struct LongTxn {
     read: TxnRead,
-    /// Half of it is for the encoded copy.
+    /// The bytes that the txn may use. Half of them are for the encoded copy.
     allowance: usize,
     charge: Charge,
 }
@@ -167,8 +176,9 @@ impl LongTxn {
                 let reply = encode(response);
                 codec::check_length(reply.len())?;
                 self.charge.set(reply.len());
-                Ok(Slice::Done(reply.with(Some(self.charge))))
+                Ok(Slice::Done(reply.with_charge(Some(self.charge))))
             }
+            // The slice's effort is spent. While paused, the txn is charged only for what it has read.
             Ok(None) => {
                 self.charge.set(self.read.held_bytes());
                 Ok(Slice::Paused { held_bytes: self.charge.bytes(), state: self })
@@ -214,5 +224,5 @@ pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Re
     let request: pb::CompactionRequest = codec::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
     let response = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
-    Ok(expect_reply!(api, response, Compact))
+    Ok(encoded_response!(api, response, Compact))
 }

@@ -22,7 +22,7 @@ use conclave_wire::{
     etcdserverpb as pb,
 };
 
-use super::kv::headed;
+use super::kv::response_with_header;
 use crate::{
     Api,
     pipeline::{
@@ -35,22 +35,23 @@ use crate::{
 
 pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::LeaseGrantRequest = codec::decode(message)?;
-    let _portion = metadata.portion(api, 0)?;
-    Ok(codec::encode(&granted(api, request, metadata.caller, metadata.idempotency).await?))
+    let _in_flight = metadata.admit_write(api, 0)?;
+    Ok(codec::encode(&grant_clamped(api, request, metadata.caller, metadata.idempotency).await?))
 }
 
 /// Grants a lease for a client that supplied none.
 pub(crate) async fn grant_any(api: &Api, metadata: &Metadata, ttl: i64) -> Result<i64, Error> {
     let caller = api.permit(metadata, &Request::AnyUser).await?;
-    Ok(granted(api, pb::LeaseGrantRequest { ttl, id: 0 }, caller, Bytes::new()).await?.id)
+    Ok(grant_clamped(api, pb::LeaseGrantRequest { ttl, id: 0 }, caller, Bytes::new()).await?.id)
 }
 
 /// Grants the lease of a new session.
-pub(crate) async fn begin(api: &Api, caller: Option<Caller>, ttl_ms: i64) -> Result<LeaseId, Error> {
+pub(crate) async fn grant_for_session(api: &Api, caller: Option<Caller>, ttl_ms: i64) -> Result<LeaseId, Error> {
     Ok(LeaseId(grant_ms(api, 0, ttl_ms, caller, Bytes::new()).await?.id))
 }
 
-async fn granted(
+/// Grants a lease whose TTL is in seconds, after raising it to the minimum for the election timeout.
+async fn grant_clamped(
     api: &Api,
     request: pb::LeaseGrantRequest,
     caller: Option<Caller>,
@@ -74,12 +75,13 @@ async fn grant_ms(
     // The ID is chosen before proposing, so that all members grant the same one.
     let id = match id {
         0 if idempotency.is_empty() => choose_id(),
+        // A retry must ask for the same ID.
         0 => conclave_state::state::lease_id_for(caller.as_ref(), &idempotency).0,
         id => id,
     };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });
     let response = api.handle.propose_for(caller, command, idempotency).await?;
-    Ok(headed!(api, response, LeaseGrant))
+    Ok(response_with_header!(api, response, LeaseGrant))
 }
 
 fn choose_id() -> i64 {
@@ -93,15 +95,19 @@ fn choose_id() -> i64 {
 
 pub(crate) async fn revoke(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::LeaseRevokeRequest = codec::decode(message)?;
-    Ok(codec::encode(&end(api, &metadata, LeaseId(request.id)).await?))
+    Ok(codec::encode(&revoke_by_id(api, &metadata, LeaseId(request.id)).await?))
 }
 
 /// Revokes a lease and deletes its keys.
-pub(crate) async fn end(api: &Api, metadata: &Metadata, id: LeaseId) -> Result<pb::LeaseRevokeResponse, Error> {
+pub(crate) async fn revoke_by_id(
+    api: &Api,
+    metadata: &Metadata,
+    id: LeaseId,
+) -> Result<pb::LeaseRevokeResponse, Error> {
     let caller = api.permit(metadata, &Request::WriteLease(id)).await?;
     let command = command::Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
     let response = api.handle.propose_for(caller, command, metadata.idempotency.clone()).await?;
-    Ok(headed!(api, response, LeaseRevoke))
+    Ok(response_with_header!(api, response, LeaseRevoke))
 }
 
 pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
@@ -111,10 +117,13 @@ pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
     api.permit(&metadata, &requested).await?;
     let lease = api.handle.lease_remaining(id).await?;
     // This member may have to catch up with the leader to see the lease's keys. More keys may be attached by then.
-    let view = api.reading(&metadata, !request.keys, &requested).await?;
+    let serializable = !request.keys;
+    let view = api.permit_read(&metadata, serializable, &requested).await?;
+
     let mut response = pb::LeaseTimeToLiveResponse {
         header: Some(api.header(view.position.revision, api.handle.status().term)),
         id: request.id,
+        // etcd's value for a lease that does not exist.
         ttl: -1,
         ..Default::default()
     };
@@ -140,15 +149,17 @@ fn with_keys(
     loop {
         let keys = lease::held(&view.view, &[LeaseId(response.id)], &from, KEYS_PER_READ);
         let Some((_, last)) = keys.last() else { break };
+        // Continue at the smallest key after `last`.
         from = [&last[..], &[0]].concat();
-        charge
-            .grow_to(charge.bytes() + 2 * keys.iter().map(|(_, key)| size_of::<Bytes>() + key.len()).sum::<usize>())?;
+
+        let key_bytes: usize = keys.iter().map(|(_, key)| size_of::<Bytes>() + key.len()).sum();
+        charge.grow_to(charge.bytes() + 2 * key_bytes)?;
         response.keys.extend(keys.into_iter().map(|(_, key)| key));
     }
     let reply = codec::encode(&response);
     codec::check_length(reply.len())?;
     charge.set(reply.len());
-    Ok(Encoded::from(reply).with(Some(charge)))
+    Ok(Encoded::from(reply).with_charge(Some(charge)))
 }
 
 pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
@@ -173,7 +184,7 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
         let reply = codec::encode(&pb::LeaseLeasesResponse { header, leases });
         codec::check_length(reply.len())?;
         let charge = memory.charge(Pool::Replies, reply.len())?;
-        Ok(Encoded::from(reply).with(Some(charge)))
+        Ok(Encoded::from(reply).with_charge(Some(charge)))
     })
     .await
 }

@@ -10,19 +10,19 @@ use conclave_wire::{
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
 
-use super::kv::headed;
+use super::kv::response_with_header;
 use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
     wait_queue::{
         acquire::{self, AcquireKind, AcquireOptions},
-        waiter_key::{self, raw},
+        waiter_key::{self, etcd_status},
     },
 };
 
 pub(crate) async fn lock(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LockRequest = codec::decode(message)?;
-    let metadata = waiter_key::begin(api, metadata, &request.name).await.map_err(raw)?;
+    let metadata = waiter_key::authorize_queue(api, metadata, &request.name).await.map_err(etcd_status)?;
     let options = AcquireOptions {
         name: request.name,
         lease: request.lease,
@@ -39,9 +39,9 @@ pub(crate) async fn lock(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> R
 pub(crate) async fn unlock(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: UnlockRequest = codec::decode(message)?;
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
-    state::check_delete_range(&delete).map_err(raw)?;
-    let caller = api.permit(&metadata, &Request::DeleteRange(&delete)).await.map_err(raw)?;
+    state::check_delete_range(&delete).map_err(etcd_status)?;
+    let caller = api.permit(&metadata, &Request::DeleteRange(&delete)).await.map_err(etcd_status)?;
     let command = command::Kind::DeleteRange(delete);
-    let response = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(raw)?;
-    Ok(codec::encode(&UnlockResponse { header: headed!(api, response, DeleteRange).header }))
+    let response = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(etcd_status)?;
+    Ok(codec::encode(&UnlockResponse { header: response_with_header!(api, response, DeleteRange).header }))
 }

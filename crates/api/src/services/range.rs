@@ -1,4 +1,7 @@
 //! Range. A response is built in memory if it fits the budget. Otherwise an unsorted range is streamed, and any other waits.
+//!
+//! A read starts on the connection's thread, with a bounded effort. If that is not enough, it continues on the reader pool in
+//! *slices* of a few milliseconds, between which other reads get a turn.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -51,7 +54,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     }
 
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.reading(&metadata, request.serializable, &requested).await?;
+    let view = api.permit_read(&metadata, request.serializable, &requested).await?;
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
 
@@ -62,6 +65,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
         Some(Ok(Slice::Done(reply))) => return Ok(Reply::Complete(reply)),
         Some(Err(BuildError::Failed(status))) => return Err(status),
         Some(Ok(Slice::Paused { state, .. })) => Some(state),
+        // Memory is short, or the scan gave up in a long run of deleted keys. The pool starts from the beginning.
         Some(Err(BuildError::Memory(_))) | None => None,
     };
     Box::pin(read_long(api, view, query, header, started)).await
@@ -89,6 +93,7 @@ async fn read_long(
             match range.step(&published, &view, &mut effort) {
                 Ok(Slice::Paused { state, held_bytes }) => Ok(Slice::Paused { state, held_bytes }),
                 Ok(Slice::Done(reply)) => Ok(Slice::Done(Some(reply))),
+                // `None` gives up buffering, and the range is streamed below.
                 Err(BuildError::Memory(_)) if can_stream(&query) => Ok(Slice::Done(None)),
                 Err(error) => Err(error),
             }
@@ -111,7 +116,7 @@ impl BufferedRange {
         // A response that can be streamed leaves most of the budget to those that cannot.
         let max_bytes = if can_stream(query) { memory.largest(Pool::Replies) / 8 } else { usize::MAX };
         let mut reply = RangeReply::new(memory, max_bytes);
-        reply.header(header);
+        reply.write_header(header);
         Self { read: RangeRead::new(query.clone()), reply }
     }
 
@@ -128,9 +133,10 @@ impl BufferedRange {
             Progress::Paused => {
                 Ok(Slice::Paused { held_bytes: self.read.held_bytes() + self.reply.len(), state: Box::new(self) })
             }
+            // The reply could not grow.
             Progress::Declined => Err(self.reply.exhausted().into()),
             Progress::Done(summary) => {
-                self.reply.summary(summary);
+                self.reply.write_summary(summary);
                 Ok(Slice::Done(self.reply.finish()?))
             }
         }
@@ -152,7 +158,8 @@ impl LargeRange {
         let mut cursor = start.clone();
         let mut length = 0;
         let Summary { count, more } = loop {
-            let _acquisition = api.measuring.acquire().await;
+            // Only one large range at a time may occupy a reader for this.
+            let _permit = api.measuring.acquire().await;
             let slice = api.build(0, move |_| {
                 let mut bytes = 0;
                 let next = cursor.advance(|version| {
@@ -186,7 +193,7 @@ impl LargeRange {
                 let mut chunk = RangeReply::new(memory, max_bytes);
                 let next = cursor.fill(&mut chunk, usize::MAX)?;
                 if let Next::Done(summary) = next {
-                    chunk.summary(summary);
+                    chunk.write_summary(summary);
                 }
                 Ok((chunk.finish_part().pending_in(&backlog), next))
             });

@@ -24,10 +24,10 @@ use crate::pipeline::{
 const SMALL_CHUNK_BYTES: usize = 10 << 10;
 
 /// Bytes for the header's four integers, one key's integers, `count` and `more`.
-const NUMBERS: usize = 128;
+const NUMBERS_BYTES: usize = 128;
 
 /// Bytes reserved for the tag and length of the field that wraps a streamed response. The length is known only at the end.
-const RESERVE: usize = 1 + 5;
+const WRAPPER_BYTES: usize = 1 + 5;
 
 // Tags: field number and wire type, from rpc.proto and kv.proto.
 const RESPONSE_HEADER: u8 = 1 << 3 | 2;
@@ -46,12 +46,14 @@ const KV_LEASE: u8 = 6 << 3;
 ///
 /// It is charged to the budget as it grows, and stops the read when it cannot grow.
 pub(crate) struct RangeReply {
-    /// The first chunk, once `buffer` holds a later one.
+    /// The first chunk, once `buffer` holds a later one. It stays mutable, because the wrapper is written into it last.
     first: Option<BytesMut>,
     /// The chunks between `first` and `buffer`.
     full: Vec<Bytes>,
+    /// The length and the capacity of all chunks before `buffer`, including `first`.
     full_bytes: usize,
     full_capacity: usize,
+    /// The chunk that is being written.
     buffer: BytesMut,
     keys: usize,
     /// No key-value but the first may take the message beyond this length.
@@ -86,6 +88,7 @@ impl Sink for RangeReply {
     }
 
     fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
+        // A sort asks for `bytes` in all. Rounding down lets the charge grow in steps, and not with every key.
         self.sort_bytes = self.sort_bytes.max(bytes - bytes % UNCHARGED_BYTES);
         self.charge_for(self.buffer.capacity())
     }
@@ -94,9 +97,9 @@ impl Sink for RangeReply {
 impl RangeReply {
     pub(crate) fn new(memory: &Budget, max_bytes: usize) -> Self {
         /// A typical key and value (Kubernetes: about 1 KiB).
-        const LIKELY: usize = 1024;
-        let mut buffer = BytesMut::with_capacity(RESERVE + NUMBERS + LIKELY);
-        buffer.put_bytes(0, RESERVE);
+        const TYPICAL_BYTES: usize = 1024;
+        let mut buffer = BytesMut::with_capacity(WRAPPER_BYTES + NUMBERS_BYTES + TYPICAL_BYTES);
+        buffer.put_bytes(0, WRAPPER_BYTES);
         Self {
             first: None,
             full: Vec::new(),
@@ -117,7 +120,7 @@ impl RangeReply {
         self.exhausted.unwrap_or_else(|| self.memory.too_large(Pool::Replies))
     }
 
-    pub(crate) fn header(&mut self, header: &pb::ResponseHeader) {
+    pub(crate) fn write_header(&mut self, header: &pb::ResponseHeader) {
         self.buffer.put_u8(RESPONSE_HEADER);
         encode_varint(header.encoded_len() as u64, &mut self.buffer);
         header.encode_raw(&mut self.buffer);
@@ -125,7 +128,7 @@ impl RangeReply {
 
     /// Makes space for `bytes` contiguous bytes, in this chunk or a new one.
     fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
-        let needed = self.buffer.len() + bytes + NUMBERS / 2;
+        let needed = self.buffer.len() + bytes + NUMBERS_BYTES / 2;
         let capacity = self.buffer.capacity();
         if needed <= capacity {
             return ControlFlow::Continue(());
@@ -139,8 +142,8 @@ impl RangeReply {
             return ControlFlow::Continue(());
         }
 
-        let is_short = self.len() < CHUNK_BYTES / 2 && bytes + NUMBERS <= SMALL_CHUNK_BYTES;
-        let next = if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES.max(bytes + NUMBERS) };
+        let is_short = self.len() < CHUNK_BYTES / 2 && bytes + NUMBERS_BYTES <= SMALL_CHUNK_BYTES;
+        let next = if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES.max(bytes + NUMBERS_BYTES) };
         self.charge_for(capacity + next)?;
         let full = std::mem::replace(&mut self.buffer, chunk_pool::take(next));
         self.full_bytes += full.len();
@@ -161,7 +164,7 @@ impl RangeReply {
         if self.exhausted.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    pub(crate) fn summary(&mut self, summary: Summary) {
+    pub(crate) fn write_summary(&mut self, summary: Summary) {
         let mut numbers = Numbers::new();
         numbers.add(RESPONSE_MORE, i64::from(summary.more));
         numbers.add(RESPONSE_COUNT, summary.count);
@@ -174,7 +177,7 @@ impl RangeReply {
 
     /// Bytes of the message so far.
     pub(crate) fn len(&self) -> usize {
-        self.full_bytes + self.buffer.len() - RESERVE
+        self.full_bytes + self.buffer.len() - WRAPPER_BYTES
     }
 
     /// Returns the RangeResponse.
@@ -186,21 +189,22 @@ impl RangeReply {
     /// Returns the response wrapped in a RangeStreamResponse.
     pub(crate) fn finish_streamed(mut self) -> Result<Encoded, Status> {
         let inner = self.check_size()?;
+        // The tag and the length go at the end of the reserved bytes, and the unused ones are skipped.
         let wrapper = 1 + encoded_len_varint(inner as u64);
-        let first = self.first();
-        first.advance(RESERVE - wrapper);
+        let first = self.first_chunk();
+        first.advance(WRAPPER_BYTES - wrapper);
         first[0] = STREAM_RANGE_RESPONSE;
         encode_varint(inner as u64, &mut &mut first[1..]);
         Ok(self.freeze())
     }
 
-    fn first(&mut self) -> &mut BytesMut {
+    fn first_chunk(&mut self) -> &mut BytesMut {
         self.first.as_mut().unwrap_or(&mut self.buffer)
     }
 
     /// The fields alone, as a part of a longer message.
     pub(crate) fn finish_part(mut self) -> Encoded {
-        self.first().advance(RESERVE);
+        self.first_chunk().advance(WRAPPER_BYTES);
         self.freeze()
     }
 
@@ -215,7 +219,7 @@ impl RangeReply {
                 Encoded::new(first.freeze(), self.full)
             }
         };
-        chunks.with(self.charge)
+        chunks.with_charge(self.charge)
     }
 
     fn check_size(&self) -> Result<usize, Status> {

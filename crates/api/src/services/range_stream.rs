@@ -37,12 +37,13 @@ pub(crate) async fn range_stream(
     let request: pb::RangeRequest = codec::decode_streamed(messages.only().await?)?;
     state::check_range_stream(&request)?;
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.reading(metadata, request.serializable, &requested).await?;
+    let view = api.permit_read(metadata, request.serializable, &requested).await?;
     let header = api.header(view.position.revision, api.handle.status().term);
     let query = state::query(&request)?;
     let published = api.handle.published().clone();
     let max_bytes = api.chunk_bytes();
 
+    // A sort or a count needs the whole range before it can send anything.
     if query.sort.is_some() || query.count_only {
         let chunks = slices::run(api, None, move |memory, paused: Option<(Chunks, RangeRead)>| {
             let (chunks, read) =
@@ -56,6 +57,7 @@ pub(crate) async fn range_stream(
         return Ok(());
     }
 
+    // Any other range is read one chunk at a time, as the client takes them. Only the last chunk has the header.
     let (mut cursor, _view) = RangeCursor::new(&published, view, query);
     let mut max_keys = FIRST_CHUNK;
     loop {
@@ -64,9 +66,10 @@ pub(crate) async fn range_stream(
             let mut chunk = RangeReply::new(memory, max_bytes);
             let next = cursor.fill(&mut chunk, max_keys)?;
             if let Next::Done(summary) = next {
-                chunk.header(&header);
-                chunk.summary(summary);
+                chunk.write_header(&header);
+                chunk.write_summary(summary);
             } else if chunk.keys() == 0 {
+                // The read paused before it found a key, so there is nothing to send yet.
                 return Ok((None, next));
             }
             Ok((Some(chunk.finish_streamed()?.pending_in(&backlog)), next))
@@ -90,6 +93,7 @@ struct Chunks {
     max_bytes: usize,
     full: Vec<RangeReply>,
     open: RangeReply,
+    /// The memory that the sort holds.
     sort: Charge,
     exhausted: Option<Exhausted>,
 }
@@ -116,6 +120,7 @@ impl Chunks {
         let held_bytes = self.sort.bytes() + self.full.iter().map(RangeReply::len).sum::<usize>() + self.open.len();
         match progress {
             Progress::Paused => Ok(Slice::Paused { held_bytes, state: (self, read) }),
+            // Memory ran out, for the sort or else for a chunk. The error says how much to wait for before the next attempt.
             Progress::Declined => {
                 // The chunks take about as much as the sort, or more if it has left out the values.
                 let requested = (2 * self.sort.bytes()).max(held_bytes + self.max_bytes);
@@ -123,8 +128,8 @@ impl Chunks {
                 Err(self.exhausted.unwrap_or(Exhausted { requested, permanent, ..self.open.exhausted() }).into())
             }
             Progress::Done(summary) => {
-                self.open.header(header);
-                self.open.summary(summary);
+                self.open.write_header(header);
+                self.open.write_summary(summary);
                 let chunks = self.full.into_iter().chain([self.open]).map(RangeReply::finish_streamed);
                 Ok(Slice::Done(chunks.collect::<Result<_, Status>>()?))
             }

@@ -42,15 +42,17 @@ pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Me
 }
 
 async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata) -> Result<Bytes, Status> {
-    let _portion = metadata.portion(api, message.len())?;
+    let _in_flight = metadata.admit_write(api, message.len())?;
+    // Another front end, such as Consul's, passes its change already parsed.
     let write = match metadata.registry_write.take() {
         Some(write) => *write,
         None => parse_write(method, message)?,
     };
 
+    // Changing an instance needs the permission to write below its service's prefix.
     let endpoints = PutRequest { key: service_prefix(&write.key.service), ..Default::default() };
     let permission = Request::PutBelow(&endpoints);
-    let metadata = api.begin(metadata, &permission).await?;
+    let metadata = api.permit_and_remember(metadata, &permission).await?;
     let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &permission).map(drop);
 
     let revision = api.registry.write(&api.handle, &write, &authorize).await?;
@@ -64,9 +66,10 @@ fn page_size(limit: u32) -> usize {
 }
 
 async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &Metadata) -> Result<Bytes, Status> {
-    let view = api.reading(metadata, request.serializable, &Request::AnyUser).await?;
+    let view = api.permit_read(metadata, request.serializable, &Request::AnyUser).await?;
     let reader = match api.authorize_in_view(&view, metadata, &Request::AnyUser)? {
         Some(caller) => Principal::load(&view, caller),
+        // Authentication is disabled.
         None => Some(Principal::UNRESTRICTED),
     };
     let may_read = |name: &str| reader.as_ref().is_some_and(|reader| reader.may_read(name));
@@ -101,10 +104,11 @@ async fn list_instances(
 
     let key = service_prefix(&request.service);
     let permission = Request::Range { key: &key, range_end: &prefix_end(&key) };
-    let revision = api.reading(metadata, request.serializable, &permission).await?.position.revision;
+    let revision = api.permit_read(metadata, request.serializable, &permission).await?.position.revision;
     let catalog = api.registry.catalog_at(revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 
+    // Instances are sorted by the suffix of their key, and a page token is the suffix of the page's first instance.
     let service = catalog.service(&request.service);
     let all = service.as_ref().map_or(&[][..], |service| service.instances());
     let rest = all[all.partition_point(|instance| *instance.suffix < *request.page_token)..].iter();

@@ -1,4 +1,7 @@
 //! `conclave.v1.Session`: a stream of heartbeats keeps a client's session and its keys alive.
+//!
+//! A session is a lease. It outlives a silent client by its TTL, but a broken stream only by the shorter *grace period*, in which
+//! the client can resume it on a new stream. Each response has `safe_ms`: the time for which no other client can get its locks.
 
 use std::{
     pin::Pin,
@@ -78,9 +81,10 @@ pub(crate) struct HeldSession {
     /// Remembers the caller, because the stream may outlive its token.
     pub(crate) metadata: Metadata,
     pub(crate) id: LeaseId,
+    /// The client numbers a session's streams from 1. Only the end of the newest one starts the grace period.
     pub(crate) stream: u64,
     started: Instant,
-    /// Times are in milliseconds since `started`.
+    /// Until when the leader keeps the session, and when to renew it, in milliseconds since `started`.
     hold: Hold,
     renewal: Option<Renewal>,
     revocation_checks: Interval,
@@ -100,16 +104,19 @@ impl HeldSession {
         }
 
         let started = Instant::now();
-        let access = if session == 0 { state::Request::AnyUser } else { state::Request::WriteLease(LeaseId(session)) };
-        let metadata = api.begin(metadata, &access).await?;
-        let (id, hold, phase) = if session == 0 {
-            let id = lease::begin(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
+        let is_new = session == 0;
+        let access = if is_new { state::Request::AnyUser } else { state::Request::WriteLease(LeaseId(session)) };
+        let metadata = api.permit_and_remember(metadata, &access).await?;
+        let (id, hold, phase) = if is_new {
+            let id = lease::grant_for_session(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
             (id, Hold::granted(terms, 0), Phase::Held)
         } else {
             let id = LeaseId(session);
             api.authorize_session(&metadata, id).await?;
-            let ttl_ms = api.handle.session_renew(id, stream).await?;
-            (id, Hold::renewed(terms, 0, ttl_ms.unwrap_or(0)), ttl_ms.map_or(Phase::Ended, |_| Phase::Held))
+            match api.handle.session_renew(id, stream).await? {
+                Some(ttl_ms) => (id, Hold::renewed(terms, 0, ttl_ms), Phase::Held),
+                None => (id, Hold::renewed(terms, 0, 0), Phase::Ended),
+            }
         };
 
         let mut revocation_checks = tokio::time::interval(REVOCATION_CHECK);
@@ -138,6 +145,7 @@ impl HeldSession {
         self.phase == Phase::Ended
     }
 
+    /// `beat` is the number of the heartbeat that this responds to, or 0 if there is none.
     pub(crate) fn status(&self, beat: u64) -> HoldResponse {
         let ended = self.has_ended();
         let safe_ms = if ended { 0 } else { self.hold.safe_ms(self.now_ms()).cast_signed() };
@@ -151,7 +159,7 @@ impl HeldSession {
     }
 
     pub(crate) async fn close(&mut self) -> Result<HoldResponse, Error> {
-        lease::end(&self.api, &self.metadata, self.id).await?;
+        lease::revoke_by_id(&self.api, &self.metadata, self.id).await?;
         Ok(self.end())
     }
 

@@ -1,10 +1,13 @@
 //! The Watch service: passes requests to the watch hub and streams its responses back.
 //!
+//! The *hub* is the member's watch stage. It takes requests from one inbox, and puts encoded responses, called *frames*, in each
+//! stream's outbox.
+//!
 //! The handler runs inside its response body, so it advances only as fast as the client reads. Flow control stalls both
 //! directions for a client that stops reading. Its events stay in the bounded outbox, and its watchers start lagging
 //! when that is full.
 
-use std::{mem, sync::Arc, task::Poll};
+use std::{sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -75,7 +78,7 @@ pub(crate) enum WatchCommand {
     Nothing,
 }
 
-pub(crate) fn of_etcd(message: Bytes) -> Result<WatchCommand, Status> {
+pub(crate) fn decode_etcd_request(message: Bytes) -> Result<WatchCommand, Status> {
     let request: pb::WatchRequest = codec::decode_streamed(message)?;
     Ok(match request.request_union {
         Some(RequestUnion::CreateRequest(watch)) => {
@@ -87,7 +90,7 @@ pub(crate) fn of_etcd(message: Bytes) -> Result<WatchCommand, Status> {
     })
 }
 
-pub(crate) fn of_many(message: Bytes) -> Result<WatchCommand, Status> {
+pub(crate) fn decode_multi_range_request(message: Bytes) -> Result<WatchCommand, Status> {
     let request: WatchRequest = codec::decode_streamed(message)?;
     Ok(match request.request {
         Some(watch_request::Request::Create(WatchCreate { watch, also: extra_ranges, keys_only })) => {
@@ -111,7 +114,7 @@ pub(crate) async fn watch(
     mut messages: Requests,
     metadata: &Metadata,
     out: &Outgoing,
-    read: fn(Bytes) -> Result<WatchCommand, Status>,
+    decode: fn(Bytes) -> Result<WatchCommand, Status>,
 ) -> Result<(), Status> {
     let outbox = Outbox::for_connection(
         api.limits.watch_outbox_bytes,
@@ -122,12 +125,12 @@ pub(crate) async fn watch(
     let stream = Stream::open(api.handle.watch_inbox(), outbox)?;
     let _client = api.admission.activity.attribute(stream.id, api.client(metadata));
     let mut frames = Vec::new();
-    let mut listening = true;
+    let mut expects_requests = true;
     loop {
         let step = std::future::poll_fn(|cx| {
             // Poll requests first, so that a cancel does not wait behind a backlog. Skip them while the hub is holding
             // frames back for this stream, because their responses would not fit.
-            if listening && !stream.outbox.is_held() {
+            if expects_requests && !stream.outbox.is_held() {
                 match messages.poll_next(cx) {
                     Poll::Ready(Ok(Some(message))) => return Poll::Ready(Ok(Step::Request(message))),
                     Poll::Ready(Ok(None)) => return Poll::Ready(Ok(Step::HalfClosed)),
@@ -139,13 +142,15 @@ pub(crate) async fn watch(
         })
         .await?;
         match step {
-            Step::Request(message) => request(api, metadata, &stream, read(message)?).await?,
-            Step::HalfClosed => listening = false,
+            Step::Request(message) => handle_request(api, metadata, &stream, decode(message)?).await?,
+            Step::HalfClosed => expects_requests = false,
             Step::Frames(taken) => {
                 send(api, &stream.outbox, &mut frames, out).await?;
                 match taken {
                     DrainState::All => {}
+                    // The hub has held frames back, and waits to hear that there is space.
                     DrainState::AllSendDrained => stream.send(Input::Drained { stream: stream.id })?,
+                    // The client kept sending requests without reading the responses.
                     DrainState::Closed => return Err(Error::RequestTooManyRequests.into()),
                 }
             }
@@ -153,7 +158,12 @@ pub(crate) async fn watch(
     }
 }
 
-async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, request: WatchCommand) -> Result<(), Error> {
+async fn handle_request(
+    api: &Api,
+    metadata: &Metadata,
+    stream: &Stream<'_>,
+    request: WatchCommand,
+) -> Result<(), Error> {
     let id = stream.id;
     match request {
         WatchCommand::Create { watch, extra_ranges, keys_only } => {
@@ -177,7 +187,7 @@ async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, request: W
 /// Returns the reason to reject a watch, in the format that etcd clients expect. Ranges are authorized as the client
 /// sent them.
 async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
-    // Of two mistakes etcd names this one.
+    // This comes first, because etcd reports it even if the permission is missing too.
     if start_revision < 0 {
         return Some(Error::Compacted.text().to_owned());
     }
@@ -185,9 +195,10 @@ async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: 
         return Some(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
     }
     for range in ranges {
+        // `FromKeyUnasked` is a defect planted for tests: it authorizes only the first key of a range without an end.
         let is_open = *range.range_end == [0];
         let range_end = if is_open && mutants::is(Mutant::FromKeyUnasked) { &[] } else { &range.range_end[..] };
-        let request = Request::Range { key: from(&range.key), range_end };
+        let request = Request::Range { key: start_key(&range.key), range_end };
         if let Err(error) = api.permit(metadata, &request).await {
             return Some(format!("rpc error: code = {:?} desc = {}", error.code(), error.text()));
         }
@@ -196,7 +207,7 @@ async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: 
 }
 
 /// An empty key means the smallest key.
-fn from(key: &Bytes) -> &[u8] {
+fn start_key(key: &Bytes) -> &[u8] {
     if key.is_empty() { &[0] } else { key }
 }
 
@@ -289,14 +300,16 @@ async fn send_stored(
         let read = api.build(max_bytes, move |memory| {
             let (chunk, next) = events.read(&published, at, max_bytes)?;
             let charge = memory.charge(Pool::Replies, chunk.len().max(max_bytes))?;
-            Ok((Encoded::from(chunk).with(Some(charge)).pending_in(&backlog), next))
+            Ok((Encoded::from(chunk).with_charge(Some(charge)).pending_in(&backlog), next))
         });
         // On this code, clients resume after their last event. The hub then reports a compaction in the usual way.
         let interrupted =
             |status: Status| Status::with(Code::Unavailable, format!("conclave: watch interrupted: {}", status.text));
         let (chunk, next) = read.await.map_err(interrupted)?;
         outbox.set_reading_store(false);
-        if mem::take(&mut is_first) || stored.is_fragmented() {
+
+        // Each fragment is a message of its own. Otherwise all chunks form one message.
+        if is_first || stored.is_fragmented() {
             let length = response.message_len() + if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
             codec::check_length(length)?;
             let mut head = Vec::new();
@@ -305,6 +318,7 @@ async fn send_stored(
         }
         out.send_chunks(chunk).await;
         cursor = next;
+        is_first = false;
     }
     Ok(())
 }

@@ -36,6 +36,7 @@ pub(crate) async fn edit(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
     let password: [u8; 16] = rand::random();
     let attached = api.handle.zk_open(&password, SESSION_TIMEOUT_MS).await?;
+    // A session's writes are numbered from 1, and closing it takes the next number.
     let mut order = Order { session: attached.session, generation: attached.generation, sequence: 1 };
     let result = write(api, action, &request, &mut order).await;
 
@@ -76,6 +77,7 @@ fn operation(tree: &Tree, action: Action, request: &EditZnodeRequest) -> Result<
     let path = request.path.clone();
     let data = Some(request.data.clone());
     // A znode that was deleted and created again can have the same version, but not the same zxid.
+    // A create does not use `version`, so only the other actions fail on it.
     let unchanged = tree.node(&path).map(|node| node.stat()).filter(|stat| stat.mzxid == request.mzxid);
     let version = unchanged.map(|stat| stat.version).ok_or(CHANGED);
 

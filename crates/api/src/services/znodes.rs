@@ -35,6 +35,7 @@ pub(crate) async fn browse(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ImportZnodesRequest = codec::decode(message)?;
+    // Staged imports need a feature level that all members support.
     let can_stage = api.handle.has_level(STAGED_IMPORT_LEVEL).await;
     // Older members do not know this step, and nothing is staged below that level.
     if !can_stage && matches!(request.step, Some(Step::Abort(_))) {
@@ -74,6 +75,7 @@ fn read_page(tree: &Tree, pb::ZnodesRequest { path, after, limit }: &pb::ZnodesR
     page.node = split_path(path).map(|(_, name)| describe(name.to_owned(), &node));
     page.data = tree.data(path, &node).unwrap_or_default();
     page.acl = node.acl.iter().map(without_password).collect();
+
     let limit = if *limit == 0 { DEFAULT_CHILDREN } else { MAX_CHILDREN.min(*limit) };
     let mut name_bytes = 0;
     for (name, child) in tree.children_after(path, after) {

@@ -156,7 +156,7 @@ fn range_reply_encoding_matches_prost() {
         let memory = conclave_state::memory::Budget::unlimited();
         let mut reply = RangeReply::new(&memory, usize::MAX);
         let mut kvs = Vec::new();
-        reply.header(&header);
+        reply.write_header(&header);
         for _ in 0..random.random_range(0..20) {
             let bytes = |random: &mut ChaCha8Rng| {
                 // The largest sizes make some responses span several chunks, and some values fill a whole one.
@@ -178,7 +178,7 @@ fn range_reply_encoding_matches_prost() {
             });
         }
         let summary = Summary { count: i64::try_from(kvs.len()).unwrap(), more: random.random() };
-        reply.summary(summary);
+        reply.write_summary(summary);
         let expected = pb::RangeResponse { header: Some(header), kvs, more: summary.more, count: summary.count };
         if case % 2 == 0 {
             let encoded = collect(reply.finish().unwrap());

@@ -46,6 +46,7 @@ pub(super) struct Exporter {
     /// The number of dropped spans already logged.
     reported: u64,
     stopping: watch::Receiver<bool>,
+    /// The last attempt failed. Only the first of consecutive failures is logged.
     failing: bool,
 }
 
@@ -99,7 +100,8 @@ impl Exporter {
             };
 
             let shutdown = *self.stopping.borrow();
-            if !std::mem::replace(&mut self.failing, true) {
+            if !self.failing {
+                self.failing = true;
                 tracing::warn!(collector = self.address, reason, "cannot send traces; they are kept for a minute");
             }
             if shutdown || started.elapsed() + pause > EXPORT_TIMEOUT {
@@ -123,7 +125,8 @@ impl Exporter {
             tracing::warn!(collector = self.address, spans = dropped - self.reported, "dropped trace spans");
             self.reported = dropped;
         }
-        if std::mem::take(&mut self.failing) {
+        if self.failing {
+            self.failing = false;
             tracing::info!(collector = self.address, "trace export resumed");
         }
     }

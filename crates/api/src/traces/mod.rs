@@ -110,6 +110,7 @@ impl Traces {
         if !sampled {
             return None;
         }
+
         let mut attributes = vec![text("rpc.system", "grpc"), text("rpc.service", service), text("rpc.method", method)];
         if let Some(origin) = origin {
             attributes.push(text("network.peer.address", &origin.ip().to_string()));
@@ -157,7 +158,9 @@ impl Span {
         if is_server_error(code) {
             self.span.status = Some(otlp::Status { message: text.to_owned(), code: status::Code::Error.into() });
         }
-        if self.traces.queue.as_ref().is_none_or(|queue| queue.try_send(*self.span).is_err()) {
+
+        let is_queued = self.traces.queue.as_ref().is_some_and(|queue| queue.try_send(*self.span).is_ok());
+        if !is_queued {
             self.traces.dropped.fetch_add(1, Relaxed);
         }
     }

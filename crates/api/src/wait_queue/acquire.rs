@@ -1,5 +1,7 @@
 //! Waits in the queue of a lock or election until it is acquired.
 //!
+//! A client may send the same acquisition several times, also to different members. These *attempts* share one key.
+//!
 //! # Invariants
 //!
 //! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (`attempt`). The key is
@@ -24,7 +26,7 @@ use conclave_storage::{
 use conclave_wire::{conclave::v1::ReleaseRequest, etcdserverpb as pb};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::waiter_key::{self, Entered, Entry, WaiterKey, is_unknown, lease_or_new, raw};
+use super::waiter_key::{self, Entered, Entry, WaiterKey, etcd_status, has_unknown_outcome, lease_or_new};
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
@@ -82,7 +84,7 @@ impl AcquireKind {
 
     /// Converts an error in the style of the calling service, etcd's or Conclave's.
     fn status(self, error: Error) -> Status {
-        if matches!(self, Self::WaiterKey { .. }) { error.into() } else { raw(error) }
+        if matches!(self, Self::WaiterKey { .. }) { error.into() } else { etcd_status(error) }
     }
 
     pub(crate) fn wait_mode(self) -> WaitMode {
@@ -143,7 +145,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
             Err(error) => {
                 let _ = response.send(Err(options.kind.status(error)));
                 // The key may have been written, and would then block the queue.
-                if is_unknown(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged) {
+                if has_unknown_outcome(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged) {
                     entry.take_back(api, metadata, &options).await;
                 }
                 return;
@@ -187,8 +189,14 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
 
 /// Takes over a key that a call of etcd's services found in the queue. Returns `false` if it has changed in between.
 async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered: &mut Entered) -> Result<bool, Error> {
-    let (None, Some(found)) = (entered.waiter.written, &entered.found) else { return Ok(true) };
+    // There is nothing to take over if this attempt has written the key itself.
+    if entered.waiter.written.is_some() {
+        return Ok(true);
+    }
+    let Some(found) = &entered.found else { return Ok(true) };
+
     let value = if options.kind == AcquireKind::Proclaim { &options.value } else { found };
+    // No clean-up deletes a key that this member has granted, so a holder that asks again needs no write.
     if value == found && api.followers.grants.contains(entered.waiter.revision) {
         return Ok(true);
     }
@@ -221,11 +229,13 @@ async fn wait_for_grant(
 
     let to_status = |error| options.kind.status(error);
     let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(waiter.lease)).is_some();
+    // Even a call of etcd's services first waits only while its key exists, so that it notices a clean-up.
     let is_etcd = options.kind.wait_mode() == WaitMode::Endless;
     let wait_mode = if is_etcd { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
     let mut outcome = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(to_status)?;
-    let is_held = waiter.is_held(&api.handle.read_view());
-    if !is_held
+
+    let key_exists = waiter.exists_in(&api.handle.read_view());
+    if !key_exists
         && !options.client_cleans_up
         && has_lease()
         && waiter.was_cleaned_up(api, options.kind.rule()).await.map_err(to_status)?
@@ -242,10 +252,13 @@ async fn wait_for_grant(
     let view = api.handle.read_view();
     waiter.check_permissions(api, metadata, &view).map_err(to_status)?;
     match outcome {
+        // The client asked not to wait.
         WaitOutcome::NotYet => return Err(Error::LockHeld.into()),
-        WaitOutcome::Now if waiter.is_held(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        // `LockOfTheDead` is a defect planted for tests: it grants the lock although the key is gone.
+        WaitOutcome::Now if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        // In the remaining cases the key is gone. As in etcd, a candidate whose lease has ended still succeeds.
         WaitOutcome::Now if options.kind == AcquireKind::Proclaim && has_lease() => {
-            return Err(raw(Error::ElectionNotLeader));
+            return Err(etcd_status(Error::ElectionNotLeader));
         }
         WaitOutcome::Now if options.kind == AcquireKind::Proclaim => {}
         WaitOutcome::Now if options.kind == AcquireKind::Lock => return Err(Error::SessionExpired.into()),

@@ -49,7 +49,7 @@ use super::{
     waiter_key::{self, WaiterKey, retry_transient},
     watcher::{EventFilter, InternalWatcher},
 };
-use crate::{Api, pipeline::metadata::Metadata, services::kv::headed};
+use crate::{Api, pipeline::metadata::Metadata, services::kv::response_with_header};
 
 const MAX_RECENT_GRANTS: usize = 4_096;
 
@@ -90,7 +90,7 @@ impl WaiterKey {
         let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         let reply =
             retry_transient(async || propose(api, metadata, txn.clone(), idempotency_key.clone()).await).await?;
-        self.written = reply.header.filter(|_| reply.succeeded).map(|header| Revision(header.revision));
+        self.written = if reply.succeeded { reply.header.map(|header| Revision(header.revision)) } else { None };
         Ok(reply.succeeded)
     }
 
@@ -104,15 +104,19 @@ impl WaiterKey {
     }
 
     async fn try_clean_up(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) -> Result<(), Error> {
+        // Rule 1: an attempt that never wrote the key leaves it alone.
         let Some(written) = self.written else { return Ok(()) };
         let unchanged = is(&self.key, CompareTarget::Mod, TargetUnion::ModRevision(written.0));
+
+        // Rule 2. `CleanupDeletesGrantedKey` is a defect planted for tests: it applies this rule to every attempt.
         if self.is_creator || mutants::is(Mutant::CleanupDeletesGrantedKey) {
             return propose(api, metadata, delete_if(&self.key, vec![unchanged]), Bytes::new()).await.map(drop);
         }
         if options.client_cleans_up {
             return Ok(());
         }
-        // A round is repeated only if an older key was deleted, and no older key can be added.
+
+        // Rule 3. A round is repeated only if an older key was deleted, and no older key can be added.
         loop {
             let current = mvcc::get(&api.handle.read_view().view, &self.key);
             let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
@@ -135,7 +139,11 @@ impl WaiterKey {
                 taken_over = true;
                 continue;
             }
-            let Some(deleted) = event.kv.filter(|_| taken_over) else { break };
+            if !taken_over {
+                break;
+            }
+
+            let Some(deleted) = event.kv else { break };
             let older = waiter_key::older_keys(api, &self.prefix, self.revision, Revision(deleted.mod_revision)).await;
             return Ok(older.is_ok_and(|older| rule.blockers(&older).is_some()));
         }
@@ -167,5 +175,5 @@ async fn propose(
     api.check_size(txn.encoded_len())?;
     let caller = api.permit(metadata, &state::Request::Txn(&txn)).await?;
     let response = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency).await?;
-    Ok(headed!(api, response, Txn))
+    Ok(response_with_header!(api, response, Txn))
 }

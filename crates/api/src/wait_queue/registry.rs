@@ -42,7 +42,7 @@ const MAX_RELEASED: usize = 1_024;
 /// How long an idle queue stays watched, so that two alternating clients do not reload it each time.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The number of waiters on one runtime from which a queue does not run empty during batching, and the batching delay
+/// With this many waiters on one runtime, a queue does not run empty during [`BATCH_DELAY`]
 /// (`docs/decisions/leases-and-locks.md`).
 const LONG_QUEUE_WAITERS: usize = 3;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -51,6 +51,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(crate) struct WaitQueues {
     followed: RefCell<BTreeMap<Bytes, Rc<WatchedQueue>>>,
+    /// The number of keys in all followed queues.
     keys: Cell<usize>,
     /// The end of the current batching window, if any.
     batch_deadline: Cell<Option<Instant>>,
@@ -103,9 +104,9 @@ impl Followers {
 }
 
 fn notify(notifications: Vec<(Notifier, WaitOutcome)>) {
-    for (waiter, acquisition) in notifications {
+    for (waiter, outcome) in notifications {
         // A dropped receiver means that the waiter gave up.
-        let _ = waiter.send(Ok(acquisition));
+        let _ = waiter.send(Ok(outcome));
     }
 }
 
@@ -122,20 +123,25 @@ impl WaitQueues {
         wait_mode: WaitMode,
     ) -> Result<WaitOutcome, Error> {
         let followed = self.follow(api, &waiter.prefix);
-        let (who, receiver) = oneshot::channel();
-        let (waiter_id, at_once) =
-            followed.0.borrow_mut().wait((waiter.key.clone(), waiter.revision), options.kind.rule(), wait_mode, who);
-        notify(at_once);
+        let (notifier, receiver) = oneshot::channel();
+        let (waiter_id, already_decided) = followed.0.borrow_mut().wait(
+            (waiter.key.clone(), waiter.revision),
+            options.kind.rule(),
+            wait_mode,
+            notifier,
+        );
+        notify(already_decided);
         let _guard = WaiterGuard { followed: &followed, waiter_id };
-        let acquisition = receiver.await.unwrap_or(Err(Error::Stopped))?;
-        if acquisition == WaitOutcome::Now && !options.client_cleans_up {
-            // While these keys exist, another attempt's clean-up takes this waiter for blocked and may delete its key.
+        let outcome = receiver.await.unwrap_or(Err(Error::Stopped))?;
+        if outcome == WaitOutcome::Now && !options.client_cleans_up {
+            // A holder's release is announced before its key is deleted. While such keys exist, another attempt's clean-up
+            // takes this waiter for blocked and may delete its key.
             let released = followed.0.borrow().released_before(waiter.revision);
             for (key, created) in released {
                 attempt::deleted(api, &key, created).await?;
             }
         }
-        Ok(acquisition)
+        Ok(outcome)
     }
 
     /// Briefly delays a client that released a lock and rejoins a long queue. Such entries then share one log write,
@@ -154,6 +160,7 @@ impl WaitQueues {
         self.followed.borrow().contains_key(&waiter_key::queue_prefix(name))
     }
 
+    /// Returns the queue with this prefix, after starting the task that watches it if there is none.
     fn follow(&self, api: &Rc<Api>, prefix: &Bytes) -> Rc<WatchedQueue> {
         if let Some(followed) = self.followed.borrow().get(prefix) {
             return Rc::clone(followed);
@@ -170,7 +177,7 @@ impl WaitQueues {
             api.followers.leave(&prefix);
             // No waiter can join in between, because there is no await before the removal.
             api.wait_queues.followed.borrow_mut().remove(&prefix);
-            api.wait_queues.count(queue.0.borrow().key_count(), 0);
+            api.wait_queues.update_key_count(queue.0.borrow().key_count(), 0);
             let error = outcome.err().unwrap_or(Error::Stopped);
             queue.0.borrow_mut().drain().for_each(|waiter| {
                 let _ = waiter.send(Err(error));
@@ -179,7 +186,7 @@ impl WaitQueues {
         followed
     }
 
-    fn count(&self, before: usize, now: usize) {
+    fn update_key_count(&self, before: usize, now: usize) {
         self.keys.set(self.keys.get() + now - before);
     }
 }
@@ -223,6 +230,7 @@ impl WatchedQueue {
         }
     }
 
+    /// Applies a change, and notifies the waiters whose wait it ends. Fails if the runtime now tracks too many keys.
     fn change(
         &self,
         queues: &WaitQueues,
@@ -231,7 +239,7 @@ impl WatchedQueue {
         let mut waiters = self.0.borrow_mut();
         let before = waiters.key_count();
         let notifications = change(&mut waiters);
-        queues.count(before, waiters.key_count());
+        queues.update_key_count(before, waiters.key_count());
         drop(waiters);
         notify(notifications);
         if queues.keys.get() > MAX_KEYS { Err(Error::RequestTooManyRequests) } else { Ok(()) }

@@ -36,7 +36,7 @@ use super::{
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
-    services::{kv::headed, lease},
+    services::{kv::response_with_header, lease},
 };
 
 /// TTL in seconds of a lease granted for a client that supplied none (etcd's `defaultSessionTTL`).
@@ -75,6 +75,7 @@ pub(crate) struct Entry {
     prefix: Bytes,
     key: Bytes,
     lease: i64,
+    /// The key is one of a session's numbered keys. The transaction writes such a key again if it already exists.
     has_suffix: bool,
     txn: pb::TxnRequest,
     /// The keys that the request releases.
@@ -108,9 +109,10 @@ impl Entry {
         metadata: &Metadata,
     ) -> Result<Entered, Error> {
         let caller = authorize_txn(api, metadata, &self.txn, &self.releases).await?;
-        if !self.releases.is_empty()
-            && self.releases.iter().all(|release| release.answered && release.key.starts_with(&self.prefix))
-        {
+        // `answered` means that all writes under the lock have completed, so the next waiter need not wait for this request.
+        let rejoins_queue = !self.releases.is_empty()
+            && self.releases.iter().all(|release| release.answered && release.key.starts_with(&self.prefix));
+        if rejoins_queue {
             api.wait_queues.batch_delay(&self.prefix).await;
         }
 
@@ -119,9 +121,10 @@ impl Entry {
             .propose_until(call_ended, caller, command::Kind::Txn(self.txn.clone()), self.idempotency_key.clone())
             .await?;
 
-        let reply = headed!(api, response, Txn);
+        let reply = response_with_header!(api, response, Txn);
         let header = reply.header.unwrap_or_default();
         let queue_was_empty = Enter::was_alone(&reply);
+        // The transaction succeeds if it creates the key. Otherwise it reads the existing one.
         let found = reply.responses.into_iter().find_map(range_response).and_then(|range| range.kvs.into_iter().next());
         let revision = Revision(found.as_ref().map_or(header.revision, |kv| kv.create_revision));
         let is_creator = reply.succeeded;
@@ -150,7 +153,8 @@ impl WaiterKey {
         Ok(Self { prefix, key: leader.key, revision, lease, written: None, is_creator: false })
     }
 
-    pub(crate) fn is_held(&self, view: &ReadView) -> bool {
+    /// Returns whether the key still exists, and is not a later one of the same name.
+    pub(crate) fn exists_in(&self, view: &ReadView) -> bool {
         mvcc::get(&view.view, &self.key).is_some_and(|kv| kv.create_revision == self.revision.0)
     }
 
@@ -240,16 +244,16 @@ pub(crate) async fn older_keys(
     let found =
         retry_transient(async || read(api, api.handle.read_view(), request.clone()).await).await?.kvs.into_iter();
     let mut older: Vec<_> =
-        found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|key| key.1 < created).collect();
-    older.sort_unstable_by_key(|key| std::cmp::Reverse(key.1));
+        found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|(_, revision)| *revision < created).collect();
+    older.sort_unstable_by_key(|(_, revision)| std::cmp::Reverse(*revision));
     Ok(older)
 }
 
 /// Identifies the caller and checks that it may read the queue of `name`.
-pub(crate) async fn begin(api: &Api, metadata: Metadata, name: &[u8]) -> Result<Metadata, Error> {
+pub(crate) async fn authorize_queue(api: &Api, metadata: Metadata, name: &[u8]) -> Result<Metadata, Error> {
     let queue = prefix_range(&queue_prefix(name));
     let request = state::Request::Range { key: &queue.key, range_end: &queue.range_end };
-    api.begin(metadata, &request).await
+    api.permit_and_remember(metadata, &request).await
 }
 
 /// Returns the key range of the queue of `name`.
@@ -272,7 +276,7 @@ async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Resu
 }
 
 pub(crate) async fn lease_or_new(api: &Api, metadata: &Metadata, lease: i64) -> Result<i64, Status> {
-    if lease == 0 { lease::grant_any(api, metadata, OWN_LEASE_TTL).await.map_err(raw) } else { Ok(lease) }
+    if lease == 0 { lease::grant_any(api, metadata, OWN_LEASE_TTL).await.map_err(etcd_status) } else { Ok(lease) }
 }
 
 /// Proposes `txn`, whose effects include releasing the keys in `releases`.
@@ -284,7 +288,7 @@ async fn commit(
 ) -> Result<pb::TxnResponse, Error> {
     let caller = authorize_txn(api, metadata, &txn, releases).await?;
     let response = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
-    Ok(headed!(api, response, Txn))
+    Ok(response_with_header!(api, response, Txn))
 }
 
 /// Validates and authorizes `txn`, and returns the caller. If all of a releasing holder's writes got a response, this
@@ -308,7 +312,7 @@ async fn authorize_txn(
 pub(crate) async fn retry_transient<T>(mut send: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
         match send().await {
-            Err(error) if is_unknown(error) || error == Error::RequestTooManyRequests => {
+            Err(error) if has_unknown_outcome(error) || error == Error::RequestTooManyRequests => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             outcome => return outcome,
@@ -317,13 +321,13 @@ pub(crate) async fn retry_transient<T>(mut send: impl AsyncFnMut() -> Result<T, 
 }
 
 /// Returns whether a write that failed with `error` may still have been applied.
-pub(crate) fn is_unknown(error: Error) -> bool {
+pub(crate) fn has_unknown_outcome(error: Error) -> bool {
     error.code() == Code::Unavailable && error != Error::Stopped
 }
 
 /// Converts an error as etcd's lock and election services do: their internal client keeps the text but loses the code.
 /// Shutdown and deadline errors keep their codes.
-pub(crate) fn raw(error: Error) -> Status {
+pub(crate) fn etcd_status(error: Error) -> Status {
     match error {
         Error::Stopped | Error::ContextDeadlineExceeded => error.into(),
         _ => Status::new(Code::Unknown, error.text()),

@@ -260,10 +260,10 @@ impl Operations {
         let mut operations = Self::default();
         match *request {
             Request::Open | Request::AnyUser | Request::Root | Request::MemberOrRoot | Request::ReadLeases => {}
-            Request::Range { key, range_end } => operations.keys("range", "", key, range_end),
+            Request::Range { key, range_end } => operations.add_range("range", "", key, range_end),
             Request::Put(r) => operations.add_put(r, ""),
             Request::PutBelow(r) => operations.add_put(r, "numbered"),
-            Request::DeleteRange(r) => operations.keys("delete", "", &r.key, &r.range_end),
+            Request::DeleteRange(r) => operations.add_range("delete", "", &r.key, &r.range_end),
             Request::Txn(r) => operations.add_txn(r, ""),
             Request::WriteLease(id) | Request::ReadLease(id) => operations.add(vec![("lease", Value::Lease(id.0))]),
             Request::User(name) => operations.add(vec![("user", Value::Text(name.to_owned()))]),
@@ -276,16 +276,18 @@ impl Operations {
     /// transaction.
     fn add_txn(&mut self, txn: &pb::TxnRequest, branch: &str) {
         for compare in &txn.compare {
-            self.keys("compare", branch, &compare.key, &compare.range_end);
+            self.add_range("compare", branch, &compare.key, &compare.range_end);
         }
         for (ops, name) in [(&txn.success, "success"), (&txn.failure, "failure")] {
             let branch = if branch.is_empty() { name.to_owned() } else { format!("{branch}/{name}") };
             for op in ops {
                 match &op.request {
-                    Some(request_op::Request::RequestRange(r)) => self.keys("range", &branch, &r.key, &r.range_end),
+                    Some(request_op::Request::RequestRange(r)) => {
+                        self.add_range("range", &branch, &r.key, &r.range_end)
+                    }
                     Some(request_op::Request::RequestPut(r)) => self.add_put(r, &branch),
                     Some(request_op::Request::RequestDeleteRange(r)) => {
-                        self.keys("delete", &branch, &r.key, &r.range_end);
+                        self.add_range("delete", &branch, &r.key, &r.range_end);
                     }
                     Some(request_op::Request::RequestTxn(r)) => self.add_txn(r, &branch),
                     None => {}
@@ -304,7 +306,7 @@ impl Operations {
     }
 
     /// Adds an operation on a key or a range.
-    pub(super) fn keys(&mut self, op: &str, branch: &str, key: &[u8], range_end: &[u8]) {
+    pub(super) fn add_range(&mut self, op: &str, branch: &str, key: &[u8], range_end: &[u8]) {
         let op = Value::Text(op.to_owned());
         let branch = Value::Text(branch.to_owned());
         let name = |bytes| Value::Name(Bytes::copy_from_slice(bytes));

@@ -33,7 +33,7 @@ impl Audit {
         let mut line = Line::new(&now(), call.member, call.origin, call.user, call.credential_kind);
         line.text("call", &format!("{}/{}", call.service, call.method));
         let mut operations = Operations::default();
-        call.operations.iter().for_each(|(name, key)| operations.keys(name, "", key.as_bytes(), &[]));
+        call.operations.iter().for_each(|(name, key)| operations.add_range(name, "", key.as_bytes(), &[]));
         line.operations(&operations);
         line.text("code", call.error.as_deref().unwrap_or("OK"));
         self.send(line.finish());

@@ -57,6 +57,7 @@ pub struct Audit {
     /// Maximum lines per second for each kind.
     rate: Option<u64>,
     started: Instant,
+    /// Indexed by [`LineKind`].
     sent: [SecondCounter; 3],
     /// `None` only during drop.
     queue: Option<Sender<String>>,
@@ -68,7 +69,7 @@ pub struct Audit {
 /// An approximate counter for the current second. Threads can race when the second changes.
 #[derive(Debug, Default)]
 struct SecondCounter {
-    number: AtomicU64,
+    second: AtomicU64,
     count: AtomicU64,
 }
 
@@ -99,13 +100,13 @@ impl Audit {
         })
     }
 
-    /// Returns whether lines of this kind are enabled and within their rate limit.
+    /// Returns whether a line of this kind may be logged, and counts it towards the kind's rate limit.
     pub(super) fn accepts(&self, kind: LineKind) -> bool {
         if kind == LineKind::Read && !self.log_reads {
             return false;
         }
         let is_within_rate =
-            self.rate.is_none_or(|rate| self.sent[kind as usize].count(self.started.elapsed().as_secs()) <= rate);
+            self.rate.is_none_or(|rate| self.sent[kind as usize].increment(self.started.elapsed().as_secs()) <= rate);
         if !is_within_rate {
             self.counts.missing(DropReason::Rate);
         }
@@ -116,7 +117,8 @@ impl Audit {
     pub(super) fn send(&self, line: String) {
         let bytes = line.len();
         let fits = self.waiting_bytes.fetch_add(bytes, Relaxed) + bytes <= QUEUE_BYTES;
-        if !fits || self.queue.as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
+        let is_queued = fits && self.queue.as_ref().is_some_and(|queue| queue.try_send(line).is_ok());
+        if !is_queued {
             self.waiting_bytes.fetch_sub(bytes, Relaxed);
             self.counts.missing(DropReason::Queue);
         }
@@ -135,8 +137,8 @@ impl Drop for Audit {
 
 impl SecondCounter {
     /// Increments and returns the count for the second `now`.
-    fn count(&self, now: u64) -> u64 {
-        if self.number.swap(now, Relaxed) != now {
+    fn increment(&self, now: u64) -> u64 {
+        if self.second.swap(now, Relaxed) != now {
             self.count.store(0, Relaxed);
         }
         self.count.fetch_add(1, Relaxed) + 1
@@ -178,10 +180,14 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
         if missing == self.reported {
             return;
         }
-        let increases =
-            DropReason::ALL.iter().zip(missing.iter().zip(self.reported)).filter(|(_, (now, then))| *now != then);
-        let increases: Vec<_> =
-            increases.map(|((_, reason), (now, then))| format!("\"{reason}\":{}", now - then)).collect();
+
+        let mut increases = Vec::new();
+        for (index, (_, reason)) in DropReason::ALL.iter().enumerate() {
+            let increase = missing[index] - self.reported[index];
+            if increase > 0 {
+                increases.push(format!("\"{reason}\":{increase}"));
+            }
+        }
         let line = format!("{{\"v\":{VERSION},\"ts\":\"{}\",\"missing\":{{{}}}}}\n", now(), increases.join(","));
         if self.write(&line) {
             self.reported = missing;
