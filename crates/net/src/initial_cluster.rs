@@ -45,6 +45,7 @@ pub fn members_of(
     advertise: &[Endpoint],
 ) -> Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError> {
     if text.is_empty() {
+        // Without the flag, the cluster consists of this member alone.
         return Ok(BTreeMap::from([(name.to_owned(), advertise.to_vec())]));
     }
     let members = named_members(text)?;
@@ -114,6 +115,7 @@ pub fn same_urls(left: &[String], right: &[String]) -> Result<bool, InitialClust
     Ok(contains_all(&left, &right)? && contains_all(&right, &left)?)
 }
 
+/// Returns whether `list` has each network URL of `wanted`, under the same host name or one that shares an IP address with it.
 fn contains_all(list: &[Endpoint], wanted: &[Endpoint]) -> Result<bool, InitialClusterError> {
     for url in wanted.iter().filter_map(Endpoint::network) {
         let candidates =

@@ -14,17 +14,23 @@ use super::{der, ecdsa::Curve};
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 type Hash = &'static digest::Algorithm;
 
-static P256_SHA512: Algorithm = &Ecdsa(Curve::P256, &SHA512, alg_id::ECDSA_SHA512);
-static P384_SHA512: Algorithm = &Ecdsa(Curve::P384, &SHA512, alg_id::ECDSA_SHA512);
-static P521_SHA256: Algorithm = &Ecdsa(Curve::P521, &SHA256, alg_id::ECDSA_SHA256);
-static P521_SHA384: Algorithm = &Ecdsa(Curve::P521, &SHA384, alg_id::ECDSA_SHA384);
-static P521_SHA512: Algorithm = &Ecdsa(Curve::P521, &SHA512, alg_id::ECDSA_SHA512);
-static PKCS1_SHA256: Algorithm = &Rsa(stock::RSA_PKCS1_2048_8192_SHA256, &SHA256, Padding::Pkcs1 { hash_arc: 1 });
-static PKCS1_SHA384: Algorithm = &Rsa(stock::RSA_PKCS1_2048_8192_SHA384, &SHA384, Padding::Pkcs1 { hash_arc: 2 });
-static PKCS1_SHA512: Algorithm = &Rsa(stock::RSA_PKCS1_2048_8192_SHA512, &SHA512, Padding::Pkcs1 { hash_arc: 3 });
-static PSS_SHA256: Algorithm = &Rsa(stock::RSA_PSS_2048_8192_SHA256_LEGACY_KEY, &SHA256, Padding::Pss);
-static PSS_SHA384: Algorithm = &Rsa(stock::RSA_PSS_2048_8192_SHA384_LEGACY_KEY, &SHA384, Padding::Pss);
-static PSS_SHA512: Algorithm = &Rsa(stock::RSA_PSS_2048_8192_SHA512_LEGACY_KEY, &SHA512, Padding::Pss);
+static P256_SHA512: Algorithm = &Ecdsa { curve: Curve::P256, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
+static P384_SHA512: Algorithm = &Ecdsa { curve: Curve::P384, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
+static P521_SHA256: Algorithm = &Ecdsa { curve: Curve::P521, hash: &SHA256, id: alg_id::ECDSA_SHA256 };
+static P521_SHA384: Algorithm = &Ecdsa { curve: Curve::P521, hash: &SHA384, id: alg_id::ECDSA_SHA384 };
+static P521_SHA512: Algorithm = &Ecdsa { curve: Curve::P521, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
+static PKCS1_SHA256: Algorithm =
+    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA256, hash: &SHA256, padding: Padding::Pkcs1 { hash_arc: 1 } };
+static PKCS1_SHA384: Algorithm =
+    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA384, hash: &SHA384, padding: Padding::Pkcs1 { hash_arc: 2 } };
+static PKCS1_SHA512: Algorithm =
+    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA512, hash: &SHA512, padding: Padding::Pkcs1 { hash_arc: 3 } };
+static PSS_SHA256: Algorithm =
+    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA256_LEGACY_KEY, hash: &SHA256, padding: Padding::Pss };
+static PSS_SHA384: Algorithm =
+    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA384_LEGACY_KEY, hash: &SHA384, padding: Padding::Pss };
+static PSS_SHA512: Algorithm =
+    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA512_LEGACY_KEY, hash: &SHA512, padding: Padding::Pss };
 
 pub(super) static SUPPORTED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
     all: &[
@@ -64,25 +70,33 @@ pub(super) static SUPPORTED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorith
 };
 
 #[derive(Debug)]
-struct Ecdsa(Curve, Hash, AlgorithmIdentifier);
+struct Ecdsa {
+    curve: Curve,
+    hash: Hash,
+    id: AlgorithmIdentifier,
+}
 
 impl SignatureVerificationAlgorithm for Ecdsa {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        self.0.verify(key, digest(self.1, message).as_ref(), signature).ok_or(InvalidSignature)
+        self.curve.verify(key, digest(self.hash, message).as_ref(), signature).ok_or(InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.id()
+        self.curve.id()
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.2
+        self.id
     }
 }
 
 /// Uses ring's algorithm, except for keys that are too short for it.
 #[derive(Debug)]
-struct Rsa(Algorithm, Hash, Padding);
+struct Rsa {
+    stock: Algorithm,
+    hash: Hash,
+    padding: Padding,
+}
 
 #[derive(Debug)]
 enum Padding {
@@ -96,20 +110,21 @@ enum Padding {
 impl SignatureVerificationAlgorithm for Rsa {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         let [modulus, exponent] = der::integer_pair(key).ok_or(InvalidSignature)?;
-        if modulus.len() >= 256 {
-            return self.0.verify_signature(key, message, signature);
+        if modulus.len() >= 2048 / 8 {
+            return self.stock.verify_signature(key, message, signature);
         }
 
         // RFC 8017, sections 8.1.2 and 8.2.2. All values are public, so timing does not matter.
         let [n, e, s] = [modulus, exponent, signature].map(BigUint::from_bytes_be);
-        let key_is_valid = n.bits() >= 1024 && n.bit(0) && e.bit(0) && (2..=31).contains(&e.bits());
+        let are_both_odd = n.bit(0) && e.bit(0);
+        let key_is_valid = n.bits() >= 1024 && are_both_odd && (2..=31).contains(&e.bits());
         if !key_is_valid || signature.len() != modulus.len() || s >= n {
             return Err(InvalidSignature);
         }
 
         let encoded = s.modpow(&e, &n);
-        let hash = digest(self.1, message);
-        let is_valid = match self.2 {
+        let hash = digest(self.hash, message);
+        let is_valid = match self.padding {
             Padding::Pkcs1 { hash_arc } => encoded == pkcs1_encoding(hash_arc, hash.as_ref(), modulus.len()),
             Padding::Pss => is_pss_encoding(&encoded, n.bits() as usize - 1, &hash),
         };
@@ -117,16 +132,17 @@ impl SignatureVerificationAlgorithm for Rsa {
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.public_key_alg_id()
+        self.stock.public_key_alg_id()
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.signature_alg_id()
+        self.stock.signature_alg_id()
     }
 }
 
 /// RFC 8017, section 9.2.
 fn pkcs1_encoding(hash_arc: u8, hash: &[u8], length: usize) -> BigUint {
+    // The object identifier 2.16.840.1.101.3.4.2.`hash_arc`, followed by NULL parameters.
     let algorithm = der::encode(der::SEQUENCE, &[6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, hash_arc, 5, 0]);
     let info = der::encode(der::SEQUENCE, &[algorithm, der::encode(der::BYTES, hash)].concat());
     BigUint::from_bytes_be(&[vec![0, 1], vec![0xff; length - info.len() - 3], vec![0], info].concat())
@@ -141,6 +157,7 @@ fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> boo
         return false;
     }
 
+    // In `length` big-endian bytes, the encoding is a masked block, the seed and one trailer byte.
     let mut bytes = encoded.to_bytes_le();
     bytes.resize(length, 0);
     bytes.reverse();

@@ -30,7 +30,7 @@ impl Caller {
     #[must_use]
     pub fn is_revoked(&self) -> bool {
         // While the file is unreadable, the last valid list applies.
-        self.revocation.as_ref().is_some_and(|check| check.list.now().value.check(&check.chain).is_err())
+        self.revocation.as_ref().is_some_and(|check| check.list.current().value.check(&check.chain).is_err())
     }
 }
 
@@ -46,17 +46,24 @@ impl PresentedCertificate {
     }
 }
 
+/// One end of a certificate's validity period.
+#[derive(Clone, Debug)]
+struct ValidityBound {
+    unix_seconds: i64,
+    /// For error messages.
+    text: String,
+}
+
 /// A parsed certificate.
 #[derive(Clone, Debug)]
 pub(super) struct CertificateInfo {
     pub(super) caller: Caller,
     /// Without leading zeros.
     pub(super) serial: Vec<u8>,
-    /// The validity period, in Unix seconds.
-    valid: (i64, i64),
-    /// The validity period, for messages.
-    valid_text: (String, String),
+    not_before: ValidityBound,
+    not_after: ValidityBound,
     pub(super) is_ca: bool,
+    /// The key is RSA, with fewer than 2048 bits.
     pub(super) has_weak_key: bool,
     pub(super) for_servers: bool,
     pub(super) for_clients: bool,
@@ -97,9 +104,15 @@ impl CertificateInfo {
         Ok(Self {
             caller,
             serial: trimmed(parsed.raw_serial()),
-            valid: (validity.not_before.timestamp(), validity.not_after.timestamp()),
-            valid_text: (validity.not_before.to_string(), validity.not_after.to_string()),
-            // Old CAs use version 1, which has no extension to mark them.
+            not_before: ValidityBound {
+                unix_seconds: validity.not_before.timestamp(),
+                text: validity.not_before.to_string(),
+            },
+            not_after: ValidityBound {
+                unix_seconds: validity.not_after.timestamp(),
+                text: validity.not_after.to_string(),
+            },
+            // Old CAs use version 1 (encoded as 0), which has no extension to mark them.
             is_ca: (parsed.is_ca() || parsed.version().0 == 0)
                 && parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
             has_weak_key: matches!(parsed.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
@@ -115,16 +128,16 @@ impl CertificateInfo {
 
     /// Returns the expiry time in Unix seconds.
     pub(super) fn not_after(&self) -> i64 {
-        self.valid.1
+        self.not_after.unix_seconds
     }
 
     /// Checks that the certificate is valid at `now`.
     pub(super) fn check_time(&self, now: UnixTime) -> Result<(), InvalidCertificate> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        if now > self.valid.1 {
-            Err(InvalidCertificate::Expired { subject: self.subject.clone(), time: self.valid_text.1.clone() })
-        } else if now < self.valid.0 {
-            Err(InvalidCertificate::NotYetValid { subject: self.subject.clone(), time: self.valid_text.0.clone() })
+        if now > self.not_after.unix_seconds {
+            Err(InvalidCertificate::Expired { subject: self.subject.clone(), time: self.not_after.text.clone() })
+        } else if now < self.not_before.unix_seconds {
+            Err(InvalidCertificate::NotYetValid { subject: self.subject.clone(), time: self.not_before.text.clone() })
         } else {
             Ok(())
         }

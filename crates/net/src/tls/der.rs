@@ -23,7 +23,7 @@ pub(crate) fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&first, after) = after.split_first()?;
     let (length, after) = match first {
         0..=0x7f => (usize::from(first), after),
-        // Three length bytes suffice for any key.
+        // In the long form, the low bits count the length bytes that follow. Three suffice for any key.
         0x81..=0x83 => {
             let (bytes, after) = after.split_at_checked(usize::from(first & 0x0f))?;
             (bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), after)
@@ -49,7 +49,8 @@ pub(super) fn take_encoded<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[must_use]
 pub fn encode(tag: u8, value: &[u8]) -> Vec<u8> {
     let length = value.len().to_be_bytes();
-    match &length[value.len().leading_zeros() as usize / 8..] {
+    let leading_zero_bytes = value.len().leading_zeros() as usize / 8;
+    match &length[leading_zero_bytes..] {
         [] => vec![tag, 0],
         &[short @ ..0x80] => [&[tag, short], value].concat(),
         long => [&[tag, 0x80 | long.len() as u8], long, value].concat(),
@@ -59,6 +60,7 @@ pub fn encode(tag: u8, value: &[u8]) -> Vec<u8> {
 /// Encodes an unsigned big-endian number.
 pub(super) fn encode_integer(number: &[u8]) -> Vec<u8> {
     let mut value: Vec<_> = number.iter().copied().skip_while(|byte| *byte == 0).collect();
+    // DER integers are signed and never empty.
     if value.first().is_none_or(|first| *first >= 0x80) {
         value.insert(0, 0);
     }
@@ -101,6 +103,7 @@ pub fn ec_pair(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let mut key = take(&mut rest, SEQUENCE)?;
     take(&mut key, INTEGER)?;
     if take(&mut key, SEQUENCE).is_some() {
+        // Only PKCS #8 has an algorithm identifier here. The EC key follows it.
         return ec_pair(take(&mut key, BYTES)?);
     }
     let private = take(&mut key, BYTES)?.to_vec();

@@ -109,14 +109,14 @@ impl Dialer {
         self.local
     }
 
-    fn client_config(&self) -> Result<&DialConfig, &TlsError> {
+    fn dial_config(&self) -> Result<&DialConfig, &TlsError> {
         self.config.get_or_init(|| DialConfig::new(&self.flags)).as_ref()
     }
 
     /// Returns the certificates in use. Empty until the configuration is built.
     pub(super) fn loaded(&self) -> Vec<Loaded> {
         match self.config.get() {
-            Some(Ok(ready)) => loaded::at("members", &ready.config.now()),
+            Some(Ok(dial_config)) => loaded::at("members", &dial_config.config.current()),
             _ => Vec::new(),
         }
     }
@@ -126,15 +126,16 @@ impl Dialer {
     /// # Errors
     /// Fails if the handshake or certificate verification fails.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
-        let ready = self.client_config().map_err(|reason| io::Error::other(reason.to_string()))?;
+        let dial_config = self.dial_config().map_err(|reason| io::Error::other(reason.to_string()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let config = Arc::clone(&ready.config.now().value.config);
+        let config = Arc::clone(&dial_config.config.current().value.config);
         let stream = TlsConnector::from(config).connect(name, stream).await?;
 
         // Auto-TLS trusts any server, so the name and revocation rules do not apply.
         if !self.flags.auto {
-            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            ready.rules.check(chain).map_err(io::Error::other)?;
+            let (_, session) = stream.get_ref();
+            let chain = session.peer_certificates().unwrap_or_default();
+            dial_config.rules.check(chain).map_err(io::Error::other)?;
         }
         Ok(stream.into())
     }
@@ -155,14 +156,15 @@ impl DialConfig {
 
         let rules = CertificateRules::new(flags)?;
         let flags = flags.clone();
+        // The closure runs again whenever one of the files changes.
         let config = Live::new(files, move || {
             let config = Arc::new(client_config(&flags, &trust_policy, presented.as_ref())?);
             let mut certificates = Vec::new();
             if let Some(pair) = &presented {
-                certificates.extend(pair.certificate.described(false)?);
+                certificates.extend(pair.certificate.describe_leaf()?);
             }
             if let TrustPolicy::File(cas) = &trust_policy {
-                certificates.extend(cas.described(true)?);
+                certificates.extend(cas.describe_cas()?);
             }
             Ok(BuiltConfig { config, certificates })
         })?;

@@ -62,6 +62,8 @@ impl File {
         let (_, bytes) = der::pem(&self.pem_text()?, "PRIVATE KEY")
             .filter(|(label, _)| !label.starts_with("ENCRYPTED"))
             .ok_or_else(|| self.fail("the file has no private key in PEM form, or the key is encrypted"))?;
+
+        // Try ring first. It cannot load P-521 keys, or EC keys that are stored without their public half.
         let key = PrivateKeyDer::try_from(bytes.clone()).ok();
         key.and_then(|key| provider.key_provider.load_private_key(key).ok())
             .or_else(|| Some(Arc::new(ecdsa::PrivateKey::from_der(&bytes)?)))
@@ -88,8 +90,17 @@ impl File {
         Ok(Some(info.caller.common_name).filter(|name| !name.is_empty()))
     }
 
-    /// Describes the certificates in use: the leaf of a chain, or all those in a CA file.
-    pub(super) fn described(&self, is_ca: bool) -> Result<Vec<Certificate>, TlsError> {
+    /// Describes the first certificate of a chain.
+    pub(super) fn describe_leaf(&self) -> Result<Vec<Certificate>, TlsError> {
+        self.describe(false)
+    }
+
+    /// Describes all certificates of a CA file.
+    pub(super) fn describe_cas(&self) -> Result<Vec<Certificate>, TlsError> {
+        self.describe(true)
+    }
+
+    fn describe(&self, is_ca: bool) -> Result<Vec<Certificate>, TlsError> {
         let certificates = self.certificates()?;
         let presented = if is_ca { &certificates[..] } else { &certificates[..1] };
         let read =
@@ -130,6 +141,7 @@ impl Pair {
         info.check_time(UnixTime::now()).map_err(|reason| self.certificate.fail(reason))?;
 
         let key = self.key.private_key(provider)?;
+        // webpki rejects some certificates that Go accepts, so the key is compared with a rewritten copy.
         let leaf = Leaf::new(&certificates[0]).map_err(|error| self.certificate.fail(error))?.der;
         CertifiedKey::new(vec![leaf], Arc::clone(&key)).keys_match().map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => self.key.fail(format!(

@@ -21,7 +21,7 @@ pub fn certificates(input: &[u8]) {
     let file = File::new("--file", &PathBuf::from(format!("/proc/self/fd/{}", memory.as_raw_fd())));
     let chain = file.certificates().unwrap_or_else(|_| vec![CertificateDer::from(rest)]);
     let readable = chain.iter().all(|one| CertificateInfo::read(one).is_ok());
-    assert_eq!(file.described(true).is_ok(), readable && file.certificates().is_ok());
+    assert_eq!(file.describe_cas().is_ok(), readable && file.certificates().is_ok());
     let _ = (super::leaf::Leaf::new(rest), super::der::integer_pair(rest), file.ca_certificates(), file.common_name());
     if let Ok(revoked) = Revoked::load(&file) {
         let _ = revoked.check(&chain);

@@ -39,23 +39,31 @@ struct Stamp {
     device: u64,
     inode: u64,
     length: u64,
-    changed: (i64, i64),
+    changed_secs: i64,
+    changed_nanos: i64,
 }
 
 impl Stamp {
     fn of(file: &Path) -> Option<Self> {
         let meta = fs::metadata(file).ok()?;
-        let changed = (meta.ctime(), meta.ctime_nsec());
-        Some(Self { device: meta.dev(), inode: meta.ino(), length: meta.len(), changed })
+        Some(Self {
+            device: meta.dev(),
+            inode: meta.ino(),
+            length: meta.len(),
+            changed_secs: meta.ctime(),
+            changed_nanos: meta.ctime_nsec(),
+        })
     }
 
     fn is_recent(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        now.saturating_sub(self.changed.0) <= RECENT_SECS
+        now.saturating_sub(self.changed_secs) <= RECENT_SECS
     }
 }
 
+/// Returns each file's stamp, which a missing file lacks. Returns `None` if any file changed too recently to rely on its stamp.
+///
 /// Call before reading the files, so that later changes are detected next time.
 fn stamps(files: &[PathBuf]) -> Option<Vec<Option<Stamp>>> {
     let current_stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
@@ -76,7 +84,7 @@ impl<T> Live<T> {
     }
 
     /// Returns the current state, reloading if the files changed. Concurrent reloads are harmless.
-    pub(super) fn now(&self) -> Arc<State<T>> {
+    pub(super) fn current(&self) -> Arc<State<T>> {
         let previous = self.state.load_full();
         let current_stamps = stamps(&self.files);
         if current_stamps.is_some() && previous.stamps == current_stamps {
@@ -94,15 +102,16 @@ impl<T> Live<T> {
             (Some(_), None) => {
                 tracing::info!(target: "conclave", files = ?self.files, "TLS files are valid again")
             }
+            // Just after a change, every call reloads. Only the first one is logged.
             (None, None) if previous.stamps.is_some() => {
                 tracing::info!(target: "conclave", files = ?self.files, "reloaded TLS files");
             }
             _ => {}
         }
 
-        let now = Arc::new(State { stamps: current_stamps, value, error });
-        self.state.store(Arc::clone(&now));
-        now
+        let state = Arc::new(State { stamps: current_stamps, value, error });
+        self.state.store(Arc::clone(&state));
+        state
     }
 }
 
@@ -128,15 +137,15 @@ mod tests {
         // These writes have the same length and possibly the same timestamp.
         for n in 2..9 {
             fs::write(&file, n.to_string()).unwrap();
-            assert_eq!(*live.now().value, n);
+            assert_eq!(*live.current().value, n);
         }
         fs::write(&file, "x").unwrap();
-        assert_eq!(*live.now().value, 8);
-        assert_eq!(live.now().error, Some(format!("--number {}: no number", file.display())));
+        assert_eq!(*live.current().value, 8);
+        assert_eq!(live.current().error, Some(format!("--number {}: no number", file.display())));
         fs::remove_file(&file).unwrap();
-        assert!(live.now().error.as_ref().unwrap().contains("No such file"));
+        assert!(live.current().error.as_ref().unwrap().contains("No such file"));
         fs::write(&file, "9").unwrap();
-        assert_eq!((*live.now().value, live.now().error.is_none()), (9, true));
+        assert_eq!((*live.current().value, live.current().error.is_none()), (9, true));
     }
 
     #[test]

@@ -87,6 +87,8 @@ impl Server {
         let mandatory = !flags.client_cert_optional;
         let versions = suites::versions(flags);
         let provider = suites::provider(flags)?;
+
+        // The closure runs again whenever one of the files changes.
         let config = Live::new(files, move || {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&versions)
@@ -107,9 +109,9 @@ impl Server {
             config.send_tls13_tickets = 0;
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
 
-            let mut certificates = pair.certificate.described(false)?;
+            let mut certificates = pair.certificate.describe_leaf()?;
             if let Some(ca_file) = &ca_file {
-                certificates.extend(ca_file.described(true)?);
+                certificates.extend(ca_file.describe_cas()?);
             }
             Ok(BuiltConfig { config: Arc::new(config), certificates })
         })?;
@@ -124,7 +126,7 @@ impl Server {
     }
 
     pub(super) fn loaded(&self) -> Vec<Loaded> {
-        loaded::at(self.listener, &self.config.now())
+        loaded::at(self.listener, &self.config.current())
     }
 
     /// Performs the handshake, and returns the client's identity if certificates are required. `from` is `None` for a
@@ -149,9 +151,10 @@ impl Server {
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
-        let config = Arc::clone(&self.config.now().value.config);
+        let config = Arc::clone(&self.config.current().value.config);
         let stream = TlsAcceptor::from(config).accept(stream).await?;
-        let caller = match stream.get_ref().1.peer_certificates() {
+        let (_, session) = stream.get_ref();
+        let caller = match session.peer_certificates() {
             None => None,
             Some(chain) => {
                 let caller = self.rules.check(chain).map_err(HandshakeError::Certificate)?;
@@ -226,7 +229,8 @@ impl RejectionLog {
         }
 
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        if self.second.swap(now, Relaxed) == now {
+        let last_logged = self.second.swap(now, Relaxed);
+        if last_logged == now {
             self.suppressed.fetch_add(1, Relaxed);
             return;
         }

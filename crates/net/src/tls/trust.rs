@@ -2,6 +2,8 @@
 //!
 //! etcd operators rely on two differences from rustls's defaults: an expired CA certifies nothing, and a certificate
 //! that is itself trusted needs no issuer, whether or not it is a CA.
+//!
+//! webpki also rejects some leaf certificates that Go accepts, so it is always given a rewritten copy: a [`Leaf`].
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,7 +28,9 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Trust {
     anchors: Vec<(TrustAnchor<'static>, CertificateInfo)>,
+    /// The same certificates in DER. A peer that presents one of them needs no issuer.
     pinned: BTreeSet<Vec<u8>>,
+    /// Their subjects, which tell a client which certificate to present.
     names: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }
@@ -40,6 +44,7 @@ pub(super) enum CertificateRole {
 
 impl ExtendedKeyUsageValidator for CertificateRole {
     fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        // The object identifier of `anyExtendedKeyUsage`, which permits both roles.
         const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
         let required = if *self == Self::ByServer { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
         match required.validate(usages) {
@@ -99,11 +104,14 @@ impl Trust {
         let valid = self.anchors.iter().filter(|(_, info)| info.is_ca && info.check_time(now).is_ok());
         let anchors: Vec<_> = valid.map(|(anchor, _)| anchor.clone()).collect();
         let leaf = Leaf::new(certificate)?;
+        // The issuer signed the original certificate, so each algorithm is wrapped to verify that instead of the copy.
         let algorithms = self.provider.signature_verification_algorithms.all.iter();
         let algorithms: Vec<_> = algorithms.map(|algorithm| OverOriginal(&leaf, *algorithm)).collect();
         let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
-        let end_entity = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
-        end_entity.verify_for_usage(&algorithms, &anchors, intermediates, now, role, None, None).map_err(translated)?;
+        let end_entity = EndEntityCert::try_from(&leaf.der).map_err(to_rustls_error)?;
+        end_entity
+            .verify_for_usage(&algorithms, &anchors, intermediates, now, role, None, None)
+            .map_err(to_rustls_error)?;
         Ok(())
     }
 }
@@ -115,7 +123,7 @@ fn rejection(error: InvalidCertificate) -> rustls::Error {
 }
 
 /// Maps the error so that the peer receives a specific alert.
-fn translated(error: webpki::Error) -> rustls::Error {
+fn to_rustls_error(error: webpki::Error) -> rustls::Error {
     use webpki::Error;
     match error {
         Error::CertExpired { .. } => CertificateError::Expired.into(),
@@ -222,8 +230,8 @@ impl ServerCertVerifier for Servers {
         if let Self::Trusted(trust) = self {
             trust.check(certificate, intermediates, now, CertificateRole::ByServer)?;
             let leaf = Leaf::new(certificate)?;
-            let end_entity = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
-            end_entity.verify_is_valid_for_subject_name(name).map_err(translated)?;
+            let end_entity = EndEntityCert::try_from(&leaf.der).map_err(to_rustls_error)?;
+            end_entity.verify_is_valid_for_subject_name(name).map_err(to_rustls_error)?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -22,6 +22,7 @@ use crate::tls::{AllowedNames, TlsFlags};
 pub(super) struct CertificateRules {
     allowed: AllowedNames,
     revoked: Option<Arc<Live<Revoked>>>,
+    /// Set by `--client-cert-auth`: a certificate's common name is its user.
     is_user: bool,
     weak_key_warning: Once,
 }
@@ -59,14 +60,14 @@ impl CertificateRules {
         let allowed = match &self.allowed {
             AllowedNames::Any => true,
             AllowedNames::CommonNames(names) => names.contains(&caller.common_name),
-            AllowedNames::Hostnames(names) => names.iter().any(|name| is_for(first, name)),
+            AllowedNames::Hostnames(names) => names.iter().any(|name| is_for_host(first, name)),
         };
         if !allowed {
             return Err(InvalidCertificate::NameNotAllowed(caller.common_name));
         }
 
         if let Some(revoked) = &self.revoked {
-            let list = revoked.now();
+            let list = revoked.current();
             // Fail closed: the current revocations are unknown.
             if let Some(error) = &list.error {
                 return Err(InvalidCertificate::RevocationsUnknown(error.clone()));
@@ -80,7 +81,7 @@ impl CertificateRules {
 }
 
 /// Whether a certificate is for a host, wildcards included.
-fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+fn is_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let (Ok(name), Ok(leaf)) = (ServerName::try_from(host), Leaf::new(certificate)) else { return false };
     EndEntityCert::try_from(&leaf.der).is_ok_and(|end| end.verify_is_valid_for_subject_name(&name).is_ok())
 }
