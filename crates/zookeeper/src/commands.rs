@@ -34,6 +34,7 @@ pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> 
     let word = str::from_utf8(word).ok()?;
 
     let is_enabled = |word| worker.options().commands.contains(word);
+    // A word cannot log in, so only a certificate can supply credentials.
     let is_trusted =
         (is_certified(worker, peer) || !worker.requires_credentials()) && !must_wait_for_auth(worker, peer);
     let lines = match word {
@@ -41,6 +42,7 @@ pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> 
         _ if SENSITIVE.contains(&word) && !is_trusted => {
             vec![format!("{word} is not executed because authentication is on and there is no client certificate.")]
         }
+        // The responses to these two words have no final newline.
         "ruok" => return Some("imok".to_owned()),
         "isro" if mode(worker).is_none() => return Some("null".to_owned()),
         "isro" => return Some(if has_alarm(worker, Kind::NO_SPACE) { "ro" } else { "rw" }.to_owned()),
@@ -121,8 +123,8 @@ impl Report<'_> {
 
         Some(match word {
             "srvr" => [vec![version], self.server()].concat(),
-            "stat" => [vec![version, "Clients:".to_owned()], clients(false), self.server()].concat(),
-            "cons" => clients(true),
+            "stat" => [vec![version, "Clients:".to_owned()], clients(/* detailed */ false), self.server()].concat(),
+            "cons" => clients(/* detailed */ true),
             "mntr" => monitoring::lines(self.worker, self.mode, self.now_ms),
             "crst" => {
                 for client in registry.clients() {
@@ -164,7 +166,7 @@ impl Report<'_> {
             format!("Mode: {}", self.mode),
             format!("Node count: {}", summary.nodes),
         ];
-        // ZooKeeper's own value for sizes that it has not measured.
+        // -1 is ZooKeeper's own value for sizes that it has not measured.
         lines.extend((self.mode == "leader").then(|| "Proposal sizes last/min/max: -1/-1/-1".to_owned()));
         lines
     }

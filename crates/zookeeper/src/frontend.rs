@@ -54,9 +54,11 @@ impl Default for Services {
 pub struct Frontend {
     pub(crate) options: Options,
     pub(crate) services: Services,
+    /// The connections, their watches and the current tree.
     pub(crate) registry: Arc<Registry>,
     pub(crate) metrics: Metrics,
     pub(crate) request_memory: MemoryQueue,
+    /// The large replies that are being sent.
     pub(crate) bodies: SharedBodies,
     available: AtomicBool,
 }

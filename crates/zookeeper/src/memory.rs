@@ -58,6 +58,7 @@ impl MemoryQueue {
             }
             if ticket.is_none() || attempts == ATTEMPTS_PER_TURN {
                 attempts = 0;
+                // This drops any earlier ticket, which wakes the next waiter.
                 ticket = Some(self.join(cx));
             }
             Poll::Pending

@@ -59,10 +59,11 @@ pub(crate) struct Activity {
 /// What other threads know about a connection's activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Statistics {
-    /// Its traffic is that since the last `crst`.
+    /// Its traffic is that since the four-letter word `crst` last reset the connections' statistics.
     pub(crate) connection: Activity,
-    /// The traffic since the last `srst`.
+    /// The connection's part of the server's traffic, since `srst` last reset that.
     pub(crate) server: Traffic,
+    /// Requests that were received and not answered yet.
     pub(crate) outstanding: u64,
 }
 
@@ -82,6 +83,7 @@ impl Statistics {
 pub(crate) struct Counters {
     /// Indexed by [`Opcode`].
     pub(crate) requests: [Counter; Opcode::ALL.len()],
+    /// 14 buckets, whose bounds start at 1 ms and double.
     pub(crate) write_durations: Durations<1_000, 14>,
     pub(crate) events: Counter,
     /// Indexed by [`Category`].

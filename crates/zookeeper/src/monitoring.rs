@@ -86,7 +86,8 @@ impl Fields {
         self.add("stale_sessions_expired", stats.zookeeper_sessions_expired.load(Relaxed));
 
         let first_slow = BUCKETS_US.partition_point(|bound| *bound <= SLOW_SYNC_US);
-        self.add("fsync_threshold_exceed_count", stats.log_syncs.read().0[first_slow..].iter().sum::<u64>());
+        let (sync_buckets, _) = stats.log_syncs.read();
+        self.add("fsync_threshold_exceed_count", sync_buckets[first_slow..].iter().sum::<u64>());
         self.add_durations("fsynctime", &stats.log_syncs);
         self.add_durations("snapshottime", &stats.flushes);
     }
@@ -109,6 +110,7 @@ impl Fields {
         let members = members::all(&handle.read_view().view);
         let connected = || members.iter().filter(|member| handle.connected_for(member.id).is_some());
         let voters = connected().filter(|member| member.votes()).count();
+        // In ZooKeeper, a learner is any server other than the leader.
         self.add("learners", connected().count());
         // The same number, under its name before 3.6.
         self.add("followers", connected().count());

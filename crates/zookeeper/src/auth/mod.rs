@@ -85,14 +85,14 @@ impl Credentials {
         Self {
             identities: Arc::new(identities.into_iter().flatten().collect()),
             skips_acls: options.skip_acl,
-            verified: certificate.filter(|_| options.accepts_scheme("x509")),
+            verified: if options.accepts_scheme("x509") { certificate } else { None },
             sasl: sasl::Exchange::new(nonce),
         }
     }
 
     /// Returns the identities that `whoAmI` lists.
     pub(crate) fn presented(&self) -> &[Identity] {
-        &self.identities[usize::from(self.skips_acls)..]
+        if self.skips_acls { &self.identities[1..] } else { &self.identities[..] }
     }
 
     pub(crate) fn shared_identities(&self) -> Arc<Vec<Identity>> {
@@ -125,7 +125,7 @@ impl Credentials {
                 let super_digest = frontend.options.super_digest.as_ref();
                 let is_super = super_digest.is_some_and(|id| id.as_bytes().ct_eq(digest.id.as_bytes()).into());
                 if is_super {
-                    self.add(super_identity(), false)?;
+                    self.add_super_identity()?;
                 }
                 let is_valid = is_super || frontend.services.users.accept(secret);
                 self.add(digest, is_valid && frontend.options.accepts_scheme("digest"))
@@ -141,7 +141,7 @@ impl Credentials {
         let (response, user) = self.sasl.step(&frontend.services.users, token).ok_or(Code::AuthFailed)?;
         if let Some(user) = user {
             if frontend.options.sasl_super_users.contains(&user) {
-                self.add(super_identity(), false)?;
+                self.add_super_identity()?;
             }
             self.add(identity("sasl", user), frontend.options.accepts_scheme("sasl"))?;
         }
@@ -150,6 +150,12 @@ impl Credentials {
 
     fn find(&self, scheme: &str) -> Option<&Identity> {
         self.identities.iter().find(|identity| identity.scheme == scheme)
+    }
+
+    /// Lets the client bypass all ACLs. That alone does not verify it.
+    fn add_super_identity(&mut self) -> Result<(), Code> {
+        let is_verified = false;
+        self.add(super_identity(), is_verified)
     }
 
     fn add(&mut self, identity: Identity, is_verified: bool) -> Result<(), Code> {

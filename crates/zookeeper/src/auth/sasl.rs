@@ -1,4 +1,7 @@
 //! The server side of SASL DIGEST-MD5 (RFC 2831), for authentication only.
+//!
+//! The server answers the client's first token with a challenge that has a nonce. The client responds with a digest of that nonce
+//! and its password, and the server confirms with a second digest, which proves that it knows the password too.
 
 use std::collections::BTreeMap;
 
@@ -71,6 +74,7 @@ fn verify(directives: &Directives, users: &Users, nonce: &str, uri: &str) -> Opt
     // The RFC hashes Latin-1 where possible, and so does Java. Python's client always hashes UTF-8.
     let secrets = [parts.map(latin_1_if_possible).join(&b':'), parts.join(":").into_bytes()];
     let matches = |secret: &&Vec<u8>| digest(secret, "AUTHENTICATE").as_bytes().ct_eq(response.as_bytes()).into();
+    // The server's digest differs from the client's only in its empty method.
     secrets.iter().find(matches).map(|secret| digest(secret, ""))
 }
 

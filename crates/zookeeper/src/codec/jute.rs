@@ -96,8 +96,10 @@ impl Writer<'_> {
     /// Like [`Self::frame`], for a record whose last `rest_bytes` are sent separately.
     pub(crate) fn frame_start(&mut self, rest_bytes: usize, record: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         // The length is filled in once the record is written.
-        let start = self.i32(0).0.len();
-        let length = record(self).0.len() - start + rest_bytes;
+        self.i32(0);
+        let start = self.0.len();
+        let end = record(self).0.len();
+        let length = end - start + rest_bytes;
         self.0[start - 4..start].copy_from_slice(&count(length).to_be_bytes());
         self
     }

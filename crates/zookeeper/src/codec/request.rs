@@ -8,6 +8,7 @@ use conclave_state::znode::{Check, Code, Create, Delete, Op, SessionId, SetAcl, 
 use super::{Malformed, Opcode, Reader};
 use crate::watches::Modes;
 
+/// A create's `flags` are a mode, not bits: 0 to 3 are persistent or ephemeral, 4 is a container, and 5 and 6 have a TTL.
 const CONTAINER_FLAGS: i32 = 4;
 const TTL_FLAGS: RangeInclusive<i32> = 5..=6;
 
@@ -148,16 +149,18 @@ impl Request {
 
 /// Returns `None` if the opcode is not a read.
 fn read(opcode: Opcode, record: &mut Reader<'_>) -> Result<Option<Read>, Malformed> {
-    let mut node = |projection, can_watch| {
+    // The flag that asks for a watch follows the path, in the requests that can set one.
+    let mut node = |projection: Projection| {
+        let can_watch = !matches!(projection, Projection::Acl | Projection::DescendantCount);
         Ok(Read::Node { projection, path: required_path(record)?, watch: can_watch && record.bool()? })
     };
     Ok(Some(match opcode {
-        Opcode::Exists => node(Projection::Stat, true)?,
-        Opcode::GetData => node(Projection::Data, true)?,
-        Opcode::GetChildren => node(Projection::Children, true)?,
-        Opcode::GetChildren2 => node(Projection::ChildrenAndStat, true)?,
-        Opcode::GetAcl => node(Projection::Acl, false)?,
-        Opcode::GetAllChildrenNumber => node(Projection::DescendantCount, false)?,
+        Opcode::Exists => node(Projection::Stat)?,
+        Opcode::GetData => node(Projection::Data)?,
+        Opcode::GetChildren => node(Projection::Children)?,
+        Opcode::GetChildren2 => node(Projection::ChildrenAndStat)?,
+        Opcode::GetAcl => node(Projection::Acl)?,
+        Opcode::GetAllChildrenNumber => node(Projection::DescendantCount)?,
         Opcode::Ping => Read::Ping,
         Opcode::WhoAmI => Read::WhoAmI,
         Opcode::Sync => Read::Sync { path: record.string()? },

@@ -28,26 +28,30 @@ const MAX_MULTI_READ_BYTES: usize = 64 << 20;
 /// A longer `multiRead` counts as a scan.
 const MAX_INLINE_READS: usize = 128;
 
+/// Builds the reply to a read of one znode. Connections that read the same version of it share one body.
 pub(super) async fn node(
     frontend: Arc<Frontend>,
     view: ClientView,
-    key: (Projection, String),
+    projection: Projection,
+    path: String,
     node: Node,
 ) -> Result<Bytes, Close> {
-    let projection = key.0;
-    let bytes = Query::new(projection, &key.1).result_bytes(&node);
+    let bytes = Query::new(projection, &path).result_bytes(&node);
+    let key = (projection, path);
     let body = match projection {
-        // The count can change while the Stat stays the same.
+        // This body is not shared, because the count can change while the Stat stays the same.
         Projection::DescendantCount => Body::new(frontend.services.memory.empty(Pool::Replies)),
         _ => frontend.bodies.get(&key, node.stat(), bytes).await,
     };
 
+    let (_, path) = key;
     let target = body.clone();
     let encode = move || {
         target.encode(|bytes| {
-            view.encode(&mut Writer(bytes), Query::new(projection, &key.1), &node);
+            view.encode(&mut Writer(bytes), Query::new(projection, &path), &node);
         });
     };
+    // Data takes one lookup. Children and descendants take a scan.
     if projection == Projection::Data {
         encode();
     } else if !body.is_encoded() {
@@ -120,6 +124,7 @@ async fn scan<T: Send + 'static>(frontend: &Frontend, work: impl Fn() -> T + Sen
             return value;
         }
 
+        // The pool dropped the job. Pause for one poll, without a waker: a session with a large read is polled on a timer.
         let mut has_paused = false;
         poll_fn(|_| if std::mem::replace(&mut has_paused, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }

@@ -26,7 +26,7 @@ pub(super) struct Liveness {
     next_renewal_ms: u64,
     /// The client has been active since the last renewal started.
     is_owed: bool,
-    /// The renewal in flight, and when it started.
+    /// When the renewal in flight started, and its result: whether the session still exists.
     renewal: Option<(u64, Operation<Result<bool, Error>>)>,
 }
 
@@ -57,6 +57,7 @@ impl Liveness {
     }
 
     pub(super) fn may_reply(&self, now_ms: u64) -> bool {
+        // `ZkReplyWithoutRenewal` is a defect planted for tests.
         now_ms <= self.confirmed_ms + self.timeout_ms() / 3 || mutants::is(Mutant::ZkReplyWithoutRenewal)
     }
 
@@ -94,7 +95,9 @@ impl Liveness {
             }
 
             // A reply that is held back needs a renewal, even if the client sends nothing more.
-            self.is_owed |= is_waiting && !self.may_reply(now_ms);
+            if is_waiting && !self.may_reply(now_ms) {
+                self.is_owed = true;
+            }
             if !self.is_owed || now_ms < self.next_renewal_ms {
                 return Ok(());
             }

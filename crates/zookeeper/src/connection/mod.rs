@@ -3,6 +3,10 @@
 //! After the `handshake`, a `session` takes one request at a time from the input. It passes writes to the pipeline in
 //! `writes` and executes `reads` itself, as long as `liveness` allows. The `responder` writes the output.
 //!
+//! A client logs in only after its handshake, and a member resumes a session only once without a login. A further handshake is
+//! *deferred*: the client gets its response and a provisional `Session` in which it can only log in. After the login, the
+//! connection returns to `Phase::Attaching` and really resumes the session.
+//!
 //! # Invariants
 //!
 //! - A connection reads no more while a request waits and its input is full, and starts no request while its output is full.
@@ -55,10 +59,12 @@ type Operation<T> = Pin<Box<dyn Future<Output = T>>>;
 enum Phase {
     /// Waits for a handshake or a four-letter word.
     New,
+    /// Opens or resumes the session through the Raft log.
     Attaching {
         started_ms: u64,
         /// Set if the client has already logged in, and has its response to the handshake.
         credentials: Option<Box<Credentials>>,
+        /// Yields the handshake and its session, which is `None` if it has ended or the password is wrong.
         attach: Operation<Result<(Connect, Option<Attached>), Close>>,
     },
     Established(Box<Session>),
@@ -88,7 +94,7 @@ pub struct Connection {
     frame_memory: FrameMemory,
     output: Output,
     /// The handshake of a client that must log in before its session is resumed.
-    deferred: Option<Connect>,
+    deferred_handshake: Option<Connect>,
 }
 
 impl Connection {
@@ -106,7 +112,7 @@ impl Connection {
             input_ended: false,
             frame_memory: FrameMemory::NotNeeded,
             output: Output::default(),
-            deferred: None,
+            deferred_handshake: None,
         }
     }
 
@@ -117,8 +123,8 @@ impl Connection {
         !self.input_ended && self.input.bytes().len() < limit
     }
 
-    /// Without a backlog, the input is one incomplete frame whose length has been checked.
-    fn is_backlogged(&self) -> bool {
+    /// Returns whether the input waits for the member. If not, it is one incomplete frame whose length has been checked.
+    fn is_input_blocked(&self) -> bool {
         match &self.phase {
             Phase::New => false,
             Phase::Attaching { .. } => true,
@@ -154,7 +160,7 @@ impl Connection {
     pub fn backlog_bytes(&self) -> usize {
         let incomplete = match &self.frame_memory {
             FrameMemory::Reserved(charge) => charge.bytes(),
-            FrameMemory::NotNeeded if !self.is_backlogged() => self.input.bytes().len(),
+            FrameMemory::NotNeeded if !self.is_input_blocked() => self.input.bytes().len(),
             FrameMemory::NotNeeded | FrameMemory::Waiting { .. } => 0,
         };
         incomplete + self.output.total_bytes()
@@ -176,7 +182,8 @@ impl Connection {
     /// Returns when to poll again even if nothing else happens.
     #[must_use]
     pub fn deadline_ms(&self) -> Option<u64> {
-        let handshake = (self.session().is_none() || self.deferred.is_some()).then(|| self.handshake_deadline_ms());
+        let handshake =
+            (self.session().is_none() || self.deferred_handshake.is_some()).then(|| self.handshake_deadline_ms());
         let memory = if let FrameMemory::Waiting { retry_ms, .. } = self.frame_memory { Some(retry_ms) } else { None };
         [handshake, memory, self.session().and_then(Session::deadline_ms)].into_iter().flatten().min()
     }
@@ -203,7 +210,9 @@ impl Connection {
         let unverified = self.session().and_then(Session::unverified);
         drop(self);
         if let Some(session) = unverified {
-            if category != Category::Unavailable && !matches!(reason, Close::SessionEnded | Close::SessionMoved) {
+            // An unavailable member is not the client's fault, and a session that has ended or moved is not this connection's.
+            let has_lost_session = matches!(reason, Close::SessionEnded | Close::SessionMoved);
+            if category != Category::Unavailable && !has_lost_session {
                 eviction::release(&worker, session).await;
             }
         } else if let Some(session) = owed
@@ -222,6 +231,7 @@ impl Connection {
         self.accepted_ms + self.worker.options().handshake_timeout_ms
     }
 
+    /// Runs through as many phases as possible. An error is the reason to close the connection, which may be a normal one.
     fn advance(&mut self, cx: &mut Context<'_>, now_ms: u64) -> Result<(), Close> {
         if matches!(self.phase, Phase::New) {
             self.start(now_ms)?;
@@ -239,12 +249,14 @@ impl Connection {
 
         let is_late = now_ms >= self.handshake_deadline_ms();
         let is_input_paused = match self.frame_memory {
-            FrameMemory::NotNeeded => self.input.is_full() && self.is_backlogged(),
+            FrameMemory::NotNeeded => self.input.is_full() && self.is_input_blocked(),
             FrameMemory::Waiting { .. } => true,
             FrameMemory::Reserved(_) => false,
         };
         let is_idle = match &mut self.phase {
-            Phase::Established(_) if is_late && self.deferred.is_some() => return Err(Close::HandshakeTimeout),
+            Phase::Established(_) if is_late && self.deferred_handshake.is_some() => {
+                return Err(Close::HandshakeTimeout);
+            }
             Phase::Established(session) => {
                 session.poll(cx, &mut self.input, &mut self.output, is_input_paused, now_ms)?;
                 if self.input_ended {
@@ -257,7 +269,8 @@ impl Connection {
                 return Err(Close::Unavailable);
             }
             _ if is_late => return Err(Close::HandshakeTimeout),
-            phase => matches!(phase, Phase::New),
+            Phase::New => true,
+            Phase::Attaching { .. } => false,
         };
 
         if self.resume_after_login(now_ms) {
@@ -271,18 +284,20 @@ impl Connection {
     fn resume_after_login(&mut self, now_ms: u64) -> bool {
         let Phase::Established(session) = &mut self.phase else { return false };
         let Some(verified) = session.finished_login() else { return false };
-        let Some(connect) = self.deferred.take() else { return false };
+        let Some(connect) = self.deferred_handshake.take() else { return false };
 
         // The session is about to be dropped, so it gets a placeholder for its credentials.
         let unused = Credentials::new(self.worker.options(), &self.peer, &[]);
         let credentials = Some(Box::new(std::mem::replace(verified, unused)));
-        let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect, false));
+        let needs_login = false;
+        let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect, needs_login));
         self.phase = Phase::Attaching { started_ms: now_ms, credentials, attach };
         true
     }
 
+    /// Reserves memory for a request that is larger than the input buffer, so that reading can continue.
     fn reserve_frame(&mut self, cx: &mut Context<'_>, now_ms: u64) {
-        if !self.input.is_full() || self.is_backlogged() {
+        if !self.input.is_full() || self.is_input_blocked() {
             self.frame_memory = FrameMemory::NotNeeded;
             return;
         }
@@ -318,6 +333,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Handles the first bytes: a four-letter word, or a handshake.
     fn start(&mut self, now_ms: u64) -> Result<(), Close> {
         let word = self.input.bytes().first_chunk();
         if let Some(response) = word.and_then(|word| commands::run(word, &self.worker, &self.peer, now_ms)) {
@@ -326,6 +342,7 @@ impl Connection {
         }
         if let Some(mut connect) = self.input.take_frame(self.worker.options().max_request_bytes, Connect::decode)? {
             if connect.session == 0 {
+                // The client asks for a new session.
                 connect.password = self.random[..PASSWORD_BYTES].to_vec();
             } else if is_locked_out(&self.worker, &self.peer)
                 && self.worker.frontend.registry.tree().has_session(connect.session, &connect.password)
@@ -340,6 +357,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Completes a handshake. `verified` is set if it was deferred, and has the credentials of the login.
     fn establish(
         &mut self,
         connect: Connect,
@@ -365,7 +383,7 @@ impl Connection {
         let credentials = verified
             .unwrap_or_else(|| Credentials::new(self.worker.options(), &self.peer, &self.random[PASSWORD_BYTES..]));
         if registration.client.awaits_login() {
-            self.deferred.clone_from(&handshake);
+            self.deferred_handshake.clone_from(&handshake);
         }
         self.phase =
             Phase::Established(Box::new(Session::new(Rc::clone(&self.worker), registration, credentials, handshake)));

@@ -38,6 +38,7 @@ impl<'a> Query<'a> {
 
     fn authorize(self, node: Option<Node>, identities: &[Identity]) -> Result<Node, Code> {
         let node = node.ok_or(Code::NoNode)?;
+        // Any one of these permissions is enough.
         let sufficient = if self.projection == Projection::Acl { perms::READ | perms::ADMIN } else { perms::READ };
         if permits(&node.acl, sufficient, identities) { Ok(node) } else { Err(Code::NoAuth) }
     }
@@ -107,6 +108,7 @@ impl ClientView {
 
             let opcode = if *projection == Projection::Data { Opcode::GetData } else { Opcode::GetChildren };
             match node {
+                // From here on, the results are only measured.
                 _ if bytes > max_bytes => continue,
                 Ok(node) => self.encode(out.multi_item(opcode), query, &node),
                 Err(code) => out.multi_error(Err(code)),

@@ -1,4 +1,7 @@
 //! Answers reads and watch requests from this member's view of the tree.
+//!
+//! A read that a pipelined write follows must not see that write. It is answered from a [`ReadPoint`]: the tree as it was just
+//! before the write. The registry has already set or removed the read's watches at that point.
 
 use std::sync::Arc;
 
@@ -56,7 +59,8 @@ impl Responder<'_> {
             Read::Node { projection, path, watch } => {
                 let query = Query::new(*projection, path);
                 let identities = self.credentials.identities();
-                if !*watch || tree_at_point.is_some() {
+                let must_set_watch = *watch && tree_at_point.is_none();
+                if !must_set_watch {
                     let tree = tree();
                     return self.read_node(call, query, query.find(&tree, identities), tree);
                 }
@@ -90,8 +94,10 @@ impl Responder<'_> {
                 let tree = if tree_at_point.is_some() {
                     tree()
                 } else {
-                    registration.read_and_watch(path, |_| ((), *mode))?.0
+                    let (watched_tree, ()) = registration.read_and_watch(path, |_| ((), *mode))?;
+                    watched_tree
                 };
+                // The body is an error code, and 0 means success.
                 self.reply(call, tree.zxid(), Ok(()), |out, ()| out.i32(0))
             }
             Read::FindWatches { path, modes, remove } => {
@@ -118,8 +124,8 @@ impl Responder<'_> {
         let view = self.view(tree);
         match node {
             Ok(node) if query.projection == Projection::DescendantCount || query.result_bytes(&node) >= LARGE_BYTES => {
-                let key = (query.projection, query.path.to_owned());
-                let body = large::node(Arc::clone(&self.worker.frontend), view, key, node);
+                let frontend = Arc::clone(&self.worker.frontend);
+                let body = large::node(frontend, view, query.projection, query.path.to_owned(), node);
                 Ok(Answer::Large { zxid, body: Box::pin(body) })
             }
             node => self.reply(call, zxid, node, |out, node| view.encode(out, query, &node)).map(Answer::Sent),
@@ -131,6 +137,7 @@ impl Responder<'_> {
         ClientView { tree, identities, children: Arc::clone(&self.worker.children) }
     }
 
+    /// Restores the watches of a client that has reconnected, and has seen the tree up to `since`.
     fn set_watches(&mut self, since: Zxid, watches: &[(RestoredWatch, String)]) -> Result<(), Close> {
         let mut acl_entries = 0;
         for (kind, path) in watches {

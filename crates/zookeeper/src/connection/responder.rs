@@ -23,7 +23,7 @@ pub(super) struct Call {
     pub(super) opcode: Opcode,
     pub(super) bytes: usize,
     pub(super) received_ms: u64,
-    /// Set when the request starts.
+    /// Set when the request starts, once the user's rate limit has admitted it.
     pub(super) permit: Option<Permit>,
 }
 
@@ -64,6 +64,8 @@ impl Responder<'_> {
     }
 
     /// Sends the events up to `zxid`, and then a reply. Only a successful reply has a body. Returns the reply's code.
+    ///
+    /// The outer error closes the connection. The inner result is only what the client was told.
     pub(super) fn reply<T>(
         &mut self,
         call: Call,
@@ -71,6 +73,7 @@ impl Responder<'_> {
         result: Result<T, Code>,
         body: impl for<'w, 'b> FnOnce(&'w mut Writer<'b>, T) -> &'w mut Writer<'b>,
     ) -> Result<Result<(), Code>, Close> {
+        // `ZkReplyBeforeEvent` is a defect planted for tests. The product always sends the events first.
         if !mutants::is(Mutant::ZkReplyBeforeEvent) {
             self.send_events(zxid)?;
         }

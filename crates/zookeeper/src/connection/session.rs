@@ -2,7 +2,9 @@
 //!
 //! A request is *started* as soon as there is space, and *answered* when it reaches the front of the queue. Take the
 //! requests W1, R, W2. W2 is proposed without waiting for W1, so both can share a log sync. R must see W1 but not W2: the
-//! registry keeps the tree as it was just before W2, and sets R's watch at that point.
+//! registry keeps the tree as it was just before W2, and sets R's watch there. That state is R's *read point*.
+//!
+//! A client that *awaits login* has a provisional session, in which it can only authenticate. Nothing renews such a session.
 //!
 //! ```text
 //! input ──take──► next_request ──start──► queue ──answer──► output
@@ -43,6 +45,13 @@ use crate::{
 
 /// Requests that a connection starts before it lets the other connections of its thread run.
 const REQUESTS_PER_POLL: usize = 256;
+
+/// How a request is recorded in the audit log and the load report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
 
 /// A read that has taken effect and waits for its body.
 struct LargeRead {
@@ -90,19 +99,19 @@ impl Session {
         credentials: Credentials,
         handshake: Option<Connect>,
     ) -> Self {
-        let session = registration.client.session;
+        let attached = registration.client.session;
         let now_ms = registration.client.established_ms;
         let session = Self {
             worker,
             registration,
             credentials,
-            liveness: Liveness::new(session, now_ms),
+            liveness: Liveness::new(attached, now_ms),
             handshake,
             large_read: None,
             queue: Queue::default(),
             completed_write: None,
             read_point: None,
-            writes: Pipeline::new(session),
+            writes: Pipeline::new(attached),
             next_request: None,
             throttled_until_ms: 0,
             sync: None,
@@ -118,7 +127,7 @@ impl Session {
         }
         if session.handshake.is_some() {
             session.worker.counters.requests[Opcode::CreateSession as usize].add(1);
-            session.record(Call::new(0, Opcode::CreateSession, 0, now_ms), false, Some(Ok(())), 0, Vec::new);
+            session.record(Call::new(0, Opcode::CreateSession, 0, now_ms), Access::Write, Some(Ok(())), 0, Vec::new);
         }
         session
     }
@@ -223,6 +232,7 @@ impl Session {
             if !self.writes.is_closing() && !self.registration.client.awaits_login() {
                 let is_waiting = (!self.is_idle() || self.paused_since_ms.is_some()) && !output.is_full();
                 self.liveness.poll(cx, &self.worker, self.now_ms, is_waiting)?;
+                // No reply may be sent until the session has been renewed.
                 if !self.is_idle() && !self.liveness.may_reply(self.now_ms) {
                     return Ok(());
                 }
@@ -233,11 +243,12 @@ impl Session {
                 break;
             }
 
-            // This can look up many nodes without filling the output.
+            // A `multiRead` can look up many nodes without filling the output, so it uses up the poll's budget.
             let is_multi = self.large_read.as_ref().is_some_and(|read| read.call.opcode == Opcode::MultiRead);
             let has_started = !output.is_full() && self.start_next(output)?;
             let has_answered = self.answer_oldest(cx, output)?;
-            if !has_started && !has_answered && !self.answer_blocked_ping(input, output)? {
+            let has_progressed = has_started || has_answered || self.answer_blocked_ping(input, output)?;
+            if !has_progressed {
                 break;
             }
             budget = if is_multi && has_answered { 0 } else { budget - 1 };
@@ -266,7 +277,8 @@ impl Session {
         Some(oldest.received_ms + self.liveness.interval_ms())
     }
 
-    /// Returns when to answer a ping that may be stuck in the socket. Clients give up after two thirds of the timeout.
+    /// Returns when to send a *heartbeat*: the reply to a ping that may be stuck in the socket while the member is not reading.
+    /// Clients give up after two thirds of the timeout.
     fn heartbeat_due_ms(&self) -> Option<u64> {
         let timeout_ms = u64::from(self.registration.client.session.timeout_ms);
         let earliest_ms = self.paused_since_ms? + self.liveness.interval_ms();
@@ -284,10 +296,13 @@ impl Session {
         }
 
         // The ping is in the queue, next in line, or still in the input. A heartbeat needs none.
-        if !self.queue.remove_ping() && self.next_request.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
+        let was_decoded =
+            self.queue.remove_ping() || self.next_request.take_if(|(call, _)| call.opcode == Opcode::Ping).is_some();
+        if !was_decoded {
             // A ping consists of an xid and its opcode.
             let opcode = Opcode::Ping.number().to_be_bytes();
-            if !input.remove_frame(|record| record.get(size_of::<i32>()..) == Some(&opcode[..])) && !needs_heartbeat {
+            let was_in_input = input.remove_frame(|record| record.get(size_of::<i32>()..) == Some(&opcode[..]));
+            if !was_in_input && !needs_heartbeat {
                 return Ok(false);
             }
             self.activity.traffic.received += 1;
@@ -297,7 +312,7 @@ impl Session {
         // The tree's zxid could be later than that of the unanswered write.
         let zxid = self.activity.last_zxid;
         let ping = Call::new(PING_XID, Opcode::Ping, 0, self.now_ms);
-        self.record(ping, true, Some(Ok(())), 0, Vec::new);
+        self.record(ping, Access::Read, Some(Ok(())), 0, Vec::new);
         self.responder(output).reply_empty(ping, zxid, Ok(())).map(|_| true)
     }
 
@@ -336,6 +351,7 @@ impl Session {
             Request::Auth { .. } | Request::Sasl { .. } | Request::Invalid(_) => false,
         };
 
+        // The request gets no permit while it has to wait for earlier ones, or while its user exceeds the rate limit.
         if (is_first || may_follow_others) && self.now_ms >= self.throttled_until_ms {
             call.permit = self.worker.admit(call.opcode, &self.credentials);
             if call.permit.is_none() {
@@ -353,8 +369,10 @@ impl Session {
                 self.queue.push_write(call);
                 self.writes.push(call, write);
             }
+            // A defect planted for tests: the read does not wait for earlier writes.
             Request::Read(_) if mutants::is(Mutant::ZkReadOvertakesWrite) => self.answer(call, request, output)?,
             Request::Read(_) if may_follow_others => self.queue.push_read(call, request),
+            // Any other request starts only when none is before it, so it can be answered at once.
             _ => self.answer(call, request, output)?,
         }
         Ok(true)
@@ -389,14 +407,15 @@ impl Session {
             };
             // The pool has reported the work. The time since the permit was spent waiting.
             let call = Call { permit: None, ..read.call };
-            self.record(call, true, Some(Ok(())), body.len(), || audit::describe(call.opcode, &read.request));
+            self.record(call, Access::Read, Some(Ok(())), body.len(), || audit::describe(call.opcode, &read.request));
             self.responder(output).reply_large(call, read.zxid, body)?;
             return Ok(true);
         }
 
-        let Some((call, is_write)) = self.queue.front().map(|(call, read)| (*call, read.is_none())) else {
-            return Ok(false);
-        };
+        // The queue has only the header of a write, because `writes` holds the request.
+        let Some((call, read)) = self.queue.front() else { return Ok(false) };
+        let call = *call;
+        let is_write = read.is_none();
         let is_ready = if self.queue.has_write() {
             // A later write also does the work of a `sync`.
             self.sync = None;
@@ -452,7 +471,7 @@ impl Session {
             self.send_events(output)?;
         }
         let is_denied = self.is_denied(call.opcode);
-        let unsent = output.total_bytes();
+        let bytes_before = output.total_bytes();
         let frontend = &self.worker.frontend;
         let result = match &request {
             _ if is_denied => self.responder(output).reply_empty(call, NO_ZXID, Err(Code::AuthRequired))?,
@@ -487,9 +506,9 @@ impl Session {
             self.registration.mark_verified();
         }
 
-        let is_read = matches!(request, Request::Read(_));
-        let reply_bytes = output.total_bytes() - unsent;
-        self.record(call, is_read, Some(result), reply_bytes, || audit::describe(call.opcode, &request));
+        let access = if matches!(request, Request::Read(_)) { Access::Read } else { Access::Write };
+        let reply_bytes = output.total_bytes() - bytes_before;
+        self.record(call, access, Some(result), reply_bytes, || audit::describe(call.opcode, &request));
         match result {
             Err(Code::AuthRequired) => Err(Close::AuthRequired),
             Err(Code::AuthFailed) => Err(Close::AuthFailed),
@@ -504,7 +523,7 @@ impl Session {
         self.worker.counters.write_durations.observe(Duration::from_millis(self.now_ms - call.received_ms));
         // A multi reports its failure in the body.
         let header = if call.opcode == Opcode::Multi { Ok(()) } else { result };
-        let unsent = output.total_bytes();
+        let bytes_before = output.total_bytes();
         let sent =
             self.responder(output).reply(call, zxid, header, |out, ()| match (call.opcode, results.as_deref()) {
                 (Opcode::Multi, _) => out.multi_results(&write.result_types, &results),
@@ -512,8 +531,8 @@ impl Session {
                 _ => out,
             });
 
-        let reply_bytes = output.total_bytes() - unsent;
-        self.record(call, false, Some(result), reply_bytes, || audit::describe_writes(&write.ops));
+        let reply_bytes = output.total_bytes() - bytes_before;
+        self.record(call, Access::Write, Some(result), reply_bytes, || audit::describe_writes(&write.ops));
         let _code = sent?;
         if call.opcode == Opcode::CloseSession { Err(Close::SessionEnded) } else { Ok(()) }
     }
@@ -523,10 +542,11 @@ impl Session {
         Responder { worker, registration, credentials, activity, output, now_ms: *now_ms }
     }
 
+    /// Reports a request to the admission layer. `result` is `None` if the connection closed before it was known.
     fn record<'a>(
         &'a self,
         call: Call,
-        is_read: bool,
+        access: Access,
         result: Option<Result<(), Code>>,
         reply_bytes: usize,
         operations: impl Fn() -> Vec<(&'static str, &'a str)>,
@@ -537,7 +557,7 @@ impl Session {
             opcode: call.opcode,
             permit: call.permit,
             operations: &operations,
-            is_read,
+            is_read: access == Access::Read,
             result,
             request_bytes: call.bytes,
             reply_bytes,
@@ -551,7 +571,7 @@ impl Drop for Session {
     fn drop(&mut self) {
         let completed = self.completed_write.take().map(|completed| (completed.call, completed.write));
         for (call, write) in completed.iter().chain(self.writes.unanswered()) {
-            self.record(*call, false, None, 0, || audit::describe_writes(&write.ops));
+            self.record(*call, Access::Write, None, 0, || audit::describe_writes(&write.ops));
         }
     }
 }

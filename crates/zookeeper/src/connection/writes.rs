@@ -127,6 +127,7 @@ impl Pipeline {
                     self.bytes -= call.bytes;
                     return Ok(Some(Completed { call, write, zxid, results }));
                 }
+                // The write has overtaken its predecessor.
                 WriteOutcome::Early => self.rejected += 1,
                 WriteOutcome::Applied { .. } | WriteOutcome::Duplicate => return Err(Close::ResultLost),
                 WriteOutcome::Moved => return Err(Close::SessionMoved),
@@ -136,6 +137,7 @@ impl Pipeline {
     }
 
     fn propose(&mut self, worker: &Worker, identities: &[Identity], now_ms: u64) -> Result<(), Close> {
+        // Forget a pause that has ended.
         self.retry_ms = self.retry_ms.filter(|retry_ms| now_ms < *retry_ms);
         while self.retry_ms.is_none()
             && let Some((call, write)) = self.queue.get(self.proposals.len())

@@ -1,4 +1,7 @@
 //! The part of a connection that other threads see: its queue of events, and its description.
+//!
+//! A *read point* is the tree just before one of the connection's writes, for the reads that precede that write. The connection
+//! requests it here, and the apply thread delivers it when it reaches the write.
 
 use std::{
     collections::VecDeque,
@@ -70,7 +73,7 @@ impl Client {
         lock(&self.inbox).reached_points.pop_front_if(|point| point.tree.zxid() < write_zxid)
     }
 
-    /// Queues an event.
+    /// Queues an event. After an overflow, all events are dropped, and the connection closes when it asks for the next one.
     pub(super) fn push(&self, event: &Arc<Event>) {
         let mut inbox = lock(&self.inbox);
         inbox.events_lost |= inbox.bytes > MAX_QUEUED_BYTES;
@@ -111,6 +114,9 @@ impl Client {
         if inbox.events_lost {
             return Err(Close::EventsLost);
         }
-        Ok(inbox.events.pop_front_if(|event| event.zxid <= zxid).inspect(|event| inbox.bytes -= size(event)))
+
+        let Some(event) = inbox.events.pop_front_if(|event| event.zxid <= zxid) else { return Ok(None) };
+        inbox.bytes -= size(&event);
+        Ok(Some(event))
     }
 }

@@ -58,9 +58,17 @@ struct State {
     /// The open sessions that this member has resumed since their last login here.
     resumed_unverified: BTreeSet<SessionId>,
     last_id: ClientId,
-    /// Each session's latest generation, and its connection if that is on this member.
-    owners: BTreeMap<SessionId, (u64, Option<ClientId>)>,
+    owners: BTreeMap<SessionId, Owner>,
+    /// The traffic of the connections that have closed.
     closed_traffic: Traffic,
+}
+
+/// The connection that opened or resumed a session last.
+struct Owner {
+    /// Higher for each later connection of the session.
+    generation: u64,
+    /// `None` unless that connection has registered on this member.
+    client: Option<ClientId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,12 +110,13 @@ impl Registry {
         let state = &mut *lock(&self.state);
         state.last_id += 1;
         let id = state.last_id;
+        // A client that must log in first has not resumed its session yet, so it does not own it.
         if !client.awaits_login() {
-            let (generation, owner) = state.owners.get_mut(&client.session.session).ok_or(Close::SessionEnded)?;
-            if *generation != client.session.generation {
+            let owner = state.owners.get_mut(&client.session.session).ok_or(Close::SessionEnded)?;
+            if owner.generation != client.session.generation {
                 return Err(Close::SessionMoved);
             }
-            *owner = Some(id);
+            owner.client = Some(id);
         }
 
         let client = Arc::new(client);
@@ -122,11 +131,16 @@ impl Registry {
         Some(state.clients[&id].session)
     }
 
-    /// Returns whether the session may be resumed before its login, which it then may not again.
+    /// Uses up the session's one resumption without a login. Returns false if it was already used.
+    ///
+    /// Resuming renews a session, so without this limit a client that cannot log in could keep its ephemeral znodes.
     pub(crate) fn spend_unverified_resume(&self, session: SessionId, password: &[u8]) -> bool {
         let mut state = lock(&self.state);
-        // Nothing would remove a session that has just ended. Resuming it fails.
-        !self.tree().has_session(session, password) || state.resumed_unverified.insert(session)
+        if !self.tree().has_session(session, password) {
+            // The session has just ended, so resuming it will fail. An entry for it would never be removed.
+            return true;
+        }
+        state.resumed_unverified.insert(session)
     }
 
     pub(crate) fn refund_unverified_resume(&self, session: SessionId) {
@@ -165,7 +179,9 @@ impl Registry {
         state.clients.values().for_each(|client| lock(&client.statistics).server = Traffic::default());
     }
 
-    /// Only other watches count against a new one, because a burst of requests or replies passes.
+    /// Checks a connection's limits after it has added a watch, and charges the table to the memory budget.
+    ///
+    /// Only watches count against the limit, because a burst of requests or replies passes.
     fn check_limits(&self, state: &mut State, client: ClientId) -> Result<(), Close> {
         let (watches, bytes) = state.table.usage(client);
         if watches > self.max_client_watches {
@@ -195,7 +211,11 @@ impl Registry {
 impl State {
     /// Returns the connection that sent a write, if it is on this member.
     fn author(&self, order: Order) -> Option<(ClientId, Arc<Client>)> {
-        let id = self.owners.get(&order.session).filter(|(generation, _)| *generation == order.generation)?.1?;
+        let owner = self.owners.get(&order.session)?;
+        if owner.generation != order.generation {
+            return None;
+        }
+        let id = owner.client?;
         Some((id, Arc::clone(self.clients.get(&id)?)))
     }
 
@@ -213,6 +233,7 @@ impl State {
 }
 
 impl Subscriber for Registry {
+    /// Runs on the apply thread after each batch: queues its events, and then publishes `tree`.
     fn applied(&self, tree: Arc<Tree>, changes: Changes) {
         let mut guard = lock(&self.state);
         let state = &mut *guard;
@@ -230,6 +251,7 @@ impl Subscriber for Registry {
         for (order, zxid) in changes.writes {
             let Some((id, client)) = state.author(order) else { continue };
             let Some(watch_changes) = client.take_requested_point(order.sequence) else { continue };
+            // The batch was too large to keep its intermediate versions, so the tree before this write is unknown.
             if !has_all_versions {
                 client.close(Close::EventsLost);
                 continue;
@@ -239,9 +261,9 @@ impl Subscriber for Registry {
             }
 
             let before = self.tree().advanced_to(zxid - 1, Arc::clone(&*recent));
-            let watches = state.table.watches;
+            let watches_before = state.table.watches;
             client.push_read_point(ReadPoint::reach(before, &mut state.table, id, watch_changes));
-            if state.table.watches > watches
+            if state.table.watches > watches_before
                 && let Err(reason) = self.check_limits(state, id)
             {
                 client.close(reason);
@@ -253,14 +275,15 @@ impl Subscriber for Registry {
         for change in changes.sessions {
             let (previous, reason) = match change {
                 SessionChange::Attached(new) => {
-                    (state.owners.insert(new.session, (new.generation, None)), Close::SessionMoved)
+                    let owner = Owner { generation: new.generation, client: None };
+                    (state.owners.insert(new.session, owner), Close::SessionMoved)
                 }
                 SessionChange::Ended { session, .. } => {
                     state.resumed_unverified.remove(&session);
                     (state.owners.remove(&session), Close::SessionEnded)
                 }
             };
-            if let Some(client) = previous.and_then(|(_, id)| state.clients.get(&id?)) {
+            if let Some(client) = previous.and_then(|owner| state.clients.get(&owner.client?)) {
                 client.close(reason);
             }
         }

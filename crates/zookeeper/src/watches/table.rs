@@ -61,7 +61,8 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn add(&mut self, client: ClientId, path: &str, modes: Modes) {
         let path = self.by_path.get_key_value(path).map_or_else(|| path.into(), |(known, _)| Arc::clone(known));
-        self.by_path.entry(Arc::clone(&path)).or_default().entry(client).or_default().0 |= modes.0;
+        let set = self.by_path.entry(Arc::clone(&path)).or_default().entry(client).or_default();
+        set.0 |= modes.0;
         if modes.intersects(Modes::RECURSIVE) {
             self.recursive.entry(Arc::clone(&path)).or_default().insert(client);
         }
@@ -88,10 +89,11 @@ impl Table {
     pub(super) fn remove(&mut self, client: ClientId, path: &str, modes: Modes) {
         if modes.intersects(Modes::RECURSIVE)
             && let Some(clients) = self.recursive.get_mut(path)
-            && clients.remove(&client)
-            && clients.is_empty()
         {
-            self.recursive.remove(path);
+            clients.remove(&client);
+            if clients.is_empty() {
+                self.recursive.remove(path);
+            }
         }
 
         let Some(clients) = self.by_path.get_mut(path) else { return };
@@ -135,6 +137,7 @@ impl Table {
         }
 
         if fired.intersects(Modes::RECURSIVE) && !self.recursive.is_empty() {
+            // Each slash ends an ancestor's path. The root keeps its slash.
             let ancestors = path.match_indices('/').map(|(end, _)| &path[..end.max(1)]);
             clients.extend(ancestors.filter_map(|ancestor| self.recursive.get(ancestor)).flatten());
             clients.sort_unstable();
