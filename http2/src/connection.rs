@@ -20,16 +20,20 @@ const SHUTDOWN_PING: &[u8] = b"farewell";
 
 pub(crate) struct Connection<F, R: ResponseFuture> {
     pub(crate) limits: Limits,
+    /// The handler of every request.
     call: F,
     pub(crate) streams: Streams<Stream<R>>,
     pub(crate) out: Output,
+    /// The connection's receive window. Its send window is in `out`.
     window: Window,
     /// The highest stream that the client has opened.
     newest: u32,
     /// The highest stream reset locally. Frames for closed streams up to it may have been in flight, and are ignored.
     highest_reset: u32,
     shutdown: Shutdown,
+    /// Streams reset for an error of the client, in the current period.
     error_resets: usize,
+    /// Calls that the client cancelled before their first poll, in the current period and since a call last completed.
     pending_resets: usize,
 }
 
@@ -37,6 +41,7 @@ pub(crate) struct Connection<F, R: ResponseFuture> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shutdown {
     NotStarted,
+    /// A first GOAWAY and a ping were sent. The ping's acknowledgement proves that the client has seen the GOAWAY.
     Announced,
     /// Streams after this one are refused.
     After(u32),
@@ -78,9 +83,10 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     pub(crate) fn headers(&mut self, id: u32, fields: Fields, ends: bool) -> Result<()> {
         require(id % 2 == 1, Code::Protocol, "client used an even stream ID")?;
         if id <= self.newest {
+            // On a stream that was opened earlier, only trailers are valid.
             return match self.streams.get(id) {
                 Some((stream, _)) if stream.recv.has_ended() => self.reject(id, Code::StreamClosed),
-                Some(_) if ends && fields.are_trailers() => self.data(id, &[], 0, true),
+                Some(_) if ends && fields.are_trailers() => self.end_request(id),
                 Some(_) => self.reject(id, Code::Protocol),
                 None => require(id <= self.highest_reset, Code::StreamClosed, "headers on a closed stream"),
             };
@@ -107,25 +113,31 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
         self.streams.insert(id, |waker| {
             let (feed, body) = body::open(waker.clone());
-            let bodiless = request.method() == Method::HEAD;
+            let is_head_request = request.method() == Method::HEAD;
             let recv = RecvHalf::new(feed, self.limits.stream_window, length);
-            Stream::new(id, recv, (self.call)(request.map(|()| body)), bodiless)
+            Stream::new(id, recv, (self.call)(request.map(|()| body)), is_head_request)
         });
-        if ends { self.data(id, &[], 0, true) } else { Ok(()) }
+        if ends { self.end_request(id) } else { Ok(()) }
     }
 
-    /// Handles a DATA frame. `counted` is its length including padding.
-    pub(crate) fn data(&mut self, id: u32, data: &[u8], counted: usize, ends: bool) -> Result<()> {
+    /// Ends a request's body, as an empty DATA frame would.
+    fn end_request(&mut self, id: u32) -> Result<()> {
+        let ends = true;
+        self.data(id, &[], 0, ends)
+    }
+
+    /// Handles a DATA frame. `padded_length` is its length including padding.
+    pub(crate) fn data(&mut self, id: u32, data: &[u8], padded_length: usize, ends: bool) -> Result<()> {
         self.require_opened(id)?;
-        require(self.window.admit(counted), Code::FlowControl, "data exceeds the flow-control window")?;
+        require(self.window.admit(padded_length), Code::FlowControl, "data exceeds the flow-control window")?;
         let Some((stream, _)) = self.streams.get(id) else {
-            self.window.free(counted);
+            self.window.free(padded_length);
             return if id <= self.highest_reset { Ok(()) } else { self.reject(id, Code::StreamClosed) };
         };
-        if let Err(code) = stream.recv.take(data, counted, ends) {
+        if let Err(code) = stream.recv.receive(data, padded_length, ends) {
             return self.reject(id, code);
         }
-        stream.reopen(&mut self.window, &mut self.out);
+        stream.release_consumed(&mut self.window, &mut self.out);
         Ok(())
     }
 
@@ -138,7 +150,10 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     /// The client cancels a call.
     pub(crate) fn cancel(&mut self, id: u32) -> Result<()> {
         self.require_opened(id)?;
-        self.pending_resets += usize::from(self.close(id).is_some_and(|stream| !stream.was_polled));
+        let was_pending = self.close(id).is_some_and(|stream| !stream.was_polled);
+        if was_pending {
+            self.pending_resets += 1;
+        }
         require(self.pending_resets <= self.limits.pending_resets, Code::EnhanceYourCalm, "too_many_resets")
     }
 
@@ -151,8 +166,11 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         }
         self.require_opened(id)?;
         let Some((stream, waker)) = self.streams.get(id) else { return Ok(()) };
-        if bytes == 0 || !stream.grant(bytes, &self.out) {
-            return self.reject(id, if bytes == 0 { Code::Protocol } else { Code::FlowControl });
+        if bytes == 0 {
+            return self.reject(id, Code::Protocol);
+        }
+        if !stream.grant(bytes, &self.out) {
+            return self.reject(id, Code::FlowControl);
         }
         if stream.has_unsent() {
             waker.wake_by_ref();
@@ -163,6 +181,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     /// The initial window has grown, and with it that of every stream (RFC 9113, 6.9.2).
     pub(crate) fn grow_stream_windows(&mut self) -> Result<()> {
         for (stream, waker) in self.streams.all() {
+            // Granting nothing only checks for an overflow.
             require(stream.grant(0, &self.out), Code::FlowControl, "flow-control window is too large")?;
             if stream.has_unsent() {
                 waker.wake_by_ref();
@@ -189,7 +208,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     }
 
     fn close(&mut self, id: u32) -> Option<Stream<R>> {
-        self.streams.remove(id).inspect(|stream| self.window.free(stream.recv.held))
+        let stream = self.streams.remove(id)?;
+        self.window.free(stream.recv.unreleased_bytes);
+        Some(stream)
     }
 
     /// Polls ready streams while `may_continue` returns true.
@@ -200,9 +221,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             let Some((stream, waker)) = self.streams.at(slot) else { continue };
             let id = stream.id;
             match stream.poll(&mut Context::from_waker(waker), &mut self.out) {
-                Progress::Waits => stream.reopen(&mut self.window, &mut self.out),
+                Progress::Waits => stream.release_consumed(&mut self.window, &mut self.out),
                 Progress::Blocked => {
-                    stream.reopen(&mut self.window, &mut self.out);
+                    stream.release_consumed(&mut self.window, &mut self.out);
                     self.streams.block(slot);
                 }
                 Progress::Done if stream.recv.has_ended() => {

@@ -1,4 +1,7 @@
 //! Drives a connection's socket and timers.
+//!
+//! The connection runs in *turns*. Each reads the available input, polls the streams that are ready, and writes their output
+//! together. A turn is bounded, so that the thread's other connections get theirs.
 
 use std::{
     cell::{Cell, RefCell},
@@ -83,7 +86,11 @@ where
 
     let outcome = loop {
         let turn = poll_fn(|cx| {
-            if shutdown.take_if(|shutdown| shutdown.as_mut().poll(cx).is_ready()).is_some() {
+            if let Some(signal) = &mut shutdown
+                && signal.as_mut().poll(cx).is_ready()
+            {
+                // A future must not be polled again after it has completed.
+                shutdown = None;
                 driver.receiver.connection.begin_shutdown();
             }
             let turn = driver.poll_once(cx);
@@ -151,6 +158,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
             return Poll::Ready(Ok(TurnEnd::Yield));
         }
 
+        // Reading stopped while the output was backed up, so the socket will not wake this task for more input.
         if was_backed_up && !connection.out.is_backed_up() {
             cx.waker().wake_by_ref();
         }
@@ -168,7 +176,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         connection.run(|out| {
             is_turn_over = polls == POLLS_BEFORE_YIELD || (polls > 0 && Instant::now() >= deadline);
             polls += 1;
-            // Once the output is full, write it before producing more.
+            // Once the output is full, write it before producing more. If it was full from the start, handlers still run.
             !is_turn_over && (out.remaining_capacity() > 0 || !had_capacity) && coop::has_budget_remaining()
         });
         is_turn_over
@@ -192,6 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
                     self.receiver.connection.forget_resets();
                 }
                 if self.pinged.take().is_some() {
+                    // Any input answers the keep-alive ping, so stop waiting for its timeout.
                     self.idle_timer = Timer(None);
                 }
                 self.receiver.receive(buffer.filled())?;
@@ -204,6 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
     /// Ready when all output is written and flushed.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Connection { out, streams, .. } = &mut self.receiver.connection;
+        // Hold back a PING acknowledgement, so that it can share a write with the response that is expected.
         if out.is_lone_pong() && !self.unflushed && streams.newest().is_some_and(Stream::awaits_response) {
             ready!(self.pong_timer.poll(cx, self.last_received + MAX_PONG_DELAY));
         }
@@ -229,9 +239,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
             if self.idle_timer.poll(cx, due).is_pending() {
                 return Ok(());
             }
+
+            // The timer may have fired for an earlier deadline. The loop then sets it again.
             let now = Instant::now();
             if now >= due {
-                require(self.pinged.replace(now).is_none(), Code::NoError, "keepalive ping timed out")?;
+                let unanswered_ping = self.pinged.replace(now);
+                require(unanswered_ping.is_none(), Code::NoError, "keepalive ping timed out")?;
                 out.frame(kind::PING, 0, 0, &[0; 8]);
             }
         }

@@ -54,7 +54,7 @@ impl Head {
     /// Parses a frame header, or returns `None` if it is incomplete.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD_BYTES>()?;
-        Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream: number(&stream) })
+        Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream: read_u31(&stream) })
     }
 
     pub(crate) fn bytes(self) -> [u8; HEAD_BYTES] {
@@ -99,6 +99,6 @@ impl Head {
 }
 
 /// The 31 bits that a payload begins with.
-pub(crate) fn number(payload: &[u8]) -> u32 {
+pub(crate) fn read_u31(payload: &[u8]) -> u32 {
     u32::from_be_bytes(*payload.first_chunk().expect("its length was checked")) & MAX_U31
 }

@@ -58,15 +58,24 @@ impl Output {
         }
     }
 
-    pub(crate) fn go_away(&mut self, last: u32, code: Code, words: &str) {
-        self.frame(kind::GOAWAY, 0, 0, &[&last.to_be_bytes(), &(code as u32).to_be_bytes(), words.as_bytes()].concat());
+    pub(crate) fn go_away(&mut self, last: u32, code: Code, reason: &str) {
+        let payload = [&last.to_be_bytes(), &(code as u32).to_be_bytes(), reason.as_bytes()].concat();
+        self.frame(kind::GOAWAY, 0, 0, &payload);
     }
 
-    /// Trailers have no status.
+    /// Trailers are headers that have no status and end the stream.
+    pub(crate) fn trailers(&mut self, stream: u32, fields: &HeaderMap) {
+        self.headers(stream, None, fields, true);
+    }
+
+    /// Adds a header block. `ends` makes it the end of the stream.
     pub(crate) fn headers(&mut self, stream: u32, status: Option<StatusCode>, fields: &HeaderMap, ends: bool) {
+        // Encode in place, after space for the frame header, which needs the length.
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&[0; HEAD_BYTES]);
         self.encoder.encode(status, fields, &mut self.bytes);
+
+        // The first frame keeps as much as fits. The rest follows in CONTINUATION frames.
         let length = (self.bytes.len() - start - HEAD_BYTES).min(MAX_PAYLOAD);
         let rest = self.bytes.split_off(start + HEAD_BYTES + length);
         let flags = flag_if(ends, flag::END_STREAM) | flag_if(rest.is_empty(), flag::END_HEADERS);

@@ -22,7 +22,7 @@ pub(crate) struct Receiver<F, R: ResponseFuture> {
     has_settings: bool,
     /// An incomplete frame.
     partial: Vec<u8>,
-    unfinished: Option<Block>,
+    unfinished_block: Option<Block>,
     decoder: Decoder,
 }
 
@@ -40,36 +40,36 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
             preface: PREFACE,
             has_settings: false,
             partial: Vec::new(),
-            unfinished: None,
+            unfinished_block: None,
             decoder: Decoder::new(),
         }
     }
 
     /// Processes input. Must not be called again after an error.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<()> {
+        // The preface may arrive in pieces. Once it is complete, both of these are empty.
         let preface_part = ..self.preface.len().min(bytes.len());
-        require(
-            self.preface.split_off(preface_part) == bytes.split_off(preface_part),
-            Code::Protocol,
-            "invalid connection preface",
-        )?;
+        let expected = self.preface.split_off(preface_part);
+        let received = bytes.split_off(preface_part);
+        require(expected == received, Code::Protocol, "invalid connection preface")?;
 
         let initial_window = self.connection.out.initial_window;
         while !bytes.is_empty() {
             if self.partial.is_empty()
                 && let Some(whole) = bytes.split_off(..needed_bytes(bytes)?)
             {
-                self.frame(whole)?;
+                self.handle_frame(whole)?;
                 continue;
             }
 
             // Only a frame that spans reads is copied.
-            let (more, rest) = bytes.split_at(bytes.len().min(needed_bytes(&self.partial)? - self.partial.len()));
+            let missing_bytes = needed_bytes(&self.partial)? - self.partial.len();
+            let (more, rest) = bytes.split_at(bytes.len().min(missing_bytes));
             self.partial.extend_from_slice(more);
             bytes = rest;
             if self.partial.len() == needed_bytes(&self.partial)? {
                 let whole = std::mem::take(&mut self.partial);
-                self.frame(&whole)?;
+                self.handle_frame(&whole)?;
             }
         }
 
@@ -77,14 +77,16 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
         if self.connection.out.initial_window > initial_window { self.connection.grow_stream_windows() } else { Ok(()) }
     }
 
-    fn frame(&mut self, whole: &[u8]) -> Result<()> {
-        let (head, payload) = (Head::read(whole).expect("the frame is complete"), &whole[HEAD_BYTES..]);
+    fn handle_frame(&mut self, whole: &[u8]) -> Result<()> {
+        let head = Head::read(whole).expect("the frame is complete");
+        let payload = &whole[HEAD_BYTES..];
+
         self.has_settings |= head.kind == kind::SETTINGS;
         require(self.has_settings, Code::Protocol, "expected SETTINGS after the preface")?;
-        if let Some(block) = self.unfinished.take() {
+        if let Some(block) = self.unfinished_block.take() {
             let continues = head.kind == kind::CONTINUATION && head.stream == block.first.stream;
             require(continues, Code::Protocol, "expected CONTINUATION")?;
-            return self.continuation(block, head, payload);
+            return self.handle_continuation(block, head, payload);
         }
 
         let connection = &mut self.connection;
@@ -92,42 +94,42 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
             kind::DATA => {
                 connection.data(head.stream, head.unpadded(payload)?, head.length, head.has(flag::END_STREAM))?
             }
-            kind::HEADERS => self.headers(head, head.unpadded(payload)?)?,
+            kind::HEADERS => self.handle_headers(head, head.unpadded(payload)?)?,
             kind::CONTINUATION => require(false, Code::Protocol, "unexpected CONTINUATION")?,
             kind::PRIORITY => _ = skip_priority(head, payload)?,
             kind::RST_STREAM => connection.cancel(head.stream)?,
-            kind::SETTINGS if !head.has(flag::ACK) => self.settings(payload)?,
+            kind::SETTINGS if !head.has(flag::ACK) => self.handle_settings(payload)?,
             kind::PING if head.has(flag::ACK) => connection.pong(payload),
             kind::PING => connection.out.frame(kind::PING, flag::ACK, 0, payload),
-            kind::WINDOW_UPDATE => connection.grant(head.stream, frame::number(payload))?,
+            kind::WINDOW_UPDATE => connection.grant(head.stream, frame::read_u31(payload))?,
             // Ignore GOAWAY (the client will close the connection) and unknown frame types (RFC 9113, 5.5).
             _ => {}
         }
         Ok(())
     }
 
-    fn headers(&mut self, head: Head, payload: &[u8]) -> Result<()> {
+    fn handle_headers(&mut self, head: Head, payload: &[u8]) -> Result<()> {
         let bytes = if head.has(flag::PRIORITY) { skip_priority(head, payload)? } else { payload };
         if head.has(flag::END_HEADERS) {
-            return self.block(head, bytes);
+            return self.handle_block(head, bytes);
         }
-        self.continuation(Block { first: head, bytes: Vec::new(), frames: 0 }, head, bytes)
+        self.handle_continuation(Block { first: head, bytes: Vec::new(), frames: 0 }, head, bytes)
     }
 
-    fn continuation(&mut self, mut block: Block, head: Head, bytes: &[u8]) -> Result<()> {
+    fn handle_continuation(&mut self, mut block: Block, head: Head, bytes: &[u8]) -> Result<()> {
         block.frames += 1;
         let max = self.connection.limits.header_bytes as usize / MAX_PAYLOAD + SPARE_FRAMES;
         require(block.frames <= max, Code::EnhanceYourCalm, "too_many_continuations")?;
         block.bytes.extend_from_slice(bytes);
         if head.has(flag::END_HEADERS) {
-            return self.block(block.first, &block.bytes);
+            return self.handle_block(block.first, &block.bytes);
         }
-        self.unfinished = Some(block);
+        self.unfinished_block = Some(block);
         Ok(())
     }
 
     /// Decodes a header block, even for a rejected stream, because it may change the table.
-    fn block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
+    fn handle_block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
         let mut fields = Fields::new(self.connection.limits.header_bytes);
         let decoded = self.decoder.decode(bytes, |field| fields.add(field));
         require(decoded.is_some(), Code::Compression, "header block is malformed or too large")?;
@@ -135,8 +137,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     }
 
     /// RFC 9113, 6.5.2.
-    fn settings(&mut self, payload: &[u8]) -> Result<()> {
+    fn handle_settings(&mut self, payload: &[u8]) -> Result<()> {
         let out = &mut self.connection.out;
+        // A setting is a 16-bit identifier and a 32-bit value.
         for &[a, b, value @ ..] in payload.as_chunks::<6>().0 {
             let value = u32::from_be_bytes(value);
             match u16::from_be_bytes([a, b]) {
@@ -166,8 +169,9 @@ fn needed_bytes(beginning: &[u8]) -> Result<usize> {
     Head::read(beginning).map_or(Ok(HEAD_BYTES), |head| head.check().map(|()| HEAD_BYTES + head.length))
 }
 
+/// Validates and skips the priority fields: four bytes for a stream ID, and one for a weight.
 fn skip_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
     require(payload.len() >= 5, Code::FrameSize, "truncated priority fields")?;
-    require(frame::number(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
+    require(frame::read_u31(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
     Ok(&payload[5..])
 }

@@ -25,6 +25,7 @@ pub(crate) struct Fields {
     size: usize,
     max_size: usize,
     rejection: Option<Rejection>,
+    /// The block has a field that RFC 9113 forbids and grpc-go accepts, so it is valid only as a gRPC call.
     grpc_only: bool,
 }
 
@@ -70,11 +71,9 @@ impl Fields {
 
     pub(crate) fn are_trailers(&self) -> bool {
         let uri::Parts { scheme, authority, path_and_query, .. } = &self.target;
-        !self.grpc_only
-            && matches!(
-                (&self.rejection, &self.method, scheme, authority, path_and_query),
-                (None, None, None, None, None)
-            )
+        let has_pseudo_header =
+            self.method.is_some() || scheme.is_some() || authority.is_some() || path_and_query.is_some();
+        !self.grpc_only && self.rejection.is_none() && !has_pseudo_header
     }
 
     /// Returns the request and its declared content length.
@@ -86,6 +85,7 @@ impl Fields {
     }
 
     fn well_formed(mut self) -> Option<(Request<()>, Option<u64>)> {
+        // If `content-length` is repeated, all its values must agree.
         let mut length = None;
         for declared in self.headers.get_all(CONTENT_LENGTH) {
             let declared = declared.to_str().ok().filter(|digits| !digits.starts_with('+'))?.parse().ok()?;
@@ -97,7 +97,10 @@ impl Fields {
         // Every request needs a path. Only a gRPC call may break the other rules.
         self.target.path_and_query.as_ref()?;
         if self.grpc_only || self.target.scheme.is_none() {
-            self.headers.get(CONTENT_TYPE).filter(|value| value.as_bytes().starts_with(b"application/grpc"))?;
+            let content_type = self.headers.get(CONTENT_TYPE)?;
+            if !content_type.as_bytes().starts_with(b"application/grpc") {
+                return None;
+            }
         }
         if self.target.authority.is_none() || self.target.scheme.is_none() {
             // A `Uri` has both or neither.

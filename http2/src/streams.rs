@@ -27,6 +27,7 @@ pub(crate) struct Streams<T> {
 struct Slot<T> {
     stream: Option<T>,
     stream_waker: Arc<StreamWaker>,
+    /// `stream_waker`, converted once.
     waker: Waker,
     is_blocked: bool,
 }
@@ -34,7 +35,7 @@ struct Slot<T> {
 #[derive(Default)]
 struct Woken {
     slots: VecDeque<usize>,
-    /// None during a turn.
+    /// Wakes the connection's task. `None` during a turn, which lasts from `begin_poll` to `end_poll`.
     connection: Option<Waker>,
 }
 
@@ -84,7 +85,7 @@ impl<T> Streams<T> {
     }
 
     /// Creates a stream with its slot's waker, and schedules it.
-    pub(crate) fn insert(&mut self, id: u32, make: impl FnOnce(&Waker) -> T) {
+    pub(crate) fn insert(&mut self, id: u32, new_stream: impl FnOnce(&Waker) -> T) {
         let slot = self.free.pop().unwrap_or(self.slots.len());
         if slot == self.slots.len() {
             let stream_waker =
@@ -98,7 +99,7 @@ impl<T> Streams<T> {
         }
         self.by_id.insert(id, slot);
         let slot = &mut self.slots[slot];
-        slot.stream = Some(make(&slot.waker));
+        slot.stream = Some(new_stream(&slot.waker));
         slot.waker.wake_by_ref();
     }
 
@@ -117,19 +118,21 @@ impl<T> Streams<T> {
     }
 
     pub(crate) fn at(&mut self, slot: usize) -> Option<(&mut T, &Waker)> {
-        self.slots[slot].open()
+        self.slots[slot].stream_and_waker()
     }
 
     pub(crate) fn all(&mut self) -> impl Iterator<Item = (&mut T, &Waker)> {
-        self.slots.iter_mut().filter_map(Slot::open)
+        self.slots.iter_mut().filter_map(Slot::stream_and_waker)
     }
 
     pub(crate) fn newest(&self) -> Option<&T> {
         self.slots[*self.by_id.last_key_value()?.1].stream.as_ref()
     }
 
+    /// Queues a slot to be polled again once the connection can send.
     pub(crate) fn block(&mut self, slot: usize) {
-        if !std::mem::replace(&mut self.slots[slot].is_blocked, true) {
+        if !self.slots[slot].is_blocked {
+            self.slots[slot].is_blocked = true;
             self.blocked.push_back(slot);
         }
     }
@@ -163,7 +166,7 @@ impl<T> Streams<T> {
 }
 
 impl<T> Slot<T> {
-    fn open(&mut self) -> Option<(&mut T, &Waker)> {
+    fn stream_and_waker(&mut self) -> Option<(&mut T, &Waker)> {
         Some((self.stream.as_mut()?, &self.waker))
     }
 }
