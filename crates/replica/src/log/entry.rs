@@ -64,8 +64,10 @@ impl LogBatch {
             self.reset = later.reset;
             self.entries.clear();
         }
-        if let (Some(first), Some(own)) = (later.entries.first(), self.entries.first()) {
-            let keep = first.index.0.saturating_sub(own.index.0);
+
+        // The later entries replace this batch's from their first index on.
+        if let (Some(later_first), Some(first)) = (later.entries.first(), self.entries.first()) {
+            let keep = later_first.index.0.saturating_sub(first.index.0);
             assert!(keep <= self.entries.len() as u64, "no gap between merged batches");
             self.entries.truncate(usize::try_from(keep).expect("not above the length of a vector"));
         }

@@ -4,7 +4,7 @@ use conclave_storage::{fs::LogIo, types::LogIndex};
 
 use super::{
     LogEntry, LogOptions, LogStore, Recovered, hard_state, record,
-    segment::{self, Header, HeaderRead, RECORDS},
+    segment::{self, Header, HeaderRead, RECORDS_OFFSET},
 };
 use crate::tests::group::MemoryIo;
 
@@ -26,11 +26,11 @@ pub fn log(input: &[u8]) {
     let dir = MemoryIo::default();
     while let Some(([file, low, high, length], after)) = rest.split_first_chunk() {
         let (bytes, after) = after.split_at(after.len().min(usize::from(*length)));
-        let slot = u64::from(*file) % (SEGMENTS + 1);
+        let number = u64::from(*file) % (SEGMENTS + 1);
         let at = u64::from(u16::from_le_bytes([*low, *high]) >> 2);
-        let name = if slot == SEGMENTS { hard_state::FILE.to_owned() } else { segment::file_name(slot) };
+        let name = if number == SEGMENTS { hard_state::FILE.to_owned() } else { segment::file_name(number) };
         let file = dir.create(&name).expect("memory takes it");
-        if slot < SEGMENTS {
+        if number < SEGMENTS {
             dir.write_at(&file, LogOptions::MIN_SEGMENT_BYTES, &[]).expect("memory takes it");
         }
         dir.write_at(&file, at, bytes).expect("memory takes it");
@@ -77,8 +77,11 @@ fn seal(dir: &MemoryIo, seal_bits: u8) {
 
         append_crc(&mut file, 0, 76, SEAL_HEADERS);
         let HeaderRead::Header(header) = Header::decode(&file) else { continue };
-        let (end, chain) =
-            if seal_bits & SEAL_RECORDS == 0 { (RECORDS, header.seed()) } else { chain(&mut file, &header) };
+        let (end, chain) = if seal_bits & SEAL_RECORDS == 0 {
+            (RECORDS_OFFSET, header.initial_chain())
+        } else {
+            chain(&mut file, &header)
+        };
         if seal_bits & COVER_RECORDS != 0 {
             let watermark = segment::SyncWatermark { end, chain, ..header.first_watermark(u64::from(seal_bits)) };
             let at = usize::try_from(watermark.offset()).expect("within the head");
@@ -90,15 +93,15 @@ fn seal(dir: &MemoryIo, seal_bits: u8) {
 
 /// Rewrites the records' checksums into a valid chain. Returns its end offset and last checksum.
 fn chain(file: &mut [u8], header: &Header) -> (u64, u32) {
-    let mut at = usize::try_from(RECORDS).expect("three pages");
-    let mut chain = header.seed();
-    while at + record::HEADER <= file.len() && record::u32_at(file, at + 4) == header.tag() {
-        let length = record::HEADER.saturating_add(record::u32_at(file, at) as usize);
+    let mut at = usize::try_from(RECORDS_OFFSET).expect("three pages");
+    let mut chain = header.initial_chain();
+    while at + record::HEADER_LEN <= file.len() && record::u32_at(file, at + 4) == header.tag() {
+        let length = record::HEADER_LEN.saturating_add(record::u32_at(file, at) as usize);
         if length > file.len() - at {
             break;
         }
         let crc = crc32c::crc32c_append(crc32c::crc32c(&chain.to_le_bytes()), &file[at..at + 40]);
-        chain = crc32c::crc32c_append(crc, &file[at + record::HEADER..at + length]);
+        chain = crc32c::crc32c_append(crc, &file[at + record::HEADER_LEN..at + length]);
         file[at + 40..at + 44].copy_from_slice(&chain.to_le_bytes());
         at += length;
     }

@@ -36,6 +36,7 @@ const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
     pub(super) log_id: u64,
+    /// Increases with each write of a slot. Of two valid slots, the one with the higher counter is current.
     pub(super) counter: u64,
     pub(super) hard_state: HardState,
     /// Oldest segment of the log. Older files may be reused.
@@ -48,6 +49,7 @@ pub(super) struct Slot {
 
 enum SlotRead {
     Slot(Slot),
+    /// The slot is intact, but has this unknown format version.
     Newer(u32),
     Bad,
 }
@@ -141,6 +143,7 @@ impl<I: LogIo> HardStateFile<I> {
         let mut slots = Vec::new();
         for (number, offset) in SLOT_OFFSETS.into_iter().enumerate() {
             let mut buf = [0; SLOT_LEN];
+            // A slot past the end of the file stays zero, and so counts as damaged.
             if offset + SLOT_LEN as u64 <= len {
                 io.read_at(&file, offset, &mut buf).map_err(fail("read"))?;
             }
@@ -167,7 +170,7 @@ impl<I: LogIo> HardStateFile<I> {
         self.damaged
     }
 
-    pub(super) fn now(&self) -> &Slot {
+    pub(super) fn current(&self) -> &Slot {
         &self.current
     }
 

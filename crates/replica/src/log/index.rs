@@ -40,6 +40,7 @@ pub(super) struct LocatedRecord {
     pub(super) generation: u64,
     pub(super) offset: u64,
     pub(super) bytes: u32,
+    /// The chain checksum before this record.
     pub(super) chain: u32,
     pub(super) first: LogIndex,
     pub(super) prev_term: Term,
@@ -64,7 +65,9 @@ pub(super) struct Index<F> {
     extents: Vec<Extent>,
     /// First index and term of each run of entries of one term; rises in both.
     terms: Vec<(LogIndex, Term)>,
+    /// The segments, by generation.
     files: BTreeMap<u64, Arc<SegmentFile<F>>>,
+    /// The total size of the records indexed so far, including replaced and truncated ones.
     written: u64,
 }
 
@@ -81,8 +84,12 @@ impl<F> Index<F> {
         self.base
     }
 
+    fn base_index(&self) -> LogIndex {
+        self.base.0
+    }
+
     pub(super) fn first(&self) -> LogIndex {
-        self.base.0.next()
+        self.base_index().next()
     }
 
     pub(super) fn last(&self) -> LogIndex {
@@ -90,18 +97,22 @@ impl<F> Index<F> {
     }
 
     pub(super) fn last_term(&self) -> Term {
-        self.terms.last().map_or(self.base.1, |(_, term)| *term)
+        let (_, term) = self.terms.last().unwrap_or(&self.base);
+        *term
     }
 
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
-        if index == self.base.0 {
-            return Some(self.base.1);
+        let (base_index, base_term) = self.base;
+        if index == base_index {
+            return Some(base_term);
         }
-        if index < self.base.0 || index > self.last {
+        if index < base_index || index > self.last {
             return None;
         }
-        let run = self.terms.partition_point(|(first, _)| *first <= index);
-        Some(self.terms[run - 1].1)
+
+        let next_run = self.terms.partition_point(|(first, _)| *first <= index);
+        let (_, term) = self.terms[next_run - 1];
+        Some(term)
     }
 
     pub(super) fn add_file(&mut self, generation: u64, file: Arc<SegmentFile<F>>) {
@@ -124,12 +135,12 @@ impl<F> Index<F> {
         }
 
         let replaces = record.first <= self.last;
-        if record.first <= self.base.0 {
+        if record.first <= self.base_index() {
             // The preceding entry was truncated with an older segment. Only its term survives, in this record.
             self.base = (LogIndex(record.first.0 - 1), record.prev_term);
             self.extents.clear();
             self.terms.clear();
-            self.last = self.base.0;
+            self.last = self.base_index();
         } else if replaces {
             self.replace_from(record.first);
         }
@@ -155,15 +166,12 @@ impl<F> Index<F> {
 
     /// Adds a record to an extent. A replacing record starts a new one, since its indexes are not consecutive.
     fn add_record(&mut self, record: &LocatedRecord, replaces: bool) {
-        let open = self.extents.last_mut().filter(|extent| {
-            !replaces
-                && extent.generation == record.generation
-                && extent.offset + u64::from(extent.bytes) == record.offset
-                && extent.bytes < EXTENT_TARGET
-        });
-        match open {
-            Some(extent) => extent.bytes += record.bytes,
-            None => self.extents.push(Extent {
+        let is_adjacent = |extent: &Extent| {
+            extent.generation == record.generation && extent.offset + u64::from(extent.bytes) == record.offset
+        };
+        match self.extents.last_mut() {
+            Some(last) if !replaces && is_adjacent(last) && last.bytes < EXTENT_TARGET => last.bytes += record.bytes,
+            _ => self.extents.push(Extent {
                 first: record.first,
                 generation: record.generation,
                 offset: record.offset,
@@ -176,7 +184,7 @@ impl<F> Index<F> {
     }
 
     pub(super) fn find(&self, index: LogIndex) -> Option<LocatedExtent<F>> {
-        if index <= self.base.0 || index > self.last {
+        if index <= self.base_index() || index > self.last {
             return None;
         }
         let after = self.extents.partition_point(|extent| extent.first <= index);
@@ -197,7 +205,7 @@ impl<F> Index<F> {
 
     /// Returns the oldest generation needed for entries from `index` on. Segments are dropped whole, oldest first, and
     /// the newest always stays.
-    pub(super) fn keep_from(&self, index: LogIndex) -> u64 {
+    pub(super) fn oldest_generation_needed(&self, index: LogIndex) -> u64 {
         let newest = *self.files.keys().next_back().expect("the log has at least one segment");
         // Keep the extent that contains `index` and all later ones.
         let after = self.extents.partition_point(|extent| extent.first <= index);
@@ -219,12 +227,15 @@ impl<F> Index<F> {
             let base = LogIndex(first.0 - 1);
             self.base = (base, self.term(base).expect("the position precedes an existing entry"));
             self.extents.drain(..dropped_extents);
-            let run = self.terms.partition_point(|(start, _)| *start <= first);
+
+            // Make the runs of terms start at `first` too.
+            let next_run = self.terms.partition_point(|(start, _)| *start <= first);
             if first > self.last {
                 self.terms.clear();
             } else {
-                self.terms.drain(..run - 1);
-                self.terms[0].0 = first;
+                self.terms.drain(..next_run - 1);
+                let (start, _) = &mut self.terms[0];
+                *start = first;
             }
         }
         dropped.into_values().collect()

@@ -39,16 +39,16 @@ pub struct InspectedLog<I: LogIo> {
 /// Fails if the log cannot be read or has lost synced data.
 pub fn inspect<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<InspectedLog<I>, OpenError> {
     let validated = recover::validate(io, log_id)?;
-    let slot = *validated.hard.now();
+    let slot = *validated.hard_state_file.current();
     Ok(InspectedLog {
         hard_state: slot.hard_state,
         epoch: slot.epoch,
-        damaged_copy: validated.hard.was_damaged(),
+        damaged_copy: validated.hard_state_file.was_damaged(),
         base: validated.index.base(),
         last: (validated.index.last(), validated.index.last_term()),
-        marked: validated.watermark.last,
+        marked: validated.tail.watermark.last,
         commit: validated.commit,
-        torn: validated.torn,
+        torn: validated.tail.torn,
         entries: LogReader::new(Arc::new(Shared::new(Arc::clone(io), validated.index, validated.skipped))),
     })
 }

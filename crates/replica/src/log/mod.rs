@@ -35,7 +35,7 @@
 //! - The term and vote never regress, and there is one vote per term (assertions in `store.rs` and `hard_state.rs`;
 //!   `log_torture`).
 //! - No entry has a later term than the HardState, which is synced first (assertion).
-//! - A failed write or sync stops the process with [`EXIT_LOG`] (assertion in `guarded`; `failed_sync_is_final`). It is
+//! - A failed write or sync stops the process with [`EXIT_LOG`] (assertion in `poison_on_error`; `failed_sync_is_final`). It is
 //!   never retried, since the kernel may have dropped the pages and would report success.
 //! - Readers see only durable entries, and verify them again (`index_mut` follows the sync in `append_to_active`).
 //! - Memory use is 48 bytes per 16 KiB of log, plus one pair per term change.

@@ -23,6 +23,7 @@ use super::{
 pub(super) struct Shared<I: LogIo> {
     pub(super) io: Arc<I>,
     index: RwLock<Index<I::File>>,
+    /// The entries that an administrator has marked to be read as empty (`skip`).
     skipped: Vec<(LogIndex, Term)>,
 }
 
@@ -91,11 +92,12 @@ impl<I: LogIo> LogReader<I> {
         let mut next = from;
         while next < to {
             let located = self.find(next, to)?;
-            let Some(records) = self.load(&located)? else {
+            let Some(entries) = self.load(&located)? else {
                 // Truncated or replaced during the read. Repeat the lookup to find out which.
                 continue;
             };
-            for entry in records {
+            for entry in entries {
+                // An extent is read whole. Its entries from `located.end` on were replaced by a later record.
                 if entry.index < next || entry.index >= located.end || entry.index >= to {
                     continue;
                 }
@@ -164,12 +166,10 @@ impl<I: LogIo> LogReader<I> {
     ) -> Result<Option<Vec<LogEntry>>, ReadError> {
         let index = self.shared.index();
         let current = index.find(located.extent.first).map(|current| current.extent);
-        if current.is_some_and(|current| {
+        let is_still_in_log = current.is_some_and(|current| {
             current.generation == located.extent.generation && current.offset == located.extent.offset
-        }) {
-            return Err(error(&index));
-        }
-        Ok(None)
+        });
+        if is_still_in_log { Err(error(&index)) } else { Ok(None) }
     }
 }
 

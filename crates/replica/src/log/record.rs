@@ -18,9 +18,9 @@ use conclave_storage::types::{LogIndex, Term};
 
 use super::entry::{EntryKind, LogEntry};
 
-pub(super) const HEADER: usize = 44;
+pub(super) const HEADER_LEN: usize = 44;
 /// Size of the header before each entry's data.
-pub(super) const ENTRY_HEADER: usize = 16;
+pub(super) const ENTRY_HEADER_LEN: usize = 16;
 
 /// Upper bound on stored indexes, terms, counters and lengths, so that arithmetic cannot overflow. Data beyond it is
 /// invalid even if its checksum matches.
@@ -29,8 +29,8 @@ pub(super) const NUMBER_END: u64 = 1 << 63;
 /// Maximum body size, unless a single entry is larger. Bounds the bytes read to verify one entry.
 const BODY_TARGET: usize = 64 * 1024;
 
-const ENTRIES: u32 = 1;
-const OPENED: u32 = 2;
+const TYPE_ENTRIES: u32 = 1;
+const TYPE_OPENED: u32 = 2;
 
 /// A record's header fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,8 +81,8 @@ pub(super) fn write_entries(
     let mut count = 0;
     let mut body = 0;
     for entry in entries {
-        let len = ENTRY_HEADER + entry.data.len();
-        if HEADER + body + len > capacity || (count > 0 && body + len > BODY_TARGET) {
+        let len = ENTRY_HEADER_LEN + entry.data.len();
+        if HEADER_LEN + body + len > capacity || (count > 0 && body + len > BODY_TARGET) {
             break;
         }
         body += len;
@@ -92,7 +92,7 @@ pub(super) fn write_entries(
         return (0, chain);
     }
 
-    let start = write_header(out, meta, ENTRIES, u32::try_from(count).expect("a record holds few entries"), body);
+    let start = write_header(out, meta, TYPE_ENTRIES, u32::try_from(count).expect("a record holds few entries"), body);
     for entry in &entries[..count] {
         out.extend_from_slice(&u32::try_from(entry.data.len()).expect("fits a segment").to_le_bytes());
         out.extend_from_slice(&kind_code(entry.kind).to_le_bytes());
@@ -103,19 +103,20 @@ pub(super) fn write_entries(
 }
 
 /// Length of the opened record.
-pub(super) const OPENED_LEN: usize = HEADER + 8;
+pub(super) const OPENED_LEN: usize = HEADER_LEN + 8;
 
 /// Appends the record written at each open. Its epoch is unique, so stale records after a torn one can never rejoin the
 /// chain.
 pub(super) fn write_opened(out: &mut Vec<u8>, meta: Meta, epoch: u64, chain: u32) -> u32 {
-    let start = write_header(out, meta, OPENED, 0, 8);
+    let start = write_header(out, meta, TYPE_OPENED, 0, 8);
     out.extend_from_slice(&epoch.to_le_bytes());
     write_chain(out, start, chain)
 }
 
+/// Appends a header whose chain is still zero, and returns its offset in `out`.
 fn write_header(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usize) -> usize {
     let start = out.len();
-    out.reserve(HEADER + body);
+    out.reserve(HEADER_LEN + body);
     out.extend_from_slice(&u32::try_from(body).expect("fits a segment").to_le_bytes());
     out.extend_from_slice(&meta.generation.to_le_bytes());
     out.extend_from_slice(&kind.to_le_bytes());
@@ -127,31 +128,32 @@ fn write_header(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usiz
     start
 }
 
+/// Fills in and returns the chain of the record at `start`, which is the last in `out`. `chain` is the previous one.
 fn write_chain(out: &mut [u8], start: usize, chain: u32) -> u32 {
-    let (header, body) = out[start..].split_at(HEADER);
-    let chain = chained(chain, &header[..HEADER - 4], body);
-    out[start + HEADER - 4..start + HEADER].copy_from_slice(&chain.to_le_bytes());
+    let (header, body) = out[start..].split_at(HEADER_LEN);
+    let chain = chained(chain, &header[..HEADER_LEN - 4], body);
+    out[start + HEADER_LEN - 4..start + HEADER_LEN].copy_from_slice(&chain.to_le_bytes());
     chain
 }
 
-fn chained(previous: u32, header: &[u8], body: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&previous.to_le_bytes());
+fn chained(previous_chain: u32, header: &[u8], body: &[u8]) -> u32 {
+    let crc = crc32c::crc32c(&previous_chain.to_le_bytes());
     crc32c::crc32c_append(crc32c::crc32c_append(crc, header), body)
 }
 
 /// Parses the record at the start of `buf`. `capacity` is the number of bytes left in the segment.
-pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous: u32) -> Parsed<'_> {
-    if capacity < HEADER {
+pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous_chain: u32) -> Parsed<'_> {
+    if capacity < HEADER_LEN {
         return Parsed::Blank;
     }
-    if buf.len() < HEADER {
-        return Parsed::Need(HEADER);
+    if buf.len() < HEADER_LEN {
+        return Parsed::Need(HEADER_LEN);
     }
     // Zero-filled space has generation 0, and real generations start at 1.
     if u32_at(buf, 4) != generation {
         return Parsed::Blank;
     }
-    let len = HEADER + u32_at(buf, 0) as usize;
+    let len = HEADER_LEN + u32_at(buf, 0) as usize;
     if len > capacity {
         return Parsed::Broken;
     }
@@ -159,16 +161,16 @@ pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous: u32)
         return Parsed::Need(len);
     }
 
-    let (header, body) = buf[..len].split_at(HEADER);
-    let chain = chained(previous, &header[..HEADER - 4], body);
+    let (header, body) = buf[..len].split_at(HEADER_LEN);
+    let chain = chained(previous_chain, &header[..HEADER_LEN - 4], body);
     if chain != u32_at(buf, 40) {
         return Parsed::Broken;
     }
 
     let count = u32_at(buf, 12);
     let content = match u32_at(buf, 8) {
-        ENTRIES if count > 0 => Content::Entries { count },
-        OPENED if body.len() == 8 && count == 0 => Content::Opened { epoch: u64_at(body, 0) },
+        TYPE_ENTRIES if count > 0 => Content::Entries { count },
+        TYPE_OPENED if body.len() == 8 && count == 0 => Content::Opened { epoch: u64_at(body, 0) },
         _ => return Parsed::Broken,
     };
     let meta = Meta {
@@ -192,14 +194,16 @@ impl Record<'_> {
         let Content::Entries { count } = self.content else { return true };
         let mut at = 0;
         for _ in 0..count {
-            if self.body.len() - at < ENTRY_HEADER
-                || kind_of(u32_at(self.body, at + 4)).is_none()
-                || u64_at(self.body, at + 8) >= NUMBER_END
-            {
+            if self.body.len() - at < ENTRY_HEADER_LEN {
+                return false;
+            }
+            let kind = kind_of(u32_at(self.body, at + 4));
+            let term = u64_at(self.body, at + 8);
+            if kind.is_none() || term >= NUMBER_END {
                 return false;
             }
             let len = u32_at(self.body, at) as usize;
-            at += ENTRY_HEADER;
+            at += ENTRY_HEADER_LEN;
             if self.body.len() - at < len {
                 return false;
             }
@@ -219,10 +223,11 @@ impl Record<'_> {
             index: LogIndex(index),
             term,
             kind,
-            data: buffer.slice(start + HEADER + range.start..start + HEADER + range.end),
+            data: buffer.slice(start + HEADER_LEN + range.start..start + HEADER_LEN + range.end),
         })
     }
 
+    /// Returns each entry's kind and term, and the range of its data in the body.
     fn positions(&self) -> impl Iterator<Item = (EntryKind, Term, std::ops::Range<usize>)> + '_ {
         let count = match self.content {
             Content::Entries { count } => count,
@@ -233,7 +238,7 @@ impl Record<'_> {
             let len = u32_at(self.body, at) as usize;
             let kind = kind_of(u32_at(self.body, at + 4)).expect("checked when the record was parsed");
             let term = Term(u64_at(self.body, at + 8));
-            let start = at + ENTRY_HEADER;
+            let start = at + ENTRY_HEADER_LEN;
             at = start + len;
             (kind, term, start..at)
         })

@@ -58,9 +58,10 @@ impl DamagedLog {
         if !recover::list(&io)?.iter().any(|name| name == hard_state::FILE) {
             return Err(OpenError::Missing);
         }
-        let hard = HardStateFile::open(Arc::clone(&io), log_id)?;
-        let Slot { hard_state, epoch, .. } = *hard.now();
+        let hard_state_file = HardStateFile::open(Arc::clone(&io), log_id)?;
+        let Slot { hard_state, epoch, .. } = *hard_state_file.current();
         let mut quarantined: BTreeSet<_> = recover::list(&io)?.iter().filter_map(|name| epoch_of(name)).collect();
+        // Files of the current epoch come from an interrupted attempt to replace this same log.
         quarantined.remove(&epoch);
         if quarantined.len() >= MAX_QUARANTINED {
             return Err(OpenError::TooManyQuarantined(quarantined.len()));
@@ -83,10 +84,11 @@ pub fn renew<I: LogIo>(
     base: (LogIndex, Term),
     term: Term,
 ) -> Result<Vec<String>, OpenError> {
-    assert!(base.1 <= term, "no entry's term exceeds the HardState's");
+    let (base_index, base_term) = base;
+    assert!(base_term <= term, "no entry's term exceeds the HardState's");
     let io = Arc::new(io);
-    let mut hard = HardStateFile::open(Arc::clone(&io), options.log_id)?;
-    let before = *hard.now();
+    let mut hard_state_file = HardStateFile::open(Arc::clone(&io), options.log_id)?;
+    let before = *hard_state_file.current();
     let highest = quarantine(&io, &before)?;
 
     let header = Header {
@@ -94,18 +96,18 @@ pub fn renew<I: LogIo>(
         generation: highest.generation + 1,
         size: options.segment_bytes,
         prev_generation: 0,
-        prev_index: base.0,
-        prev_term: base.1,
+        prev_index: base_index,
+        prev_term: base_term,
         prev_end: 0,
         prev_chain: 0,
     };
-    create_segment(&io, &header, &segment::file_name(highest.slot + 1))?;
+    create_segment(&io, &header, &segment::file_name(highest.file_number + 1))?;
 
     // This is the commit point.
-    hard.save(|slot| {
+    hard_state_file.save(|slot| {
         slot.first_generation = header.generation;
         slot.active_generation = header.generation;
-        slot.hard_state.commit = base.0;
+        slot.hard_state.commit = base_index;
         // This member cannot have voted in a term later than its stored one.
         if term > slot.hard_state.term {
             slot.hard_state.term = term;
@@ -123,7 +125,7 @@ fn epoch_of(name: &str) -> Option<u64> {
 
 /// The highest numbers that were used.
 struct HighestNumbers {
-    slot: u64,
+    file_number: u64,
     generation: u64,
 }
 
@@ -131,10 +133,11 @@ struct HighestNumbers {
 fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, OpenError> {
     let names = recover::list(io)?;
     let quarantined = |name: &str| format!("{name}{QUARANTINE_INFIX}{}", slot.epoch);
+    // Quarantined files keep their numbers, so they count too.
     let file_number =
-        |name: &String| segment::slot_of(name.split_once(QUARANTINE_INFIX).map_or(name, |(name, _)| name));
+        |name: &String| segment::file_number(name.split_once(QUARANTINE_INFIX).map_or(name, |(name, _)| name));
     let mut highest = HighestNumbers {
-        slot: names.iter().filter_map(file_number).max().unwrap_or(0),
+        file_number: names.iter().filter_map(file_number).max().unwrap_or(0),
         generation: slot.active_generation,
     };
 
@@ -143,7 +146,7 @@ fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, Open
     }
     copy_hard_state(io, &names, &quarantined(hard_state::FILE))?;
 
-    for name in names.iter().filter(|name| segment::slot_of(name).is_some()) {
+    for name in names.iter().filter(|name| segment::file_number(name).is_some()) {
         let header = recover::inspect_segment(io, name)?.header;
         if header.is_some_and(|header| header.log_id != slot.log_id) {
             return Err(OpenError::Foreign { file: name.clone() });
@@ -195,6 +198,7 @@ fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<
         let chunk = CHUNK.min(header.size - offset);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
         match io.write_at(&file, offset, &zeros).map_err(failed("fill")) {
+            // Reserved disk space was released, so retry this chunk.
             Err(full) if full.is_full() && io.free_space() => continue,
             filled => filled?,
         }
@@ -202,7 +206,7 @@ fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<
         offset += chunk;
     }
 
-    io.write_at(&file, 0, &header.head()).map_err(failed("write the header of"))?;
+    io.write_at(&file, 0, &header.encode_head()).map_err(failed("write the header of"))?;
     io.sync_data(&file).map_err(failed("sync"))?;
     io.rename(NEW_SEGMENT, name).map_err(failed("rename"))?;
     sync_dir(io)

@@ -18,8 +18,8 @@ use super::record::{NUMBER_END, u32_at, u64_at};
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVLOG";
 pub(super) const VERSION: u32 = 1;
 pub(super) const PAGE: usize = 4096;
-/// Where records begin.
-pub(super) const RECORDS: u64 = 3 * PAGE as u64;
+/// The file offset of the first record, and so the length of the head.
+pub(super) const RECORDS_OFFSET: u64 = 3 * PAGE as u64;
 const HEADER_LEN: usize = 80;
 const WATERMARK_LEN: usize = 48;
 
@@ -45,8 +45,10 @@ pub(super) struct SyncWatermark {
     /// Of two valid watermarks, the one with the higher counter is current.
     pub(super) counter: u64,
     pub(super) end: u64,
+    /// The log's last index at `end`.
     pub(super) last: LogIndex,
     pub(super) commit: LogIndex,
+    /// The chain checksum of the record that ends at `end` (see `record`).
     pub(super) chain: u32,
 }
 
@@ -54,6 +56,7 @@ pub(super) struct SyncWatermark {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HeaderRead {
     Header(Header),
+    /// The header is intact, but has this unknown format version.
     Newer(u32),
     /// Never used, or its head is damaged.
     None,
@@ -66,8 +69,8 @@ impl Header {
         out[8..12].copy_from_slice(&VERSION.to_le_bytes());
         let numbers =
             [self.log_id, self.generation, self.size, self.prev_generation, self.prev_index.0, self.prev_term.0];
-        for (slot, number) in out[16..64].chunks_exact_mut(8).zip(numbers) {
-            slot.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in out[16..64].chunks_exact_mut(8).zip(numbers) {
+            field.copy_from_slice(&number.to_le_bytes());
         }
         out[64..72].copy_from_slice(&self.prev_end.to_le_bytes());
         out[72..76].copy_from_slice(&self.prev_chain.to_le_bytes());
@@ -102,7 +105,7 @@ impl Header {
 
     /// Returns the initial chain value. It covers the random log ID, so a client cannot craft a value that would parse
     /// as a record after a torn write.
-    pub(super) fn seed(&self) -> u32 {
+    pub(super) fn initial_chain(&self) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c(b"seed"), &self.encode())
     }
 
@@ -112,7 +115,7 @@ impl Header {
     }
 
     /// Encodes the header and both watermarks of an empty segment.
-    pub(super) fn head(&self) -> Vec<u8> {
+    pub(super) fn encode_head(&self) -> Vec<u8> {
         let mut out = vec![0; 3 * PAGE];
         out[..HEADER_LEN].copy_from_slice(&self.encode());
         for counter in 1..=2 {
@@ -128,15 +131,15 @@ impl Header {
         SyncWatermark {
             generation: self.generation,
             counter,
-            end: RECORDS,
+            end: RECORDS_OFFSET,
             last: self.prev_index,
             commit: LogIndex(0),
-            chain: self.seed(),
+            chain: self.initial_chain(),
         }
     }
 
     /// Returns the latest valid watermark, or `None` if both are unreadable.
-    pub(super) fn read_marks(&self, head: &[u8]) -> Option<SyncWatermark> {
+    pub(super) fn latest_watermark(&self, head: &[u8]) -> Option<SyncWatermark> {
         let marks = [PAGE, 2 * PAGE].map(|at| SyncWatermark::decode(&head[at..at + WATERMARK_LEN], self.generation));
         marks.into_iter().flatten().max_by_key(|watermark| watermark.counter)
     }
@@ -157,8 +160,8 @@ impl SyncWatermark {
     pub(super) fn encode(&self) -> [u8; WATERMARK_LEN] {
         let mut out = [0; WATERMARK_LEN];
         let numbers = [self.generation, self.counter, self.end, self.last.0, self.commit.0];
-        for (slot, number) in out[..40].chunks_exact_mut(8).zip(numbers) {
-            slot.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in out[..40].chunks_exact_mut(8).zip(numbers) {
+            field.copy_from_slice(&number.to_le_bytes());
         }
         out[40..44].copy_from_slice(&self.chain.to_le_bytes());
         let crc = crc32c::crc32c(&out[..44]);
@@ -183,11 +186,12 @@ impl SyncWatermark {
 
 /// Returns a segment file's name. Only the header identifies its position in the log, so a file can be reused without
 /// renaming.
-pub(super) fn file_name(slot: u64) -> String {
-    format!("{slot:08x}.seg")
+pub(super) fn file_name(number: u64) -> String {
+    format!("{number:08x}.seg")
 }
 
-pub(super) fn slot_of(name: &str) -> Option<u64> {
+/// The inverse of [`file_name`]. Returns `None` for a file that is not a segment.
+pub(super) fn file_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg")?;
     (digits.len() == 8).then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }

@@ -7,9 +7,9 @@
 //!
 //! The first segment is small, and each one doubles up to the configured size, so that a short log takes little space.
 //!
-//! A full disk during zero-filling stops the log only when the file is needed and no ballast is left
-//! ([`LogIo::free_space`]). A *sync* that fails for lack of space is as fatal as any other, because data was written
-//! before it.
+//! A full disk during zero-filling stops the log only when the file is needed and no ballast is left. The *ballast* is
+//! reserved disk space, which [`LogIo::free_space`] releases. A *sync* that fails for lack of space is as fatal as any
+//! other, because data was written before it.
 
 use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
@@ -43,13 +43,13 @@ pub(super) struct Spares<I: LogIo> {
     ready: VecDeque<Arc<SegmentFile<I::File>>>,
     /// The file being zero-filled, and its length so far.
     partial: Option<(SegmentFile<I::File>, u64)>,
-    next_slot: u64,
+    next_file_number: u64,
     /// Bytes appended to the log that are not yet matched by zeros.
     unzeroed_bytes: u64,
 }
 
 impl<I: LogIo> Spares<I> {
-    pub(super) fn new(io: Arc<I>, size: u64, next_slot: u64) -> Self {
+    pub(super) fn new(io: Arc<I>, size: u64, next_file_number: u64) -> Self {
         Self {
             io,
             size,
@@ -58,7 +58,7 @@ impl<I: LogIo> Spares<I> {
             batch_bytes: 0,
             ready: VecDeque::new(),
             partial: None,
-            next_slot,
+            next_file_number,
             unzeroed_bytes: 0,
         }
     }
@@ -68,7 +68,7 @@ impl<I: LogIo> Spares<I> {
     }
 
     /// Sizes the next segment for an active one of `active_size` bytes.
-    pub(super) fn follow(&mut self, active_size: u64) {
+    pub(super) fn size_next_after(&mut self, active_size: u64) {
         self.size = (2 * active_size).max(FIRST_SEGMENT_BYTES).min(self.max_size);
         self.growth = if self.size > active_size { 2 } else { 1 };
     }
@@ -76,8 +76,14 @@ impl<I: LogIo> Spares<I> {
     /// Keeps an unused segment file as a spare, or deletes it.
     pub(super) fn recycle(&mut self, file: Arc<SegmentFile<I::File>>) -> Result<(), LogFailed> {
         let len = self.io.len(&file.file).map_err(|source| LogFailed::new("measure", &file.name, source))?;
-        // A second spare would be too small once the size has doubled.
-        let max_spares = if self.size == self.max_size { MAX_SPARES } else { usize::from(self.partial.is_none()) };
+        // While segments still grow, only the next file is of use: a second would be too small once the size has doubled.
+        let max_spares = if self.size == self.max_size {
+            MAX_SPARES
+        } else if self.partial.is_some() {
+            0
+        } else {
+            1
+        };
         if len == self.size && self.ready.len() < max_spares {
             self.ready.push_back(file);
             return Ok(());
@@ -186,9 +192,9 @@ impl<I: LogIo> Spares<I> {
     }
 
     fn create(&mut self) -> Result<SegmentFile<I::File>, LogFailed> {
-        let slot = self.next_slot;
-        self.next_slot += 1;
-        let name = segment::file_name(slot);
+        let number = self.next_file_number;
+        self.next_file_number += 1;
+        let name = segment::file_name(number);
         let file = self.io.create(&name).map_err(|source| LogFailed::new("create", &name, source))?;
         self.io.sync_dir().map_err(|source| LogFailed::new("sync the directory of", &name, source))?;
         Ok(SegmentFile { file, name })

@@ -1,4 +1,11 @@
 //! The log's writer, owned by a single thread.
+//!
+//! It appends records to the *active* segment, and *rolls* to a new one when that is full. Each segment has a higher
+//! *generation* than the last. A segment joins or leaves the log only when the HardState file, which names the first
+//! and the active generation, is saved. Each record has a *chain*: a checksum that also covers the previous record's.
+//!
+//! The *sync watermark* in the active segment records how far that was synced, so that the next open can distinguish
+//! lost data from an interrupted write. It is written with the next batch, and so trails the end by one batch.
 
 use std::sync::Arc;
 
@@ -15,8 +22,8 @@ use super::{
     index::{Index, LocatedRecord, SegmentFile},
     reader::{LogReader, Shared},
     record::{self, Meta},
-    recover::{self, TornTail, ValidatedLog},
-    segment::{Header, PAGE, RECORDS, SyncWatermark},
+    recover::{self, ActiveTail, TornTail, ValidatedLog},
+    segment::{Header, PAGE, RECORDS_OFFSET, SyncWatermark},
     spare::{FIRST_SEGMENT_BYTES, Spares},
 };
 
@@ -59,7 +66,7 @@ pub struct Recovered {
 pub struct LogStore<I: LogIo> {
     io: Arc<I>,
     shared: Arc<Shared<I>>,
-    hard: HardStateFile<I>,
+    hard_state_file: HardStateFile<I>,
     spares: Spares<I>,
     active: ActiveSegment<I>,
     next_generation: u64,
@@ -110,25 +117,23 @@ impl<I: LogIo> LogStore<I> {
     /// Performs the first writes of this boot: a new epoch, and a record that invalidates any stale data after the end.
     fn begin_epoch(io: Arc<I>, segment_bytes: u64, validated: ValidatedLog<I>) -> Result<(Self, Recovered), LogFailed> {
         let ValidatedLog {
-            hard,
+            hard_state_file,
             index,
             active,
-            end,
-            chain,
-            watermark,
+            tail,
             commit,
-            torn,
             free,
-            next_slot,
+            next_file_number,
             next_generation,
             skipped,
         } = validated;
+        let ActiveTail { end, chain, watermark, torn } = tail;
         let file = Arc::clone(index.file(active.generation));
         let mut store = Self {
-            spares: Spares::new(Arc::clone(&io), segment_bytes, next_slot),
+            spares: Spares::new(Arc::clone(&io), segment_bytes, next_file_number),
             shared: Arc::new(Shared::new(Arc::clone(&io), index, skipped)),
             io,
-            hard,
+            hard_state_file,
             active: ActiveSegment { header: active, file, end, chain, watermark },
             next_generation,
             commit,
@@ -136,9 +141,9 @@ impl<I: LogIo> LogStore<I> {
             failed: false,
         };
 
-        let repaired_hard_state = store.hard.was_damaged();
-        store.hard.save(|slot| slot.epoch += 1)?;
-        store.spares.follow(active.size);
+        let repaired_hard_state = store.hard_state_file.was_damaged();
+        store.hard_state_file.save(|slot| slot.epoch += 1)?;
+        store.spares.size_next_after(active.size);
         for file in free {
             store.spares.recycle(file)?;
         }
@@ -151,12 +156,12 @@ impl<I: LogIo> LogStore<I> {
         // Reading the segment cached it in large pages, each of which a small write would mark dirty as a whole.
         store.io.uncache(&store.active.file.file, 0..active.size);
 
-        let epoch = store.hard.now().epoch;
+        let epoch = store.hard_state_file.current().epoch;
         store.write_opened_record(epoch)?;
 
         let index = store.shared.index();
         let recovered = Recovered {
-            hard_state: HardState { commit, ..store.hard.now().hard_state },
+            hard_state: HardState { commit, ..store.hard_state_file.current().hard_state },
             first: index.first(),
             last: index.last(),
             last_term: index.last_term(),
@@ -191,9 +196,10 @@ impl<I: LogIo> LogStore<I> {
         // Large enough to be fast, with negligible memory use.
         const CHUNK: u64 = 1 << 20;
         let active = &self.active;
-        let unproven = active.watermark.end.clamp(RECORDS, active.end)..active.end;
+        let unproven = active.watermark.end.clamp(RECORDS_OFFSET, active.end)..active.end;
         let mut buffer = Vec::new();
-        for part in [0..RECORDS, unproven] {
+        // The head is rewritten too, because the sync of the watermark itself may have failed.
+        for part in [0..RECORDS_OFFSET, unproven] {
             let mut at = part.start;
             while at < part.end {
                 let length = (part.end - at).min(CHUNK);
@@ -225,7 +231,7 @@ impl<I: LogIo> LogStore<I> {
     /// Panics if the entries are not consecutive, leave a gap, or replace committed or truncated ones, or if a term
     /// decreases. These violate Raft's rules, so the member must stop before acknowledging anything.
     pub fn persist(&mut self, batch: &LogBatch) -> Result<Persisted, LogFailed> {
-        self.guarded(|store| {
+        self.poison_on_error(|store| {
             if let Some(state) = batch.hard_state {
                 store.save_term_and_vote(state)?;
             }
@@ -268,7 +274,7 @@ impl<I: LogIo> LogStore<I> {
         if !self.needs_watermark() {
             return Ok(());
         }
-        self.guarded(|store| {
+        self.poison_on_error(|store| {
             store.write_watermark_unsynced()?;
             store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))
         })
@@ -286,7 +292,7 @@ impl<I: LogIo> LogStore<I> {
     /// # Errors
     /// Any error is fatal to the process.
     pub fn prepare(&mut self) -> Result<(), LogFailed> {
-        self.guarded(|store| store.spares.prepare())
+        self.poison_on_error(|store| store.spares.prepare())
     }
 
     /// Drops the segments that hold only entries below `index`, leaving [`LogReader::first_index`] at or below it. The
@@ -295,11 +301,12 @@ impl<I: LogIo> LogStore<I> {
     /// # Errors
     /// Any error is fatal to the process.
     pub fn truncate_below(&mut self, index: LogIndex) -> Result<(), LogFailed> {
-        let keep = self.shared.index().keep_from(index);
-        if self.shared.index().generations().next() == Some(keep) {
+        let oldest_needed = self.shared.index().oldest_generation_needed(index);
+        let oldest = self.shared.index().generations().next();
+        if oldest == Some(oldest_needed) {
             return Ok(());
         }
-        self.guarded(|store| store.drop_before(keep))
+        self.poison_on_error(|store| store.drop_before(oldest_needed))
     }
 
     /// Discards all entries and restarts the log after a snapshot, at `index + 1`.
@@ -310,18 +317,18 @@ impl<I: LogIo> LogStore<I> {
     /// # Panics
     /// Panics if the log already starts after `index`, or if `term` is later than the HardState's.
     pub fn reset(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
-        self.guarded(|store| store.restart_after(index, term))
+        self.poison_on_error(|store| store.restart_after(index, term))
     }
 
     /// Restarts the log atomically: the old one stays intact until the HardState lists the new segment.
     fn restart_after(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
         assert!(index > self.shared.index().base().0, "the log cannot move back to entry {index}");
-        assert!(term <= self.hard.now().hard_state.term, "the snapshot's term exceeds the HardState's");
+        assert!(term <= self.hard_state_file.current().hard_state.term, "the snapshot's term exceeds the HardState's");
 
         let header = Header { prev_generation: 0, prev_index: index, prev_term: term, ..self.next_header() };
         let active = self.create_segment(header)?;
         let commit = self.commit.max(index);
-        self.hard.save(|slot| {
+        self.hard_state_file.save(|slot| {
             slot.first_generation = header.generation;
             slot.active_generation = header.generation;
             slot.hard_state.commit = commit;
@@ -330,36 +337,41 @@ impl<I: LogIo> LogStore<I> {
 
         let dropped = {
             let mut shared = self.shared.index_mut();
-            let mut index = Index::new((index, term));
-            index.add_file(header.generation, Arc::clone(&active.file));
-            std::mem::replace(&mut *shared, index).drop_before(u64::MAX)
+            let mut new_index = Index::new((index, term));
+            new_index.add_file(header.generation, Arc::clone(&active.file));
+            // Take all files of the old index.
+            std::mem::replace(&mut *shared, new_index).drop_before(u64::MAX)
         };
         self.active = active;
         dropped.into_iter().try_for_each(|file| self.spares.recycle(file))
     }
 
-    /// Runs `work` and makes any failure permanent. A failed call's effect is unknown, and a later successful sync
+    /// Runs `operation` and makes any failure permanent. A failed call's effect is unknown, and a later successful sync
     /// proves nothing.
-    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, LogFailed>) -> Result<T, LogFailed> {
+    fn poison_on_error<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Self) -> Result<T, LogFailed>,
+    ) -> Result<T, LogFailed> {
         assert!(!self.failed, "the process stops after a failed write or sync");
-        let result = work(self);
+        let result = operation(self);
         self.failed = result.is_err();
         result
     }
 
     fn save_term_and_vote(&mut self, state: HardState) -> Result<(), LogFailed> {
-        let before = self.hard.now().hard_state;
+        let before = self.hard_state_file.current().hard_state;
         assert!(state.term >= before.term, "the term never decreases");
         assert!(
             state.term > before.term || before.vote.is_none() || before.vote == state.vote,
             "at most one vote per term"
         );
         if state.term != before.term || state.vote != before.vote {
+            // Planted defect for tests: save the vote before its term.
             if mutants::is(Mutant::VoteApart) {
-                self.hard.save(|slot| slot.hard_state.vote = state.vote)?;
+                self.hard_state_file.save(|slot| slot.hard_state.vote = state.vote)?;
             }
             let commit = self.commit;
-            self.hard.save(|slot| slot.hard_state = HardState { commit, ..state })?;
+            self.hard_state_file.save(|slot| slot.hard_state = HardState { commit, ..state })?;
         }
         Ok(())
     }
@@ -367,8 +379,9 @@ impl<I: LogIo> LogStore<I> {
     /// Persists the commit index now, instead of with later entries that may never come.
     fn keep_commit(&mut self) -> Result<(), LogFailed> {
         let commit = self.commit.min(self.last());
-        if self.hard.now().hard_state.commit < commit {
-            self.hard.save(|slot| slot.hard_state.commit = commit)?;
+        let saved_commit = self.hard_state_file.current().hard_state.commit;
+        if saved_commit < commit {
+            self.hard_state_file.save(|slot| slot.hard_state.commit = commit)?;
         }
         Ok(())
     }
@@ -379,7 +392,7 @@ impl<I: LogIo> LogStore<I> {
             let written = self.append_to_active(rest, commit)?;
             rest = &rest[written..];
             if !rest.is_empty() {
-                self.roll(record::HEADER + record::ENTRY_HEADER + rest[0].data.len())?;
+                self.roll(record::HEADER_LEN + record::ENTRY_HEADER_LEN + rest[0].data.len())?;
             }
         }
         Ok(())
@@ -401,7 +414,10 @@ impl<I: LogIo> LogStore<I> {
 
     fn assert_term_is_saved(&self, entries: &[LogEntry]) {
         let last = entries.last().map(|entry| entry.term);
-        assert!(last <= Some(self.hard.now().hard_state.term), "an entry's term exceeds the HardState's");
+        assert!(
+            last <= Some(self.hard_state_file.current().hard_state.term),
+            "an entry's term exceeds the HardState's"
+        );
     }
 
     /// Writes as many entries as fit in the active segment, and returns their number.
@@ -432,7 +448,7 @@ impl<I: LogIo> LogStore<I> {
                 chain,
                 first: rest[0].index,
                 prev_term,
-                terms: recover::runs(rest[..count].iter().map(|entry| entry.term)),
+                terms: recover::term_runs(rest[..count].iter().map(|entry| entry.term)),
             });
             prev_term = rest[count - 1].term;
             taken += count;
@@ -462,6 +478,7 @@ impl<I: LogIo> LogStore<I> {
         }
         let active = &mut self.active;
         let length = records.len();
+        // The bytes from `end` to the next page boundary.
         let page_remainder = (active.end.wrapping_neg() % PAGE as u64) as usize;
         if length > page_remainder {
             records.resize(page_remainder + (length - page_remainder).next_multiple_of(PAGE), 0);
@@ -469,6 +486,7 @@ impl<I: LogIo> LogStore<I> {
 
         let write = self.io.write_at(&active.file.file, active.end, records);
         write.map_err(|source| active.failed("write", source))?;
+        // The product syncs exactly once. Two planted defects for tests skip the sync, or retry a failed one.
         if !mutants::is(Mutant::AckBeforeFsync) {
             let sync = || self.io.sync_data(&active.file.file);
             let synced = sync().or_else(|error| if mutants::is(Mutant::SyncedAgain) { sync() } else { Err(error) });
@@ -504,13 +522,14 @@ impl<I: LogIo> LogStore<I> {
     /// The segment is enlarged if its first record, of `record_bytes`, needs that.
     fn roll(&mut self, record_bytes: usize) -> Result<(), LogFailed> {
         let mut header = self.next_header();
+        // Only a planted defect for tests skips this.
         if !mutants::is(Mutant::EntryExceedsSegment) {
-            header.size = header.size.max(RECORDS + record_bytes.next_multiple_of(PAGE) as u64);
+            header.size = header.size.max(RECORDS_OFFSET + record_bytes.next_multiple_of(PAGE) as u64);
         }
         let active = self.create_segment(header)?;
         // This adds the new, still empty segment to the log.
         let commit = self.commit;
-        self.hard.save(|slot| {
+        self.hard_state_file.save(|slot| {
             slot.active_generation = header.generation;
             slot.hard_state.commit = commit;
         })?;
@@ -537,18 +556,25 @@ impl<I: LogIo> LogStore<I> {
 
     fn create_segment(&mut self, header: Header) -> Result<ActiveSegment<I>, LogFailed> {
         let file = self.spares.take_sized(header.size)?;
-        let write = self.io.write_at(&file.file, 0, &header.head());
+        let write = self.io.write_at(&file.file, 0, &header.encode_head());
         write.map_err(|source| LogFailed::new("write the header of", &file.name, source))?;
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
-        self.io.uncache(&file.file, 0..RECORDS);
-        self.spares.follow(header.size);
-        Ok(ActiveSegment { file, end: RECORDS, chain: header.seed(), watermark: header.first_watermark(2), header })
+        self.io.uncache(&file.file, 0..RECORDS_OFFSET);
+        self.spares.size_next_after(header.size);
+        // A new head holds the watermarks with counters 1 and 2.
+        Ok(ActiveSegment {
+            file,
+            end: RECORDS_OFFSET,
+            chain: header.initial_chain(),
+            watermark: header.first_watermark(2),
+            header,
+        })
     }
 
     fn drop_before(&mut self, generation: u64) -> Result<(), LogFailed> {
         // Must be durable before a file is reused, or the log would appear to have lost its start.
         let commit = self.commit;
-        self.hard.save(|slot| {
+        self.hard_state_file.save(|slot| {
             slot.first_generation = generation;
             slot.hard_state.commit = commit;
         })?;

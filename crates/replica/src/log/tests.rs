@@ -73,7 +73,7 @@ fn segments_double_up_to_the_configured_size_across_restarts() {
         }
     }
     assert!(open().reader().read(LogIndex(1), LogIndex(26), u64::MAX).unwrap() == all);
-    let names = RealIo::new(dir.path()).list().unwrap().into_iter().filter(|name| segment::slot_of(name).is_some());
+    let names = RealIo::new(dir.path()).list().unwrap().into_iter().filter(|name| segment::file_number(name).is_some());
     let mib: Vec<_> = names.map(|name| dir.path().join(name).metadata().unwrap().len() >> 20).collect();
     assert_eq!(mib, [4, 8, 12, 12]);
 }
