@@ -34,13 +34,14 @@ pub(crate) struct Compactor {
     mode: AutoCompaction,
     /// Revision samples covering one retention, oldest first.
     samples: VecDeque<Revision>,
+    /// When to take the next sample or decision. `None` until the first poll.
     next_ms: Option<u64>,
     /// Time of the last compaction or, initially, of the first sample.
     last_compacted_ms: u64,
     last_compacted: Revision,
     /// The first compaction waits a full retention period. Later ones wait at most an hour.
     is_first: bool,
-    /// Proposed, and not seen applied yet.
+    /// The time and revision of a proposed compaction, until it is seen applied.
     proposed: Option<(u64, Revision)>,
 }
 
@@ -59,14 +60,19 @@ impl Compactor {
 
     /// Returns the revision to compact to, if this member leads and a compaction is due. Call frequently.
     pub(crate) fn poll(&mut self, now_ms: u64, position: Position, leading: bool) -> Option<Revision> {
-        // The first call starts the clock.
-        let next_ms = *self.next_ms.get_or_insert_with(|| {
-            self.last_compacted_ms = now_ms;
-            if matches!(self.mode, AutoCompaction::Periodic { .. }) {
-                self.samples.push_back(position.revision);
+        let next_ms = match self.next_ms {
+            Some(next_ms) => next_ms,
+            // The first call starts the clock.
+            None => {
+                self.last_compacted_ms = now_ms;
+                if matches!(self.mode, AutoCompaction::Periodic { .. }) {
+                    self.samples.push_back(position.revision);
+                }
+                let next_ms = now_ms + interval_ms(self.mode);
+                self.next_ms = Some(next_ms);
+                next_ms
             }
-            now_ms + interval_ms(self.mode)
-        });
+        };
 
         if let Some((proposed_ms, revision)) = self.proposed
             && position.compacted >= revision

@@ -35,8 +35,9 @@ pub struct Housekeeping {
     next_alarm_ms: u64,
     /// The alarm for a diverged member, until it is active.
     corrupt: Option<Alarm>,
-    /// The position from which a release was last proposed, and when.
-    release: (Bytes, u64),
+    /// The key from which a release was last proposed. Each release deletes some values, and so advances that key.
+    last_release_from: Bytes,
+    last_release_ms: u64,
 }
 
 impl Housekeeping {
@@ -56,7 +57,8 @@ impl Housekeeping {
             compactor: compaction.map(Compactor::new),
             next_alarm_ms: 0,
             corrupt: None,
-            release: (Bytes::new(), 0),
+            last_release_from: Bytes::new(),
+            last_release_ms: 0,
         }
     }
 
@@ -70,8 +72,9 @@ impl Housekeeping {
         let view = published.load_full();
         commands.extend(self.versions.publish(now_ms, &view.view));
 
-        let is_new = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
-        self.corrupt = self.corrupt.filter(is_new);
+        if self.corrupt.is_some_and(|corrupt| alarm::all(&view.view).contains(&corrupt)) {
+            self.corrupt = None;
+        }
         if let Some(alarm) = self.corrupt
             && now_ms >= self.next_alarm_ms
         {
@@ -95,9 +98,10 @@ impl Housekeeping {
         if leading {
             commands.extend(self.versions.decide(now_ms, &view.view));
             if let Some(position) = mvcc::pending_release(&view.view)
-                && (position != self.release.0 || now_ms >= self.release.1 + RELEASE_RETRY_MS)
+                && (position != self.last_release_from || now_ms >= self.last_release_ms + RELEASE_RETRY_MS)
             {
-                self.release = (position, now_ms);
+                self.last_release_from = position;
+                self.last_release_ms = now_ms;
                 commands.push(Kind::ReleaseValues(entry::ReleaseValues {}));
             }
         } else {

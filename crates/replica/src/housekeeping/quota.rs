@@ -10,17 +10,18 @@
 //!
 //! Znodes have no history, so no operator can prevent their garbage. Recent znode writes therefore raise no alarm until a
 //! full compaction has shown that they are live ([`Quota::admits_while_reclaiming`]).
+//! A *full compaction* rewrites the store's files without their garbage. It is unrelated to etcd's `Compact` request.
 
 use std::{
     num::NonZeroI64,
     sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
 };
 
-/// Garbage is reclaimed eagerly once only `1 / TIGHT` of the quota is left. With etcd's default that is 256 MiB, more
+/// Garbage is reclaimed eagerly once only `1 / TIGHT_DIVISOR` of the quota is left. With etcd's default that is 256 MiB, more
 /// than the default memtables, whose counted size shrinks on flush.
-const TIGHT: u64 = 8;
+const TIGHT_DIVISOR: u64 = 8;
 
-/// During one full compaction, a member admits one part in so many of the quota beyond it.
+/// During one full compaction, a member admits `1 / EXCESS_DIVISOR` of the quota beyond it.
 const EXCESS_DIVISOR: u64 = 4;
 
 /// Stands for the size until it is first measured. It exceeds every quota, so the first request triggers a measurement.
@@ -35,7 +36,7 @@ pub struct Quota {
     cluster_limit: AtomicI64,
     measured: AtomicU64,
     /// Cost of the requests admitted since the last measurement.
-    since: AtomicU64,
+    admitted_cost: AtomicU64,
     /// The smallest size since the last full compaction began. Anything above it may be garbage.
     smallest: AtomicU64,
     /// The size of the znode writes that no completed full compaction has covered, through whichever member they came.
@@ -52,7 +53,7 @@ impl Quota {
             own_limit,
             cluster_limit: AtomicI64::new(0),
             measured: AtomicU64::new(UNMEASURED),
-            since: AtomicU64::new(0),
+            admitted_cost: AtomicU64::new(0),
             smallest: AtomicU64::new(0),
             recent_znodes: AtomicU64::new(0),
             compacting_znodes: AtomicU64::new(0),
@@ -74,7 +75,7 @@ impl Quota {
     /// Records the store's current size.
     pub fn set_measured(&self, bytes: u64) {
         self.measured.store(bytes, Relaxed);
-        self.since.store(0, Relaxed);
+        self.admitted_cost.store(0, Relaxed);
         self.smallest.fetch_min(bytes, Relaxed);
     }
 
@@ -102,6 +103,7 @@ impl Quota {
     /// Returns whether a request of this cost would leave less than a [`Quota::step`] to other clients.
     pub fn is_nearly_exhausted_by(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
         let is_short = || self.free() < cost.saturating_add(self.step());
+        // The estimate may be too high, so measure and check again.
         if is_short() {
             self.set_measured(measure());
         }
@@ -124,12 +126,18 @@ impl Quota {
         let size = measure();
         let garbage = garbage_before.max(self.recent_znodes.load(Relaxed));
 
-        self.leaves_room(size.saturating_sub(garbage), cost)
-            && self.limit().is_some_and(|limit| self.excess.fetch_add(cost, Relaxed) < limit / EXCESS_DIVISOR)
+        if !self.leaves_room(size.saturating_sub(garbage), cost) {
+            return false;
+        }
+        let Some(limit) = self.limit() else { return false };
+        let earlier_excess = self.excess.fetch_add(cost, Relaxed);
+        earlier_excess < limit / EXCESS_DIVISOR
     }
 
+    /// Returns whether a store of `size` would have more than two [`Quota::step`]s left after a request of this cost.
     fn leaves_room(&self, size: u64, cost: u64) -> bool {
-        self.limit().is_some_and(|limit| size.saturating_add(cost) < limit - 2 * (limit / TIGHT / TIGHT))
+        self.limit()
+            .is_some_and(|limit| size.saturating_add(cost) < limit - 2 * (limit / TIGHT_DIVISOR / TIGHT_DIVISOR))
     }
 
     /// Returns the garbage that justifies rewriting `bytes`: a quarter of them, or less as free space runs out.
@@ -149,23 +157,25 @@ impl Quota {
                 return false;
             }
         }
-        self.since.fetch_add(cost, Relaxed);
+        self.admitted_cost.fetch_add(cost, Relaxed);
         true
     }
 
     fn used(&self) -> u64 {
-        self.measured.load(Relaxed).saturating_add(self.since.load(Relaxed))
+        self.measured.load(Relaxed).saturating_add(self.admitted_cost.load(Relaxed))
     }
 
     /// Returns whether the quota is nearly used up.
     pub fn is_tight(&self) -> bool {
-        self.limit().is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
+        let Some(limit) = self.limit() else { return false };
+        let used = self.used();
+        used != UNMEASURED && used >= limit - limit / TIGHT_DIVISOR
     }
 
     /// Returns the growth that justifies another search for garbage: a fraction of the headroom left when the quota
     /// becomes tight.
     pub fn step(&self) -> u64 {
-        self.limit().map_or(u64::MAX, |limit| limit / TIGHT / TIGHT)
+        self.limit().map_or(u64::MAX, |limit| limit / TIGHT_DIVISOR / TIGHT_DIVISOR)
     }
 }
 

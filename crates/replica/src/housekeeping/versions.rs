@@ -1,5 +1,7 @@
 //! Schedules version proposals: each member publishes its capabilities, and the leader publishes those common to all.
 //! The `version` module makes the decisions.
+//!
+//! A member's *capabilities* are the etcd version that it serves and the highest feature *level* that it supports.
 
 use conclave_state::{
     members,
@@ -78,7 +80,10 @@ impl Versions {
     /// Returns the command to propose as leader, if any.
     pub(crate) fn decide(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
         // A new cluster agrees on its level first. Its version must follow without waiting for a retry.
-        let level_applied = self.proposed_level.take_if(|level| version::cluster(view).level >= *level).is_some();
+        let level_applied = self.proposed_level.is_some_and(|level| version::cluster(view).level >= level);
+        if level_applied {
+            self.proposed_level = None;
+        }
         if now_ms < self.next_decision_ms && !level_applied {
             return None;
         }
@@ -86,6 +91,7 @@ impl Versions {
         let agreed = version::cluster(view);
         // This member knows its own capabilities without the table.
         let capabilities = |id| if id == self.member { Some(self.capabilities) } else { version::member(view, id) };
+        // For each member: whether the cluster must respect its level, and its capabilities if it has published them.
         let parties: Vec<_> =
             members::all(view).iter().map(|member| (member.limits_level(), capabilities(member.id))).collect();
         if agreed.cluster.is_none() && parties.iter().any(|(_, capabilities)| capabilities.is_none()) {

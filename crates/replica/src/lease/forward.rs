@@ -7,7 +7,7 @@
 //! ([`fresh_ms`]) to each renewal, and an older response is discarded. If responses stay that slow, the extra delay is
 //! deducted from the TTL instead. Either way, no lease expires earlier than its client expects.
 //!
-//! Each pending query occupies a mailbox slot, and is dropped when its request times out.
+//! Each pending query belongs to a waiting request, which bounds their number. It is dropped when that times out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -51,7 +51,7 @@ pub(crate) struct LeaseQueries {
     last_token: u64,
     /// Keys of the queries to send to the leader now.
     unsent: VecDeque<u64>,
-    /// When to repeat each sent query unless it is answered by then, earliest first.
+    /// The retry time and key of each sent query, earliest first. A query that is answered by then is not repeated.
     retries: VecDeque<(u64, u64)>,
     leader: Option<(MemberId, Term)>,
 }
@@ -73,7 +73,10 @@ impl LeaseQueries {
         for query in queries {
             self.last_token = self.last_token.wrapping_add(ATTEMPT_MASK + 1);
             self.waiting.insert(self.last_token, Waiting { query, since_ms: now_ms, attempts_ms: Vec::new() });
-            self.unsent.extend(self.leader.and(Some(self.last_token)));
+            // Without a leader, `due` queues all waiting queries once there is one.
+            if self.leader.is_some() {
+                self.unsent.push_back(self.last_token);
+            }
         }
     }
 
@@ -98,6 +101,7 @@ impl LeaseQueries {
         while due.len() < MAX_LEASE_QUERIES
             && let Some(key) = self.unsent.pop_front()
         {
+            // The query may have been answered or timed out since it was queued.
             let Some(waiting) = self.waiting.get_mut(&key) else { continue };
             if waiting.attempts_ms.len() as u64 <= ATTEMPT_MASK {
                 waiting.attempts_ms.push(now_ms);
@@ -126,11 +130,12 @@ impl LeaseQueries {
             if late_ms > 0
                 && let Some(lease) = lease.as_mut()
             {
+                // Deduct the delay, down to 0. A time that is already negative stays as it is.
                 lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(lease.remaining_ms.min(0));
-                // A session counts from its request, so a delay cannot mislead it.
+                // Stream 0 is a plain lease. A session counts its TTL from its request, so a delay cannot mislead it.
                 if matches!(waiting.query.op, LeaseOp::Renew { stream: 0 }) {
                     lease.granted_ms = lease.granted_ms.saturating_sub_unsigned(late_ms);
-                    // A TTL of 0 seconds would mean that the lease does not exist.
+                    // Wait for a retry instead. A TTL that rounds to 0 seconds would mean that the lease does not exist.
                     if attempt < STRICT_ATTEMPTS || lease.granted_ms < 1_000 {
                         continue;
                     }

@@ -4,6 +4,9 @@
 //! Only the apply thread promotes it and adds or removes leases, so it mirrors the table at the applied index. A lease
 //! is thus tracked before its grant is acknowledged, and none is missed between a new leader's table scan and its first
 //! grant. An expiry is valid only in the term in which it was proposed.
+//!
+//! A *checkpoint* records a lease's remaining time in the log, so that the next leader does not restart its full TTL.
+//! A renewal must *clear* the checkpoint with another entry before it is acknowledged.
 
 use std::sync::{
     Mutex, MutexGuard,
@@ -45,6 +48,7 @@ struct Inner {
     expiry: Expiry,
     /// The deadlines of ZooKeeper sessions.
     sessions: Expiry,
+    /// The term in which this member leads, if it does.
     term: Option<Term>,
     /// The throttle allows no further expiry before this time.
     throttled_until_ms: u64,
@@ -95,20 +99,21 @@ impl Lessor {
     /// Processes lease effects in apply order. Returns `true` if some leases were revoked and more have expired.
     pub fn follow(&self, effects: impl Iterator<Item = LeaseEffect>, now_ms: u64) -> bool {
         let mut inner = self.lock();
-        let own_term = inner.term;
+        let leader_term = inner.term;
         let mut revoked = false;
         for effect in effects {
             match effect {
                 // This leader has counted its own checkpoint since it proposed it, and may have cleared it by now.
-                LeaseEffect::Checkpointed { checkpointed: true, term, .. } if own_term == Some(term) => {}
+                LeaseEffect::Checkpointed { checkpointed: true, term, .. } if leader_term == Some(term) => {}
                 LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
                     // Each leader numbers its own checkpoints.
-                    let own_number = (own_term == Some(term)).then_some(number);
+                    let own_number = (leader_term == Some(term)).then_some(number);
                     inner.expiry.checkpoint_applied(id, checkpointed, own_number, now_ms);
                 }
                 LeaseEffect::Granted { id, grant, term } => {
                     inner.expiry.granted(id, grant, now_ms);
-                    if own_term != Some(term) {
+                    // An earlier leader made this grant, and may have renewed the lease too.
+                    if leader_term != Some(term) {
                         inner.expiry.inherited(id, now_ms);
                     }
                 }

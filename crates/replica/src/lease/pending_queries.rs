@@ -7,8 +7,8 @@
 //!    index must also be applied. The round's tokens belong to no mailbox, so they are routed back here.
 //! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
 //!    then responds.
-//! 4. If the lease has a checkpoint, the response waits until an entry that clears it commits. Otherwise the
-//!    next leader would count from before the renewal.
+//! 4. If the lease has a checkpoint (its remaining time, recorded in the log), the renewal is *unsettled*: the response
+//!    waits until an entry that clears the checkpoint commits. Otherwise the next leader would count from before the renewal.
 //!
 //! A member that applies sooner than the leader may grant and renew a session before the leader tracks it. Step 1 then
 //! finds no lease, so step 3 repeats it. Otherwise the leader would not know the current stream, and would end the
@@ -111,11 +111,16 @@ impl PendingLeaseQueries {
 
         // Track the entries that this member logs as the leader of the current term.
         let mut inner = self.lock();
-        inner.unapplied.take_if(|unapplied| !status.leading || unapplied.term != status.term);
+        let is_same_leadership =
+            status.leading && inner.unapplied.as_ref().is_some_and(|unapplied| unapplied.term == status.term);
+        if !is_same_leadership {
+            inner.unapplied = None;
+        }
         let logged = effects.persist.iter().flat_map(|persist| &persist.batch.entries);
         for entry in logged.filter(|entry| status.leading && entry.term == status.term) {
             inner.unapplied.get_or_insert_with(|| UnappliedEntries::starting_at(entry)).add(entry);
         }
+        // Only a leader has queries to answer.
         let Some(unapplied) = &mut inner.unapplied else { return Vec::new() };
         let clears = unapplied.advance(status.commit, applied);
 
@@ -202,12 +207,14 @@ fn respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<A
         if matches!(op, LeaseOp::Renew { stream } if expiry.has_missed(id, stream)) {
             op.execute(expiry, id, now_ms);
         }
-        (!renew || expiry.is_settled(id)).then(|| lease_times(expiry, id, renew, now_ms))
+        let must_wait = renew && !expiry.is_settled(id);
+        if must_wait { None } else { Some(lease_times(expiry, id, renew, now_ms)) }
     });
     match found {
         Ok(Some(lease)) => {
             responses.push(AddressedResponse { to: pending.received.by, response: LeaseQueryResponse { token, lease } })
         }
+        // The lease's checkpoint is not cleared yet.
         Ok(None) => return false,
         // Leadership was lost. The requester asks the next leader.
         Err(_) => {}

@@ -43,6 +43,7 @@ pub(super) struct UnappliedEntries {
     last_change: BTreeMap<Subject, LogIndex>,
     /// The same changes in log order, to forget them once they are applied.
     changes: VecDeque<(LogIndex, Subject)>,
+    /// Entries that clear a lease's TTL checkpoint. A renewal of that lease waits for their commit, but not for apply.
     uncommitted_clears: VecDeque<(LogIndex, LeaseEffect)>,
 }
 
@@ -68,6 +69,7 @@ impl UnappliedEntries {
 
         let subject = match entry.command.and_then(|command| command.kind) {
             Some(Kind::LeaseGrant(grant) | Kind::EssentialLeaseGrant(grant)) => Subject::Lease(grant.id),
+            // The guard fails only with a planted defect for tests.
             Some(Kind::LeaseRevoke(revoke)) if !mutants::is(Mutant::RenewalOvertakesRevoke) => {
                 Subject::Lease(revoke.id)
             }
@@ -86,6 +88,7 @@ impl UnappliedEntries {
             Some(Kind::LeaseCheckpoint(checkpoints))
                 if entry.header.is_some_and(|header| header.proposer_term == term.0) =>
             {
+                // A remaining time of 0 encodes a clear.
                 for clear in checkpoints.leases.iter().filter(|lease| lease.left_ms == 0) {
                     let effect = LeaseEffect::Checkpointed {
                         id: LeaseId(clear.id),
@@ -118,9 +121,11 @@ impl UnappliedEntries {
 
     /// Returns whether an entry after `applied` may grant or end the lease or session that `op` addresses.
     pub(super) fn concern(&self, op: LeaseOp, LeaseId(id): LeaseId, applied: LogIndex) -> bool {
+        if applied < self.first {
+            return true;
+        }
         let changes = |subject| self.last_change.get(&subject).is_some_and(|index| *index > applied);
         match op {
-            _ if applied < self.first => true,
             LeaseOp::RenewZooKeeper => changes(Subject::ZooKeeperSession(id)) || changes(Subject::AllZooKeeperSessions),
             _ => changes(Subject::Lease(id)),
         }

@@ -33,7 +33,7 @@ pub(crate) struct Progress {
 
 impl ProposalBatcher {
     /// Records that a step was sent to the log thread.
-    pub(crate) fn submitted(&mut self, now_ms: u64, last: Option<LogIndex>) {
+    pub(crate) fn record_submitted(&mut self, now_ms: u64, last: Option<LogIndex>) {
         self.submitted_ms = now_ms;
         self.submitted = last.unwrap_or(self.submitted);
     }
@@ -88,8 +88,8 @@ mod tests {
     fn a_leader_batches_until_apply_or_timeout() {
         let mut batcher = ProposalBatcher::default();
         assert_eq!(batcher.until_ms(100, &leader(0)), None, "nothing is on its way");
-        batcher.submitted(100, Some(LogIndex(7)));
-        batcher.submitted(101, None);
+        batcher.record_submitted(100, Some(LogIndex(7)));
+        batcher.record_submitted(101, None);
         assert_eq!(batcher.until_ms(101, &leader(6)), Some(104));
         assert_eq!(batcher.until_ms(101, &leader(7)), None, "it is applied");
         assert_eq!(batcher.until_ms(104, &leader(6)), None, "that takes too long");
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_follower_batches_only_while_syncing() {
         let mut batcher = ProposalBatcher::default();
-        batcher.submitted(100, Some(LogIndex(7)));
+        batcher.record_submitted(100, Some(LogIndex(7)));
         for syncing in [false, true] {
             let progress = Progress { leading: false, syncing, applied: LogIndex(6) };
             assert_eq!(batcher.until_ms(101, &progress), syncing.then_some(103));
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn batched_bytes_are_bounded() {
         let mut batcher = ProposalBatcher::default();
-        batcher.submitted(100, Some(LogIndex(7)));
+        batcher.record_submitted(100, Some(LogIndex(7)));
         batcher.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
         assert_eq!(batcher.until_ms(100, &leader(6)), Some(103));
         batcher.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);

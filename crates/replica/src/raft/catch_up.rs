@@ -72,6 +72,7 @@ impl SnapshotInstall {
         Some(index)
     }
 
+    /// Returns the snapshot for the apply thread to install, once, after it has become `Durable`.
     pub(crate) fn take_install(&mut self) -> Option<SnapshotMeta> {
         let Self::Durable { snapshot } = self else { return None };
         let snapshot = snapshot.clone();
@@ -107,6 +108,7 @@ impl Backlog {
     /// Queues a message, or drops it if the queue is full. Raft detects the gap and resends.
     pub fn put(&mut self, message: Message) {
         let size = Self::size(&message);
+        // An empty queue takes a message of any size.
         if self.messages.len() < MAX_BACKLOG && (self.is_empty() || self.bytes + size <= MAX_BACKLOG_BYTES) {
             self.bytes += size;
             self.messages.push_back(message);
@@ -141,6 +143,7 @@ impl Followers {
         }
     }
 
+    /// Returns the oldest entry that a recently active follower lacks. `matched` has each follower's match index.
     pub fn needed_from(&self, matched: impl Iterator<Item = (MemberId, LogIndex)>, now_ms: u64) -> Option<LogIndex> {
         self.alive(matched, now_ms).map(|(_, matched)| matched.next()).min()
     }

@@ -88,8 +88,10 @@ pub(crate) fn is_change(data: &[u8]) -> bool {
 /// No command with a lower field number changes the membership. A lower bound suffices, since decoding decides.
 const FIRST_CHANGE_NUMBER: u32 = 20;
 
-/// Returns the highest field number in the entry's commands.
+/// Returns the protobuf field number of an encoded entry's command, which identifies its kind, without decoding it.
+/// Protobuf allows a field to be repeated, in which case this is the highest number.
 pub(crate) fn command_number(mut data: &[u8]) -> Option<u32> {
+    // The field number of `Entry::command`.
     const COMMAND: u32 = 2;
     let mut highest = None;
     while data.has_remaining() {

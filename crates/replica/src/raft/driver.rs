@@ -207,6 +207,7 @@ pub struct ConfirmedReads {
 #[derive(Debug, Default)]
 pub struct Effects {
     pub raft_status: RaftStatus,
+    /// Whether this member has applied enough since its start to serve clients.
     pub replay: Replay,
     /// Set if the leader is the only member. Reads need no round once this index is applied.
     pub local_reads_from: Option<LogIndex>,
@@ -280,7 +281,7 @@ pub struct Driver<Io: LogIo> {
     /// Committed membership changes whose outcome apply has yet to report.
     applying_changes: VecDeque<LogIndex>,
     snapshot_install: SnapshotInstall,
-    /// `None` once it is reached.
+    /// The entry that this member must apply before it serves clients. `None` once it is reached.
     replay_target: Option<ReplayTarget>,
 
     // Health of this member and its peers.
@@ -384,7 +385,9 @@ impl<Io: LogIo> Driver<Io> {
 
         // Taking the output may have advanced the commit index, so refresh the published status.
         self.must_retry_reads = self.record_status(&mut effects);
-        effects.too_slow = self.is_too_slow(now_ms) && self.transfer_leadership(now_ms);
+        if self.detect_slow_disk(now_ms) {
+            effects.too_slow = self.transfer_leadership(now_ms);
+        }
         effects.replay = self.replay(now_ms);
         effects.install = self.snapshot_install.take_install();
         effects.wants_snapshot = self.core.take_snapshot_requests();
@@ -401,6 +404,7 @@ impl<Io: LogIo> Driver<Io> {
             Input::Message(message) => self.handle_message(now_ms, message, proposals, effects),
             Input::Propose(batch) if proposals.local.is_empty() => proposals.local = batch,
             Input::Propose(batch) => proposals.local.extend(batch),
+            // Planted defect for tests: treat them like a client's proposals, which can reach a later leader.
             Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
                 proposals.local.extend(commands.into_iter().map(|data| Proposal::new(RequestToken::NONE, data)));
             }
@@ -490,10 +494,11 @@ impl<Io: LogIo> Driver<Io> {
         }
         if message.term >= self.core.term() {
             let log_end = || (self.core.term_at(self.core.last_index()), self.core.last_index());
-            self.proposals.isolation.received(now_ms, &message, log_end);
+            self.proposals.isolation.record_message(now_ms, &message, log_end);
         }
 
         match message.kind {
+            // Appends wait while apply is behind, and never overtake those that already wait.
             MessageKind::Append if !self.deferred_appends.is_empty() || self.is_behind() => {
                 self.deferred_appends.put(message)
             }
@@ -544,7 +549,7 @@ impl<Io: LogIo> Driver<Io> {
     fn handle_leader_exit(&mut self, now_ms: u64) {
         let status = self.core.raft_status();
         let Some(leader) = status.leader else { return };
-        if !status.leading && self.links.is_down(leader, now_ms) {
+        if !status.leading && self.links.take_down_event(leader, now_ms) {
             self.core.forget_leader();
         }
     }
@@ -596,8 +601,9 @@ impl<Io: LogIo> Driver<Io> {
         // A learner that has applied further may already have responded to a client, as may a voter added by an entry
         // not yet applied here. So a sole voter reads locally only if it has no peers at all.
         let alone = status.sole && self.core.peers().next().is_none();
-        effects.local_reads_from =
-            (status.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum))).then_some(self.term_begins);
+        // The mutant is a planted defect for tests, with which every leader reads locally.
+        let reads_locally = status.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum));
+        effects.local_reads_from = reads_locally.then_some(self.term_begins);
 
         status.leader != previous.leader
             || status.term != previous.term

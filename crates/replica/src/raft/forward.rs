@@ -54,6 +54,7 @@ impl ReplayWindow {
             return false;
         }
         if number > self.newest {
+            // The window advances. The bits of the skipped numbers still describe numbers that now leave it.
             let step = number - self.newest;
             if step >= WINDOW {
                 self.bits = [0; WORDS];
@@ -121,10 +122,17 @@ impl Intake {
             return ForwardAction::Drop;
         }
         let (boot, seen) = self.seen.entry(from).or_default();
-        if forward.boot > *boot {
-            (*boot, *seen) = (forward.boot, ReplayWindow::default());
+        if forward.boot < *boot {
+            return ForwardAction::Drop;
         }
-        if forward.boot < *boot || (!seen.mark(forward.number) && !mutants::is(Mutant::DuplicateForward)) {
+        if forward.boot > *boot {
+            *boot = forward.boot;
+            *seen = ReplayWindow::default();
+        }
+
+        let is_first_copy = seen.mark(forward.number);
+        // The mutant is a planted defect for tests, which accepts duplicates.
+        if !is_first_copy && !mutants::is(Mutant::DuplicateForward) {
             return ForwardAction::Drop;
         }
         if is_leader { ForwardAction::Take } else { ForwardAction::Reject }

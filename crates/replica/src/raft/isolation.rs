@@ -4,6 +4,14 @@
 //! write through another member. So it fails the proposals that it held in that time, although their calls seem open.
 //!
 //! An election is no such time for a member that takes part in it, because no member can commit a write meanwhile.
+//!
+//! The driver reports each step, message and refused connection. `proposals` then asks two questions:
+//!
+//! - [`Isolation::may_be_overtaken`]: did a proposal wait while this member was suspended or heard from no leader?
+//! - [`Isolation::may_resubmit_in`]: did this member *witness* the start of a term? It did if it won the election, or
+//!   was asked for its vote after the old leader had exited.
+//!
+//! `Mutant::EndedCallIsProposed` is a planted defect for tests, which disables both checks.
 
 use conclave_storage::{
     mutants::{self, Mutant},
@@ -58,7 +66,12 @@ impl Isolation {
     }
 
     /// Takes a message of the current term or a later one. `log_end` returns the position of the last local entry.
-    pub(crate) fn received(&mut self, now_ms: u64, message: &Message, log_end: impl FnOnce() -> (Term, LogIndex)) {
+    pub(crate) fn record_message(
+        &mut self,
+        now_ms: u64,
+        message: &Message,
+        log_end: impl FnOnce() -> (Term, LogIndex),
+    ) {
         match message.kind {
             MessageKind::Append | MessageKind::Heartbeat => {
                 if self.is_out_of_contact(now_ms) {
@@ -84,7 +97,9 @@ impl Isolation {
     }
 
     pub(crate) fn connection_refused(&mut self, member: MemberId) {
-        self.leader_has_exited |= self.last_leader == Some(member);
+        if self.last_leader == Some(member) {
+            self.leader_has_exited = true;
+        }
     }
 
     fn record_leader(&mut self, now_ms: u64, leader: Option<MemberId>) {

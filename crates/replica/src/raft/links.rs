@@ -15,7 +15,7 @@ use conclave_storage::{
 struct LinkActivity {
     since_ms: u64,
     last_ms: u64,
-    /// A connection to the member has failed since then.
+    /// A connection to the member has failed since its last message, at `last_ms`.
     disconnected: bool,
 }
 
@@ -46,6 +46,7 @@ impl Links {
     /// A connection to the member closed, or dropped messages.
     pub(crate) fn disconnected(&mut self, member: MemberId) {
         if let Some(activity) = self.activity.get_mut(&member) {
+            // True, except with a planted defect for tests.
             activity.disconnected = !mutants::is(Mutant::TransferToStopped);
         }
     }
@@ -64,7 +65,7 @@ impl Links {
 
     /// Returns whether the leader refused a connection and has since been silent for longer than `max_silence_ms`. Returns
     /// `true` once per such event.
-    pub(crate) fn is_down(&mut self, leader: MemberId, now_ms: u64) -> bool {
+    pub(crate) fn take_down_event(&mut self, leader: MemberId, now_ms: u64) -> bool {
         let is_down = self.refused_ms.get(&leader).is_some_and(|at_ms| now_ms > at_ms + self.max_silence_ms);
         if is_down {
             self.refused_ms.remove(&leader);
@@ -104,6 +105,7 @@ impl Links {
 
         // This member and the longest connected half of the voters make a quorum.
         match voters / 2 {
+            // A sole voter has always been its own quorum.
             0 => Some(0),
             needed => connected_since_ms.get(needed - 1).copied(),
         }
@@ -147,7 +149,7 @@ mod tests {
         let leader = MemberId(2);
         links.connection_refused(leader, 1_000);
         links.connection_refused(MemberId(3), 1_100);
-        assert!(links.is_down(leader, 1_151));
+        assert!(links.take_down_event(leader, 1_151));
     }
 
     #[test]
@@ -155,15 +157,15 @@ mod tests {
         let mut links = Links::new(1_000, 100);
         let (leader, other) = (MemberId(2), MemberId(3));
         links.record_contact(leader, 10);
-        assert!(!links.is_down(leader, 900), "no connection was attempted");
+        assert!(!links.take_down_event(leader, 900), "no connection was attempted");
         links.connection_refused(leader, 1_000);
         links.connection_refused(leader, 1_100);
-        assert!(!links.is_down(leader, 1_150), "a heartbeat may be late");
-        assert!(!links.is_down(other, 1_151), "it is another one");
-        assert!(links.is_down(leader, 1_151));
-        assert!(!links.is_down(leader, 1_152), "once is enough");
+        assert!(!links.take_down_event(leader, 1_150), "a heartbeat may be late");
+        assert!(!links.take_down_event(other, 1_151), "it is another one");
+        assert!(links.take_down_event(leader, 1_151));
+        assert!(!links.take_down_event(leader, 1_152), "once is enough");
         links.connection_refused(leader, 2_000);
         links.record_contact(leader, 2_100);
-        assert!(!links.is_down(leader, 9_000), "a message arrived from it");
+        assert!(!links.take_down_event(leader, 9_000), "a message arrived from it");
     }
 }

@@ -33,10 +33,10 @@ pub enum MessageKind {
     Propose,
     /// Returned proposals, which the addressed leader has not accepted and never will.
     ProposeRejected,
-    /// Lease queries for the leader of the message's term (`lease_queries`).
+    /// Lease queries for the leader of the message's term (`lease::forward`).
     LeaseQuery,
     LeaseQueryResponse,
-    /// A member that lost synced data requests the index it must reach (`recovering`). `index` is its applied index, or
+    /// A member that lost synced data requests the index it must reach (`startup::recovery`). `index` is its applied index, or
     /// 0 if its state is incomplete.
     RecoverRequest,
     RecoverResponse,
@@ -112,8 +112,8 @@ impl Message {
         }
     }
 
-    pub fn with(self, quarantined: Extension) -> Self {
-        Self { extension: Some(Box::new(quarantined)), ..self }
+    pub fn with(self, extension: Extension) -> Self {
+        Self { extension: Some(Box::new(extension)), ..self }
     }
 
     /// Returns the ID of a `Propose` or `ProposeRejected`.
@@ -161,12 +161,12 @@ impl Message {
     }
 
     /// Returns whether this is a follower's response to its leader.
-    pub(crate) fn is_of_follower(&self) -> bool {
+    pub(crate) fn is_response_to_leader(&self) -> bool {
         matches!(self.kind, MessageKind::AppendResponse | MessageKind::HeartbeatResponse)
     }
 
     /// Returns whether the message acknowledges entries or grants a vote, and so must wait for a pending sync.
-    pub(crate) fn promises(&self) -> bool {
+    pub(crate) fn is_vote_or_ack(&self) -> bool {
         matches!(self.kind, MessageKind::AppendResponse | MessageKind::RequestVoteResponse)
     }
 }
@@ -230,16 +230,12 @@ pub struct LeaseQuery {
 /// The operation to perform on a lease before reporting its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseOp {
+    /// Only asks for the remaining time.
     Nothing,
     /// Renews the lease. `stream` is a session's stream number, or 0 for other leases.
-    Renew {
-        stream: u64,
-    },
+    Renew { stream: u64 },
     /// Shortens a session because its stream broke.
-    Shorten {
-        stream: u64,
-        remaining_ms: u64,
-    },
+    Shorten { stream: u64, remaining_ms: u64 },
     /// Renews a ZooKeeper session. Their IDs are separate from those of leases.
     RenewZooKeeper,
 }

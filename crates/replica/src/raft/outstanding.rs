@@ -7,7 +7,7 @@
 //! - A snapshot replaced the entries among which the proposal may have been.
 //! - It is a membership change. A deposed leader passes those on to its successor, which gets a grace period to commit them.
 //!
-//! Every proposal here holds a mailbox slot, which bounds their number and size.
+//! Every proposal here belongs to a request that waits in the node's *mailbox*, which bounds their number and size.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,10 @@ use prost::Message as _;
 use super::{call::Proposal, conf_changes, core::unwrap_change, request::RequestToken};
 use crate::log::{EntryKind, LogEntry};
 
+/// How often [`Outstanding::expire`] looks through all proposals for passed deadlines.
 const SWEEP_INTERVAL_MS: u64 = 250;
+/// The grace period of a membership change is the request timeout divided by this.
+const GRACE_DIVISOR: u64 = 4;
 
 /// The part of an entry that identifies its request. Decoding it skips the command.
 #[derive(prost::Message)]
@@ -51,6 +54,7 @@ pub(crate) struct Outstanding {
     boot: u64,
     timeout_ms: u64,
     submitted: BTreeMap<RequestToken, Submitted>,
+    /// The term of the last committed entry.
     committed_term: Term,
     next_sweep_ms: u64,
 }
@@ -79,12 +83,13 @@ impl Outstanding {
     pub(crate) fn withdraw(&mut self, data: Bytes, term: Term) -> Option<Proposal> {
         let token = self.token_of(&data)?;
         if token == RequestToken::NONE {
+            // Housekeeping is not tracked, so it is rebuilt from the returned data.
             return Some(Proposal::new(token, data));
         }
-        self.submitted
-            .extract_if(token..=token, |_, attempt| attempt.term == term)
-            .next()
-            .map(|(_, attempt)| attempt.proposal)
+        if self.submitted.get(&token)?.term != term {
+            return None;
+        }
+        self.submitted.remove(&token).map(|attempt| attempt.proposal)
     }
 
     /// Takes all committed entries, in order. Returns the proposals that can no longer commit.
@@ -105,9 +110,10 @@ impl Outstanding {
         // Once a later term has committed, the remaining proposals of earlier terms are lost.
         let term = entries.last().map_or(self.committed_term, |last| last.term);
         let mut lost = Vec::new();
+        // The mutant is a planted defect for tests, which leaves them to time out.
         if term > self.committed_term && !mutants::is(Mutant::LostProposalWaits) {
             self.committed_term = term;
-            let grace_ends_ms = now_ms + self.timeout_ms / 4;
+            let grace_ends_ms = now_ms + self.timeout_ms / GRACE_DIVISOR;
             self.submitted.retain(|_, attempt| {
                 if attempt.term >= term {
                     return true;
@@ -116,6 +122,7 @@ impl Outstanding {
                     attempt.deadline_ms = attempt.deadline_ms.min(grace_ends_ms);
                     return true;
                 }
+                // After the deadline, the request has timed out and needs no retry.
                 if now_ms < attempt.deadline_ms {
                     lost.push(attempt.proposal.clone());
                 }

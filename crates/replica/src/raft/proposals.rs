@@ -48,7 +48,7 @@ pub(crate) struct Proposals {
     timeout_ms: u64,
     parked: VecDeque<Parked>,
     parked_bytes: usize,
-    /// In the last step, proposals had to wait for more than a batch.
+    /// In the last step, no leader could take proposals. Waiting for the next batch does not count as a delay.
     was_delayed: bool,
     /// The term whose leader rejected proposals, and the time until which none are sent to it.
     backoff: Option<(Term, u64)>,
@@ -56,6 +56,7 @@ pub(crate) struct Proposals {
     last_number: u64,
     /// Numbers of the messages that were rejected or unsent.
     returned: ReplayWindow,
+    /// Deduplicates the messages that other members forward to this one as leader.
     intake: Intake,
     pub(crate) outstanding: Outstanding,
     pub(crate) isolation: Isolation,
@@ -77,6 +78,7 @@ pub(crate) enum Route {
 type Rejected = Vec<(RequestToken, Error)>;
 
 impl Proposals {
+    /// `boot` is the random number in this process's request IDs. Unlike `boot_count`, it has no order.
     pub(crate) fn new(member: MemberId, boot: u64, boot_count: u64, timeout_ms: u64, election_ms: u64) -> Self {
         Self {
             member,
@@ -111,12 +113,18 @@ impl Proposals {
     ) -> Vec<Proposal> {
         // A silent leader gets no retry: only its next message shows whether this member was cut off.
         let has_contact = !self.isolation.is_out_of_contact(now_ms);
-        self.backoff.take_if(|(rejected_in, until_ms)| *rejected_in != term || (now_ms >= *until_ms && has_contact));
+        if let Some((rejected_in, until_ms)) = self.backoff {
+            let may_retry = now_ms >= until_ms && has_contact;
+            if rejected_in != term || may_retry {
+                self.backoff = None;
+            }
+        }
         self.expire_parked(now_ms, rejected);
 
         let is_delayed = matches!(route, Route::None) || self.backoff.is_some();
         if is_delayed {
             fresh.iter_mut().for_each(|proposal| proposal.mark_delayed(now_ms));
+            // The delay begins now for proposals that were parked only for the next batch.
             if !self.was_delayed {
                 self.parked.iter_mut().for_each(|parked| parked.proposal.mark_delayed(now_ms));
             }
@@ -134,9 +142,9 @@ impl Proposals {
             self.parked.drain(..).map(|parked| parked.proposal).chain(fresh).collect()
         };
         ready.retain(|proposal| {
-            let error = self.reason_to_fail(proposal);
-            rejected.extend(error.map(|error| (proposal.token, error)));
-            error.is_none()
+            let Some(error) = self.reason_to_fail(proposal) else { return true };
+            rejected.push((proposal.token, error));
+            false
         });
         ready
     }
@@ -145,6 +153,7 @@ impl Proposals {
         if !proposal.is_wanted() {
             return Some(Error::Canceled);
         }
+        // A proposal that has waited neither for its client's turn (`turns`) nor for a leader cannot have been overtaken.
         let waiting_since_ms = proposal.queued_ms.or(proposal.delayed_since_ms)?;
         self.isolation.may_be_overtaken(waiting_since_ms).then_some(Error::NoLeader)
     }
@@ -241,7 +250,12 @@ impl Proposals {
     /// the leader was overloaded (`reject`). Ignores duplicates.
     pub(crate) fn handle_returned(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
         let Some(Forward { boot, number }) = message.forward() else { return };
-        if boot != self.boot_count || number > self.last_number || !self.returned.mark(number) {
+        if boot != self.boot_count || number > self.last_number {
+            // This process did not send the message.
+            return;
+        }
+        let is_first_copy = self.returned.mark(number);
+        if !is_first_copy {
             return;
         }
 

@@ -51,6 +51,7 @@ pub struct Reads {
     waiting: VecDeque<Group>,
     /// Unanswered rounds, oldest first. They are [`RETRY_MS`] apart and expire like reads.
     rounds: VecDeque<Round>,
+    /// The number of tokens in `waiting`.
     len: usize,
 }
 
@@ -88,12 +89,17 @@ impl Reads {
     /// Returns the context for a new round, if one should start now. `restart` abandons all rounds because they may
     /// have been dropped (a new leader, or its first commit).
     pub fn begin(&mut self, now_ms: u64, restart: bool, expired: &mut Vec<RequestToken>) -> Option<Vec<u8>> {
+        // The latest round may still be answered.
         if !restart && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {
             return None;
         }
 
+        // Planted defect for tests: reuse the number of the unanswered round.
+        if mutants::is(Mutant::RoundNamedAgain) && !self.rounds.is_empty() {
+            self.last_sequence -= 1;
+        }
+
         // Forget the rounds and reads that have timed out.
-        self.last_sequence -= u64::from(!self.rounds.is_empty() && mutants::is(Mutant::RoundNamedAgain));
         self.rounds.retain(|round| !restart && now_ms < round.started_ms + self.timeout_ms);
         while let Some(group) = self.waiting.front_mut()
             && now_ms >= group.since_ms + self.timeout_ms
@@ -124,6 +130,7 @@ impl Reads {
             .rounds
             .iter()
             .position(|round| context[..] == encode_context(self.member, self.boot, round.sequence))?;
+        // Earlier rounds are dropped too, since this one confirms their reads.
         let round = self.rounds.drain(..=position).next_back()?;
 
         let is_fresh = now_ms < round.started_ms + self.fresh_ms;

@@ -4,6 +4,8 @@
 //! member therefore proposes only a *window* of expensive work at a time, measured in apply time. The rest waits here,
 //! where cheap writes pass it, and the client that has used the least time goes next.
 //!
+//! Each client also has a small *allowance* of work in flight that needs no turn. Only turns are *charged* to its account.
+//!
 //! For example, a client sends 60 transactions that each sort the same large range. Their cost is unknown, so the first
 //! is proposed alone. If it takes 30 ms, the others follow one at a time. If it takes 1 ms, they follow ten at a time.
 
@@ -60,6 +62,7 @@ struct Account {
     waiting: VecDeque<(Proposal, Demand)>,
     running: usize,
     allowance_used_us: u64,
+    /// The apply time of its finished turns, counted on from [`Turns::clock_us`]. The least charged client goes next.
     charged_us: u64,
     /// Orders clients that have been charged equally.
     arrival: u64,
@@ -75,6 +78,7 @@ struct Running {
 /// The measurements for one signature. They are forgotten with its last write, because ranges grow and shrink.
 #[derive(Default)]
 struct ScanTimes {
+    /// The waiting and running writes with this signature.
     writes: usize,
     runs: u64,
     total_us: u64,
@@ -90,7 +94,7 @@ pub struct Turns {
     scans: BTreeMap<u64, ScanTimes>,
     window_used_us: u64,
     round_trip_us: u64,
-    /// What a client that is always busy is due. New clients start here, so they cannot starve an old one.
+    /// The charge of a client that always got an equal share. New clients start here, so they cannot starve an old one.
     clock_us: u64,
     /// Apply's total busy time when the window last opened or a turn ended.
     attributed_us: u64,
@@ -127,6 +131,8 @@ impl Turns {
         });
     }
 
+    /// Returns whether a write may skip the queue, because it is untracked or fits its client's allowance. In the second
+    /// case, it is recorded as running.
     fn try_pass(&mut self, proposal: &Proposal, demand: Demand) -> bool {
         let Cost::Micros(cost_us) = demand.cost else { return false };
         let account = self.accounts.get(&demand.client);
@@ -164,6 +170,7 @@ impl Turns {
             let token = proposal.token;
             let is_tracked = !is_untracked(proposal, demand);
             if is_tracked {
+                // A write of unknown cost takes the whole window. An empty window admits any write.
                 let cost_us = self.estimate_us(demand.cost).unwrap_or(window_us);
                 if self.window_used_us > 0 && self.window_used_us + cost_us > window_us {
                     break;
@@ -171,7 +178,7 @@ impl Turns {
                 self.window_used_us += cost_us;
                 self.running.insert(token, Running { demand, window_us: Some(cost_us) });
             } else {
-                self.forget(demand.cost);
+                self.release_scan_times(demand.cost);
             }
 
             self.update(client, |account| {
@@ -189,6 +196,7 @@ impl Turns {
     pub fn finish(&mut self, tokens: &[RequestToken], apply_busy_us: u64) {
         let ended: Vec<_> = tokens.iter().filter_map(|token| self.running.remove(token)).collect();
         let turns = ended.iter().filter(|write| write.window_us.is_some()).count() as u64;
+        // Split the apply time that is not yet attributed evenly among the turns that ended.
         let measured_us = apply_busy_us.saturating_sub(self.attributed_us) / turns.max(1);
         self.attributed_us += measured_us * turns;
 
@@ -200,7 +208,7 @@ impl Turns {
                     measured_us.max(MIN_SCAN_US)
                 }
             };
-            self.forget(demand.cost);
+            self.release_scan_times(demand.cost);
 
             if let Some(window_us) = window_us {
                 self.window_used_us -= window_us;
@@ -229,7 +237,7 @@ impl Turns {
             });
         }
 
-        expired.iter().for_each(|(_, demand)| self.forget(demand.cost));
+        expired.iter().for_each(|(_, demand)| self.release_scan_times(demand.cost));
         expired.into_iter().map(|(proposal, _)| proposal).collect()
     }
 
@@ -243,7 +251,8 @@ impl Turns {
         }
     }
 
-    fn forget(&mut self, cost: Cost) {
+    /// Records that a write has ended. If it was the last scan with its signature, drops the measurements.
+    fn release_scan_times(&mut self, cost: Cost) {
         if let Cost::Scan { signature } = cost
             && let Some(times) = self.scans.get_mut(&signature)
         {
@@ -278,7 +287,8 @@ impl Turns {
     }
 }
 
-/// The driver rejects the write of a call that has ended. That end may have been reported already.
+/// Returns whether [`Turns::finish`] may never be called for this write, so that it must not count as running. That
+/// holds for a trivial write, and for one whose call has ended: the driver rejects it, and its end may have been reported.
 fn is_untracked(proposal: &Proposal, demand: Demand) -> bool {
     demand.cost.is_trivial() || !proposal.is_wanted()
 }

@@ -82,7 +82,8 @@ fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) ->
 pub struct Session {
     /// 0 for a rejected attempt.
     number: u64,
-    /// The records so far, unless some were dropped with an earlier session. An abandoned transfer thus frees their space.
+    /// The new store, built from the chunks so far. It is `None` if some of them were dropped with an earlier session.
+    /// The session owns it, so that an abandoned transfer frees its space.
     built: Arc<Mutex<Option<NextState>>>,
 }
 
@@ -92,12 +93,14 @@ pub struct Staging<I: LogIo> {
     engine: Engine,
     cluster: ClusterId,
     slot: Slot<I::File>,
-    session: u64,
-    /// The records of the latest session. The next one takes them, so that a hung connection holds no disk space.
+    /// The number of the only session whose chunks are accepted.
+    latest_session: u64,
+    /// The new store of the latest session. The next one takes it, so that a hung connection holds no disk space.
     building: Weak<Mutex<Option<NextState>>>,
     chunk_bytes: u64,
 }
 
+/// The one snapshot file that the staging area holds.
 enum Slot<F> {
     Empty,
     /// A partial snapshot left by an earlier boot.
@@ -112,6 +115,7 @@ enum Slot<F> {
         file: F,
         meta: SnapshotMeta,
         claim: Claim,
+        /// The new store. `None` if an earlier boot staged the snapshot, or once the install has taken it.
         built: Option<NextState>,
     },
 }
@@ -137,7 +141,7 @@ impl<I: LogIo> Staging<I> {
             engine,
             cluster,
             slot: Slot::Empty,
-            session: 0,
+            latest_session: 0,
             building: Weak::new(),
             chunk_bytes: CHUNK_BYTES as u64,
         };
@@ -178,6 +182,7 @@ impl<I: LogIo> Staging<I> {
         Receiver::new(meta.clone()).in_chunks_of(usize::try_from(self.chunk_bytes).expect("a chunk fits in memory"))
     }
 
+    /// Reads the whole staged file. The outer error is a failed read, and the inner one describes invalid contents.
     fn verify_file(&self, file: &I::File) -> Result<Result<SnapshotMeta, InvalidSnapshot>, StagingFailed> {
         let mut checker = Checker::new();
         let mut offset = 0;
@@ -242,6 +247,7 @@ impl<I: LogIo> Staging<I> {
 
         let response = match &mut self.slot {
             Slot::Staged { claim: Claim::Held, .. } => return Ok(self.reject(Rejection::Busy)),
+            // An earlier boot staged this same snapshot, so only its store remains to be built.
             Slot::Staged { meta: staged, .. } if staged == meta => self.finish(None)?,
             // The latest leader wins, since an older one may have died mid-transfer. Within a term, the index of its
             // snapshots never falls.
@@ -257,7 +263,8 @@ impl<I: LogIo> Staging<I> {
             }
         };
 
-        self.session += 1;
+        self.latest_session += 1;
+        // `Have` counts the chunks received. A new transfer starts a store, and a resumed one continues the earlier one.
         let earlier = self.building.upgrade().and_then(|built| lock(&built).take());
         let built = Arc::new(Mutex::new(match response {
             ToSender::Have(0) => Some(NextState::new(&self.engine)),
@@ -265,10 +272,11 @@ impl<I: LogIo> Staging<I> {
             ToSender::Staged | ToSender::Rejected(_) => None,
         }));
         self.building = Arc::downgrade(&built);
-        Ok((Session { number: self.session, built }, response))
+        Ok((Session { number: self.latest_session, built }, response))
     }
 
     /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
+    /// Returns their number.
     fn start_partial(&mut self, meta: &SnapshotMeta, term: Term) -> Result<u64, StagingFailed> {
         match std::mem::replace(&mut self.slot, Slot::Empty) {
             Slot::Leftover(file) => {
@@ -328,7 +336,7 @@ impl<I: LogIo> Staging<I> {
     /// Any error is fatal to the member.
     pub fn chunk(&mut self, session: &Session, chunk: &Chunk) -> Result<ToSender, StagingFailed> {
         let busy = Ok(ToSender::Rejected(Rejection::Busy));
-        if session.number != self.session {
+        if session.number != self.latest_session {
             return busy;
         }
         let Slot::Partial { file, receiver, .. } = &mut self.slot else { return busy };
@@ -368,6 +376,7 @@ impl<I: LogIo> Staging<I> {
     }
 
     /// Stages and claims the complete snapshot in the slot, unless its store cannot be built.
+    /// Without a `built` store, builds one from the file.
     fn finish(&mut self, built: Option<NextState>) -> Result<ToSender, StagingFailed> {
         let built = match built.map_or_else(|| self.build_from_file(), Ok) {
             Ok(built) if built.is_out_of_space() => return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace),
@@ -428,6 +437,7 @@ impl<I: LogIo> Staging<I> {
             io.sync_data(file).map_err(failed("sync", PARTIAL))?;
             io.uncache(file, written.saturating_sub(SYNC_CHUNKS) * chunk_bytes..written * chunk_bytes);
         } else if written.is_multiple_of(WRITEBACK_CHUNKS) {
+            // On dirty pages, this starts the writeback.
             io.uncache(file, (written - WRITEBACK_CHUNKS) * chunk_bytes..written * chunk_bytes);
         }
         Ok(())
@@ -483,6 +493,7 @@ impl<I: LogIo> Staging<I> {
 }
 
 /// Returns whether the snapshot's contents match its header.
+/// `applied` is its record of the applied position.
 fn matches_header(meta: &SnapshotMeta, applied: Option<&bytes::Bytes>) -> bool {
     applied.and_then(Point::of_value).is_some_and(|point| {
         (point.index, point.term, point.revision) == (meta.index, meta.term, meta.revision)

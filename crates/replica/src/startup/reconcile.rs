@@ -61,7 +61,9 @@ pub enum Mismatch {
 /// before the install. A snapshot that Raft never accepted has no effect.
 #[must_use]
 pub fn install_due(log: &Recovered, state: &StatePosition, staged: Option<&SnapshotMeta>) -> bool {
-    log.base.0 > state.applied.0 && staged.map(|meta| (meta.index, meta.term)) == Some(log.base)
+    let (base_index, _) = log.base;
+    let (applied, _) = state.applied;
+    base_index > applied && staged.is_some_and(|meta| (meta.index, meta.term) == log.base)
 }
 
 /// Returns whether the member should bootstrap an empty state, on its first start or after an interrupted one.

@@ -95,6 +95,7 @@ impl SurvivingState {
         state: &State,
         stateless: bool,
     ) -> Result<Self, Mismatch> {
+        // An unfinished entry is one that a crash left partly applied.
         let is_complete = !stateless && state.unfinished().is_none();
         let (applied, in_state) = state.applied();
         if in_state > hard_state.term {
@@ -220,20 +221,23 @@ impl Recovering {
     /// snapshot, if any.
     #[must_use]
     pub fn begin(&self, staged: Option<&SnapshotMeta>) -> Option<Begin> {
-        if let Some(own) = self.surviving.applied
+        // Planted defect for tests: recover without asking the leader.
+        if let Some((index, term)) = self.surviving.applied
             && mutants::is(Mutant::RecoversAlone)
         {
-            return Some(Begin { base: own, term: self.surviving.hard_state.term.max(own.1), staged: false });
+            return Some(Begin { base: (index, term), term: self.surviving.hard_state.term.max(term), staged: false });
         }
 
         let target = self.target?;
-        let term = self.surviving.hard_state.term.max(target.term);
-        let begin = |base: (LogIndex, Term), staged| Begin { base, term: term.max(base.1), staged };
-        if let Some(own) = self.surviving.applied.filter(|(index, _)| *index >= target.index) {
-            return Some(begin(own, false));
+        let min_term = self.surviving.hard_state.term.max(target.term);
+        if let Some((index, term)) = self.surviving.applied
+            && index >= target.index
+        {
+            return Some(Begin { base: (index, term), term: min_term.max(term), staged: false });
         }
-        let staged = staged.filter(|snapshot| self.wants(snapshot))?;
-        Some(begin((staged.index, staged.term), true))
+
+        let snapshot = staged.filter(|snapshot| self.wants(snapshot))?;
+        Some(Begin { base: (snapshot.index, snapshot.term), term: min_term.max(snapshot.term), staged: true })
     }
 
     /// Returns the current progress, for status reports.
@@ -262,7 +266,7 @@ impl Recovering {
         }
     }
 
-    /// Returns the term for outgoing messages, which must not be 0.
+    /// Returns the term for outgoing messages, which must not be 0, or peers would reject them.
     fn term(&self) -> Term {
         self.surviving.hard_state.term.max(Term(1))
     }

@@ -60,7 +60,7 @@ pub(super) fn rejection_reason(raft: RaftContext, message: &Message) -> Option<&
     {
         return Some("a numeric field is out of range");
     }
-    // raft-rs treats any message with term 0 as local.
+    // raft-rs treats any message with term 0 as local. Only `ReadIndex`, which any leader may answer, must have it.
     if (term == Term(0)) != (message.kind == Kind::ReadIndex) {
         return Some("the term is invalid for this message type");
     }
@@ -121,12 +121,13 @@ fn check_entries(message: &Message) -> Option<&'static str> {
 }
 
 fn check_snapshot(message: &Message) -> Option<&'static str> {
-    let fits =
-        |index: LogIndex, term: Term| (1..NUMBER_END).contains(&index.0) && term > Term(0) && term <= message.term;
-    let fits = message.snapshot.as_ref().is_some_and(|snapshot| fits(snapshot.index, snapshot.term));
-    (!fits).then_some("the snapshot metadata is invalid for this cluster")
+    let is_valid = message.snapshot.as_ref().is_some_and(|snapshot| {
+        (1..NUMBER_END).contains(&snapshot.index.0) && snapshot.term > Term(0) && snapshot.term <= message.term
+    });
+    (!is_valid).then_some("the snapshot metadata is invalid for this cluster")
 }
 
+/// Checks the context that identifies a ReadIndex round. It travels as the data of the message's only entry.
 fn check_read_context(entries: &[LogEntry]) -> Option<&'static str> {
     let fits = |data: &[u8]| (1..=MAX_CONTEXT).contains(&data.len());
     (!matches!(entries, [one] if fits(&one.data))).then_some("the read context is missing or invalid")

@@ -8,7 +8,7 @@
 //! | At start, `first_index - 1 <= applied <= commit <= last_index` | `reconcile::fit`, [`Core::assert_started`] |
 //! | A `Ready`'s entries and snapshot are readable before it is advanced | [`Core::assert_stored`] |
 //! | Raft is not stepped between `ready` and `advance_append_async` | [`Core::take_output`] makes both calls |
-//! | `Ready`s are reported durable in order | assertion in `Driver::persisted` |
+//! | `Ready`s are reported durable in order | assertion in `StepNumbers::record_sync` |
 //! | Votes and acknowledgements are sent only after their sync | assertion in `Held::release` |
 //! | Every committed entry is applied once, in order | [`Core::track_committed`] |
 //! | `applied` passes a configuration change only after `apply_conf_change` | `Driver::report_applied`, script `membership` |
@@ -18,7 +18,7 @@
 //! | A leader that was removed steps down | [`Core::reconfigure`], script `membership` |
 //! | The result of every snapshot transfer is reported | `node::tests::snapshots` |
 //! | Read contexts are unique, and dropped reads are retried | `tests::waiting` |
-//! | The election timeout stays below twice its minimum | `campaigns_at` and its test |
+//! | The election timeout stays below twice its minimum | `election_timeout_after` and its test |
 //! | Peers send only well-formed messages | `admit`, `tests::invalid_messages` |
 
 use conclave_storage::{

@@ -170,6 +170,7 @@ fn is_valid(state: &eraftpb::ConfState) -> bool {
         list.dedup();
         list.len() == before && !list.contains(&raft::INVALID_ID)
     };
+    // In a joint configuration, `voters_outgoing` are the old voters, and `learners_next` those that become learners.
     let joint = !state.voters_outgoing.is_empty();
     state.write_to_bytes().is_ok_and(|bytes| bytes.len() <= MAX_CONF_STATE_BYTES)
         && lists.into_iter().all(|list| unique(list))

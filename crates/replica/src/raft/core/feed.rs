@@ -94,6 +94,7 @@ impl Feed {
 
     /// Returns whether another batch may be sent.
     fn has_capacity(&self, id: u64, progress: &Progress) -> bool {
+        // A batch at or above `next_idx` no longer counts as sent: Raft has gone back to resend it.
         let last = self.last_sent.get(&id).copied().filter(|last| *last < progress.next_idx);
         // While probing, Raft itself sends one message at a time.
         progress.state != ProgressState::Replicate || last.is_none_or(|last| progress.matched + 1 >= last)
@@ -165,11 +166,16 @@ impl<Io: LogIo> Core<Io> {
         if raft.state != StateRole::Leader || self.feed.last_sent.is_empty() {
             return;
         }
-        let feed = &mut self.feed;
+
         let timeout = raft.election_timeout();
-        let followers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
-        let stalled = followers.filter(|(id, progress)| feed.tick_stalled(**id, progress, timeout));
-        let stalled: Vec<u64> = stalled.map(|(id, _)| *id).collect();
+        let mut stalled = Vec::new();
+        for (&id, progress) in raft.prs().iter() {
+            if id != raft.id && self.feed.tick_stalled(id, progress, timeout) {
+                stalled.push(id);
+            }
+        }
+
+        // Raft probes a follower that is reported as unreachable.
         stalled.into_iter().for_each(|id| self.unreachable(MemberId(id)));
     }
 
@@ -189,6 +195,7 @@ impl<Io: LogIo> Core<Io> {
             return;
         }
 
+        // The batch is empty if the log was truncated meanwhile. `send_append` then falls back to a snapshot.
         if !entries.is_empty() {
             let entries = entries.into_iter().map(entry_in).collect();
             self.raw.mut_store().put_fetched(from, entries);
@@ -197,6 +204,7 @@ impl<Io: LogIo> Core<Io> {
         for id in waiting {
             raft.send_append(id);
             let next = raft.prs().get(id).map_or(0, |progress| progress.next_idx);
+            // Raft advances `next_idx` when it sends, unless it is probing.
             if next > from {
                 self.feed.last_sent.insert(id, from);
                 if next <= raft.raft_log.last_index() {

@@ -26,6 +26,7 @@ const READY_PERCENT: u128 = 90;
 /// Returns the configuration change that the command requests, if any.
 pub(crate) fn requested_change(command: &Kind) -> Option<Change> {
     match command {
+        // Planted defect for tests. The product adds a member as a learner.
         Kind::MemberAdd(request) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(request.id))),
         Kind::MemberAdd(request) => Some(Change::Learner(MemberId(request.id))),
         Kind::MemberJoin(request) if request.voter => Some(Change::Voter(MemberId(request.id))),
@@ -69,14 +70,15 @@ fn to_raft(change: Change) -> eraftpb::ConfChangeV2 {
     };
     let mut out = eraftpb::ConfChangeV2::default();
     if singles.len() > 1 {
+        // Use a joint configuration, which Raft leaves by itself.
         out.set_transition(eraftpb::ConfChangeTransition::Implicit);
     }
     out.set_changes(singles.into());
     out
 }
 
-/// Returns whether an active mutant accepts changes too early.
-fn accepts_early() -> bool {
+/// Returns whether a planted defect for tests accepts changes too early. Always false in the product.
+fn mutant_accepts_early() -> bool {
     mutants::is(Mutant::TwoChanges) || mutants::is(Mutant::ChangeBeforeOwnTerm)
 }
 
@@ -93,7 +95,7 @@ impl<Io: LogIo> Core<Io> {
         let raft = &self.raw.raft;
         raft.state == StateRole::Leader
             && (raft.commit_to_current_term() || mutants::is(Mutant::ChangeBeforeOwnTerm))
-            && (!raft.has_pending_conf() || accepts_early())
+            && (!raft.has_pending_conf() || mutant_accepts_early())
             && raft.lead_transferee.is_none()
             && raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
     }
@@ -102,8 +104,8 @@ impl<Io: LogIo> Core<Io> {
     #[must_use]
     pub(crate) fn propose_change(&mut self, change: Change, data: Bytes) -> bool {
         let mut wrapped = to_raft(change);
-        if accepts_early() {
-            // Raft-rs has the same rules.
+        if mutant_accepts_early() {
+            // The planted defect must also disable the same check in raft-rs.
             self.raw.raft.pending_conf_index = 0;
         }
         wrapped.context = data;
@@ -134,6 +136,7 @@ impl<Io: LogIo> Core<Io> {
             .expect("Raft and the state machine accept the same configuration changes");
 
         let mut candidate = None;
+        // `promotable` is raft-rs's word for being a voter.
         if leading && !self.raw.raft.promotable() {
             // raft-rs would keep leading, and panic when it looks up its own progress.
             let term = self.raw.raft.term;
@@ -171,9 +174,12 @@ impl<Io: LogIo> Core<Io> {
 
     /// Records whether a member reports that it is installing a snapshot.
     pub(super) fn set_installing(&mut self, member: MemberId, installing: bool) {
+        // This also forgets removed members.
         let known = self.raw.raft.prs();
         self.installing.retain(|other| *other != member && known.get(other.0).is_some());
-        self.installing.extend(installing.then_some(member));
+        if installing {
+            self.installing.insert(member);
+        }
     }
 
     /// Returns whether a member is ready to vote, or `None` if the leader does not track it.

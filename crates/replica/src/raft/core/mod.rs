@@ -7,6 +7,9 @@
 //! seeded generator, so that the seed determines a simulated run.
 //!
 //! No peer message may crash raft-rs: `admit` rejects those that would violate its assertions.
+//!
+//! In raft-rs, `prs()` is the configuration with each member's replication progress, and `promotable()` means that this
+//! member is a voter.
 
 mod admit;
 mod contracts;
@@ -64,7 +67,7 @@ pub(crate) struct CoreConfig {
     pub(crate) seed: u64,
 }
 
-/// The Raft state found on disk at start-up, clamped to be consistent (see `recovery`).
+/// The Raft state found on disk at start-up, clamped to be consistent (see `startup::reconcile`).
 #[derive(Clone, Debug)]
 pub struct RaftStart {
     pub hard_state: HardState,
@@ -125,7 +128,7 @@ pub(crate) struct Core<Io: LogIo> {
     /// Index of the last committed entry that was handed out, and of the last configuration change among those.
     emitted: u64,
     last_conf_change: u64,
-    /// This member must not become leader.
+    /// This member's state differs from the majority's, so it must not become leader.
     pub(crate) fenced: bool,
 }
 
@@ -192,11 +195,14 @@ impl<Io: LogIo> Core<Io> {
 
             // If the first election after losing the leader splits the vote, retry without waiting a full timeout.
             if self.campaign_early && raft.state == StateRole::Candidate {
+                // With the base counted as elapsed, the wait is `extra_ticks`: 20% to 45% of a timeout.
                 raft.election_elapsed = base_ticks;
                 extra_ticks = base_ticks / 5 + extra_ticks / 4 + 1;
             }
             // The pre-vote phase does not count as that first election.
-            self.campaign_early &= raft.state == StateRole::PreCandidate;
+            if raft.state != StateRole::PreCandidate {
+                self.campaign_early = false;
+            }
             raft.set_randomized_election_timeout(election_timeout_after(base_ticks, extra_ticks, base_ticks));
         }
     }
@@ -218,7 +224,9 @@ impl<Io: LogIo> Core<Io> {
     fn clear_silent_leader(&mut self) {
         let raft = &self.raw.raft;
         let is_silent = raft.state == StateRole::Follower && raft.election_elapsed >= raft.election_timeout();
-        if is_silent && !(raft.promotable() && self.may_campaign()) && !mutants::is(Mutant::SilentLeaderIsKept) {
+        let can_campaign = || raft.promotable() && self.may_campaign();
+        // The mutant is a planted defect for tests.
+        if is_silent && !can_campaign() && !mutants::is(Mutant::SilentLeaderIsKept) {
             self.raw.raft.leader_id = raft::INVALID_ID;
         }
     }
@@ -290,7 +298,7 @@ impl<Io: LogIo> Core<Io> {
         if message.kind == MessageKind::AppendResponse && message.reject && message.term.0 == self.raw.raft.term {
             self.entry_is_missing(message.from, message.index, message.reject_hint);
         }
-        if message.is_of_follower() {
+        if message.is_response_to_leader() {
             self.set_installing(message.from, message.extension.as_deref() == Some(&Extension::Installing));
         }
 
@@ -344,6 +352,7 @@ impl<Io: LogIo> Core<Io> {
             return;
         }
         let Some(progress) = raft.mut_prs().get_mut(member.0) else { return };
+        // The peer never acknowledged the entry, which is the ordinary case that Raft handles itself.
         if progress.matched < missing.0 {
             return;
         }
@@ -404,6 +413,7 @@ impl<Io: LogIo> Core<Io> {
         is_accepted
     }
 
+    /// Starts a ReadIndex round. Its result appears in [`StepOutput::reads`] with the same `context`.
     pub(crate) fn read_index(&mut self, context: Vec<u8>) {
         let round_start = self.raw.raft.msgs.len();
         self.raw.read_index(context);
@@ -475,6 +485,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.on_persist_ready(number);
     }
 
+    /// Reports the applied index to Raft, and evicts entries that need not stay in memory.
     pub(crate) fn applied(&mut self, index: LogIndex) {
         self.raw.advance_apply_to(index.0);
         let persisted = self.raw.raft.raft_log.persisted;

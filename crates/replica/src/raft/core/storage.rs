@@ -33,8 +33,9 @@ pub(super) struct Storage<Io: LogIo> {
     recent_first: u64,
     recent_bytes: usize,
     /// Index and term of the last accepted snapshot. The log starts after it, even before the log thread discards
-    /// earlier entries.
-    last_snapshot: (u64, u64),
+    /// earlier entries. Both are 0 if Raft has accepted none since start-up.
+    snapshot_index: u64,
+    snapshot_term: u64,
     /// Snapshots held open, by follower.
     snapshots: BTreeMap<u64, SnapshotMeta>,
     /// Followers for which Raft requested a snapshot that is not open.
@@ -55,7 +56,8 @@ impl<Io: LogIo> Storage<Io> {
             recent: VecDeque::new(),
             recent_first,
             recent_bytes: 0,
-            last_snapshot: (0, 0),
+            snapshot_index: 0,
+            snapshot_term: 0,
             snapshots: BTreeMap::new(),
             snapshot_requests: RefCell::default(),
             requested: RefCell::default(),
@@ -65,8 +67,9 @@ impl<Io: LogIo> Storage<Io> {
 
     /// Restarts the log after a snapshot that Raft accepted.
     pub(super) fn restart_after(&mut self, index: LogIndex, term: Term) {
-        assert!(index.0 > self.last_snapshot.0, "a snapshot advances the log");
-        self.last_snapshot = (index.0, term.0);
+        assert!(index.0 > self.snapshot_index, "a snapshot advances the log");
+        self.snapshot_index = index.0;
+        self.snapshot_term = term.0;
         self.recent.clear();
         self.recent_bytes = 0;
         self.recent_first = index.0 + 1;
@@ -179,11 +182,11 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         let max_bytes = max_size.into().unwrap_or(u64::MAX);
-        if low <= self.last_snapshot.0 {
+        if low <= self.snapshot_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         if low < self.recent_first && context.can_async() {
-            // For a follower: see `feed`.
+            // Raft wants on-disk entries for a follower. Another thread reads them, and Raft then asks again (`feed`).
             if let Some(read) = self.fetched.borrow_mut().remove(&low) {
                 assert!((1..=high - low).contains(&(read.len() as u64)), "prefetched entries lie within the range");
                 return Ok(read);
@@ -200,9 +203,12 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         let boundary = self.recent_first.clamp(low, high);
         let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(to_raft_error)?;
         let mut entries: Vec<_> = read.into_iter().map(entry_in).collect();
-        if (entries.len() as u64) < boundary - low
-            || ([Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < boundary)
-        {
+        let reached_size_limit = (entries.len() as u64) < boundary - low;
+        if reached_size_limit {
+            return Ok(entries);
+        }
+        // Planted defects for tests: omit the entries in memory.
+        if [Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < boundary {
             return Ok(entries);
         }
 
@@ -224,9 +230,12 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         if let Some(entry) = self.in_memory(index) {
             return Ok(entry.term);
         }
-        if index <= self.last_snapshot.0 && self.last_snapshot.0 > 0 {
-            let (snapshot_index, term) = self.last_snapshot;
-            return if index == snapshot_index { Ok(term) } else { Err(raft::Error::Store(StorageError::Compacted)) };
+        if index <= self.snapshot_index && self.snapshot_index > 0 {
+            return if index == self.snapshot_index {
+                Ok(self.snapshot_term)
+            } else {
+                Err(raft::Error::Store(StorageError::Compacted))
+            };
         }
         if index >= self.recent_first {
             return Err(raft::Error::Store(StorageError::Unavailable));
@@ -238,7 +247,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.reader.first_index().0.max(self.last_snapshot.0 + 1))
+        Ok(self.reader.first_index().0.max(self.snapshot_index + 1))
     }
 
     fn last_index(&self) -> raft::Result<u64> {

@@ -21,9 +21,11 @@ impl<Io: LogIo> Driver<Io> {
     /// Reports the applied index to Raft, stopping before any membership change whose outcome is pending. Raft could
     /// otherwise campaign or accept another change under a stale configuration.
     pub(super) fn report_applied(&mut self) {
-        let pending_change = self.applying_changes.front();
-        let index =
-            pending_change.map_or(self.applied, |pending_change| self.applied.min(LogIndex(pending_change.0 - 1)));
+        let index = match self.applying_changes.front() {
+            Some(pending_change) => self.applied.min(LogIndex(pending_change.0 - 1)),
+            None => self.applied,
+        };
+        // Raft's log restarts after an accepted snapshot, so an index before that is not reported.
         if index > self.reported_applied && index >= self.snapshot_install.up_to() {
             self.reported_applied = index;
             self.core.applied(index);
@@ -51,6 +53,7 @@ impl<Io: LogIo> Driver<Io> {
             let is_alive = |member| links.is_alive(member, now_ms);
             let (conf_state, successor) = self.core.reconfigure(change, is_alive);
             assert_eq!(conf_state, effect.conf_state, "raft and the state have the same membership");
+            // This leader has lost its vote, so it tells a successor to campaign at once.
             if let Some(successor) = successor {
                 effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, successor, term));
             }
@@ -64,11 +67,13 @@ impl<Io: LogIo> Driver<Io> {
             return;
         }
         if !self.core.raft_status().leading {
+            // Leadership was lost. The changes go to the next leader like any other proposal.
             let waiting = self.queued_changes.drain();
             self.proposals.park(now_ms, waiting, &mut effects.rejected);
             return;
         }
 
+        // The mutant is a planted defect for tests, which does not wait for the previous change.
         while (self.applying_changes.is_empty() || mutants::is(Mutant::TwoChanges)) && self.core.may_change() {
             let Some(proposal) = self.queued_changes.next(now_ms, &mut effects.rejected) else { return };
             let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");

@@ -63,10 +63,11 @@ impl<Io: LogIo> Driver<Io> {
             self.proposals.outstanding.fail_covered_by_snapshot(snapshot.term, &mut effects.rejected);
         }
 
+        // A new commit index alone is not worth a sync, so it is kept for the next batch.
         self.lazy_hard_state = ready.hard_state.or(self.lazy_hard_state.take());
         if ready.must_sync || !send_after_sync.is_empty() || commits_change {
             self.steps.submitted = ready.number;
-            self.batcher.submitted(now_ms, ready.entries.last().map(|entry| entry.index));
+            self.batcher.record_submitted(now_ms, ready.entries.last().map(|entry| entry.index));
             let batch = LogBatch {
                 ready: ready.number,
                 reset: ready.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
@@ -86,7 +87,8 @@ impl<Io: LogIo> Driver<Io> {
         self.space.mark_heartbeat_responses(ready.send.iter_mut().chain(&mut ready.held));
 
         if ready.snapshot.is_some() || self.snapshot_install.is_in_progress(self.applied) {
-            for response in ready.send.iter_mut().chain(&mut ready.held).filter(|message| message.is_of_follower()) {
+            let messages = ready.send.iter_mut().chain(&mut ready.held);
+            for response in messages.filter(|message| message.is_response_to_leader()) {
                 response.extension = Some(Box::new(Extension::Installing));
             }
         }
@@ -101,18 +103,20 @@ impl<Io: LogIo> Driver<Io> {
         }
 
         let mut send_after_sync = std::mem::take(&mut ready.held);
+        // Planted defect for tests: vote before the sync.
         if mutants::is(Mutant::VoteBeforePersist) {
             send_now.extend(send_after_sync.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
         }
         if !ready.must_sync {
             // The term, vote and log are unchanged, so messages that acknowledge none of them need not wait. A follower
             // with a slow disk thus still answers heartbeats. The other messages wait only for earlier steps.
-            send_now.extend(send_after_sync.extract_if(.., |message| !message.promises()));
+            send_now.extend(send_after_sync.extract_if(.., |message| !message.is_vote_or_ack()));
             if !self.steps.is_syncing() {
                 send_now.append(&mut send_after_sync);
             }
         }
 
+        // A leader's messages remain here only if its term is not durable yet.
         send_after_sync.append(&mut ready.send);
         send_after_sync
     }

@@ -30,6 +30,7 @@ pub struct RecoveryTarget {
 
 #[derive(Debug)]
 struct RecoveryRequest {
+    /// Chosen at random on each boot of the requester. It distinguishes a repeated request from a new one.
     nonce: u64,
     /// The last log index when the request arrived.
     target: LogIndex,
@@ -80,6 +81,7 @@ impl RecoveryRequests {
             Some(RecoveryRequest { target, round: None, .. }) => RequestStatus::Target(*target),
             Some(RecoveryRequest { round: Some((_, until_ms)), .. }) if now_ms < *until_ms => RequestStatus::Confirming,
             _ => {
+                // The request is new, or its round has timed out.
                 let round = Some((token, now_ms + self.timeout_ms));
                 self.requests.insert(from, RecoveryRequest { nonce, target: last, round });
                 RequestStatus::NeedsRound

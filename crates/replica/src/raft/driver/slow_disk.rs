@@ -20,8 +20,9 @@ const RETRY_ELECTIONS: u64 = 10;
 /// The leader's log progress.
 #[derive(Clone, Copy, Debug)]
 struct LogProgress {
-    /// A step number, like `durable`.
+    /// The number of the last Raft step that was sent to the log.
     submitted: u64,
+    /// The number of the last step that the log has synced.
     durable: u64,
     last: LogIndex,
     commit: LogIndex,
@@ -92,7 +93,8 @@ impl SlowDisk {
 }
 
 impl<Io: LogIo> Driver<Io> {
-    pub(super) fn is_too_slow(&mut self, now_ms: u64) -> bool {
+    /// Times this leader's writes, and returns whether it should transfer leadership now. Call after each step.
+    pub(super) fn detect_slow_disk(&mut self, now_ms: u64) -> bool {
         let writes = self.raft_status.leading.then(|| LogProgress {
             submitted: self.steps.submitted,
             durable: self.steps.durable,
