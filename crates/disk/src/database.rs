@@ -2,6 +2,11 @@
 //!
 //! RocksDB's WAL is disabled: the Raft log replaces it, and each batch carries the applied index. All families are
 //! flushed together (`atomic_flush`), so that they recover to the same index.
+//!
+//! The *floor* is the revision below which history may be dropped. History is in three families: `log` has the changes
+//! by revision, `idx` the changes that superseded each key, and `gone` the deleted keys. Its space is freed in two steps:
+//! [`Rocks::drop_history`] unlinks whole files of `log`, and [`Rocks::stale`] lists the ranges to *rewrite* with a manual
+//! compaction, whose filters drop the rest. Large values are in `val`, and are deleted explicitly.
 
 use std::{
     path::{Path, PathBuf},
@@ -43,27 +48,27 @@ const READ_AHEAD_BYTES: usize = 512 << 10;
 
 /// `idx` is rewritten once one in this many of its revisions is below the floor. Each rewrite drops at least that
 /// share, so write amplification stays at four even if the floor rises in small steps.
-const REWRITE_PART: i64 = 4;
+const REWRITE_DIVISOR: i64 = 4;
 
 /// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
 const CHUNK_BYTES: u64 = 128 << 20;
 
-/// The usual size of the stamp of [`heads`].
+/// The usual size of the *stamp*: a copy of the applied position, which shows that [`Family::Heads`] is current ([`heads`]).
 const STAMP_BYTES: usize = 256;
 
 type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, Db>;
 
 pub(crate) struct Rocks {
     families: Families,
-    without_log: WriteOptions,
+    without_wal: WriteOptions,
     only_flushed: ReadOptions,
     /// The floor used by the compaction filters.
     floor: Arc<AtomicI64>,
     /// The floor at the last rewrite of history.
-    rewritten: AtomicI64,
+    rewritten_floor: AtomicI64,
     unflushed: Unflushed,
     /// Bytes of the large values that were deleted since `val` was last rewritten.
-    released: AtomicU64,
+    released_bytes: AtomicU64,
     /// Whether [`Family::Heads`] is in use. If not, it reads as empty and gets no stamp.
     has_heads: AtomicBool,
     /// Must be the last field, so that it is dropped after the database is closed.
@@ -95,12 +100,13 @@ impl Rocks {
     pub(crate) fn open(path: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
         require_current_file(path)?;
         manifest::check(path)?;
-        let rocks = Self::with(path, options, cache, |store, families| Db::open_cf_descriptors(store, path, families))?;
+        let rocks =
+            Self::open_with(path, options, cache, |store, families| Db::open_cf_descriptors(store, path, families))?;
 
         if heads::is_current(&rocks.families).map_err(|error| open_error(path, &error))? {
             rocks.has_heads.store(true, Ordering::Relaxed);
         } else {
-            heads::discard(&rocks.families, &rocks.without_log).map_err(|error| open_error(path, &error))?;
+            heads::discard(&rocks.families, &rocks.without_wal).map_err(|error| open_error(path, &error))?;
         }
         Ok(rocks)
     }
@@ -116,7 +122,7 @@ impl Rocks {
             return Err(OpenError::corrupt(path, "the file CURRENT is missing"));
         }
         manifest::check(path)?;
-        Self::with(path, options, cache, |store, families| {
+        Self::open_with(path, options, cache, |store, families| {
             store.create_if_missing(false);
             store.create_missing_column_families(false);
             store.set_db_log_dir(log_dir);
@@ -124,7 +130,7 @@ impl Rocks {
         })
     }
 
-    fn with(
+    fn open_with(
         path: &Path,
         options: &EngineOptions,
         cache: &Cache,
@@ -136,22 +142,25 @@ impl Rocks {
             open(&mut tuning::store(options, cache), families)
         })
         .map_err(|error| open_error(path, &error))?;
+
+        // Keep older versions, which do not know the optional families, from opening this store.
         if Family::STORED.into_iter().any(|family| family.is_optional() && families.get(family).is_some()) {
             families.raise_format()?;
         }
-        let mut without_log = WriteOptions::default();
-        without_log.disable_wal(true);
+
+        let mut without_wal = WriteOptions::default();
+        without_wal.disable_wal(true);
         let mut only_flushed = ReadOptions::default();
         only_flushed.set_read_tier(ReadTier::Persisted);
         let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
         Ok(Self {
             families,
-            without_log,
+            without_wal,
             only_flushed,
             floor,
-            rewritten: AtomicI64::new(0),
+            rewritten_floor: AtomicI64::new(0),
             unflushed: Unflushed::default(),
-            released: AtomicU64::new(0),
+            released_bytes: AtomicU64::new(0),
             has_heads: AtomicBool::new(false),
             dir,
         })
@@ -162,15 +171,16 @@ impl Rocks {
         let mut moved = IngestExternalFileOptions::default();
         moved.set_move_files(true);
         for family in Family::STORED {
-            let own: Vec<_> = tables.iter().filter(|(of, _)| *of == family).map(|(_, path)| path).collect();
-            if !own.is_empty() {
+            let family_files: Vec<_> = tables.iter().filter(|(of, _)| *of == family).map(|(_, path)| path).collect();
+            if !family_files.is_empty() {
                 self.db()
-                    .ingest_external_file_cf_opts(self.families.get_or_create(family), &moved, own)
+                    .ingest_external_file_cf_opts(self.families.get_or_create(family), &moved, family_files)
                     .unwrap_or_else(|error| failed("ingest tables", &error));
             }
         }
     }
 
+    /// Checks the size of each table that the manifest lists, and counts the table files that it does not list.
     pub(crate) fn unlisted_tables(&self) -> Result<usize, OpenError> {
         let path = &self.dir.path;
         let listed = self.db().live_files().map_err(|error| open_error(path, &error))?;
@@ -187,11 +197,10 @@ impl Rocks {
                 }
             }
         }
+
         let files = std::fs::read_dir(path).map_err(|error| OpenError::io(path, &error))?.flatten();
-        Ok(files
-            .filter(|file| file.file_name().to_string_lossy().ends_with(".sst"))
-            .count()
-            .saturating_sub(listed.len()))
+        let on_disk = files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst")).count();
+        Ok(on_disk.saturating_sub(listed.len()))
     }
 
     /// Marks this store as replaced. Its files are deleted when the last reader drops it.
@@ -225,7 +234,12 @@ impl Rocks {
         let head_bytes = batch.head_bytes();
         let mut writes =
             WriteBatch::with_capacity_bytes(batch.bytes() + head_bytes + STAMP_BYTES + 12 * (1 + batch.keys()));
-        let needs_stamp = self.has_heads.fetch_or(head_bytes > 0, Ordering::Relaxed) || head_bytes > 0;
+
+        // From the first batch that writes a head on, every new applied position is stamped.
+        let writes_heads = head_bytes > 0;
+        let had_heads = self.has_heads.fetch_or(writes_heads, Ordering::Relaxed);
+        let needs_stamp = had_heads || writes_heads;
+
         let mut written = PerFamily::<u64>::default();
         for (family, key, value) in batch.into_writes() {
             written[family as usize] += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
@@ -233,7 +247,7 @@ impl Rocks {
                 && value.is_none()
                 && let Ok(Key::Val(id)) = Key::decode(family, &key)
             {
-                self.released.fetch_add(id.bytes.into(), Ordering::Relaxed);
+                self.released_bytes.fetch_add(id.bytes.into(), Ordering::Relaxed);
             }
             if needs_stamp
                 && family == Family::Meta
@@ -248,7 +262,8 @@ impl Rocks {
                 None => writes.delete_cf(family, key),
             }
         }
-        self.db().write_opt(writes, &self.without_log).unwrap_or_else(|error| failed("write a batch", &error));
+
+        self.db().write_opt(writes, &self.without_wal).unwrap_or_else(|error| failed("write a batch", &error));
         self.unflushed.add(&written);
     }
 
@@ -268,23 +283,25 @@ impl Rocks {
         value.unwrap_or_else(|error| failed("read flushed data", &error)).map(|value| Bytes::copy_from_slice(&value))
     }
 
+    /// Raises the floor, and deletes the files of `log` that lie entirely below it.
     pub(crate) fn drop_history(&self, floor: Revision) {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
         let Some(last) = last_droppable(floor) else { return };
         let last = last.encode();
-        let goes = |file: &LiveFile| {
+        let is_droppable = |file: &LiveFile| {
             file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
         };
         // Hold the files open so that they are freed gradually. RocksDB frees any others all at once.
-        let tables = self.live_files().into_iter().filter(goes).take(removal::MAX_WAITING);
+        let tables = self.live_files().into_iter().filter(is_droppable).take(removal::MAX_WAITING);
         let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
         // The upper bound is *inclusive*, so it must be a droppable key.
         self.db()
-            .delete_file_in_range_cf(self.required(Family::Log), &FIRST.encode(), &last)
+            .delete_file_in_range_cf(self.required(Family::Log), &FIRST_LOG_KEY.encode(), &last)
             .unwrap_or_else(|error| failed("drop history", &error));
         held.into_iter().for_each(removal::release);
     }
 
+    /// Raises the floor, and returns the ranges to rewrite, if that is worthwhile. Assumes that the caller compacts them.
     pub(crate) fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
         let Some(last) = last_droppable(floor) else { return Vec::new() };
@@ -293,27 +310,40 @@ impl Rocks {
         if values.is_empty() && !self.worth_rewriting(floor) {
             return Vec::new();
         }
-        self.rewritten.fetch_max(floor.0, Ordering::Relaxed);
+
+        self.rewritten_floor.fetch_max(floor.0, Ordering::Relaxed);
+        // `log` is ordered by revision, so only its start is stale. `idx` and `gone` are ordered by key.
         let to = Some(last.encode());
         let overlaps = |file: &&LiveFile| file.column_family_name == Family::Log.name() && file.start_key <= to;
         let bytes = files.iter().filter(overlaps).map(|file| file.size as u64).sum();
-        let mut chunks = vec![CompactionRange { family: Family::Log, from: None, to, bytes }];
-        chunks.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| compaction_ranges_of(family, &files)));
-        chunks.extend(values);
-        chunks
+        let mut ranges = vec![CompactionRange { family: Family::Log, from: None, to, bytes }];
+        ranges.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| compaction_ranges_of(family, &files)));
+        ranges.extend(values);
+        ranges
     }
 
     /// Returns the ranges of `val` below `floor` once a quarter of its values or bytes are deleted. The count of values
     /// survives a restart, and the bytes account for values of different sizes.
     fn stale_values(&self, floor: Revision, files: &[LiveFile]) -> Vec<CompactionRange> {
-        let own = files.iter().filter(|file| file.column_family_name == Family::Val.name());
-        let (entries, deletes) =
-            own.fold((0, 0), |sums, file| (sums.0 + file.num_entries, sums.1 + file.num_deletions));
-        let is_much = |part: u64, all: u64| part * REWRITE_PART.unsigned_abs() >= all;
-        let many_bytes = || self.value_bytes().is_some_and(|all| is_much(self.released.load(Ordering::Relaxed), all));
-        if deletes == 0 || !(is_much(deletes, entries.saturating_sub(deletes)) || many_bytes()) {
+        let mut entries = 0_u64;
+        let mut deletes = 0_u64;
+        for file in files.iter().filter(|file| file.column_family_name == Family::Val.name()) {
+            entries += file.num_entries;
+            deletes += file.num_deletions;
+        }
+        if deletes == 0 {
             return Vec::new();
         }
+
+        let is_large_share = |part: u64, all: u64| part * REWRITE_DIVISOR.unsigned_abs() >= all;
+        // RocksDB counts deletes among the entries.
+        let many_values = is_large_share(deletes, entries.saturating_sub(deletes));
+        let many_bytes =
+            || self.value_bytes().is_some_and(|all| is_large_share(self.released_bytes.load(Ordering::Relaxed), all));
+        if !many_values && !many_bytes() {
+            return Vec::new();
+        }
+
         let end = Some(Key::Val(ValueId { revision: floor, sub: Sub(0), bytes: 0 }).encode());
         let below = compaction_ranges_of(Family::Val, files).into_iter().filter(|range| range.from < end);
         below.map(|range| CompactionRange { to: range.to.or_else(|| end.clone()), ..range }).collect()
@@ -326,6 +356,8 @@ impl Rocks {
         properties.split(';').find_map(|property| property.trim().strip_prefix("raw value size=")?.parse().ok())
     }
 
+    /// Returns whether at least one in [`REWRITE_DIVISOR`] of the revisions that the last rewrite kept, or that were
+    /// written since, is below `floor`.
     fn worth_rewriting(&self, floor: Revision) -> bool {
         let mut log = self.db().raw_iterator_cf(self.required(Family::Log));
         log.seek_to_last();
@@ -334,8 +366,8 @@ impl Rocks {
             Some(Ok(Key::Log { revision, .. })) => revision.max(floor),
             _ => floor,
         };
-        let since = self.rewritten.load(Ordering::Relaxed);
-        floor.0 > since && (floor.0 - since).saturating_mul(REWRITE_PART) >= newest.0 - since
+        let since = self.rewritten_floor.load(Ordering::Relaxed);
+        floor.0 > since && (floor.0 - since).saturating_mul(REWRITE_DIVISOR) >= newest.0 - since
     }
 
     pub(crate) fn compaction_ranges(&self) -> Vec<CompactionRange> {
@@ -345,28 +377,30 @@ impl Rocks {
         Family::STORED.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
     }
 
+    /// Returns the ranges of each family whose estimated garbage exceeds `threshold` of the bytes to rewrite.
     pub(crate) fn ranges_with_garbage(&self, threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
         let files = self.live_files();
         let floor = Revision(self.floor.load(Ordering::Relaxed));
         let mut ranges = Vec::new();
         for family in Family::STORED {
-            let mut own: Vec<_> = files.iter().filter(|file| file.column_family_name == family.name()).collect();
+            let mut family_files: Vec<_> =
+                files.iter().filter(|file| file.column_family_name == family.name()).collect();
             let garbage = match family {
                 Family::Log => {
                     let to = last_droppable(floor).map(|last| last.encode());
-                    own.retain(|file| file.start_key <= to);
-                    let bytes = garbage::bytes_of(&own);
-                    if garbage::below_floor(&own, floor) > threshold(bytes) {
+                    family_files.retain(|file| file.start_key <= to);
+                    let bytes = garbage::bytes_of(&family_files);
+                    if garbage::below_floor(&family_files, floor) > threshold(bytes) {
                         ranges.push(CompactionRange { family, from: None, to, bytes });
                     }
                     continue;
                 }
                 // These are small, and `stale` keeps their garbage below a quarter.
                 Family::Idx | Family::Gone => continue,
-                Family::Val => garbage::deleted(&own).max(self.released.load(Ordering::Relaxed)),
-                _ => garbage::overwritten(&own),
+                Family::Val => garbage::deleted(&family_files).max(self.released_bytes.load(Ordering::Relaxed)),
+                _ => garbage::overwritten(&family_files),
             };
-            if garbage > threshold(garbage::bytes_of(&own)) {
+            if garbage > threshold(garbage::bytes_of(&family_files)) {
                 ranges.extend(compaction_ranges_of(family, &files));
             }
         }
@@ -387,9 +421,9 @@ impl Rocks {
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let Some(family) = self.families.get(range.family) else { return };
         let _frozen = self.families.freeze();
-        // Ranges are compacted from the last to the first.
+        // The reclaim stage compacts ranges from the last to the first, so the one without a lower bound ends the rewrite.
         if range.family == Family::Val && range.from.is_none() {
-            self.released.store(0, Ordering::Relaxed);
+            self.released_bytes.store(0, Ordering::Relaxed);
         }
         self.db().compact_range_cf_opt(family, range.from.as_deref(), range.to.as_deref(), &options);
     }
@@ -424,24 +458,25 @@ impl Rocks {
 /// Splits a family into ranges by grouping the files of its deepest level. Data in higher levels or memtables is
 /// compacted with the range that it overlaps.
 fn compaction_ranges_of(family: Family, files: &[LiveFile]) -> Vec<CompactionRange> {
-    let own = || files.iter().filter(|file| file.column_family_name == family.name());
-    let deepest = own().map(|file| file.level).max();
-    let mut chunks = Vec::new();
+    let family_files = || files.iter().filter(|file| file.column_family_name == family.name());
+    let deepest = family_files().map(|file| file.level).max();
+    let mut ranges = Vec::new();
     let mut from = None;
     let mut bytes = 0;
-    for file in own().filter(|file| Some(file.level) == deepest) {
+    for file in family_files().filter(|file| Some(file.level) == deepest) {
         bytes += file.size as u64;
         if bytes >= CHUNK_BYTES {
-            chunks.push(CompactionRange { family, from: from.take(), to: file.end_key.clone(), bytes });
-            (from, bytes) = (file.end_key.clone(), 0);
+            ranges.push(CompactionRange { family, from: from.take(), to: file.end_key.clone(), bytes });
+            from = file.end_key.clone();
+            bytes = 0;
         }
     }
-    chunks.push(CompactionRange { family, from, to: None, bytes });
-    chunks
+    ranges.push(CompactionRange { family, from, to: None, bytes });
+    ranges
 }
 
 /// Sorts before all changes.
-const FIRST: Key<'static> = Key::Log { revision: Revision(0), sub: Sub(0) };
+const FIRST_LOG_KEY: Key<'static> = Key::Log { revision: Revision(0), sub: Sub(0) };
 
 /// Returns the last droppable key of `log`, if any.
 fn last_droppable(floor: Revision) -> Option<Key<'static>> {
@@ -508,8 +543,8 @@ impl RawView for RocksView {
     fn get_each(&self, family: Family, keys: &mut dyn Iterator<Item = &[u8]>) -> Vec<Option<Bytes>> {
         let rocks = self.borrow_owner();
         let Some(family) = rocks.families.get(family) else { return keys.map(|_| None).collect() };
-        let seen = &self.borrow_dependent().get;
-        let values = rocks.db().batched_multi_get_cf_opt(family, keys, false, seen);
+        let options = &self.borrow_dependent().get;
+        let values = rocks.db().batched_multi_get_cf_opt(family, keys, false, options);
         let value = |value: Result<Option<DBPinnableSlice<'_>>, _>| {
             value.unwrap_or_else(|error| failed("read keys", &error)).map(|value| Bytes::copy_from_slice(&value))
         };

@@ -38,7 +38,7 @@ pub(crate) fn open_error(path: &Path, error: &rocksdb::Error) -> OpenError {
 }
 
 /// Adds the path to the error of a file operation.
-pub(crate) fn on<T>(path: &Path, done: io::Result<T>) -> Result<T, OpenError> {
+pub(crate) fn with_path<T>(path: &Path, done: io::Result<T>) -> Result<T, OpenError> {
     done.map_err(|error| OpenError::io(path, &error))
 }
 

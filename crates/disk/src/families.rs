@@ -31,6 +31,7 @@ pub(crate) struct Families {
     open: Open,
     /// Also keeps the caches and filters of a family that is created later alive for as long as the database.
     options: [Options; Family::STORED.len()],
+    /// Locked exclusively to create a family, and shared by [`Families::freeze`].
     creation: RwLock<()>,
     format_guard: Option<Arc<dyn FormatGuard>>,
 }
@@ -57,6 +58,7 @@ impl Families {
         Ok(Self { open, options, creation: RwLock::default(), format_guard })
     }
 
+    /// Records that the store has optional families, so that older versions refuse to open it.
     pub(crate) fn raise_format(&self) -> Result<(), OpenError> {
         self.format_guard.as_ref().map_or(Ok(()), |guard| guard.raise_format())
     }

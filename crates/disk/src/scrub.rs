@@ -19,7 +19,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The progress of one scrub.
 pub(crate) struct RocksScrub {
     path: PathBuf,
-    family: usize,
+    /// The position in [`Family::STORED`] of the family being read.
+    family_index: usize,
     resume_key: Vec<u8>,
 }
 
@@ -29,7 +30,7 @@ impl Scrub for RocksScrub {
     }
 
     fn is_done(&self) -> bool {
-        self.family == Family::STORED.len()
+        self.family_index == Family::STORED.len()
     }
 
     fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
@@ -44,7 +45,7 @@ impl Scrub for RocksScrub {
         };
 
         // Errors such as too many open files do not justify discarding the state.
-        tracing::warn!(target: "conclave", problem, family = Family::STORED[self.family].name(), "scrub skipped a table");
+        tracing::warn!(target: "conclave", problem, family = Family::STORED[self.family_index].name(), "scrub skipped a table");
         self.next_family();
         Ok(())
     }
@@ -52,11 +53,11 @@ impl Scrub for RocksScrub {
 
 impl RocksScrub {
     pub(crate) fn of(path: &Path) -> Self {
-        Self { path: path.to_owned(), family: 0, resume_key: Vec::new() }
+        Self { path: path.to_owned(), family_index: 0, resume_key: Vec::new() }
     }
 
     fn next_family(&mut self) {
-        self.family += 1;
+        self.family_index += 1;
         self.resume_key = Vec::new();
     }
 
@@ -75,7 +76,7 @@ impl RocksScrub {
 
         let mut bytes_read = 0;
         let mut bytes_at_last_pause = 0;
-        while let Some(family) = Family::STORED.get(self.family) {
+        while let Some(family) = Family::STORED.get(self.family_index) {
             let Some(handle) = db.cf_handle(family.name()) else {
                 self.next_family();
                 continue;

@@ -30,7 +30,7 @@ use conclave_storage::{
 };
 use rocksdb::Cache;
 
-use crate::{database::Rocks, error::on, scrub::RocksScrub, tables::TableWriter, tuning};
+use crate::{database::Rocks, error::with_path, scrub::RocksScrub, tables::TableWriter, tuning};
 
 const TABLES: &str = "tables";
 const NEXT: &str = "next";
@@ -44,13 +44,13 @@ pub(crate) struct Stores {
 
 impl Stores {
     pub(crate) fn open(path: &Path, options: &EngineOptions) -> Result<Self, OpenError> {
-        on(path, fs::create_dir_all(path))?;
+        with_path(path, fs::create_dir_all(path))?;
         let Layout { number, leftovers } = Layout::scan(path)?;
         let cache = tuning::cache(options);
         let store = Rocks::open(&store_dir(path, number), options, &cache)?;
-        // Remove leftovers only while holding the lock, or they could belong to a running process.
-        for leftovers in leftovers {
-            remove(&leftovers)?;
+        // Remove leftovers only while holding the open store's lock, or they could belong to a running process.
+        for leftover in leftovers {
+            remove(&leftover)?;
         }
         Ok(Self::of(path, options, cache, store))
     }
@@ -76,15 +76,18 @@ impl Stores {
         let next = self.path.join(NEXT);
         let written = tables.finish()?;
         Rocks::open(&next, &self.options, &self.cache)?.ingest(&written.0);
-        let index = store_dir(&self.path, Layout::scan(&self.path)?.number + 1);
+
+        // Giving the store the highest number is the commit point.
+        let numbered = store_dir(&self.path, Layout::scan(&self.path)?.number + 1);
         sync(&next)?;
-        on(&index, fs::rename(&next, &index))?;
+        with_path(&numbered, fs::rename(&next, &numbered))?;
         sync(&self.path)?;
+
         // A crash before this leaves a good store marked, which is safer than a bad one unmarked.
         MARKER_FILES.iter().try_for_each(|marker| remove(&self.path.join(marker)))?;
         sync(&self.path)?;
 
-        let store = Rocks::open(&index, &self.options, &self.cache)?;
+        let store = Rocks::open(&numbered, &self.options, &self.cache)?;
         self.current.swap(Arc::new(store)).retire();
         Ok(())
     }
@@ -194,13 +197,14 @@ impl Layout {
         let mut numbers = Vec::new();
         let mut files = Vec::new();
         let mut leftovers = Vec::new();
-        for entry in on(path, fs::read_dir(path))? {
-            let entry = on(path, entry)?;
+        for entry in with_path(path, fs::read_dir(path))? {
+            let entry = with_path(path, entry)?;
             let name = entry.file_name().to_string_lossy().into_owned();
+            // Markers describe the current store, so they are no leftovers, except with a planted defect for tests.
             if MARKER_FILES.contains(&name.as_str()) && !mutants::is(Mutant::FenceLostAfterSnapshot) {
                 continue;
             }
-            if !on(path, entry.file_type())?.is_dir() {
+            if !with_path(path, entry.file_type())?.is_dir() {
                 files.push(entry.path());
             } else if let Ok(number) = name.parse() {
                 numbers.push(number);
@@ -208,9 +212,11 @@ impl Layout {
                 leftovers.push(entry.path());
             }
         }
+
         numbers.sort_unstable();
         let number = numbers.pop();
         if number.is_some() {
+            // The files at the top level are those of the first store, which has been replaced.
             leftovers.extend(files);
         }
         leftovers.extend(numbers.into_iter().map(|older| store_dir(path, older)));
@@ -221,10 +227,10 @@ impl Layout {
 fn remove(path: &Path) -> Result<(), OpenError> {
     match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => on(path, removed),
+        removed => with_path(path, removed),
     }
 }
 
 fn sync(dir: &Path) -> Result<(), OpenError> {
-    on(dir, File::open(dir).and_then(|dir| dir.sync_all()))
+    with_path(dir, File::open(dir).and_then(|dir| dir.sync_all()))
 }

@@ -21,7 +21,7 @@ use rocksdb::{Cache, Options, SstFileWriter};
 use self_cell::self_cell;
 
 use crate::{
-    error::{on, write_error},
+    error::{with_path, write_error},
     tuning,
 };
 
@@ -55,7 +55,7 @@ impl TableWriter {
         let options = options.clone();
         let cache = cache.clone();
         let write = move || {
-            on(&path, std::fs::create_dir_all(&path))?;
+            with_path(&path, std::fs::create_dir_all(&path))?;
             let mut tables = Tables { dir: path, options, cache, open: None, files: TableFiles(Vec::new()) };
             batches.iter().flatten().try_for_each(|(family, key, value)| tables.add(family, &key, &value))?;
             tables.close()?;
@@ -63,7 +63,7 @@ impl TableWriter {
         };
         let stop_unless_full = |error| if matches!(error, OpenError::Full(_)) { error } else { error.stop() };
         let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || write().map_err(stop_unless_full));
-        Ok(Self { batch: Vec::new(), batch_bytes: 0, running: Some((queue, on(dir, thread)?)), outcome: None })
+        Ok(Self { batch: Vec::new(), batch_bytes: 0, running: Some((queue, with_path(dir, thread)?)), outcome: None })
     }
 
     /// Adds an entry. Keys must ascend within a family, and families must not interleave.
@@ -79,7 +79,10 @@ impl TableWriter {
     fn send(&mut self) {
         let batch = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
-        if self.running.as_ref().is_some_and(|(queue, _)| queue.send(batch).is_err()) {
+
+        // After the thread has failed, records are discarded. `outcome` holds the error.
+        let Some((queue, _)) = &self.running else { return };
+        if queue.send(batch).is_err() {
             self.join();
         }
     }
@@ -134,19 +137,21 @@ self_cell!(
     }
 );
 
+/// The state of the writing thread.
 struct Tables {
     dir: PathBuf,
     options: EngineOptions,
     cache: Cache,
-    open: Option<Open>,
+    open: Option<OpenTable>,
     files: TableFiles,
 }
 
-struct Open {
+struct OpenTable {
     family: Family,
     table: Table,
+    /// A second handle of the table's file, to sync it while it is written.
     file: File,
-    synced: u64,
+    synced_bytes: u64,
 }
 
 impl Tables {
@@ -154,18 +159,22 @@ impl Tables {
         if self.open.as_ref().is_some_and(|open| open.family != family) {
             self.close()?;
         }
-        let mut open = self.open.take().map_or_else(|| self.begin(family), Ok)?;
+        let mut open = match self.open.take() {
+            Some(open) => open,
+            None => self.begin(family)?,
+        };
+
         let size = open.table.with_dependent_mut(|_, table| table.put(key, value).map(|()| table.file_size()));
         let size = size.map_err(|error| write_error("write a table", &error))?;
-        if size - open.synced >= SYNC_BYTES {
-            on(&self.dir, open.file.sync_data())?;
-            open.synced = size;
+        if size - open.synced_bytes >= SYNC_BYTES {
+            with_path(&self.dir, open.file.sync_data())?;
+            open.synced_bytes = size;
         }
         self.open = Some(open);
         if size >= TABLE_BYTES { self.close() } else { Ok(()) }
     }
 
-    fn begin(&mut self, family: Family) -> Result<Open, OpenError> {
+    fn begin(&mut self, family: Family) -> Result<OpenTable, OpenError> {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let path = self.dir.join(format!("{}.sst", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)));
         self.files.0.push((family, path.clone()));
@@ -174,7 +183,7 @@ impl Tables {
             let table = SstFileWriter::create(options);
             table.open(&path).map(|()| table).map_err(|error| write_error("create a table", &error))
         })?;
-        Ok(Open { family, table, file: on(&path, File::open(&path))?, synced: 0 })
+        Ok(OpenTable { family, table, file: with_path(&path, File::open(&path))?, synced_bytes: 0 })
     }
 
     fn close(&mut self) -> Result<(), OpenError> {

@@ -50,6 +50,7 @@ pub(crate) fn cache(options: &EngineOptions) -> Cache {
     Cache::new_lru_cache_opts(&cache)
 }
 
+/// Returns the settings of the whole database.
 pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     let mut store = Options::default();
     store.create_if_missing(true);
@@ -82,6 +83,7 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store
 }
 
+/// Returns the settings of one family. Its compactions drop history below the revision in `floor`.
 pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, floor: &Arc<AtomicI64>) -> Options {
     // The crate has no setters for these options.
     let named = match family {
@@ -132,7 +134,7 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     }
     if matches!(family, Family::Log | Family::Idx | Family::Gone) {
         let name = CString::new(format!("conclave.history.{}", family.name())).expect("names hold no zero byte");
-        settings.set_compaction_filter_factory(History { family, name, floor: Arc::clone(floor) });
+        settings.set_compaction_filter_factory(HistoryFilterFactory { family, name, floor: Arc::clone(floor) });
     }
     settings
 }
@@ -141,7 +143,7 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
 /// fast as `cur`. One full memtable flushes all families, so those that lease expiry fills must not be small: with
 /// small ones, 100,000 leases take five flushes.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
-    let part = match family {
+    let divisor = match family {
         Family::Val => 3,
         Family::Log => 4,
         Family::Cur
@@ -156,7 +158,7 @@ fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
         | Family::Zk => 6,
         Family::Requests | Family::Auth | Family::Members => 48,
     };
-    (options.memtable_bytes / part).max(SMALLEST_MEMTABLE)
+    (options.memtable_bytes / divisor).max(SMALLEST_MEMTABLE)
 }
 
 fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
@@ -194,26 +196,26 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
 ///
 /// RocksDB's filters ignore snapshots, so history below the floor also vanishes from open views. The floor must
 /// therefore be a durable compacted revision, and past reads recheck the compacted revision.
-struct History {
+struct HistoryFilterFactory {
     family: Family,
     name: CString,
     floor: Arc<AtomicI64>,
 }
 
 /// A filter with the floor as of the start of its compaction.
-struct Below {
+struct HistoryFilter {
     family: Family,
     name: CString,
     floor: Revision,
 }
 
-impl CompactionFilterFactory for History {
-    type Filter = Below;
+impl CompactionFilterFactory for HistoryFilterFactory {
+    type Filter = HistoryFilter;
 
-    fn create(&mut self, _context: CompactionFilterContext) -> Below {
+    fn create(&mut self, _context: CompactionFilterContext) -> HistoryFilter {
         // No other memory is published with it, so the order does not matter.
         let floor = Revision(self.floor.load(Ordering::Relaxed));
-        Below { family: self.family, name: self.name.clone(), floor }
+        HistoryFilter { family: self.family, name: self.name.clone(), floor }
     }
 
     fn name(&self) -> &CStr {
@@ -221,7 +223,7 @@ impl CompactionFilterFactory for History {
     }
 }
 
-impl CompactionFilter for Below {
+impl CompactionFilter for HistoryFilter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> Decision {
         if history::droppable(self.family, key, value, self.floor) { Decision::Remove } else { Decision::Keep }
     }

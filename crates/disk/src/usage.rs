@@ -79,7 +79,10 @@ impl Usage {
         self.memtables.iter().sum()
     }
 
-    /// See [`conclave_storage::engine::Engine::logical_bytes`].
+    /// Estimates the size with each version counted once ([`conclave_storage::engine::Engine::logical_bytes`]).
+    ///
+    /// Large values and znodes are stored once, and count in full. Small values are stored up to twice, so the other
+    /// families count half, but their files at least as much as the current values alone.
     pub(crate) fn logical_bytes(&self) -> u64 {
         let files_once = stored_once(&self.files);
         let small_values = self.files[Family::Cur as usize].max((self.file_bytes() - files_once) / 2);

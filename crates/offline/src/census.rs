@@ -53,7 +53,7 @@ impl fmt::Display for Counts {
 #[derive(Debug, Default)]
 pub struct Census {
     pub keys: u64,
-    /// Lacks the services.
+    /// Lacks the services, which [`Census::counts`] derives from `service_by_key`.
     counts: Counts,
     service_by_key: BTreeMap<Vec<u8>, Box<str>>,
 }
@@ -86,6 +86,7 @@ impl Census {
             }
             Table::Leases => self.counts.leases += 1,
             Table::Users => self.counts.users += 1,
+            // Znodes are not counted one by one: a single record holds the tree's totals.
             Table::Znodes => Summary::of_record(stored_key, value).into_iter().for_each(|tree| self.set_tree(tree)),
             _ => {}
         }

@@ -170,17 +170,20 @@ impl EtcdPaths {
         if matches!(recorded, Ok(Some(Conversion { undoing: true, .. }))) {
             return Ok(Phase::Undoing);
         }
-        if !etcd::has_data(dir) || has_member(dir) && matches!(self.database().try_exists(), Ok(false)) {
+
+        let lacks_database = || matches!(self.database().try_exists(), Ok(false));
+        if !etcd::has_data(dir) || (has_member(dir) && lacks_database()) {
             // Without etcd's data, even a damaged record is no reason to fail.
             let was_converted = has_member(dir) && !matches!(recorded, Ok(None));
             return Ok(if was_converted { Phase::Converted } else { Phase::Unrelated });
         }
 
         let current = Conversion::new(dir)?;
-        // An interrupted conversion may have written the identity already.
+        // An interrupted conversion may have written the identity already. `may_begin` accepts such a directory.
         if !has_member(dir) || RestoreDir::may_begin(dir).is_ok() {
             return Ok(Phase::Unconverted);
         }
+        // The fingerprint of etcd's database changes with each of etcd's commits.
         if recorded?.is_none_or(|recorded| recorded.fingerprint != current.fingerprint) {
             return Ok(Phase::Forked);
         }

@@ -48,6 +48,7 @@ impl EtcdPaths {
         if !self.database().exists() {
             return Err(ConversionError::NoEtcdData(dir.clone()));
         }
+        // No conversion has begun, so there is nothing to undo.
         if phase == Phase::Unconverted && !etcd::is_blocked(dir) && Conversion::read(dir)?.is_none() {
             return Ok(Discarded::Nothing);
         }
@@ -79,17 +80,24 @@ impl EtcdPaths {
         let member = match StoppedMember::open(&self.data_dir) {
             Ok(member) => member,
             Err(DataDirError::Locked(dir)) => return Err(ConversionError::InUse(dir)),
+            // An unreadable directory may hold anything.
             Err(_) => return Ok(true),
         };
-        // Only the elected member has its own cluster as its origin.
+
+        // One member is elected to convert its data, and only it has its own cluster as its origin. Its log was created
+        // after the converted index, and those of the others at 0.
         let identity = member.identity();
         let origin = identity.origin.as_ref();
         let converted =
             origin.filter(|origin| origin.cluster == identity.cluster && origin.how != OriginKind::Recovered);
-        let first_index = converted.map_or(0, |origin| origin.index.0);
-        Ok(!member.log().is_ok_and(|log| log.last.0.0 == first_index))
+        let created_at = converted.map_or(0, |origin| origin.index.0);
+
+        let Ok(log) = member.log() else { return Ok(true) };
+        let (last_index, _) = log.last;
+        Ok(last_index.0 != created_at)
     }
 
+    /// Counts the writes since the conversion. Returns `None` if Conclave's files cannot be read.
     fn count_writes(&self, etcd_revision: i64) -> Option<Discarded> {
         let member = StoppedMember::open(&self.data_dir).ok()?;
         let (last_index, _) = member.log().ok()?.last;
@@ -100,8 +108,11 @@ impl EtcdPaths {
         let origin = member.identity().origin.as_ref().filter(|origin| origin.cluster == member.identity().cluster);
         // The store of a killed follower may predate the converted data, whose entries etcd has too.
         let applied = point.index.0.max(source.as_ref().map_or(0, |source| source.index));
-        let after =
-            source.map(|source| source.revision).or(origin.map(|origin| origin.revision.0)).unwrap_or(etcd_revision);
+        let after = match (source, origin) {
+            (Some(source), _) => source.revision,
+            (None, Some(origin)) => origin.revision.0,
+            (None, None) => etcd_revision,
+        };
         Some(Discarded::Writes {
             revisions: (point.revision.0 - after).max(0),
             after,

@@ -79,9 +79,10 @@ pub fn entries<I: LogIo>(
     to: LogIndex,
     each: &mut dyn FnMut(&LogEntry) -> bool,
 ) -> Result<(), ReadError> {
-    let end = log.last.0.next();
-    let mut next = from.max(log.base.0.next());
-    let to = to.min(end);
+    let (base_index, _) = log.base;
+    let (last_index, _) = log.last;
+    let mut next = from.max(base_index.next());
+    let to = to.min(last_index.next());
     while next < to {
         for entry in log.entries.read(next, to, BATCH_BYTES)? {
             next = entry.index.next();

@@ -122,8 +122,10 @@ impl Restore {
 
     /// Checks that the increments and options fit the file.
     fn check(&self, source: &Source) -> Result<(), RestoreFailed> {
-        self.increments.iter().try_for_each(|increments| increments.check(&source.held.meta))?;
-        self.cluster(&source.held, &source.held.point).map(drop)
+        if let Some(increments) = &self.increments {
+            increments.check(&source.held.meta)?;
+        }
+        self.derive_cluster(&source.held, &source.held.point).map(drop)
     }
 
     /// Fills and finishes the directory, or abandons it.
@@ -156,53 +158,69 @@ impl Restore {
         progress: &mut dyn FnMut(Stage, u64, u64),
     ) -> Result<Restored, RestoreFailed> {
         let engine = building.open_store(&conclave_disk::RocksDb, &EngineOptions::default())?;
-        // Replayed transactions may read past revisions.
-        let history = self.bump == 0 || self.increments.is_some();
+        // A bump discards the history, but replayed transactions may read past revisions first.
+        let with_history = self.bump == 0 || self.increments.is_some();
         let total = source.held.bytes;
-        let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
-        self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
+        let mut state = source.load(engine, with_history, &mut |at| progress(Stage::Writing, at, total))?;
+        if let Some(increments) = &self.increments {
+            increments.apply(&source.held.meta, &mut state)?;
+        }
+
         let point = Point::of_view(&state.read_view().view).expect("every entry was applied in full");
         if self.increments.is_some() {
             let census = Census::of_store(&state.read_view().view);
             source.held.keys = census.keys;
             source.held.counts = census.counts();
         }
-        let (origin, first) = self.cluster(&source.held, &point)?;
-        state.rebootstrap(&BootstrapParams { members: first.all.clone(), bump: self.bump });
+
+        let (origin, initial) = self.derive_cluster(&source.held, &point)?;
+        state.rebootstrap(&BootstrapParams { members: initial.all.clone(), bump: self.bump });
         drop(state);
-        make_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
-        Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
+        create_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
+        Ok(Restored {
+            cluster: initial.cluster(),
+            member: initial.this,
+            members: initial.all,
+            origin,
+            held: source.held,
+        })
     }
 
     /// Derives the new cluster from the file's state, advanced to `point`.
-    fn cluster(&self, held: &SnapshotSummary, point: &Point) -> Result<(Origin, InitialMembers), RestoreFailed> {
+    fn derive_cluster(
+        &self,
+        summary: &SnapshotSummary,
+        point: &Point,
+    ) -> Result<(Origin, InitialMembers), RestoreFailed> {
         let Point { index, term, revision, compacted, .. } = *point;
-        let after = BootstrapParams { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
-        let after = after.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
+        let bumped =
+            BootstrapParams { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
+        let bumped = bumped.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
         // Include the index, because entries can change the state without creating a revision.
-        let snapshot = if index == held.point.index { held.digest.clone() } else { format!("{}+{index}", held.digest) };
+        let snapshot =
+            if index == summary.point.index { summary.digest.clone() } else { format!("{}+{index}", summary.digest) };
         let origin = Origin {
             how: OriginKind::Restored { snapshot },
-            cluster: held.meta.cluster,
+            cluster: summary.meta.cluster,
             index,
             term,
             revision,
-            began: after.revision,
-            compacted: after.compacted,
-            unix_seconds: now(),
+            began: bumped.revision,
+            compacted: bumped.compacted,
+            unix_seconds: unix_seconds_now(),
             by: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let first = InitialMembers::of(&self.initial, &self.name, &self.token, &origin)?;
-        Ok((origin, first))
+        let initial = InitialMembers::of(&self.initial, &self.name, &self.token, &origin)?;
+        Ok((origin, initial))
     }
 }
 
-pub(super) fn now() -> u64 {
+pub(super) fn unix_seconds_now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// Creates an empty log that starts after `base` and has no vote.
-pub(super) fn make_log(dir: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
+pub(super) fn create_log(dir: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
     let options = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id, must_exist: false };
     let (mut log, _) = LogStore::open(RealIo::new(dir), options)?;
     Ok(log.start_after(base, term)?)

@@ -1,4 +1,7 @@
 //! Builds a member from the data directory of a stopped etcd member, next to etcd's files, which are only read.
+//!
+//! One member converts its data ([`EtcdDir::convert`]). The others start empty and receive that data as a snapshot,
+//! either as voters ([`EtcdDir::follow`]) or like newly added members ([`EtcdDir::prepare_to_join`]).
 
 use std::{
     fs::{self, File},
@@ -21,7 +24,7 @@ use conclave_storage::{
 
 use super::{
     RestoreFailed, Stage,
-    data_dir::{make_log, now},
+    data_dir::{create_log, unix_seconds_now},
     locked_file::LockedFile,
 };
 use crate::conversion::{ConversionError, EtcdPaths, files_with_extension, io_error};
@@ -56,7 +59,9 @@ impl EtcdDir {
     ) -> Result<Self, ConversionError> {
         let file = File::open(db).map_err(io_error(db))?;
         let file = LockedFile::try_shared(file).ok_or_else(|| ConversionError::EtcdRunning(db.to_owned()))?;
-        let mut database = EtcdFile::open(file, true).map_err(invalid(db))?;
+        // Only a saved snapshot ends with a digest. A member's database does not.
+        let digest_is_optional = true;
+        let mut database = EtcdFile::open(file, digest_is_optional).map_err(invalid(db))?;
         let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(invalid(db))?;
 
         let wal = read_wal(paths, database.consistent_index())?;
@@ -72,12 +77,12 @@ impl EtcdDir {
     /// The reasons why this member must not take part in a conversion.
     #[must_use]
     pub fn blockers(&self, drop_v2_keys: bool) -> Vec<ConversionError> {
-        let (_, own) = self.wal.ids();
-        let is_corrupt = self.contents.alarms.contains(&alarm::Alarm { kind: alarm::Kind::CORRUPT, member: own });
-        let is_member = self.membership.members.iter().any(|member| member.id == own);
+        let (_, local_id) = self.wal.ids();
+        let is_corrupt = self.contents.alarms.contains(&alarm::Alarm { kind: alarm::Kind::CORRUPT, member: local_id });
+        let is_member = self.membership.members.iter().any(|member| member.id == local_id);
         let blockers = [
             is_corrupt.then_some(ConversionError::CorruptAlarm),
-            (!is_member).then_some(ConversionError::NotAMember(own.0)),
+            (!is_member).then_some(ConversionError::NotAMember(local_id.0)),
             (self.may_have_v2_keys && !drop_v2_keys).then_some(ConversionError::V2Keys),
             etcd::check_names_are_free(&self.paths.data_dir).err().map(Into::into),
         ];
@@ -100,13 +105,22 @@ impl EtcdDir {
         drop(engine);
 
         let incarnation = rand::random();
-        make_log(&building.log_dir(), incarnation, (index, term), term)?;
+        create_log(&building.log_dir(), incarnation, (index, term), term)?;
 
         let (cluster, member) = self.wal.ids();
         let how = OriginKind::Restored { snapshot: self.contents.digest.clone() };
         let by = env!("CARGO_PKG_VERSION").to_owned();
-        let origin =
-            Origin { how, cluster, index, term, revision, began: revision, compacted, unix_seconds: now(), by };
+        let origin = Origin {
+            how,
+            cluster,
+            index,
+            term,
+            revision,
+            began: revision,
+            compacted,
+            unix_seconds: unix_seconds_now(),
+            by,
+        };
         let source = ConversionSource {
             attempt: rand::random(),
             cluster: cluster.0,
@@ -133,8 +147,8 @@ impl EtcdDir {
         options: &EngineOptions,
         log_dir: Option<&Path>,
     ) -> Result<(), ConversionError> {
-        let (_, own) = self.wal.ids();
-        let others: Vec<_> = source.voters.iter().copied().map(MemberId).filter(|id| *id != own).collect();
+        let (_, local_id) = self.wal.ids();
+        let others: Vec<_> = source.voters.iter().copied().map(MemberId).filter(|id| *id != local_id).collect();
         if others.is_empty() {
             return Err(ConversionError::InvalidMembers);
         }
@@ -147,7 +161,7 @@ impl EtcdDir {
         let incarnation = rand::random();
         let log = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id: incarnation, must_exist: false };
         LogStore::open(RealIo::new(&building.log_dir()), log).map_err(RestoreFailed::from)?;
-        // The clean-up relies on the flag, so each member sets it only when it has the data.
+        // `committed` allows etcd's files to be deleted, so each member sets it only when it has the data.
         self.finish(building, ConversionSource { committed: false, ..source }, incarnation, None)
     }
 
@@ -163,7 +177,9 @@ impl EtcdDir {
 
     fn begin(&self, log_dir: Option<&Path>) -> Result<RestoreDir, ConversionError> {
         let building = RestoreDir::begin(&self.paths.data_dir)?;
-        log_dir.map_or(Ok(()), |log_dir| building.link_log(log_dir))?;
+        if let Some(log_dir) = log_dir {
+            building.link_log(log_dir)?;
+        }
         Ok(building)
     }
 
@@ -178,7 +194,10 @@ impl EtcdDir {
         let dir = &self.paths.data_dir;
         etcd::block(dir)?;
         building.record_conversion_attempt(source.attempt)?;
-        let recorded = Conversion::read(dir)?.map_or_else(|| Conversion::new(dir), Ok)?;
+        let recorded = match Conversion::read(dir)? {
+            Some(recorded) => recorded,
+            None => Conversion::new(dir)?,
+        };
         Conversion { source: Some(source), ..recorded }.write(dir)?;
 
         // The etcd data shows that this is the member's own directory, so the checks of a first start are not needed.

@@ -77,26 +77,26 @@ pub struct SnapshotSummary {
 }
 
 impl SnapshotFile {
-    /// Opens a snapshot file. With `bare`, the trailer (length and SHA-256) is optional, but the snapshot's internal
-    /// checks still apply.
+    /// Opens a snapshot file. Its *trailer* holds the length and SHA-256. Without one, the snapshot's internal checks
+    /// still apply.
     ///
     /// # Errors
     /// Fails if the path is not a readable file.
-    pub(super) fn open(path: &Path, bare: bool) -> Result<Self, BadFile> {
-        let unread = |source| BadFile::Unread { path: path.to_owned(), source };
-        let file = File::open(path).map_err(unread)?;
-        let meta = file.metadata().map_err(unread)?;
+    pub(super) fn open(path: &Path, trailer_is_optional: bool) -> Result<Self, BadFile> {
+        let read_error = |source| BadFile::Unread { path: path.to_owned(), source };
+        let file = File::open(path).map_err(read_error)?;
+        let meta = file.metadata().map_err(read_error)?;
         if !meta.is_file() {
-            return Err(unread(std::io::Error::other("not a regular file")));
+            return Err(read_error(std::io::Error::other("not a regular file")));
         }
         let mut opened = Self { path: path.to_owned(), file, bytes: meta.len(), has_trailer: true };
-        if bare {
+        if trailer_is_optional {
             opened.has_trailer = opened.read_trailer()?.is_ok();
         }
         Ok(opened)
     }
 
-    fn unread(&self, source: std::io::Error) -> BadFile {
+    fn read_error(&self, source: std::io::Error) -> BadFile {
         BadFile::Unread { path: self.path.clone(), source }
     }
 
@@ -104,7 +104,7 @@ impl SnapshotFile {
         BadFile::Broken { path: self.path.clone(), reason }
     }
 
-    /// Creates a validator from the file's trailer.
+    /// Creates a validator from the file's trailer. The outer error is a failed read, and the inner one a bad trailer.
     fn read_trailer(&mut self) -> Result<Result<SavedValidator, InvalidSnapshot>, BadFile> {
         let mut tail = [0; SAVED_TAIL_BYTES];
         if self.bytes < tail.len() as u64 {
@@ -112,7 +112,7 @@ impl SnapshotFile {
         }
         let end = -(i64::try_from(tail.len()).expect("the length fits in memory"));
         let read = self.file.seek(SeekFrom::End(end)).and_then(|_| self.file.read_exact(&mut tail));
-        read.map_err(|source| self.unread(source))?;
+        read.map_err(|source| self.read_error(source))?;
         Ok(SavedValidator::new(self.bytes, &tail))
     }
 
@@ -126,22 +126,22 @@ impl SnapshotFile {
         visit: &mut dyn FnMut(Records) -> Result<(), BadFile>,
     ) -> Result<SnapshotSummary, BadFile> {
         let mut validator = if self.has_trailer {
-            FileValidator::Saved(Box::new(self.read_trailer()?.map_err(|reason| self.broken(reason))?))
+            FileValidator::WithTrailer(Box::new(self.read_trailer()?.map_err(|reason| self.broken(reason))?))
         } else {
-            FileValidator::Bare(Box::default())
+            FileValidator::WithoutTrailer(Box::default())
         };
         let snapshot_bytes = match &validator {
-            FileValidator::Saved(saved) => saved.snapshot_bytes(),
-            FileValidator::Bare(_) => self.bytes,
+            FileValidator::WithTrailer(saved) => saved.snapshot_bytes(),
+            FileValidator::WithoutTrailer(_) => self.bytes,
         };
 
-        self.file.rewind().map_err(|source| self.unread(source))?;
-        let mut summary = Summary::new(self.path.clone());
+        self.file.rewind().map_err(|source| self.read_error(source))?;
+        let mut summary = SummaryBuilder::new(self.path.clone());
         let mut chunk = vec![0; CHUNK_BYTES];
         let mut offset = 0;
         let mut sha = Context::new(&SHA256);
         loop {
-            let read = self.file.read(&mut chunk).map_err(|source| self.unread(source))?;
+            let read = self.file.read(&mut chunk).map_err(|source| self.read_error(source))?;
             if read == 0 {
                 break;
             }
@@ -169,36 +169,38 @@ impl SnapshotFile {
 }
 
 enum FileValidator {
-    Saved(Box<SavedValidator>),
-    Bare(Box<Checker>),
+    WithTrailer(Box<SavedValidator>),
+    WithoutTrailer(Box<Checker>),
 }
 
 impl FileValidator {
     fn push(&mut self, bytes: &[u8], visit: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         match self {
-            Self::Saved(saved) => saved.push(bytes, visit),
-            Self::Bare(checker) => checker.push(bytes, visit),
+            Self::WithTrailer(saved) => saved.push(bytes, visit),
+            Self::WithoutTrailer(checker) => checker.push(bytes, visit),
         }
     }
 
     fn finish(self) -> Result<SnapshotMeta, InvalidSnapshot> {
         match self {
-            Self::Saved(saved) => saved.finish(),
-            Self::Bare(checker) if checker.is_complete() => checker.meta().cloned().ok_or(InvalidSnapshot::Short),
-            Self::Bare(_) => Err(InvalidSnapshot::Short),
+            Self::WithTrailer(saved) => saved.finish(),
+            Self::WithoutTrailer(checker) if checker.is_complete() => {
+                checker.meta().cloned().ok_or(InvalidSnapshot::Short)
+            }
+            Self::WithoutTrailer(_) => Err(InvalidSnapshot::Short),
         }
     }
 }
 
 /// Collects counts and metadata from the records.
-struct Summary {
+struct SummaryBuilder {
     path: PathBuf,
     applied: Option<Bytes>,
     census: Census,
     alarms: Vec<Alarm>,
 }
 
-impl Summary {
+impl SummaryBuilder {
     fn new(path: PathBuf) -> Self {
         Self { path, applied: None, census: Census::default(), alarms: Vec::new() }
     }

@@ -109,8 +109,11 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
 fn decode_committed(logged: admin::LogEntry) -> Result<Committed, BadIncrement> {
     let admin::LogEntry { index, term, membership, data } = logged;
     let data = if membership { unwrap_change(&data).map_err(|_| BadIncrement::Damaged)? } else { Some(data) };
-    let entry =
-        data.filter(|data| !data.is_empty()).map(decode_entry).transpose().map_err(|_| BadIncrement::Damaged)?;
+    let entry = match data {
+        Some(data) if !data.is_empty() => Some(decode_entry(data).map_err(|_| BadIncrement::Damaged)?),
+        // Raft's own entries, which begin a term or leave a joint configuration, hold no command.
+        _ => None,
+    };
 
     let is_understood = |entry: &Entry| {
         entry.header.as_ref().is_none_or(|header| header.required_level <= LEVEL)
@@ -150,9 +153,10 @@ impl Increments {
             }
         })?;
 
+        let (applied, _) = state.applied();
         match self.until {
             Until::Revision(wanted) if wanted != revision(state) => Err(BadIncrement::Short(revision(state))),
-            Until::Index(wanted) if wanted != state.applied().0.0 => Err(BadIncrement::Gap(LogIndex(wanted))),
+            Until::Index(wanted) if wanted != applied.0 => Err(BadIncrement::Gap(LogIndex(wanted))),
             _ => Ok(()),
         }
     }
@@ -171,6 +175,7 @@ impl Increments {
         }
     }
 
+    /// Calls `visit` for each increment, after checking that its entries continue the snapshot's history.
     fn read(&self, snapshot: &SnapshotMeta, visit: &mut Visitor<'_>) -> Result<(), BadIncrement> {
         let mut file = BufReader::new(File::open(&self.file)?);
         let mut last_index = snapshot.index.0;

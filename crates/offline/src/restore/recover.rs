@@ -1,4 +1,12 @@
 //! Converts a cluster's last surviving member, in place, into the first member of a new cluster.
+//!
+//! 1. Check that the old cluster is dead.
+//! 2. Record the *successor*, the new IDs, in a marker file. No member starts in the directory while that exists.
+//! 3. Apply the whole log, and make this the only member in the state.
+//! 4. Create an empty log, and put it in place of the old one.
+//! 5. Write the new identity, and remove the marker.
+//!
+//! After a crash, the next attempt reads the successor from the marker and continues.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +35,7 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use super::data_dir::{RestoreFailed, make_log, now};
+use super::data_dir::{RestoreFailed, create_log, unix_seconds_now};
 
 /// Log bytes read and applied per batch.
 const BATCH_BYTES: u64 = 4 << 20;
@@ -62,7 +70,7 @@ pub struct Recovery {
     members: Vec<Member>,
     old: Identity,
     /// [`Recovery::check_peers`] has passed.
-    checked: bool,
+    peers_checked: bool,
 }
 
 enum Progress {
@@ -91,6 +99,7 @@ impl Recovery {
     pub fn open(path: &Path) -> Result<Self, RecoverFailed> {
         let (dir, successor) = DataDir::open_to_recover(path)?;
         let old = dir.identity().clone();
+        // An interrupted attempt has completed the new log, or has even written the new identity.
         if let Some(successor) = successor
             && (!dir.needs_successor_log() || old.incarnation == successor.incarnation)
         {
@@ -98,20 +107,22 @@ impl Recovery {
                 progress: Progress::LogInstalled(Box::new(dir), successor),
                 members: Vec::new(),
                 old,
-                checked: true,
+                peers_checked: true,
             });
         }
         if !old.initialised && old.origin.is_none() {
             return Err(RecoverFailed::Empty);
         }
 
+        // The member is only opened and never runs, so it needs no name or URLs.
         let config = NodeConfig::sole(path.to_owned(), "", "", "", EngineOptions::default());
         let mut offline =
             Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.into_offline()?;
         offline.state.set_watched(false);
         let commit = offline.commit;
         apply_to(&mut offline, commit)?;
-        if offline.state.conf_state().is_empty() || offline.last.0 == LogIndex(0) {
+        let (last_index, _) = offline.last;
+        if offline.state.conf_state().is_empty() || last_index == LogIndex(0) {
             return Err(RecoverFailed::Empty);
         }
 
@@ -121,7 +132,7 @@ impl Recovery {
             None => Progress::NotStarted(offline),
             Some(successor) => Progress::Interrupted(offline, successor),
         };
-        Ok(Self { progress, members, old, checked: successor.is_some() })
+        Ok(Self { progress, members, old, peers_checked: successor.is_some() })
     }
 
     /// Returns the member's old identity.
@@ -160,7 +171,7 @@ impl Recovery {
     /// If the cluster has a leader, or could elect one with this member.
     pub fn check_peers(&mut self, known: &BTreeMap<MemberId, PeerState>) -> Result<Vec<OldPeer>, RecoverFailed> {
         let peers = survivors::ensure_cluster_is_dead(self.old.cluster, &self.members, self.old.member, known)?;
-        self.checked = true;
+        self.peers_checked = true;
         Ok(peers)
     }
 
@@ -170,7 +181,7 @@ impl Recovery {
     /// # Errors
     /// If recovery fails or crashes partway, no member can start in the directory until it is repeated.
     pub fn run(mut self, bump: u64) -> Result<Recovered, RecoverFailed> {
-        if !self.checked {
+        if !self.peers_checked {
             self.check_peers(&BTreeMap::new())?;
         }
 
@@ -184,18 +195,19 @@ impl Recovery {
                 if marker.exists() {
                     return Err(RecoverFailed::Fenced(marker));
                 }
-                let successor = new_ids;
                 let position = offline.state.read_view().position;
                 let bumped = BootstrapParams { members: Vec::new(), bump }.position(position);
-                bumped.ok_or(RestoreFailed::Revision { revision: position.revision, bump })?;
-                offline.dir.begin_recovery(successor)?;
-                (*offline, successor)
+                if bumped.is_none() {
+                    return Err(RestoreFailed::Revision { revision: position.revision, bump }.into());
+                }
+                offline.dir.begin_recovery(new_ids)?;
+                (*offline, new_ids)
             }
         };
 
         // Apply the whole log, and make this the only member in the state.
-        let last = offline.last.0;
-        apply_to(&mut offline, last)?;
+        let (last_index, _) = offline.last;
+        apply_to(&mut offline, last_index)?;
         let urls = urls_of(&self.members, &[self.old.member, successor.member]);
         let params = BootstrapParams { members: vec![Member::initial(successor.member, urls)], bump: successor.bump };
         offline.state.rebootstrap(&params);
@@ -206,7 +218,7 @@ impl Recovery {
         let OfflineMember { dir, state, log, term, .. } = offline;
         drop((state, log));
         let log_dir = dir.make_successor_log()?;
-        make_log(&log_dir, successor.incarnation, base, term)?;
+        create_log(&log_dir, successor.incarnation, base, term)?;
         finish(dir, successor, &self.old, Some((base, position)))
     }
 
@@ -215,7 +227,13 @@ impl Recovery {
         let incarnation = rand::random();
         let urls = urls_of(&self.members, &[self.old.member]);
         let member = members::member_id(&urls, &format!("recovered {incarnation:016x}"));
-        Successor { cluster: members::cluster_id(&[member]), member, incarnation, bump, unix_seconds: now() }
+        Successor {
+            cluster: members::cluster_id(&[member]),
+            member,
+            incarnation,
+            bump,
+            unix_seconds: unix_seconds_now(),
+        }
     }
 }
 
@@ -237,7 +255,8 @@ fn apply_to(offline: &mut OfflineMember, last: LogIndex) -> Result<(), RecoverFa
     Ok(())
 }
 
-/// Gives the data directory its new identity.
+/// Gives the data directory its new identity. `known_position` is the state's last applied entry and its revisions.
+/// Without it, they are read from the store.
 fn finish(
     dir: DataDir,
     successor: Successor,
@@ -250,7 +269,7 @@ fn finish(
         // Only the marker file remains to be removed.
         identity.clone_from(old);
     } else {
-        let (base, position) = match known_position {
+        let ((index, term), position) = match known_position {
             Some(known) => known,
             None => {
                 let state = State::open(
@@ -259,12 +278,13 @@ fn finish(
                 (state.applied(), state.read_view().position)
             }
         };
+        // The state's revision already includes the bump.
         let old_revision = i64::try_from(successor.bump).map_or(position.revision.0, |bump| position.revision.0 - bump);
         identity.origin = Some(Origin {
             how: OriginKind::Recovered,
             cluster: old.cluster,
-            index: base.0,
-            term: base.1,
+            index,
+            term,
             revision: Revision(old_revision),
             began: position.revision,
             compacted: position.compacted,

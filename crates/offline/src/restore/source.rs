@@ -25,15 +25,16 @@ use crate::census::Census;
 
 /// A fully validated snapshot file of either format.
 pub struct Source {
+    /// What the file holds.
     pub held: SnapshotSummary,
     /// The old cluster's members. Set only for an etcd snapshot.
     pub members: Vec<Member>,
     path: PathBuf,
-    file: Kind,
+    file: Format,
 }
 
-enum Kind {
-    Snapshot(SnapshotFile),
+enum Format {
+    Conclave(SnapshotFile),
     Etcd(Box<EtcdFile<LockedFile>>),
 }
 
@@ -54,7 +55,7 @@ impl Source {
         (&file).take(64).read_to_end(&mut first_bytes).map_err(read_error)?;
         if !has_bolt_header(&first_bytes) {
             let held = snapshot.read(progress, &mut |_| Ok(()))?;
-            return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Snapshot(snapshot) });
+            return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Format::Conclave(snapshot) });
         }
 
         let Some(file) = LockedFile::try_shared(file) else {
@@ -76,7 +77,7 @@ impl Source {
             held,
             members: file.members().map_err(invalid)?,
             path: path.to_owned(),
-            file: Kind::Etcd(Box::new(file)),
+            file: Format::Etcd(Box::new(file)),
         })
     }
 
@@ -88,8 +89,8 @@ impl Source {
         progress: &mut dyn FnMut(u64),
     ) -> Result<State, BadFile> {
         let file = match &mut self.file {
-            Kind::Snapshot(file) => file,
-            Kind::Etcd(file) => {
+            Format::Conclave(file) => file,
+            Format::Etcd(file) => {
                 file.load(&engine, progress).map_err(|reason| BadFile::Etcd { path: self.path.clone(), reason })?;
                 return Ok(State::open(engine));
             }

@@ -11,15 +11,15 @@ use self_cell::self_cell;
 use super::{AuthValues, Cursor, Family, Key, Read, View, backend::BoxedCursor, writes::Writes};
 
 /// One lazily created cursor per family.
-pub(super) type Finders<'v> = [Option<BoxedCursor<'v>>; Family::STORED.len()];
-type SharedFinders<'v> = RefCell<Finders<'v>>;
+pub(super) type SeekCursors<'v> = [Option<BoxedCursor<'v>>; Family::STORED.len()];
+type SharedSeekCursors<'v> = RefCell<SeekCursors<'v>>;
 
 self_cell!(
     /// The newest view with reusable cursors. Creating a cursor costs more than seeking with one.
     struct Base {
         owner: View,
         #[not_covariant]
-        dependent: SharedFinders,
+        dependent: SharedSeekCursors,
     }
 );
 
@@ -41,7 +41,7 @@ impl Batch {
     #[must_use]
     pub fn new(base: View) -> Self {
         Self {
-            base: Base::new(base, |_| SharedFinders::default()),
+            base: Base::new(base, |_| SharedSeekCursors::default()),
             families: Default::default(),
             bytes: 0,
             digest: 0,
@@ -77,7 +77,10 @@ impl Batch {
             return Some(record.clone());
         }
 
-        let record = view.caches.prefetched.get(key, view.batches).unwrap_or_else(|| view.raw.get(Family::Cur, key))?;
+        let record = match view.caches.prefetched.get(key, view.batches) {
+            Some(prefetched) => prefetched?,
+            None => view.raw.get(Family::Cur, key)?,
+        };
         self.cold_reads.set(self.cold_reads.get() + 1);
         let (last_key, last_record) = last_read.get_or_insert_default();
         key.clone_into(last_key);
@@ -99,14 +102,17 @@ impl Batch {
     /// The result may stop early once the values total `enough` bytes. The exact point depends on the engine.
     #[must_use]
     pub fn get_each(&self, keys: &[Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
-        let own: Vec<_> = keys.iter().map(|key| self.own(key)).collect();
-        let requested: Vec<_> = keys.iter().zip(&own).filter_map(|(key, own)| own.is_none().then_some(key)).collect();
-        let mut found = self.base.borrow_owner().get_each(&requested, enough).into_iter();
-        own.into_iter().map_while(|own| own.cloned().or_else(|| found.next())).collect()
+        let pending: Vec<_> = keys.iter().map(|key| self.pending_write(key)).collect();
+        let unwritten: Vec<_> =
+            keys.iter().zip(&pending).filter_map(|(key, write)| write.is_none().then_some(key)).collect();
+        let mut from_base = self.base.borrow_owner().get_each(&unwritten, enough).into_iter();
+
+        // Merge both in the order of `keys`, up to where the base's results end.
+        pending.into_iter().map_while(|write| write.cloned().or_else(|| from_base.next())).collect()
     }
 
-    /// Returns this batch's own write to `key`, if any.
-    fn own(&self, key: &Key<'_>) -> Option<&Option<Bytes>> {
+    /// Returns this batch's write to `key`, if any. The inner `None` is a delete.
+    fn pending_write(&self, key: &Key<'_>) -> Option<&Option<Bytes>> {
         let writes = &self.families[key.family() as usize];
         if writes.is_empty() { None } else { writes.get(key.bytes().as_ref()) }
     }
@@ -132,12 +138,15 @@ impl Batch {
         let mut in_base = self.first_in_base(family, at);
         loop {
             match (writes.peek(), in_base) {
-                (Some((key, _)), Some(found)) if found.0 < **key => return Some(found),
+                (Some((key, _)), Some((base_key, value))) if base_key < **key => return Some((base_key, value)),
                 (Some((key, Some(value))), _) => return Some(((*key).clone(), value.clone())),
                 // The batch deletes this key, which hides it in the base too.
                 (Some((key, None)), found) => {
                     in_base = match found {
-                        Some(found) if found.0 == **key => self.first_in_base(family, &[key.as_slice(), &[0]].concat()),
+                        // Appending a zero byte gives the next possible key.
+                        Some((base_key, _)) if base_key == **key => {
+                            self.first_in_base(family, &[key.as_slice(), &[0]].concat())
+                        }
                         found => found,
                     };
                     writes.next();
@@ -148,7 +157,7 @@ impl Batch {
     }
 
     fn first_in_base(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
-        self.base.with_dependent(|view, finders| view.first_from(family, at, &mut finders.borrow_mut()))
+        self.base.with_dependent(|view, cursors| view.first_from(family, at, &mut cursors.borrow_mut()))
     }
 
     /// Returns the sum of the writes' checksums. The total over several batches does not depend on their boundaries.
@@ -197,7 +206,7 @@ impl Batch {
 
 impl Read for Batch {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        self.own(key).cloned().unwrap_or_else(|| match key {
+        self.pending_write(key).cloned().unwrap_or_else(|| match key {
             Key::Cur(key) => self.get_current(key),
             _ => self.base.borrow_owner().get(key),
         })
@@ -231,8 +240,9 @@ impl Read for Batch {
             let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
             match (writes.range(&[], upper).next_back(), in_base) {
                 (None, in_base) => return in_base,
-                (Some((key, _)), Some(in_base)) if *key < in_base.0 => return Some(in_base),
+                (Some((key, _)), Some((base_key, value))) if *key < base_key => return Some((base_key, value)),
                 (Some((key, Some(value))), _) => return Some((key.clone(), value.clone())),
+                // The batch deletes this key, so continue below it.
                 (Some((key, None)), _) => {
                     at.clone_from(key);
                     bound_is_open = true;

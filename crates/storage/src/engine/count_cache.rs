@@ -45,6 +45,7 @@ struct State {
     counts: Cache<CountKey, Count, Weight>,
     /// Views with fewer batches may show a store that has since been replaced.
     first_batch: u64,
+    /// History below this revision may have been dropped.
     floor: Revision,
 }
 
@@ -75,8 +76,9 @@ pub struct Counts<'v>(pub(super) &'v View);
 impl Counts<'_> {
     #[must_use]
     pub fn get(self, key: &CountKey) -> Option<Count> {
-        let state = lock(&self.0.caches.counts.0);
-        if self.0.batches < state.first_batch {
+        let Self(view) = self;
+        let state = lock(&view.caches.counts.0);
+        if view.batches < state.first_batch {
             return None;
         }
         state.counts.get(key).copied()
@@ -84,9 +86,10 @@ impl Counts<'_> {
 
     /// Stores a count, unless a newer one is stored or a scan of this view ended early.
     pub fn insert(self, key: CountKey, count: Count) {
-        let mut state = lock(&self.0.caches.counts.0);
+        let Self(view) = self;
+        let mut state = lock(&view.caches.counts.0);
         let is_newer = state.counts.peek(&key).is_none_or(|stored| stored.revision < count.revision);
-        if is_newer && self.0.batches >= state.first_batch && !self.0.has_given_up() {
+        if is_newer && view.batches >= state.first_batch && !view.has_given_up() {
             state.counts.insert(key, count);
         }
     }
@@ -95,6 +98,7 @@ impl Counts<'_> {
     /// history, so call this after reading those changes.
     #[must_use]
     pub fn has_history_after(self, revision: Revision) -> bool {
-        lock(&self.0.caches.counts.0).floor <= revision
+        let Self(view) = self;
+        lock(&view.caches.counts.0).floor <= revision
     }
 }

@@ -96,6 +96,7 @@ impl<'a> Merged<'a> {
             if self.base.valid() && self.base.key() < key.as_slice() {
                 return;
             }
+            // The overlay's put or delete hides the base's entry for the same key.
             if self.base.valid() && self.base.key() == key.as_slice() {
                 self.base.next();
             }

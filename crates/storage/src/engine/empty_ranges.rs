@@ -106,20 +106,26 @@ impl EmptyRanges {
         *state = State { families: Default::default(), batches: state.batches + 1 };
     }
 
-    /// Records a gap found in a view with at least `batches` batches.
-    pub(super) fn record(&self, family: Family, gap: &Gap, batches: u64) {
+    /// Records a gap found in a view with at least `view_batches` batches.
+    pub(super) fn record(&self, family: Family, gap: &Gap, view_batches: u64) {
         if gap.from.len().max(gap.end.key().map_or(0, <[u8]>::len)) > MAX_KEY_BYTES || !gap.end.is_after(&gap.from) {
             return;
         }
         let mut state = lock(&self.state);
-        let now = state.batches;
+        let latest_batch = state.batches;
         let ranges = &mut state.families[family as usize];
-        ranges.cover(gap, batches, now);
+        ranges.cover(gap, view_batches, latest_batch);
         ranges.evict();
     }
 
-    /// Returns the first part of `from..end` that may have entries in a view with at least `batches` batches.
-    pub(super) fn first_unknown(&self, family: Family, from: &[u8], end: &End, batches: u64) -> Option<(Vec<u8>, End)> {
+    /// Returns the first part of `from..end` that may have entries in a view with at least `view_batches` batches.
+    pub(super) fn first_unknown(
+        &self,
+        family: Family,
+        from: &[u8],
+        end: &End,
+        view_batches: u64,
+    ) -> Option<(Vec<u8>, End)> {
         let state = lock(&self.state);
         let ranges = &state.families[family as usize];
         let first = ranges.containing(from).map_or(from, |(start, _)| start);
@@ -127,10 +133,11 @@ impl EmptyRanges {
             ranges.0.range::<[u8], _>((Included(first), Unbounded)).take_while(|(start, _)| end.is_after(start));
 
         let mut from = from;
-        for (start, range) in overlapping.filter(|(_, range)| range.is_confirmed && range.since <= batches) {
+        for (start, range) in overlapping.filter(|(_, range)| range.is_confirmed && range.since <= view_batches) {
             if from < start.as_slice() {
                 return Some((from.to_vec(), End::Before(start.clone())));
             }
+            // Skip the empty range. Nothing follows an unbounded one.
             from = range.end.key()?;
         }
         end.is_after(from).then(|| (from.to_vec(), end.clone()))
@@ -157,6 +164,7 @@ impl Ranges {
         if start.as_slice() < key {
             self.0.insert(start, Range { end: End::Before(key.to_vec()), ..half });
         }
+        // Appending a zero byte gives the next possible key.
         let next = [key, &[0]].concat();
         if half.end.is_after(&next) {
             self.0.insert(next, half);
@@ -173,27 +181,27 @@ impl Ranges {
         }
     }
 
-    /// Watches all of a gap, and confirms the parts that were already watched at `batches`.
-    fn cover(&mut self, gap: &Gap, batches: u64, now: u64) {
+    /// Watches all of a gap, and confirms the parts that were already watched at `view_batches`.
+    fn cover(&mut self, gap: &Gap, view_batches: u64, latest_batch: u64) {
         self.split_at(&gap.from);
         if let Some(end) = gap.end.key() {
             self.split_at(end);
         }
 
         // Walk the gap from left to right. Each part is a known range, or the space before the next one.
-        let is_settled = |range: &Range| range.is_confirmed && range.since + MERGE_AFTER_BATCHES <= now;
+        let is_settled = |range: &Range| range.is_confirmed && range.since + MERGE_AFTER_BATCHES <= latest_batch;
         let mut parts = Vec::<(Vec<u8>, Range)>::new();
         let mut next = Some(gap.from.clone());
         while let Some(start) = next.filter(|start| gap.end.is_after(start)) {
             let mut range = self.0.remove(&start).unwrap_or_else(|| {
                 let following = self.0.range::<[u8], _>((Included(start.as_slice()), Unbounded)).next();
                 let end = following.map_or(End::Unbounded, |(key, _)| End::Before(key.clone())).min(gap.end.clone());
-                Range { end, is_confirmed: false, since: now, tombstones: gap.tombstones }
+                Range { end, is_confirmed: false, since: latest_batch, tombstones: gap.tombstones }
             });
-            if !range.is_confirmed && range.since <= batches {
-                // The view may include deletes after `batches`, but none after `now`.
+            if !range.is_confirmed && range.since <= view_batches {
+                // The view may include deletes after `view_batches`, but none after `latest_batch`.
                 range.is_confirmed = true;
-                range.since = now;
+                range.since = latest_batch;
             }
 
             next = range.end.key().map(<[u8]>::to_vec);
@@ -208,6 +216,7 @@ impl Ranges {
         self.0.extend(parts);
     }
 
+    /// Drops the ranges with the fewest tombstones once there are too many. It leaves some room, so that it sorts rarely.
     fn evict(&mut self) {
         if self.0.len() > MAX_RANGES {
             let mut all: Vec<_> = std::mem::take(&mut self.0).into_iter().collect();

@@ -19,6 +19,7 @@ const MAX_SCANS: usize = 64;
 struct Hint {
     /// The part of the hash that does not select the set.
     tag: u16,
+    /// The change's position within its revision.
     sub: u16,
     /// Revisions from the one that is read to the change. 0 marks an empty slot.
     distance: u32,
@@ -74,8 +75,10 @@ impl Hints {
         let (set, tag) = self.locate(key, revision);
 
         let mut sets = lock(&self.sets);
+        // The first hint allocates the table.
         sets.resize(self.set_count, [Hint::default(); WAYS]);
         let set = &mut sets[set];
+        // Drop the key's previous hint, or else the oldest, and put the new one first.
         let evicted = set.iter().position(|hint| hint.tag == tag).unwrap_or(WAYS - 1);
         set[..=evicted].rotate_right(1);
         set[0] = Hint { tag, sub, distance };

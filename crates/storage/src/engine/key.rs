@@ -10,19 +10,28 @@ use crate::types::{LeaseId, MemberId, Revision, Sub};
 /// One ordered key space inside the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
+    /// The current version of each user key.
     Cur,
+    /// The history of changes, by revision. This is not the Raft log.
     Log,
+    /// For each user key, the changes that superseded its versions.
     Idx,
+    /// Deleted user keys, for reads at past revisions.
     Gone,
+    /// The number of user keys in each of a series of key ranges.
     Count,
     Leases,
     LeaseKeys,
+    /// The outcomes of requests that had an idempotency key.
     Requests,
     Auth,
     Members,
     Meta,
+    /// Large values, which `cur` and `log` refer to.
     Val,
+    /// The large values that a compaction may delete, by revision.
     Superseded,
+    /// The ZooKeeper tree.
     Zk,
     /// User key → its record in `cur` without the value. An incomplete index that each member keeps for itself.
     Heads,
@@ -194,7 +203,7 @@ pub struct ValueId {
 
 impl ValueId {
     fn encode(self) -> Vec<u8> {
-        [&position(self.revision, self.sub)[..], &self.bytes.to_be_bytes()].concat()
+        [&encode_position(self.revision, self.sub)[..], &self.bytes.to_be_bytes()].concat()
     }
 
     fn decode(encoded: &[u8]) -> Option<Self> {
@@ -291,10 +300,10 @@ impl<'a> Key<'a> {
     pub fn bytes(&self) -> Cow<'_, [u8]> {
         match self {
             Self::Cur(key) | Self::Gone(key) | Self::Count(key) | Self::Zk(key) => Cow::Borrowed(key),
-            Self::Log { revision, sub } => Cow::Owned(position(*revision, *sub).to_vec()),
+            Self::Log { revision, sub } => Cow::Owned(encode_position(*revision, *sub).to_vec()),
             Self::Idx { key, revision, sub } => {
                 let mut bytes = Self::idx_prefix(key);
-                bytes.extend_from_slice(&position(*revision, *sub));
+                bytes.extend_from_slice(&encode_position(*revision, *sub));
                 Cow::Owned(bytes)
             }
             Self::Lease(id) => Cow::Owned(lease_bytes(*id).to_vec()),
@@ -354,7 +363,7 @@ impl<'a> Key<'a> {
             Family::Count => Some(Self::Count(bytes)),
             Family::Zk => Some(Self::Zk(bytes)),
             Family::Val => ValueId::decode(bytes).map(Self::Val),
-            Family::Superseded => superseded(bytes),
+            Family::Superseded => decode_superseded(bytes),
             Family::Log => split_position(bytes)
                 .filter(|(rest, ..)| rest.is_empty())
                 .map(|(_, revision, sub)| Self::Log { revision, sub }),
@@ -380,8 +389,8 @@ impl<'a> Key<'a> {
             Family::Meta => {
                 let named = MetaKey::ALL.into_iter().find(|key| key.name() == bytes).map(Self::Meta);
                 named
-                    .or_else(|| alarm(bytes))
-                    .or_else(|| member_version(bytes))
+                    .or_else(|| decode_alarm(bytes))
+                    .or_else(|| decode_member_version(bytes))
                     .or_else(|| bytes.strip_prefix(QUOTA).map(Self::Quota))
             }
         };
@@ -389,19 +398,19 @@ impl<'a> Key<'a> {
     }
 }
 
-fn superseded(bytes: &[u8]) -> Option<Key<'_>> {
+fn decode_superseded(bytes: &[u8]) -> Option<Key<'_>> {
     let (revision, value) = bytes.split_first_chunk()?;
     let revision = Revision(i64::try_from(u64::from_be_bytes(*revision)).ok()?);
     Some(Key::Superseded { revision, value: ValueId::decode(value)? })
 }
 
-fn alarm(bytes: &[u8]) -> Option<Key<'_>> {
+fn decode_alarm(bytes: &[u8]) -> Option<Key<'_>> {
     let (kind, member) = bytes.strip_prefix(ALARM)?.split_first_chunk::<4>()?;
     let kind = (u32::from_be_bytes(*kind) ^ (1 << 31)).cast_signed();
     Some(Key::Alarm { kind, member: MemberId(u64::from_be_bytes(member.try_into().ok()?)) })
 }
 
-fn member_version(bytes: &[u8]) -> Option<Key<'_>> {
+fn decode_member_version(bytes: &[u8]) -> Option<Key<'_>> {
     let member = bytes.strip_prefix(MEMBER_VERSION)?;
     Some(Key::MemberVersion(MemberId(u64::from_be_bytes(member.try_into().ok()?))))
 }
@@ -412,7 +421,7 @@ fn sortable(kind: i32) -> [u8; 4] {
 }
 
 /// Encodes (revision, sub) in twelve order-preserving bytes. Stored revisions are never negative.
-fn position(revision: Revision, sub: Sub) -> [u8; 12] {
+fn encode_position(revision: Revision, sub: Sub) -> [u8; 12] {
     let mut bytes = [0; 12];
     let revision = u64::try_from(revision.0).expect("a change has a positive revision");
     bytes[..8].copy_from_slice(&revision.to_be_bytes());
@@ -420,6 +429,7 @@ fn position(revision: Revision, sub: Sub) -> [u8; 12] {
     bytes
 }
 
+/// Decodes the position at the end of `bytes`. Also returns the bytes before it.
 fn split_position(bytes: &[u8]) -> Option<(&[u8], Revision, Sub)> {
     let (rest, sub) = bytes.split_last_chunk::<4>()?;
     let (rest, revision) = rest.split_last_chunk::<8>()?;
@@ -427,6 +437,7 @@ fn split_position(bytes: &[u8]) -> Option<(&[u8], Revision, Sub)> {
     Some((rest, Revision(revision), Sub(u32::from_be_bytes(*sub))))
 }
 
+/// The inverse of [`Key::idx_prefix`].
 fn unescape(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut key = Vec::with_capacity(bytes.len());
     let mut rest = bytes.iter();

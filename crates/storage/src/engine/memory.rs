@@ -64,7 +64,8 @@ struct MemoryState {
     /// The number of open views at each sequence.
     views: BTreeMap<u64, usize>,
     /// Entries with a version that was superseded at the given sequence, oldest first.
-    hidden: VecDeque<(u64, Family, Vec<u8>)>,
+    superseded: VecDeque<(u64, Family, Vec<u8>)>,
+    /// History below this revision may be dropped.
     floor: Revision,
     rng: ChaCha8Rng,
     counts: MemoryCounts,
@@ -143,7 +144,7 @@ impl Backend for MemoryEngine {
             state.counts.own_flushes += 1;
             state.flushed = state.sequence;
             if state.rng.random_ratio(1, COMPACT_ONE_IN) {
-                state.drop_history(Part::Some);
+                state.drop_history(Part::Random);
             }
         }
         state.prune_versions();
@@ -164,7 +165,7 @@ impl Backend for MemoryEngine {
     fn drop_history(&self, floor: Revision) {
         let mut state = self.lock();
         state.floor = state.floor.max(floor);
-        state.drop_history(Part::Some);
+        state.drop_history(Part::Random);
     }
 
     fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement> {
@@ -233,7 +234,7 @@ impl RawReplacement for MemoryReplacement {
     fn commit(self: Box<Self>) {
         let mut state = self.engine.lock();
         state.sequence += 1;
-        state.hide_all();
+        state.delete_all();
         for (family, key, value) in self.entries {
             state.set(family, key, Some(value));
         }
@@ -242,9 +243,10 @@ impl RawReplacement for MemoryReplacement {
     }
 }
 
+/// How much of the droppable history is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
-    Some,
+    Random,
     All,
 }
 
@@ -256,7 +258,7 @@ impl MemoryState {
             sequence: 0,
             flushed: 0,
             views: BTreeMap::new(),
-            hidden: VecDeque::new(),
+            superseded: VecDeque::new(),
             floor: Revision::NEVER,
             rng,
             counts: MemoryCounts::default(),
@@ -272,11 +274,12 @@ impl MemoryState {
             return;
         }
         if existed {
-            self.hidden.push_back((self.sequence, family, key.clone()));
+            self.superseded.push_back((self.sequence, family, key.clone()));
         }
         entries.entry(key).or_default().push((self.sequence, value));
     }
 
+    /// Returns the value visible at `sequence`, and counts the cost of reading it.
     fn read<'a>(&self, key: &[u8], versions: Option<&'a Versions>, sequence: u64) -> Option<&'a Bytes> {
         let value = versions.and_then(|versions| value_at(versions, sequence));
         self.bytes_read.set(self.bytes_read.get() + key.len() + value.map_or(0, Bytes::len));
@@ -284,7 +287,7 @@ impl MemoryState {
         value
     }
 
-    fn hide_all(&mut self) {
+    fn delete_all(&mut self) {
         for family in Family::STORED {
             let visible =
                 |(key, versions): (&Vec<u8>, &Versions)| value_at(versions, self.sequence).map(|_| key.clone());
@@ -297,13 +300,14 @@ impl MemoryState {
     fn prune_versions(&mut self) {
         let oldest_view = self.views.keys().next().copied().unwrap_or(u64::MAX);
         let reachable = self.flushed.min(oldest_view);
-        while self.hidden.front().is_some_and(|(since, ..)| *since <= reachable) {
-            let Some((_, family, key)) = self.hidden.pop_front() else { return };
+        while self.superseded.front().is_some_and(|(since, ..)| *since <= reachable) {
+            let Some((_, family, key)) = self.superseded.pop_front() else { return };
             let entries = &mut self.families[family as usize];
             // History may have been dropped meanwhile.
             let Some(versions) = entries.get_mut(&key) else { continue };
             let newest = versions.iter().rposition(|(sequence, _)| *sequence <= reachable).unwrap_or(0);
             versions.drain(..newest);
+            // Only a delete is left, and every view sees it.
             if let [(sequence, None)] = versions[..]
                 && sequence <= reachable
             {
@@ -317,7 +321,7 @@ impl MemoryState {
         let Self { families, rng, flushed, floor, counts, .. } = self;
         // `log` loses a prefix, file by file. Compaction filters can drop any subset.
         let all = part == Part::All || rng.random();
-        let first_file_kept: u64 = rng.random_range(0..=u64::try_from(floor.0).unwrap_or(0));
+        let first_kept_revision: u64 = rng.random_range(0..=u64::try_from(floor.0).unwrap_or(0));
         for family in [Family::Log, Family::Idx, Family::Gone] {
             families[family as usize].retain(|key, versions| {
                 let Some(value) = value_at(versions, *flushed) else { return true };
@@ -326,7 +330,8 @@ impl MemoryState {
                 }
                 let is_dropped = all
                     || match family {
-                        Family::Log => key[..] < first_file_kept.to_be_bytes()[..],
+                        // These keys start with the big-endian revision.
+                        Family::Log => key[..] < first_kept_revision.to_be_bytes()[..],
                         _ => rng.random(),
                     };
                 if is_dropped {

@@ -7,6 +7,9 @@
 //! The same types wrap two backends: RocksDB, and an in-memory engine with seeded crashes. Tests run the same scripts on
 //! both. The single-threaded simulator needs the second because RocksDB uses threads and a clock.
 //!
+//! The *floor* is the revision below which history may be dropped. Batches are numbered as they are written, and the
+//! caches compare those numbers to decide whether an entry is valid for a view.
+//!
 //! # Invariants
 //!
 //! Tests that need RocksDB are in `conclave-disk`.
@@ -65,7 +68,7 @@ use bytes::Bytes;
 use crate::types::Revision;
 use auth_cache::AuthCache;
 use backend::{Backend, RawReplacement, RawView, Scrub};
-use batch::Finders;
+use batch::SeekCursors;
 use count_cache::CountCache;
 use empty_ranges::EmptyRanges;
 use prefetch::Prefetched;
@@ -114,8 +117,8 @@ impl Default for EngineOptions {
     }
 }
 
-/// Small, so that simulations see both cache hits and misses.
-const RECENT_IN_MEMORY: usize = 4 << 10;
+/// The in-memory engine's cache of recent writes. Small, so that simulations see both hits and misses.
+const RECENT_BYTES_IN_MEMORY: usize = 4 << 10;
 
 /// Enough hints for a list of 30,000 keys.
 const MIN_HINT_BYTES: usize = 256 << 10;
@@ -263,6 +266,7 @@ impl Engine {
     /// The store as it is now.
     #[must_use]
     pub fn view(&self) -> View {
+        // Count before taking the snapshot, so that the view has at least this many batches.
         let batches = self.caches.recent.written();
         View { raw: self.backend.view(), caches: Arc::clone(&self.caches), batches, gave_up: None }
     }
@@ -273,6 +277,8 @@ impl Engine {
         if batch.keys_in(Family::Auth) > 0 {
             self.caches.auth.before_change(self.caches.recent.written() + 1);
         }
+
+        // These two caches wrap the write: `recent` counts the batch after it, and `prefetched` stays locked during it.
         let write = |batch| self.backend.write(batch);
         self.caches.recent.record(batch, |batch| self.caches.prefetched.write(batch, write));
     }
@@ -379,7 +385,10 @@ impl Engine {
 
 impl From<MemoryEngine> for Engine {
     fn from(memory: MemoryEngine) -> Self {
-        Self { backend: Arc::new(memory), caches: Arc::new(Caches::new(RECENT_IN_MEMORY, MIN_TOMBSTONE_RUN_IN_MEMORY)) }
+        Self {
+            backend: Arc::new(memory),
+            caches: Arc::new(Caches::new(RECENT_BYTES_IN_MEMORY, MIN_TOMBSTONE_RUN_IN_MEMORY)),
+        }
     }
 }
 
@@ -413,15 +422,15 @@ impl View {
     }
 
     /// The first entry at or above `at`.
-    fn first_from<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
-        self.caches.recent.first_from(family, at, self.batches, || self.seek(family, at, finders))
+    fn first_from<'v>(&'v self, family: Family, at: &[u8], cursors: &mut SeekCursors<'v>) -> Option<(Vec<u8>, Bytes)> {
+        self.caches.recent.first_from(family, at, self.batches, || self.seek(family, at, cursors))
     }
 
     /// Like `first_from`, but bypasses the cache and reuses a cursor.
-    fn seek<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
-        let finder = finders[family as usize].get_or_insert_with(|| self.raw.walk(family));
-        finder.seek(at);
-        finder.valid().then(|| (finder.key().to_vec(), Bytes::copy_from_slice(finder.value())))
+    fn seek<'v>(&'v self, family: Family, at: &[u8], cursors: &mut SeekCursors<'v>) -> Option<(Vec<u8>, Bytes)> {
+        let cursor = cursors[family as usize].get_or_insert_with(|| self.raw.walk(family));
+        cursor.seek(at);
+        cursor.valid().then(|| (cursor.key().to_vec(), Bytes::copy_from_slice(cursor.value())))
     }
 
     fn last(&self, family: Family, at: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {

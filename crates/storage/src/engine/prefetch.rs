@@ -60,7 +60,7 @@ pub(super) struct Prefetched {
     table: Mutex<Table>,
     /// Keys that are read but never written accumulate. The table is cleared when it reaches this size.
     max_bytes: usize,
-    /// Whether the last batch with keys missed the cache of recent writes for a good part of them.
+    /// Whether the last batch with keys missed the cache of recent writes for at least a quarter of them.
     is_useful: AtomicBool,
 }
 
@@ -70,6 +70,7 @@ impl Prefetched {
     }
 
     /// Returns the result of looking up `key` in a view with `batches` batches, if it is known.
+    /// The inner `None` means that the key does not exist.
     pub(super) fn get(&self, key: &[u8], batches: u64) -> Option<Option<Bytes>> {
         let table = lock(&self.table);
         match table.entries.get(key)? {
@@ -156,6 +157,7 @@ impl Engine {
                 let record = view.get(Family::Cur, key);
                 bytes += record.as_ref().map_or(0, Bytes::len);
                 records.push(record);
+                // One chunk of large records must not fill the table. The writer reads the remaining keys itself.
                 if bytes >= prefetched.max_bytes / 4 {
                     break;
                 }

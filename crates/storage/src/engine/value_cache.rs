@@ -21,6 +21,8 @@ use super::{Batch, Family, seek_cache::SeekCache};
 
 /// Per-entry overhead in bytes: two allocations, a slot and its links.
 const OVERHEAD: usize = 128;
+/// Used only to estimate how many entries the cache will hold.
+const TYPICAL_ENTRY_BYTES: usize = 512;
 /// Divisor for the seek cache's share, which by default fits the count index buckets of two million keys. Only one
 /// family uses it.
 const SEEK_CACHE_DIVISOR: usize = 8;
@@ -63,7 +65,9 @@ impl ValueCache {
         let seek_bytes = bytes / SEEK_CACHE_DIVISOR;
         let value_bytes = bytes - bytes / SEEK_CACHE_DIVISOR;
         Self {
-            values: CACHED.map(|_| Mutex::new(Cache::with_weighter(value_bytes / 512, value_bytes as u64, Weight))),
+            values: CACHED.map(|_| {
+                Mutex::new(Cache::with_weighter(value_bytes / TYPICAL_ENTRY_BYTES, value_bytes as u64, Weight))
+            }),
             seeks: Mutex::new(SeekCaches { families: Family::STORED.map(|_| SeekCache::new(seek_bytes)), batches: 0 }),
             written: AtomicU64::new(0),
         }
@@ -74,7 +78,8 @@ impl ValueCache {
     }
 
     fn cache_of(&self, family: Family) -> &Mutex<Values> {
-        &self.values[usize::from(family != Family::Cur)]
+        let [cur, zk] = &self.values;
+        if family == Family::Cur { cur } else { zk }
     }
 
     fn values(&self, family: Family) -> MutexGuard<'_, Values> {
@@ -105,9 +110,13 @@ impl ValueCache {
             return seek();
         }
         let seek_cache = &mut seeks.families[family as usize];
-        seek_cache
-            .get(at)
-            .or_else(|| seek().inspect(|(key, value)| seek_cache.found(at.to_vec(), key.clone(), value.clone())))
+        if let Some(cached) = seek_cache.get(at) {
+            return Some(cached);
+        }
+
+        let (key, value) = seek()?;
+        seek_cache.found(at.to_vec(), key.clone(), value.clone());
+        Some((key, value))
     }
 
     /// Caches a batch's writes, then passes it to `write`.

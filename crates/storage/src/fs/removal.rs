@@ -17,7 +17,7 @@ use std::{
 };
 
 /// Bytes freed per step, which takes one to three milliseconds with `discard`.
-const STEP: u64 = 1 << 20;
+const STEP_BYTES: u64 = 1 << 20;
 /// Maximum queued files, each holding a descriptor. Further files are freed at once.
 pub const MAX_WAITING: usize = 256;
 /// Free space below which files are freed at once: four times the low-space threshold (`node::maintenance::space`).
@@ -59,7 +59,7 @@ pub fn hold(path: &Path) -> io::Result<File> {
 
 /// Closes a held file. If it was unlinked, its space is freed in the background.
 pub fn release(file: File) {
-    if worth_shrinking(&file).is_some() {
+    if length_to_shrink(&file).is_some() {
         let _ = WAITING.try_send(file);
     }
 }
@@ -67,7 +67,7 @@ pub fn release(file: File) {
 /// Removes a directory's files in the background, except those named in `keep`, then the directory if it is empty.
 /// Calls `done` with the result.
 pub fn remove_files(dir: PathBuf, keep: &'static [&'static str], done: impl FnOnce(io::Result<()>) + Send + 'static) {
-    let all = move |dir: &Path| {
+    let remove_all = move |dir: &Path| {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             if entry.file_type()?.is_file() && !keep.iter().any(|name| entry.file_name() == *name) {
@@ -79,7 +79,7 @@ pub fn remove_files(dir: PathBuf, keep: &'static [&'static str], done: impl FnOn
             removed => removed,
         }
     };
-    thread::spawn(move || done(all(&dir)));
+    thread::spawn(move || done(remove_all(&dir)));
 }
 
 fn unlink(path: &Path) -> io::Result<File> {
@@ -90,22 +90,22 @@ fn unlink(path: &Path) -> io::Result<File> {
 
 /// Returns the file's length if it should be shrunk. A file that still has a link is in use, for example by a
 /// hard-linked copy of the directory.
-fn worth_shrinking(file: &File) -> Option<u64> {
+fn length_to_shrink(file: &File) -> Option<u64> {
     let metadata = file.metadata().ok()?;
     let disk = rustix::fs::fstatvfs(file).ok()?;
     let is_ample = disk.f_bavail.saturating_mul(disk.f_frsize) >= MIN_FREE_BYTES;
-    (metadata.nlink() == 0 && metadata.len() > STEP && is_ample).then_some(metadata.len())
+    (metadata.nlink() == 0 && metadata.len() > STEP_BYTES && is_ample).then_some(metadata.len())
 }
 
 /// Errors are ignored: closing the file frees the rest.
 fn shrink(file: &File) {
     let throttle = THROTTLE.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    while let Some(length) = worth_shrinking(file) {
-        if file.set_len(length - STEP).is_err() {
+    while let Some(length) = length_to_shrink(file) {
+        if file.set_len(length - STEP_BYTES).is_err() {
             return;
         }
         if let Some(pause) = &throttle {
-            pause(STEP);
+            pause(STEP_BYTES);
         }
     }
 }
@@ -119,7 +119,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("create a directory");
         let dir = temp.path().join("folder");
         fs::create_dir(&dir).expect("create a subdirectory");
-        for (name, length) in [("small", 1), ("large", 3 * STEP + 1), ("larger", 9 * STEP)] {
+        for (name, length) in [("small", 1), ("large", 3 * STEP_BYTES + 1), ("larger", 9 * STEP_BYTES)] {
             File::create(dir.join(name)).expect("a file").set_len(length).expect("its length");
         }
         remove_file(&dir.join("larger")).expect("removed");
@@ -140,9 +140,9 @@ mod tests {
     fn only_a_file_without_links_is_truncated() {
         let temp = tempfile::tempdir().expect("create a directory");
         let (path, link) = (temp.path().join("file"), temp.path().join("link"));
-        File::create(&path).expect("a file").set_len(3 * STEP + 1).expect("its length");
+        File::create(&path).expect("a file").set_len(3 * STEP_BYTES + 1).expect("its length");
         fs::hard_link(&path, &link).expect("another name");
-        for (name, remaining) in [(path, 3 * STEP + 1), (link, 1)] {
+        for (name, remaining) in [(path, 3 * STEP_BYTES + 1), (link, 1)] {
             let file = unlink(&name).expect("removed");
             shrink(&file);
             assert_eq!(file.metadata().expect("it is open").len(), remaining, "on a disk with a GiB to spare");
