@@ -1,4 +1,6 @@
 //! Lists a location's valid backups, damaged backups and unfinished uploads.
+//!
+//! A backup consists of two objects: a snapshot, and a manifest that is written after it.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +25,7 @@ pub struct Entry {
     pub name: Name,
     /// The manifest, or a defect found without reading the snapshot.
     pub state: Result<Manifest, Defect>,
-    /// Known if the manifest is readable, even if the snapshot is not.
+    /// The backup's Raft index. It is known if the manifest is readable, even if the snapshot is not.
     pub(super) index: Option<u64>,
 }
 
@@ -53,7 +55,7 @@ struct Parts {
     manifest: Option<ListEntry>,
 }
 
-async fn parts(location: &Location) -> Result<BTreeMap<Name, Parts>, BackupError> {
+async fn list_parts(location: &Location) -> Result<BTreeMap<Name, Parts>, BackupError> {
     let mut found: BTreeMap<Name, Parts> = BTreeMap::new();
     for ((name, part), object) in location.list(Name::of_object).await? {
         let parts = found.entry(name).or_default();
@@ -75,7 +77,7 @@ pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
     let mut catalog = Catalog::default();
     let mut tasks = JoinSet::new();
     let mut waiting = Vec::new();
-    for (name, parts) in parts(location).await? {
+    for (name, parts) in list_parts(location).await? {
         match (parts.manifest, parts.snapshot) {
             (Some(_), snapshot) => waiting.push((name, snapshot.map(|snapshot| snapshot.size))),
             (None, Some(snapshot)) => catalog.unfinished.push((name, snapshot.last_modified)),
@@ -85,10 +87,10 @@ pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
 
     while !waiting.is_empty() || !tasks.is_empty() {
         while tasks.len() < CONCURRENCY
-            && let Some((name, snapshot)) = waiting.pop()
+            && let Some((name, snapshot_bytes)) = waiting.pop()
         {
             let location = location.clone();
-            tasks.spawn(async move { entry(&location, &name, snapshot).await });
+            tasks.spawn(async move { read_entry(&location, &name, snapshot_bytes).await });
         }
         if let Some(done) = tasks.join_next().await {
             catalog.backups.extend(done.expect("the task neither panics nor is aborted")?);
@@ -101,11 +103,16 @@ pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
 /// Returns the named backup's manifest or defect, or `None` if it does not exist.
 pub async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, Defect>>, BackupError> {
     let snapshot_bytes = location.head(&name.object(Part::Snapshot)).await?.map(|object| object.bytes);
-    Ok(entry(location, name, snapshot_bytes).await?.map(|entry| entry.state))
+    Ok(read_entry(location, name, snapshot_bytes).await?.map(|entry| entry.state))
 }
 
-/// Reads a manifest and checks it against `snapshot`, the snapshot's size.
-async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Result<Option<Entry>, BackupError> {
+/// Reads a manifest and checks it against `snapshot_bytes`, which is `None` if the snapshot is missing. Returns `None`
+/// if the manifest does not exist.
+async fn read_entry(
+    location: &Location,
+    name: &Name,
+    snapshot_bytes: Option<u64>,
+) -> Result<Option<Entry>, BackupError> {
     let unreadable = |error: ManifestError| Entry { name: name.clone(), state: Err(error.into()), index: None };
     let Some(object) = location.head(&name.object(Part::Manifest)).await? else { return Ok(None) };
     if object.bytes > MAX_BYTES {
@@ -126,7 +133,7 @@ async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Resul
     };
 
     let index = Some(manifest.index);
-    let state = match snapshot {
+    let state = match snapshot_bytes {
         Some(bytes) if bytes == manifest.archive.bytes => Ok(manifest),
         Some(actual) => Err(Defect::WrongSize { actual, expected: manifest.archive.bytes }),
         None => Err(Defect::MissingSnapshot),

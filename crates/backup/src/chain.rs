@@ -1,5 +1,7 @@
 //! Chains of incremental backups, stored under `increments` in a backup location.
 //!
+//! An increment holds a run of Raft log entries. A restore applies them on top of a full backup.
+//!
 //! Each increment starts with the previous one's last entry, so a chain has a single history even if a cluster is
 //! bootstrapped again with the same ID. A backup names the chain that was active when it started. Increments are
 //! selected by name alone:
@@ -7,6 +9,8 @@
 //! ```text
 //! CHAIN-LAST-TIME-REVISION-MARK.increment
 //! ```
+//!
+//! These are the fields of [`Increment`], in order. `MARK` is the hash of the last entry.
 
 use std::{collections::VecDeque, fmt};
 
@@ -25,6 +29,7 @@ const CONCURRENCY: usize = 8;
 /// An increment's parsed name. Sorts by chain, then by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Increment {
+    /// The chain's random ID.
     chain: u64,
     /// Index of its last entry.
     pub last: u64,
@@ -62,6 +67,7 @@ impl Increment {
             revision: revision.parse().ok()?,
             last_entry_hash: hash?,
         };
+        // Reject other spellings of the numbers, because reads and deletions derive the name from the fields.
         (parsed.to_string() == name).then_some(parsed)
     }
 
@@ -84,22 +90,23 @@ impl Increment {
         Some(Self { chain, last: last.index, time, revision, last_entry_hash: entry_hash(last) })
     }
 
+    /// Uploads the entries of `response` under this name, encrypted if the location has keys.
     pub async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), BackupError> {
-        let location = location.below(DIR);
+        let location = location.subdirectory(DIR);
         let name = self.to_string();
-        let sealed = location.keys.sealer().seal(encode_increment(response).into(), true);
+        let sealed = location.keys.sealer().seal_whole(encode_increment(response).into());
         let stored = location.create(&name, sealed.into()).await;
         // An attempt with a lost response may have stored it. Equal names imply equal entries, even if the ciphertext
         // differs.
         if stored.is_err() && location.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
     }
 
-    /// Returns whether it existed.
+    /// Deletes the increment, and returns whether it existed.
     pub(super) async fn delete(&self, location: &Location) -> Result<bool, BackupError> {
-        location.below(DIR).delete(&self.to_string()).await
+        location.subdirectory(DIR).delete(&self.to_string()).await
     }
 
-    /// Returns the index of the first entry, and the decrypted contents.
+    /// Returns the index of the first entry, and the decrypted contents. `location` is the `increments` directory.
     async fn read(self, location: Location) -> Result<(u64, bytes::Bytes), BackupError> {
         let damaged = |reason: &dyn fmt::Display| self.damaged(&location, reason);
         let object =
@@ -110,7 +117,7 @@ impl Increment {
             .await
             .map_err(|error| location.failed(Operation::Reading, &error))?;
 
-        let bytes = location.keys.opener().open(stored, true).map_err(|reason| damaged(&reason))?;
+        let bytes = location.keys.opener().open_whole(stored).map_err(|reason| damaged(&reason))?;
         let entries = decode_increment(&mut &bytes[..]).map_err(|reason| damaged(&reason))?.entries;
         if entries.last().map(entry_hash) != Some(self.last_entry_hash) {
             return Err(damaged(&"its content does not match its name"));
@@ -128,7 +135,7 @@ pub struct Chains(Vec<Increment>);
 
 impl Chains {
     pub async fn list(location: &Location) -> Result<Self, BackupError> {
-        let listed = location.below(DIR).list(Increment::parse).await?;
+        let listed = location.subdirectory(DIR).list(Increment::parse).await?;
         Ok(Self::new(listed.into_iter().map(|(increment, _)| increment).collect()))
     }
 
@@ -171,15 +178,18 @@ impl Chains {
             Until::Time(ms) => after.iter().position(|increment| increment.time.timestamp_millis() >= ms),
         };
 
-        last_needed.map(|last| &after[..=last]).ok_or_else(|| {
-            let end = Base { backup: backup.clone(), chain_end: after.last().copied() }.end();
-            let failure = BackupError::new(format!("the data that is restorable from {} ends at {end}", backup.name))
-                .hint(format!("Restore that point with {}.", backup.restore_arguments(Until::Index(end.index))));
-            if backup.chain.is_some() {
-                return failure;
-            }
-            failure.hint("`backup run --increments-every=10s` also stores the writes between backups.")
-        })
+        if let Some(last) = last_needed {
+            return Ok(&after[..=last]);
+        }
+
+        // The chain ends before `until`. Tell the user how far it reaches.
+        let end = Base { backup: backup.clone(), chain_end: after.last().copied() }.end();
+        let failure = BackupError::new(format!("the data that is restorable from {} ends at {end}", backup.name))
+            .hint(format!("Restore that point with {}.", backup.restore_arguments(Until::Index(end.index))));
+        if backup.chain.is_some() {
+            return Err(failure);
+        }
+        Err(failure.hint("`backup run --increments-every=10s` also stores the writes between backups."))
     }
 }
 
@@ -215,26 +225,27 @@ pub async fn read_increments<E: From<BackupError>>(
     mut consume: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     // Reads start lazily, so that only `CONCURRENCY` of them are ahead of the consumer.
-    let mut reads = increments.iter().map(|increment| tokio::spawn(increment.read(location.below(DIR))));
+    let mut reads = increments.iter().map(|increment| tokio::spawn(increment.read(location.subdirectory(DIR))));
     let mut in_progress = VecDeque::from_iter(reads.by_ref().take(CONCURRENCY));
-    let mut reached = backup.index;
+    let mut reached_index = backup.index;
     for increment in increments {
         let explain = |failure: BackupError| {
             let end = increments.last().unwrap_or(increment);
             failure.hint(format!(
                 "Restoring with {} avoids this increment, and leaves out the later writes up to index {} ({:?}).",
-                backup.restore_arguments(Until::Index(reached)),
+                backup.restore_arguments(Until::Index(reached_index)),
                 end.last,
                 end.time
             ))
         };
 
         let next = in_progress.pop_front().expect("each increment is requested before it is needed");
-        let (first, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
-        if first > reached {
+        let (first_index, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
+        // Increments overlap by one entry, so even a start at the next index is a gap.
+        if first_index > reached_index {
             return Err(explain(increment.damaged(location, &"the preceding increment is missing")).into());
         }
-        reached = increment.last;
+        reached_index = increment.last;
         in_progress.extend(reads.next());
         consume(&bytes)?;
     }

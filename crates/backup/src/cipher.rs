@@ -21,8 +21,11 @@ use ring::{
 
 use crate::BackupError;
 
+/// The magic string and the format version, 1.
 const MAGIC: &[u8; 12] = b"CNCLVENC\x01\0\0\0";
-const HEAD_BYTES: usize = MAGIC.len() + 8 + 32;
+const KEY_ID_BYTES: usize = 8;
+const SALT_BYTES: usize = 32;
+const HEAD_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + SALT_BYTES;
 const SEGMENT_BYTES: usize = 64 << 10;
 
 type Key = [u8; 32];
@@ -56,6 +59,7 @@ impl Keys {
                 .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
         };
         let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
+        // U+FEFF is the byte order mark that some editors put at the start of a file.
         let keys: Option<Arc<[Key]>> = text
             .trim_start_matches('\u{feff}')
             .split_whitespace()
@@ -69,10 +73,10 @@ impl Keys {
     }
 
     pub(super) fn sealer(&self) -> Sealer {
-        self.salted(rand::random())
+        self.sealer_with_salt(rand::random())
     }
 
-    fn salted(&self, salt: [u8; 32]) -> Sealer {
+    fn sealer_with_salt(&self, salt: [u8; SALT_BYTES]) -> Sealer {
         let head = self.0.first().map_or_else(Vec::new, |key| [&MAGIC[..], &key_id(key), &salt].concat());
         Sealer { segments: self.0.first().map(|key| Segments::new(key, &head)), head, pending: BytesMut::new() }
     }
@@ -82,8 +86,9 @@ impl Keys {
     }
 }
 
+/// Identifies a key in the header without revealing it.
 fn key_id(key: &Key) -> Vec<u8> {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), MAGIC).as_ref()[..8].to_vec()
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), MAGIC).as_ref()[..KEY_ID_BYTES].to_vec()
 }
 
 /// One object's derived key, and the number of its next segment.
@@ -107,7 +112,8 @@ impl Segments {
             let segment = pending.split_to(size.min(pending.len()));
             let mut nonce = [0; 12];
             nonce[3..11].copy_from_slice(&self.number.to_be_bytes());
-            nonce[11] = pending.is_empty().into();
+            let is_last_segment = pending.is_empty();
+            nonce[11] = is_last_segment.into();
             self.number += 1;
             (Nonce::assume_unique_for_key(nonce), segment)
         };
@@ -117,12 +123,19 @@ impl Segments {
 
 /// Encrypts one object.
 pub(super) struct Sealer {
+    /// `None` without keys, in which case the data passes through unchanged.
     segments: Option<Segments>,
+    /// The header. It is empty once the first call has emitted it.
     head: Vec<u8>,
     pending: BytesMut,
 }
 
 impl Sealer {
+    /// Encrypts a whole object.
+    pub(super) fn seal_whole(mut self, bytes: Bytes) -> Bytes {
+        self.seal(bytes, true)
+    }
+
     /// Encrypts the next bytes. `is_last` marks the last call.
     pub(super) fn seal(&mut self, bytes: Bytes, is_last: bool) -> Bytes {
         let Some(segments) = &mut self.segments else { return bytes };
@@ -140,11 +153,17 @@ impl Sealer {
 /// Decrypts one object. Truncation is detected only at the end.
 pub(super) struct Opener {
     keys: Keys,
+    /// Set once the header has been read. It stays `None` without keys.
     segments: Option<Segments>,
     pending: BytesMut,
 }
 
 impl Opener {
+    /// Decrypts a whole object.
+    pub(super) fn open_whole(mut self, bytes: Bytes) -> Result<Bytes, DecryptError> {
+        self.open(bytes, true)
+    }
+
     /// Decrypts the next bytes. The first call must include the whole header.
     pub(super) fn open(&mut self, mut bytes: Bytes, is_last: bool) -> Result<Bytes, DecryptError> {
         let segments = match &mut self.segments {
@@ -185,7 +204,7 @@ mod tests {
     /// An independent implementation of the documented format produced the golden file.
     #[test]
     fn the_format_is_the_documented_one() {
-        let sealed = Keys([[1; 32]].into()).salted([2; 32]).seal("hello".into(), true);
+        let sealed = Keys([[1; 32]].into()).sealer_with_salt([2; 32]).seal("hello".into(), true);
         assert_eq!(STANDARD.encode(sealed), include_str!("golden/encrypted").trim());
     }
 

@@ -1,4 +1,6 @@
 //! Clients for S3, GCS and Azure. Flags override the environment, which overrides the defaults.
+//!
+//! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
 use std::{ffi::OsString, sync::Arc, time::Duration};
 
@@ -21,7 +23,7 @@ const RETRY_BUDGET: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The `--store-*` flags.
+/// The `--store-*` flags. An empty string means that the flag is not set.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// Replaces the cloud's endpoint; `http://` disables TLS.
@@ -31,7 +33,7 @@ pub struct Access {
     pub skip_tls_verify: bool,
 }
 
-type Built = object_store::Result<Arc<dyn ObjectStore>>;
+type StoreResult = object_store::Result<Arc<dyn ObjectStore>>;
 
 impl Access {
     /// HTTP settings from the variables that start with `prefix`, and from the flags.
@@ -43,6 +45,7 @@ impl Access {
         let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_connect_timeout(CONNECT_TIMEOUT);
         for (name, value) in environment {
             let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
+                // Skip a variable that is not UTF-8. Only the planted defect panics.
                 assert!(!mutants::is(Mutant::NonUtf8EnvironmentPanics), "a variable is not UTF-8");
                 continue;
             };
@@ -52,7 +55,9 @@ impl Access {
         }
 
         if let Some(endpoint) = self.endpoint() {
-            let url = Url::parse(endpoint).ok().filter(|_| endpoint.bytes().all(|byte| byte.is_ascii_graphic()));
+            // The parser would strip or encode spaces and other such characters, but the store gets the raw text.
+            let is_printable_ascii = endpoint.bytes().all(|byte| byte.is_ascii_graphic());
+            let url = if is_printable_ascii { Url::parse(endpoint).ok() } else { None };
             match url.as_ref().map(Url::scheme) {
                 Some("http") => options = options.with_allow_http(true),
                 Some("https") => {}
@@ -68,11 +73,13 @@ impl Access {
             let fail =
                 |reason: String| BackupError::invalid_option(format!("--store-cacert {}: {reason}", self.cacert));
             let pem = std::fs::read(&self.cacert).map_err(|error| fail(error.to_string()))?;
+            // Skip a byte order mark.
             let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
             let certificates = Certificate::from_pem_bundle(pem).map_err(|error| fail(error.to_string()))?;
             if certificates.is_empty() {
                 return Err(fail("the file contains no PEM certificate".to_owned()));
             }
+            // The flag overrides an environment variable that disables verification.
             options = options.with_allow_invalid_certificates(false);
             options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
@@ -83,33 +90,33 @@ impl Access {
         (!self.endpoint.is_empty()).then(|| self.endpoint.trim_end_matches('/'))
     }
 
-    pub(super) fn s3(&self, mut builder: AmazonS3Builder, options: ClientOptions) -> Built {
+    pub(super) fn s3(&self, mut builder: AmazonS3Builder, options: ClientOptions) -> StoreResult {
         if let Some(endpoint) = self.endpoint() {
-            // The crate prefers this key, which is AWS_ENDPOINT_URL_S3, to the generic endpoint.
-            let is_generic = mutants::is(Mutant::EnvironmentEndpointWins);
-            let key = if is_generic { AmazonS3ConfigKey::Endpoint } else { AmazonS3ConfigKey::S3Endpoint };
+            // `object_store` prefers `S3Endpoint`, which is AWS_ENDPOINT_URL_S3, to the generic endpoint.
+            let has_planted_defect = mutants::is(Mutant::EnvironmentEndpointWins);
+            let key = if has_planted_defect { AmazonS3ConfigKey::Endpoint } else { AmazonS3ConfigKey::S3Endpoint };
             builder = builder.with_config(key, endpoint);
         }
         Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
     }
 
-    pub(super) fn gcs(&self, mut builder: GoogleCloudStorageBuilder, options: ClientOptions) -> Built {
+    pub(super) fn gcs(&self, mut builder: GoogleCloudStorageBuilder, options: ClientOptions) -> StoreResult {
         if let Some(endpoint) = self.endpoint() {
             builder = builder.with_base_url(endpoint);
         }
         Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
     }
 
-    pub(super) fn azure(&self, mut builder: MicrosoftAzureBuilder, options: ClientOptions) -> Built {
+    pub(super) fn azure(&self, mut builder: MicrosoftAzureBuilder, options: ClientOptions) -> StoreResult {
         if let Some(endpoint) = self.endpoint() {
-            // With AZURE_STORAGE_USE_EMULATOR the crate ignores the endpoint.
+            // With AZURE_STORAGE_USE_EMULATOR `object_store` ignores the endpoint.
             builder = builder.with_use_emulator(false).with_endpoint(endpoint.to_owned());
         }
         Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
     }
 }
 
-/// The crate stops at whichever limit comes first, so the count must be out of reach within the budget.
+/// `object_store` stops at whichever limit comes first, so the count must be out of reach within the budget.
 fn retry() -> RetryConfig {
     let out_of_reach = RETRY_BUDGET.div_duration_f64(MIN_BACKOFF) as usize + 1;
     RetryConfig {

@@ -14,7 +14,7 @@ use super::{
     manifest::{Manifest, ManifestInputs},
     name::{Name, Part},
     read,
-    upload::{Upload, part_for},
+    upload::{Upload, part_bytes_for},
 };
 
 /// The snapshot's origin, from the first message of the stream.
@@ -28,7 +28,9 @@ pub struct Source {
     pub estimate: u64,
     /// The chain of increments that was active before the snapshot request.
     pub chain: Option<String>,
+    /// See [`Manifest::lineage`].
     pub lineage: Vec<String>,
+    /// See [`Manifest::serializable`].
     pub serializable: bool,
 }
 
@@ -42,15 +44,17 @@ pub struct BackupUpload {
     sealer: Sealer,
     /// Covers the stored (possibly encrypted) data, as `bytes` does.
     digest: Context,
+    /// Counts the keys and other records, for the manifest.
     census: Census,
     bytes: u64,
     upload: Upload,
 }
 
 impl BackupUpload {
+    /// Prepares a backup without sending a request. `random` makes its name unique.
     pub fn new(location: &Location, source: Source, created: DateTime<Utc>, random: u64) -> Self {
         let name = Name::new(created, source.revision, random);
-        let upload = Upload::new(location.clone(), name.clone(), part_for(source.estimate));
+        let upload = Upload::new(location.clone(), name.clone(), part_bytes_for(source.estimate));
         Self {
             location: location.clone(),
             name,
@@ -65,6 +69,7 @@ impl BackupUpload {
         }
     }
 
+    /// Returns the number of bytes passed to the upload so far.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -75,10 +80,10 @@ impl BackupUpload {
     /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
     pub async fn push(&mut self, chunk: Bytes) -> Result<(), BackupError> {
         self.validator.push(&chunk, &mut |records| self.census.add_block(&records)).map_err(invalid_snapshot)?;
-        self.store(chunk, false).await
+        self.seal_and_upload(chunk, false).await
     }
 
-    async fn store(&mut self, chunk: Bytes, is_last: bool) -> Result<(), BackupError> {
+    async fn seal_and_upload(&mut self, chunk: Bytes, is_last: bool) -> Result<(), BackupError> {
         let chunk = self.sealer.seal(chunk, is_last);
         self.digest.update(&chunk);
         self.bytes += chunk.len() as u64;
@@ -90,7 +95,8 @@ impl BackupUpload {
     /// # Errors
     /// Fails if the snapshot is invalid or the upload fails. No backup is recorded then.
     pub async fn finish(mut self, verify: bool) -> Result<Manifest, BackupError> {
-        if let Err(failure) = self.store(Bytes::new(), true).await {
+        // The sealer holds its last segment back until this call.
+        if let Err(failure) = self.seal_and_upload(Bytes::new(), true).await {
             self.abort().await;
             return Err(failure);
         }
@@ -101,6 +107,7 @@ impl BackupUpload {
                 return Err(invalid_snapshot(reason));
             }
         };
+        // The snapshot must be the one that the first message of the stream announced.
         if (meta.cluster.0, meta.revision.0) != (self.source.cluster, self.source.revision) {
             self.upload.abort().await;
             return Err(invalid_snapshot(InvalidSnapshot::Another));
@@ -135,9 +142,11 @@ impl BackupUpload {
             return Err(BackupError::new(text).hint("No backup was created. Check for other writers."));
         }
         let manifest_object = self.name.object(Part::Manifest);
+        // A defect planted for tests; it is off in a normal build.
         if mutants::is(Mutant::ManifestBeforeVerify) {
             self.location.create(&manifest_object, manifest.encode().into()).await?;
         }
+        // Reading the backup verifies it, so the data itself is discarded.
         if verify && let Err(failure) = read(&self.location, &manifest, |_, _| Ok::<_, BackupError>(())).await {
             // If this fails, pruning removes the object later as an unfinished upload.
             let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.location.delete(&manifest.archive.object)).await;

@@ -3,6 +3,8 @@
 //! A later name does not mean later data: clusters can share a location or an ID, a member can lag, and an older backup
 //! can reach further through its increments. Backups are therefore grouped into histories, and Raft indexes are compared
 //! only within a history. When in doubt a backup starts a new history, which costs storage but never data.
+//!
+//! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,10 +34,12 @@ pub struct History {
     pub bases: Vec<Base>,
     /// The backup whose lower index is the only evidence that this history does not continue an earlier one.
     pub(super) boundary: Option<String>,
-    /// The data at its latest point. Only [`Inventory::read_for_restore`] looks beyond the manifest.
+    /// Whether its latest point holds znodes or users, whose writes create no revision. Only
+    /// [`Inventory::read_for_restore`] looks beyond the manifest.
     pub(super) unversioned: Unversioned,
+    /// The fingerprints of data directories in its backups. Backups that share one come from the same bootstrap.
     lineage: BTreeSet<String>,
-    /// The last of its backups by name, as a position in the location.
+    /// The position of its latest backup among all backups, ordered by time. It breaks ties between histories.
     position: usize,
 }
 
@@ -79,6 +83,7 @@ impl History {
 
     /// The backup that reaches the latest point, with the fewest increments.
     pub fn furthest(&self) -> &Base {
+        // Of equal maxima, `max_by_key` returns the last, which needs the fewest increments.
         let reach = |base: &&Base| if mutants::is(Mutant::RestoreSkipsIncrements) { 0 } else { base.end().index };
         self.bases.iter().max_by_key(reach).expect("a history is never empty")
     }
@@ -89,9 +94,9 @@ impl History {
 
     /// Whether the identities allow `backup` to belong here. Older releases record no lineage.
     fn may_include(&self, backup: &Manifest) -> bool {
-        let is_unknown = self.lineage.is_empty() || backup.lineage.is_empty();
+        let is_lineage_unknown = self.lineage.is_empty() || backup.lineage.is_empty();
         self.newest().cluster == backup.cluster
-            && (is_unknown || self.shares_lineage(backup) || mutants::is(Mutant::ClusterIdIsHistory))
+            && (is_lineage_unknown || self.shares_lineage(backup) || mutants::is(Mutant::ClusterIdIsHistory))
     }
 
     /// The time of the first backup, in Unix seconds.
@@ -104,6 +109,7 @@ impl History {
         let newest = self.newest();
         let is_related = self.shares_lineage(backup);
         let shares_chain = backup.chain.is_some() && backup.chain == newest.chain;
+        // A serializable backup may come from a lagging member, and a shared chain proves one log.
         if is_related && (backup.serializable || shares_chain) {
             return false;
         }
@@ -146,17 +152,26 @@ impl Inventory {
         let mut histories = Vec::<History>::new();
         let mut chain_owners = BTreeMap::new();
         for (position, mut backup) in backups.into_iter().enumerate() {
-            let owner = match histories.iter().rposition(|history| history.may_include(&backup)) {
+            let candidate = histories.iter().rposition(|history| history.may_include(&backup));
+            let owner = match candidate {
                 Some(owner) if !histories[owner].is_rolled_back_in(&backup, &chains) => owner,
-                similar => {
-                    histories.push(History { boundary: similar.map(|_| backup.name.clone()), ..History::default() });
+                _ => {
+                    let is_rollback = candidate.is_some();
+                    let boundary = is_rollback.then(|| backup.name.clone());
+                    histories.push(History { boundary, ..History::default() });
                     histories.len() - 1
                 }
             };
 
             // A schedule can name its old chain in a backup before it notices that the cluster was replaced.
             // A chain belongs to the first history that names it.
-            backup.chain.take_if(|chain| *chain_owners.entry(chain.clone()).or_insert(owner) != owner);
+            if let Some(chain) = &backup.chain {
+                let first_owner = *chain_owners.entry(chain.clone()).or_insert(owner);
+                if first_owner != owner {
+                    backup.chain = None;
+                }
+            }
+
             let history = &mut histories[owner];
             history.position = position;
             history.lineage.extend(backup.lineage.iter().cloned());
@@ -192,7 +207,14 @@ impl Inventory {
 
     /// The oldest backup of each chain. Every point from there to [`Base::end`] can be restored.
     pub fn spans(&self) -> Vec<&Base> {
-        let mut seen = BTreeSet::new();
-        self.bases().filter(|base| seen.insert(&base.backup.chain) && base.end().index > base.backup.index).collect()
+        let mut seen_chains = BTreeSet::new();
+        let mut spans = Vec::new();
+        for base in self.bases() {
+            let is_oldest_of_chain = seen_chains.insert(&base.backup.chain);
+            if is_oldest_of_chain && base.end().index > base.backup.index {
+                spans.push(base);
+            }
+        }
+        spans
     }
 }

@@ -43,6 +43,7 @@ pub struct Location {
     display: String,
     /// The directory, if the location is local.
     pub(super) dir: Option<PathBuf>,
+    /// The encryption keys. There are none until the caller sets them.
     pub keys: Keys,
 }
 
@@ -51,7 +52,7 @@ pub struct Location {
 pub(super) struct Object {
     pub(super) path: Path,
     pub(super) bytes: u64,
-    tag: Option<String>,
+    e_tag: Option<String>,
 }
 
 impl Location {
@@ -77,7 +78,7 @@ impl Location {
             return Err(invalid_location(url).hint("Use the form s3://bucket/prefix, without credentials."));
         }
 
-        let options = |prefix| access.options(prefix, std::env::vars_os());
+        let options = |variable_prefix| access.options(variable_prefix, std::env::vars_os());
         let (kind, built) = match scheme {
             "s3" | "s3a" => {
                 (Kind::S3, access.s3(AmazonS3Builder::from_env().with_bucket_name(bucket), options("AWS_")?))
@@ -139,7 +140,7 @@ impl Location {
     }
 
     /// Returns a subdirectory.
-    pub(super) fn below(&self, dir: &str) -> Self {
+    pub(super) fn subdirectory(&self, dir: &str) -> Self {
         let prefix = self.prefix.clone().join(dir);
         let display = format!("{}/{dir}", self.display);
         Self { prefix, display, dir: self.dir.as_ref().map(|path| path.join(dir)), ..self.clone() }
@@ -160,6 +161,7 @@ impl Location {
         self.prefix.clone().join(name)
     }
 
+    /// Converts a store error into a message that names this location.
     pub(super) fn failed(&self, operation: Operation, error: &object_store::Error) -> BackupError {
         store_error::failed(self.kind, &self.display, operation, error)
     }
@@ -182,14 +184,18 @@ impl Location {
 
     /// Returns the object if a write that reported an error has created it after all.
     pub(super) async fn find_after_error(&self, name: &str) -> Option<Object> {
-        tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.head(name)).await.ok()?.ok()?
+        match tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.head(name)).await {
+            Ok(Ok(object)) => object,
+            // The check failed or timed out too, so the write counts as failed.
+            Ok(Err(_)) | Err(_) => None,
+        }
     }
 
     /// Returns an object's metadata, or `None` if it does not exist.
     pub(super) async fn head(&self, name: &str) -> Result<Option<Object>, BackupError> {
         let path = self.path(name);
         match self.store.head(&path).await {
-            Ok(meta) => Ok(Some(Object { path, bytes: meta.size, tag: meta.e_tag })),
+            Ok(meta) => Ok(Some(Object { path, bytes: meta.size, e_tag: meta.e_tag })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.failed(Operation::Reading, &error)),
         }
@@ -198,7 +204,7 @@ impl Location {
     /// Reads a byte range, failing if the object has changed.
     pub(super) async fn read_chunk(&self, object: &Object, from: u64, to: u64) -> object_store::Result<Bytes> {
         let options =
-            GetOptions { range: Some((from..to).into()), if_match: object.tag.clone(), ..GetOptions::default() };
+            GetOptions { range: Some((from..to).into()), if_match: object.e_tag.clone(), ..GetOptions::default() };
         let bytes = self.store.get_opts(&object.path, options).await?.bytes().await?;
         if bytes.len() as u64 == to - from {
             return Ok(bytes);
@@ -255,6 +261,8 @@ fn invalid_location(url: &str) -> BackupError {
     BackupError::invalid_option(format!("{url:?} is not a valid backup location"))
 }
 
+/// Lists the files whose names `is_ours` accepts. A missing directory counts as empty.
+///
 /// `object_store` would fail on a foreign file name that is not UTF-8 or has a control character, and on a symlink loop.
 fn list_dir(dir: &std::path::Path, is_ours: impl Fn(&str) -> bool) -> io::Result<Vec<ListEntry>> {
     let entries = match dir.read_dir() {
@@ -271,6 +279,7 @@ fn list_dir(dir: &std::path::Path, is_ours: impl Fn(&str) -> bool) -> io::Result
                 listed.push(ListEntry { name, size: file.len(), last_modified: file.modified()?.into() })
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            // Not a regular file, or deleted since the listing.
             _ => {}
         }
     }

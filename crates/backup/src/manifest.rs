@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::name::{Name, Part};
 
-/// The current version. Readers accept older versions and ignore unknown fields.
+/// The current version, which only encrypted backups use. Readers accept older versions and ignore unknown fields.
 const VERSION: u32 = 2;
 /// The version of unencrypted backups, which older readers support.
 const UNENCRYPTED_VERSION: u32 = 1;
@@ -31,7 +31,7 @@ pub struct Manifest {
     pub index: u64,
     pub term: u64,
     pub keys: u64,
-    /// Version 0.1.0 does not record these.
+    /// The numbers of leases, znodes and other records. Release 0.1.0 does not record them.
     #[serde(flatten)]
     pub counts: Option<Counts>,
     pub archive: SnapshotInfo,
@@ -134,6 +134,7 @@ impl Manifest {
             version: u32,
         }
 
+        // Skip a byte order mark. Then check the version first, because a later one may have other fields.
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         let head: Head = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
         if head.format != FORMAT || head.version == 0 {

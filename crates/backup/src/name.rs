@@ -45,10 +45,10 @@ impl Name {
         let (time, rest) = rest.split_at(TIME_LENGTH);
         NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?;
         let (revision, random) = rest.strip_prefix('-')?.split_once('-')?;
-        let digits = revision.len() == REVISION_LENGTH && revision.bytes().all(|byte| byte.is_ascii_digit());
-        let hex = random.len() == RANDOM_LENGTH
+        let is_revision_valid = revision.len() == REVISION_LENGTH && revision.bytes().all(|byte| byte.is_ascii_digit());
+        let is_random_valid = random.len() == RANDOM_LENGTH
             && random.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
-        (digits && hex).then(|| Self(text.to_owned()))
+        (is_revision_valid && is_random_valid).then(|| Self(text.to_owned()))
     }
 
     /// Splits an object name into its backup and part.
@@ -64,6 +64,7 @@ impl Name {
     pub(super) fn time_and_revision(&self) -> (DateTime<Utc>, i64) {
         let (time, rest) = self.0[PREFIX.len()..].split_at(TIME_LENGTH);
         let time = NaiveDateTime::parse_from_str(time, TIME_FORMAT).expect("checked by parse");
+        // `rest` starts with a hyphen. Nineteen digits can exceed `i64`, which `Name::parse` does not check.
         (time.and_utc(), rest[1..=REVISION_LENGTH].parse().unwrap_or(i64::MAX))
     }
 

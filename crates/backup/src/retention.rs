@@ -1,4 +1,7 @@
 //! Decides which backups and increments to delete, and deletes them.
+//!
+//! The rules apply to each history (the backups of one Raft log) separately. A chain of increments can be restored only
+//! on top of a full backup, so the newest backup that names a live chain always stays: it is the *base* of that chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +19,9 @@ use super::{
 const ABANDONED_AFTER: TimeDelta = TimeDelta::days(1);
 /// A chain that was extended this recently may still catch up with a newer full backup.
 const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
+/// Values of a chain's first needed Raft index that keep all of its increments, or none.
+const KEEP_ALL: u64 = 0;
+const KEEP_NONE: u64 = u64::MAX;
 
 /// A backup is kept if either rule keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,7 +94,7 @@ pub struct Plan {
 /// Decides from names and manifests alone. A backup dated in the future counts as young.
 pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
-    // For each chain, the lowest Raft index that must stay.
+    // For each chain, identified by its last increment, the lowest Raft index that must stay.
     let mut first_needed_by_chain = BTreeMap::new();
     for history in &inventory.histories {
         let is_in_scope = scope.includes(inventory, history);
@@ -98,35 +104,41 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
 
         // Newest first: the first backup seen of a chain is its base, and the oldest kept one sets its lowest index.
         for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
-            let is_chain_base = seen_chains.insert(&backup.chain) && chain_end.is_some_and(is_live);
-            let reason = match newer_backups {
-                _ if !is_in_scope => KeepReason::OutOfScope,
-                0 => KeepReason::Newest,
-                _ if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) => KeepReason::ChainBase,
-                _ if newer_backups < rules.last => KeepReason::Last,
-                _ if now - backup.created < TimeDelta::days(rules.days.into()) => KeepReason::Recent,
-                _ if history.boundary.as_ref() == Some(&backup.name) => KeepReason::Boundary,
-                _ => {
-                    plan.delete.push(backup.parsed_name());
-                    continue;
-                }
+            let is_newest_of_chain = seen_chains.insert(&backup.chain);
+            let is_chain_base = is_newest_of_chain && chain_end.is_some_and(is_live);
+            // The mutant is a defect planted for tests; it is off in a normal build.
+            let reason = if !is_in_scope {
+                KeepReason::OutOfScope
+            } else if newer_backups == 0 {
+                KeepReason::Newest
+            } else if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) {
+                KeepReason::ChainBase
+            } else if newer_backups < rules.last {
+                KeepReason::Last
+            } else if now - backup.created < TimeDelta::days(rules.days.into()) {
+                KeepReason::Recent
+            } else if history.boundary.as_ref() == Some(&backup.name) {
+                KeepReason::Boundary
+            } else {
+                plan.delete.push(backup.parsed_name());
+                continue;
             };
             plan.keep.push((backup.parsed_name(), reason));
             if let Some(end) = chain_end {
                 // The schedule resumes from the last increment, so that one always stays.
-                first_needed_by_chain.insert(*end, if is_in_scope { backup.index.min(end.last) } else { 0 });
+                first_needed_by_chain.insert(*end, if is_in_scope { backup.index.min(end.last) } else { KEEP_ALL });
             }
         }
     }
 
     let damaged = inventory.catalog.backups.iter().filter(|entry| entry.state.is_err());
     plan.keep.extend(damaged.map(|entry| (entry.name.clone(), KeepReason::Damaged)));
-    // A damaged backup may be repaired, and its chain is unknown.
+    // Delete no increment while a backup is damaged: it may be repaired, and its chain is unknown.
     if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
         for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
             // A new chain starts before its first backup is stored.
-            let if_unused = if now - end.time >= ABANDONED_AFTER { u64::MAX } else { 0 };
-            let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(if_unused);
+            let without_backup = if now - end.time >= ABANDONED_AFTER { KEEP_NONE } else { KEEP_ALL };
+            let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(without_backup);
             plan.increments.extend(chain.iter().take_while(|increment| increment.last < first_needed));
         }
     }
@@ -146,34 +158,37 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
 pub async fn sweep<E: From<BackupError>>(
     location: &Location,
     plan: &Plan,
-    mut deleted: impl FnMut(String) -> Result<(), E>,
+    mut on_deleted: impl FnMut(String) -> Result<(), E>,
 ) -> Result<(), E> {
     for name in &plan.delete {
         location.delete(&name.object(Part::Manifest)).await?;
         location.delete(&name.object(Part::Snapshot)).await?;
-        deleted(name.to_string())?;
+        on_deleted(name.to_string())?;
     }
     for name in &plan.unfinished {
         // Its manifest may have arrived since the listing.
-        if location.head(&name.object(Part::Manifest)).await?.is_none()
-            && location.delete(&name.object(Part::Snapshot)).await?
-        {
-            deleted(name.to_string())?;
+        if location.head(&name.object(Part::Manifest)).await?.is_some() {
+            continue;
+        }
+        let existed = location.delete(&name.object(Part::Snapshot)).await?;
+        if existed {
+            on_deleted(name.to_string())?;
         }
     }
-    location.clear_staged().await;
+    location.remove_stale_temporary_files().await;
 
     let mut count = 0;
     for increment in &plan.increments {
-        count += usize::from(increment.delete(location).await?);
+        let existed = increment.delete(location).await?;
+        count += usize::from(existed);
     }
-    if count == 0 { Ok(()) } else { deleted(format!("{count} increments")) }
+    if count == 0 { Ok(()) } else { on_deleted(format!("{count} increments")) }
 }
 
 impl Location {
     /// Removes stale temporary files (`NAME#NUMBER`) from a local directory; the store does not list them. Failures are
     /// retried on the next prune.
-    async fn clear_staged(&self) {
+    async fn remove_stale_temporary_files(&self) {
         let Some(dir) = &self.dir else { return };
         let Ok(entries) = std::fs::read_dir(dir) else { return };
         for entry in entries.flatten() {

@@ -14,12 +14,15 @@ pub fn due(last: Option<DateTime<Utc>>, interval: Duration, now: DateTime<Utc>) 
     let Some(last) = last else { return Duration::ZERO };
     let gap = TimeDelta::from_std(interval).unwrap_or(TimeDelta::MAX);
     let passed = (now - last).max(TimeDelta::zero());
+    // An overdue backup gives a negative difference, which becomes zero.
     (gap - passed).to_std().unwrap_or_default()
 }
 
 /// Returns the retry delay after `failed` failures.
 pub fn pause(failed: u32) -> Duration {
-    FIRST_PAUSE.saturating_mul(1 << failed.saturating_sub(1).min(10)).min(MAX_PAUSE)
+    // The cap only keeps the shift from overflowing; `MAX_PAUSE` is reached before it.
+    let doublings = failed.saturating_sub(1).min(10);
+    FIRST_PAUSE.saturating_mul(1 << doublings).min(MAX_PAUSE)
 }
 
 /// Backup metrics, for a Prometheus text file.

@@ -1,4 +1,8 @@
 //! Chooses the backup for a restore, and reports the stored data that this choice leaves out.
+//!
+//! A location can hold several histories, each with the backups of one Raft log. A restore uses one of them. An
+//! *omission* is other data that the user may have meant, and fails the restore unless it is allowed. A *warning* is
+//! only shown.
 
 use std::collections::BTreeSet;
 
@@ -52,14 +56,17 @@ impl Inventory {
     pub fn select_in(&self, cluster: Option<&str>, until: Until) -> Result<Selection<'_>, BackupError> {
         let mut candidates =
             self.histories_of(cluster).filter_map(|history| Some((history, self.base_for(history, until)?)));
-        let Some((history, base)) = candidates.next() else { return Err(self.unreachable(cluster, until)) };
+        let Some((history, base)) = candidates.next() else { return Err(self.explain_unreachable(cluster, until)) };
 
         // Another history is an omission if it has the same cluster ID and could be the one that the user means.
         let mut omissions = if until == Until::End { self.unusable_after(history) } else { Vec::new() };
         let mut warnings = Vec::new();
         for other in self.histories.iter().filter(|other| !std::ptr::eq(*other, history)) {
             let rival = self.base_for(other, until).filter(|rival| {
-                rival.backup.cluster == base.backup.cluster && (until != Until::End || may_hold_more(other, history))
+                let is_same_cluster = rival.backup.cluster == base.backup.cluster;
+                // If both histories contain a specific point, either may be meant.
+                let is_specific_point = until != Until::End;
+                is_same_cluster && (is_specific_point || may_hold_more(other, history))
             });
             match rival {
                 Some(rival) => omissions.push(describe(other, rival, until)),
@@ -69,6 +76,7 @@ impl Inventory {
         Ok(Selection { history, base, omissions, warnings })
     }
 
+    /// Returns the backup in `history` that reaches `until` with the fewest increments, if any does.
     fn base_for<'h>(&self, history: &'h History, until: Until) -> Option<&'h Base> {
         if until == Until::End {
             return Some(history.furthest());
@@ -80,11 +88,13 @@ impl Inventory {
     }
 
     /// Explains why no backup reaches `until`.
-    fn unreachable(&self, cluster: Option<&str>, until: Until) -> BackupError {
+    fn explain_unreachable(&self, cluster: Option<&str>, until: Until) -> BackupError {
+        // In each history, the backup that starts before `until` and comes closest to it.
         let mut closest = self.histories_of(cluster).filter_map(|history| {
             let early_enough = history.bases.iter().filter(|base| base.backup.is_before(until));
             Some((history, early_enough.max_by_key(|base| base.end().index)?))
         });
+        // The error of `leading` says where the chain of the most recent of these ends.
         let Some(failure) = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err()) else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };
@@ -119,24 +129,26 @@ impl Inventory {
         });
 
         let ends_with_backup: BTreeSet<_> = self.bases().filter_map(|base| base.chain_end).collect();
-        let orphans = self.chains.ends().filter(|last| {
-            !ends_with_backup.contains(last)
-                && (last.last, last.revision) != (end.index, end.revision)
-                && is_later(Some(last.last), last.revision, last.time)
+        let orphans = self.chains.ends().filter(|chain_end| {
+            let ends_at_same_point = (chain_end.last, chain_end.revision) == (end.index, end.revision);
+            !ends_with_backup.contains(chain_end)
+                && !ends_at_same_point
+                && is_later(Some(chain_end.last), chain_end.revision, chain_end.time)
         });
-        let orphans = orphans.map(|last| {
+        let orphans = orphans.map(|chain_end| {
             format!(
                 "the increments up to revision {}, index {} (chain {} has no usable full backup)",
-                last.revision,
-                last.last,
-                last.chain()
+                chain_end.revision,
+                chain_end.last,
+                chain_end.chain()
             )
         });
         damaged.chain(orphans).collect()
     }
 }
 
-/// Whether `earlier` may hold more than `later`. Nothing measures how much was written to two unrelated trees.
+/// Whether `earlier` may hold more than `later`. Revisions count only writes to keys. Two unrelated znode trees cannot
+/// be compared, so any znodes in `earlier` count as more.
 fn may_hold_more(earlier: &History, later: &History) -> bool {
     let revision = earlier.furthest().end().revision;
     let may_have_more_keys = revision > Revision::FIRST.0 && revision >= later.furthest().end().revision;

@@ -1,9 +1,12 @@
 //! An HTTP layer below `object_store` that adapts its retries and listings to backups.
 //!
-//! - Every request of ours is safe to repeat, but the crate does not repeat a conditional PUT after a broken connection.
+//! It works around four behaviours:
+//!
+//! - Every request of ours is safe to repeat, but `object_store` does not repeat a conditional PUT after a broken
+//!   connection.
 //! - Its retry budget counts from the first attempt, so it never repeats a request that hung for longer than the budget.
 //! - It spends the whole budget on some permanent errors: status 501 and an untrusted certificate.
-//! - It fails a whole listing if one foreign key is not a valid `Path`.
+//! - It fails a whole listing if one foreign key (an object that is not part of a backup) is not a valid `Path`.
 
 use std::{error::Error, io, pin::Pin};
 
@@ -37,6 +40,7 @@ impl HttpService for Transport {
         Self: 'f,
     {
         Box::pin(async move {
+            // Repeat a timed-out request once here, because it may have used up the retry budget.
             let outcome = match self.send(request.clone()).await {
                 Err(error) if error.kind() == HttpErrorKind::Timeout => self.send(request).await,
                 outcome => outcome,
@@ -51,11 +55,13 @@ impl Transport {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("delimiter="));
         let (head, body) = self.0.execute(request).await?.into_parts();
         let body = match head.status {
+            // `object_store` would retry this status, but not an error of the kind `Unknown`.
             StatusCode::NOT_IMPLEMENTED => {
                 return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(head.status.to_string())));
             }
             // Read here, so that a stalled download is repeated like a stalled request.
             StatusCode::PARTIAL_CONTENT => body.bytes().await?.into(),
+            // The mutant is a defect planted for tests; it is off in a normal build.
             StatusCode::OK if is_listing && !mutants::is(Mutant::ForeignKeyBreaksListing) => {
                 without_foreign_keys(&String::from_utf8_lossy(&body.bytes().await?)).into()
             }
@@ -65,7 +71,7 @@ impl Transport {
     }
 }
 
-/// The crate always retries the kind `Request`, and never `Unknown`.
+/// Sets the error's kind to control retries: `object_store` always retries the kind `Request`, and never `Unknown`.
 fn classify(error: HttpError) -> HttpError {
     let is_untrusted = std::iter::successors(error.source(), |cause| (*cause).source())
         .any(|cause| cause.to_string().contains("invalid peer certificate"));
@@ -80,15 +86,19 @@ fn classify(error: HttpError) -> HttpError {
 fn without_foreign_keys(page: &str) -> String {
     let is_unusable = |entry: &str, field: &str| {
         let key = entry.split_once(&format!("</{field}>")).map(|(start, _)| start);
+        // The name starts after the last `/`, or after the opening tag. `&` starts an XML escape.
         let name = key.and_then(|key| key.rsplit(['/', '>']).next());
         name.is_some_and(|name| matches!(name, "" | "." | "..") || name.contains(|c: char| c.is_control() || c == '&'))
     };
+    // S3 and GCS use `CommonPrefixes` and `Contents`. Azure uses `BlobPrefix` and `Blob`.
     let page = remove_elements(page, "CommonPrefixes", |_| true);
     let page = remove_elements(&page, "BlobPrefix", |_| true);
     let page = remove_elements(&page, "Contents", |entry| is_unusable(entry, "Key"));
     remove_elements(&page, "Blob", |entry| is_unusable(entry, "Name"))
 }
 
+/// Removes each `tag` element for whose content `remove` returns true.
+///
 /// Works on text, because stores emit control characters that XML parsers reject. A `<` in a key is always escaped.
 fn remove_elements(mut xml: &str, tag: &str, remove: impl Fn(&str) -> bool) -> String {
     let open = format!("<{tag}>");

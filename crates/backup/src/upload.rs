@@ -18,7 +18,7 @@ const MAX_PARTS: u64 = 10_000;
 /// Target part count for the estimated size. Tolerates a fourfold underestimate while keeping buffered parts small.
 const PLANNED_PARTS: u64 = MAX_PARTS / 4;
 /// Maximum part size. S3 allows 5 GiB, but that would exhaust memory.
-const LARGEST_PART: u64 = 512 << 20;
+const MAX_PART_BYTES: u64 = 512 << 20;
 /// Maximum parts in flight while the next is buffered.
 const MAX_IN_FLIGHT: usize = 2;
 
@@ -39,8 +39,8 @@ struct Parts {
 }
 
 /// Returns the size of all parts but the last. Some stores require equal sizes.
-pub(super) fn part_for(estimate: u64) -> u64 {
-    estimate.div_ceil(PLANNED_PARTS).next_multiple_of(1 << 20).clamp(MIN_PART_BYTES, LARGEST_PART)
+pub(super) fn part_bytes_for(estimate: u64) -> u64 {
+    estimate.div_ceil(PLANNED_PARTS).next_multiple_of(1 << 20).clamp(MIN_PART_BYTES, MAX_PART_BYTES)
 }
 
 impl Upload {
@@ -61,6 +61,7 @@ impl Upload {
         Ok(())
     }
 
+    /// Uploads the buffer as the next part, in the background. The first call starts the multipart upload.
     async fn send_part(&mut self) -> Result<(), BackupError> {
         let location = self.location.clone();
         let failed = |error: object_store::Error| location.failed(Operation::Writing, &error);
@@ -110,7 +111,8 @@ impl Upload {
 
         let Err(error) = parts.upload.complete().await else { return Ok(()) };
         // If only the response was lost, the retry fails because the upload has ended. The caller checks the size.
-        self.location.find_after_error(&self.name.object(Part::Snapshot)).await.map(drop).ok_or_else(|| failed(error))
+        let stored = self.location.find_after_error(&self.name.object(Part::Snapshot)).await;
+        if stored.is_some() { Ok(()) } else { Err(failed(error)) }
     }
 
     /// Aborts the upload. If the store does not respond, its lifecycle rules must remove the parts.
@@ -123,6 +125,7 @@ impl Upload {
 }
 
 impl Parts {
+    /// Waits until one of the parts in flight has been uploaded.
     async fn join_next(&mut self) -> object_store::Result<()> {
         match self.tasks.join_next().await {
             Some(Ok(done)) => done,
@@ -139,10 +142,10 @@ mod tests {
     #[test]
     fn part_size_fits_the_estimated_upload() {
         for (estimate, part) in [(0, 8), (20_000 << 20, 8), (80 << 30, 33), (1 << 60, 512)] {
-            assert_eq!(part_for(estimate), part << 20, "{estimate}");
+            assert_eq!(part_bytes_for(estimate), part << 20, "{estimate}");
         }
         for estimate in [1 << 30, 100 << 30, 1_000 << 30_u64] {
-            assert!(part_for(estimate) * MAX_PARTS >= 4 * estimate, "{estimate}");
+            assert!(part_bytes_for(estimate) * MAX_PARTS >= 4 * estimate, "{estimate}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// One member's metrics.
+/// One member's metrics: for each metric name, the labels and value of each series.
 #[derive(Clone, Debug, Default)]
 pub struct Page(BTreeMap<String, Vec<(Labels, f64)>>);
 
@@ -12,7 +12,7 @@ impl Page {
     /// Parses samples, ignoring other lines.
     pub fn parse(text: &str) -> Self {
         let mut page = Self::default();
-        for (name, labels, value) in text.lines().filter_map(sample) {
+        for (name, labels, value) in text.lines().filter_map(parse_sample) {
             page.0.entry(name.to_owned()).or_default().push((labels, value));
         }
         page
@@ -45,12 +45,12 @@ impl Page {
 
     /// Merges the histogram series with these labels, or returns `None` if none match.
     pub fn histogram(&self, name: &str, wanted: &[(&str, &str)]) -> Option<Histogram> {
-        let mut buckets: Vec<(f64, f64)> = Vec::new();
+        let mut buckets: Vec<Bucket> = Vec::new();
         for (labels, count) in self.series(&format!("{name}_bucket"), wanted) {
-            let bound = labels.iter().find(|(name, _)| name == "le").and_then(|(_, bound)| number(bound))?;
-            match buckets.binary_search_by(|(known, _)| known.total_cmp(&bound)) {
-                Ok(index) => buckets[index].1 += count,
-                Err(index) => buckets.insert(index, (bound, count)),
+            let bound = labels.iter().find(|(name, _)| name == "le").and_then(|(_, bound)| parse_number(bound))?;
+            match buckets.binary_search_by(|bucket| bucket.bound.total_cmp(&bound)) {
+                Ok(index) => buckets[index].count += count,
+                Err(index) => buckets.insert(index, Bucket { bound, count }),
             }
         }
         (!buckets.is_empty()).then_some(Histogram(buckets))
@@ -67,51 +67,60 @@ impl Page {
 
 /// Cumulative counts by ascending upper bound, ending at infinity.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Histogram(Vec<(f64, f64)>);
+pub struct Histogram(Vec<Bucket>);
+
+/// `count` observations were at most `bound`.
+#[derive(Clone, Debug, PartialEq)]
+struct Bucket {
+    bound: f64,
+    count: f64,
+}
 
 impl Histogram {
     pub fn count(&self) -> f64 {
-        self.0.last().map_or(0.0, |(_, count)| *count)
+        self.0.last().map_or(0.0, |bucket| bucket.count)
     }
 
     /// Returns the observations made since `before`.
     pub fn since(&self, before: &Self) -> Self {
-        let earlier = |bound: f64| before.0.iter().find(|(b, _)| *b == bound).map_or(0.0, |(_, count)| *count);
+        let earlier = |bound: f64| before.0.iter().find(|old| old.bound == bound).map_or(0.0, |old| old.count);
         // Counters reset when a member restarts.
-        Self(self.0.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0))).collect())
+        let subtract = |new: &Bucket| Bucket { bound: new.bound, count: (new.count - earlier(new.bound)).max(0.0) };
+        Self(self.0.iter().map(subtract).collect())
     }
 
     /// Returns the upper bound of the quantile's bucket, capped at the last finite bound, or `None` if the histogram is
     /// empty.
-    pub fn quantile(&self, part: f64) -> Option<f64> {
-        let rank = self.count() * part;
-        let at = self.0.iter().position(|(_, count)| *count > 0.0 && *count >= rank)?;
-        if self.0[at].0.is_finite() { Some(self.0[at].0) } else { self.0[..at].last().map(|(bound, _)| *bound) }
+    pub fn quantile(&self, fraction: f64) -> Option<f64> {
+        let rank = self.count() * fraction;
+        let at = self.0.iter().position(|bucket| bucket.count > 0.0 && bucket.count >= rank)?;
+        let bound = self.0[at].bound;
+        if bound.is_finite() { Some(bound) } else { self.0[..at].last().map(|bucket| bucket.bound) }
     }
 }
 
-fn number(text: &str) -> Option<f64> {
+fn parse_number(text: &str) -> Option<f64> {
     // This also parses `+Inf` and `NaN`.
     text.parse().ok()
 }
 
 /// Parses a line of the form `name{label="value"} 1.5`.
-fn sample(line: &str) -> Option<(&str, Labels, f64)> {
+fn parse_sample(line: &str) -> Option<(&str, Labels, f64)> {
     if line.starts_with('#') {
         return None;
     }
     let end = line.find(['{', ' '])?;
     let (name, rest) = line.split_at(end);
     let (labels, rest) = match rest.strip_prefix('{') {
-        Some(inside) => labels(inside)?,
+        Some(inside) => parse_labels(inside)?,
         None => (Labels::new(), rest),
     };
     // A timestamp may follow the value.
-    Some((name, labels, number(rest.split_whitespace().next()?)?))
+    Some((name, labels, parse_number(rest.split_whitespace().next()?)?))
 }
 
 /// Parses labels up to the closing brace, and returns them with the remaining text.
-fn labels(mut rest: &str) -> Option<(Labels, &str)> {
+fn parse_labels(mut rest: &str) -> Option<(Labels, &str)> {
     let mut labels = Labels::new();
     loop {
         rest = rest.trim_start_matches([',', ' ']);

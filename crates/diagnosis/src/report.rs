@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::{Page, Tally};
 
-/// A history this long is unlikely to be intentional.
+/// A history of this many revisions is unlikely to be intentional.
 pub const LONG_HISTORY: i64 = 1_000_000;
 
 /// A certificate's validity period, in Unix seconds.
@@ -83,6 +83,7 @@ pub struct DeepInspection {
     pub old_revision: Option<i64>,
     pub users: Option<Users>,
     pub keys: Option<Keys>,
+    /// The changes to keys that a short watch saw.
     pub changes: Option<Tally>,
     /// Checks that could not run, with the reason.
     pub unseen: Vec<String>,
@@ -162,10 +163,11 @@ impl ClusterReport {
         let term = self.responding().map(|(_, status)| status.raft_term).max()?;
         let leaders: BTreeSet<u64> =
             self.responding().filter(|(_, status)| status.raft_term == term).map(|(_, status)| status.leader).collect();
+        // A member that knows no leader reports 0.
         leaders.into_iter().find(|leader| *leader != 0)
     }
 
-    /// The newest entry that is known to be committed.
+    /// The Raft index of the newest entry that is known to be committed.
     pub fn newest(&self) -> u64 {
         self.responding().map(|(_, status)| status.raft_index).max().unwrap_or_default()
     }

@@ -1,4 +1,6 @@
 //! Rules about the cluster as a whole.
+//!
+//! A report without voters has no member list, so the rules that count voters find nothing in it.
 
 use std::collections::BTreeSet;
 
@@ -96,7 +98,8 @@ pub(super) fn finalization(report: &ClusterReport) -> Vec<Finding> {
 
 pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
     let voters = report.voters().count();
-    if voters % 2 == 1 && voters > 1 || voters == 0 {
+    let is_recommended_size = voters % 2 == 1 && voters > 1;
+    if is_recommended_size || voters == 0 {
         return Vec::new();
     }
     let steps =
@@ -123,12 +126,14 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
 pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {
     // Each offset is an interval. The highest lower bound and the lowest upper bound give the skew that is certain.
     let clocks = report.members.iter().filter_map(|member| Some((&member.member, member.clock_offset?)));
-    let fastest = clocks.clone().max_by(|(_, (a, _)), (_, (b, _))| a.total_cmp(b));
-    let slowest = clocks.min_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
-    let Some((fastest, (ahead, _))) = fastest else { return Vec::new() };
-    let Some((slowest, (_, behind))) = slowest else { return Vec::new() };
+    let lower_bounds = clocks.clone().map(|(member, (lower, _))| (member, lower));
+    let upper_bounds = clocks.map(|(member, (_, upper))| (member, upper));
+    let Some((fastest, highest_lower)) = lower_bounds.max_by(|(_, a), (_, b)| a.total_cmp(b)) else {
+        return Vec::new();
+    };
+    let Some((slowest, lowest_upper)) = upper_bounds.min_by(|(_, a), (_, b)| a.total_cmp(b)) else { return Vec::new() };
 
-    let apart = ahead - behind;
+    let apart = highest_lower - lowest_upper;
     if apart <= MAX_SKEW_S {
         return Vec::new();
     }

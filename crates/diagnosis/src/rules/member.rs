@@ -24,10 +24,12 @@ fn per_member(report: &ClusterReport, rule: impl Fn(&MemberReport, &str) -> Opti
     report.members.iter().filter_map(|member| rule(member, &name(&member.member))).collect()
 }
 
+/// Reports the members that do not respond.
 pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
     let voters = report.voters().count();
     let responding = report.voters().filter(|member_report| member_report.status.is_ok()).count();
-    let consequence = match responding.checked_sub(voters / 2 + 1) {
+    let quorum = voters / 2 + 1;
+    let voter_consequence = match responding.checked_sub(quorum) {
         None => "writes fail until more voters respond".to_owned(),
         Some(0) => "the loss of one more voter stops all writes".to_owned(),
         Some(more) => {
@@ -45,9 +47,10 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
         } else if member.is_learner {
             "the learner is not replicating the log"
         } else {
-            &consequence
+            &voter_consequence
         };
 
+        // A member has no name until its first start.
         if member.name.is_empty() {
             let severity = if member.is_learner { Severity::Note } else { Severity::Wrong };
             let description =
@@ -77,20 +80,21 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
     })
 }
 
+/// Reports lagging members, and learners that can be promoted. A read replica is a learner that is never promoted.
 pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
     per_member(report, |member, member_name| {
         let lag = report.newest().saturating_sub(member.status.as_ref().ok()?.raft_applied_index);
-        let learner = member.member.is_learner && !report.read_replicas.contains(&member.member.id);
+        let awaits_promotion = member.member.is_learner && !report.read_replicas.contains(&member.member.id);
         if lag > MAX_LAG {
             return Some(finding(
                 "lag",
-                if learner { Severity::Note } else { Severity::Wrong },
+                if awaits_promotion { Severity::Note } else { Severity::Wrong },
                 format!("{member_name} is {lag} entries behind"),
-                if learner { "it cannot be promoted yet" } else { "its serializable reads return stale data" },
+                if awaits_promotion { "it cannot be promoted yet" } else { "its serializable reads return stale data" },
                 "wait if it has just started; otherwise check its disk, network and log",
             ));
         }
-        learner.then(|| {
+        awaits_promotion.then(|| {
             finding(
                 "learner",
                 Severity::Note,
@@ -149,7 +153,12 @@ pub(super) fn member_errors(report: &ClusterReport) -> Vec<Finding> {
 pub(super) fn disk_speed(report: &ClusterReport) -> Vec<Finding> {
     per_member(report, |member, member_name| {
         let syncs = member.page.as_ref()?.histogram("etcd_disk_wal_fsync_duration_seconds", &[])?;
-        let p99_s = syncs.quantile(0.99).filter(|p99_s| *p99_s > SLOW_SYNC_S && syncs.count() >= MIN_SYNCS)?;
+        let p99_s = syncs.quantile(0.99)?;
+        let is_slow = p99_s > SLOW_SYNC_S && syncs.count() >= MIN_SYNCS;
+        if !is_slow {
+            return None;
+        }
+
         Some(finding(
             "slow-disk",
             if p99_s > TOO_SLOW_SYNC_S { Severity::Soon } else { Severity::Note },
@@ -168,17 +177,18 @@ pub(super) fn disk_space(report: &ClusterReport) -> Vec<Finding> {
         let page = member.page.as_ref()?;
         let free = page.value("conclave_disk_free_bytes")?;
         let total = page.value("conclave_disk_total_bytes")?;
-        let low = page.value("conclave_disk_scarce").is_some_and(|low| low > 0.0);
-        if !low && free * 100.0 > total * MIN_FREE_PERCENT {
+        // The member sets this gauge when its free space falls below its own threshold.
+        let is_scarce = page.value("conclave_disk_scarce").is_some_and(|gauge| gauge > 0.0);
+        if !is_scarce && free * 100.0 > total * MIN_FREE_PERCENT {
             return None;
         }
 
         let remaining = humanize(free as u64);
         Some(finding(
             "disk-full",
-            if low { Severity::Wrong } else { Severity::Soon },
+            if is_scarce { Severity::Wrong } else { Severity::Soon },
             format!("the disk of {member_name} has {remaining} left, {:.0}% of it", free * 100.0 / total.max(1.0)),
-            if low {
+            if is_scarce {
                 "writes that add data are rejected"
             } else {
                 "writes that add data will be rejected before the disk is full"
@@ -188,26 +198,42 @@ pub(super) fn disk_space(report: &ClusterReport) -> Vec<Finding> {
     })
 }
 
+/// The end of the certificate on one of a member's ports.
+struct Expiry {
+    listener: String,
+    not_after: i64,
+    /// How long before `not_after` the certificate is reported.
+    notice_s: i64,
+}
+
+fn expiries(member: &MemberReport) -> Vec<Expiry> {
+    let mut expiries = Vec::new();
+    // The TLS handshake gives the whole lifetime of the client port's certificate.
+    if let Some(cert) = member.certificate {
+        let lifetime_s = cert.not_after - cert.not_before;
+        let notice_s = (lifetime_s / 4).min(30 * DAY_S);
+        expiries.push(Expiry { listener: "client".to_owned(), not_after: cert.not_after, notice_s });
+    }
+
+    // Metrics give only each port's expiry. The label `door` names the port.
+    let Some(page) = &member.page else { return expiries };
+    for (listener, not_after) in page.by("conclave_tls_certificate_not_after_seconds", "door") {
+        let is_known = listener == "client" && member.certificate.is_some();
+        if !is_known {
+            expiries.push(Expiry { listener: listener.to_owned(), not_after: not_after as i64, notice_s: 7 * DAY_S });
+        }
+    }
+    expiries
+}
+
 /// Reports expiring certificates. The threshold scales with lifetime, so short-lived ones renewed on time are not
 /// reported.
 pub(super) fn certificates(report: &ClusterReport) -> Vec<Finding> {
     let now = report.inspection.now;
     let findings_of = |member: &MemberReport| {
-        // The handshake gives the client certificate's lifetime. Metrics give only each port's expiry.
-        let cert = member.certificate.map(|cert| {
-            let lifetime = cert.not_after - cert.not_before;
-            ("client".to_owned(), cert.not_after, (lifetime / 4).min(30 * DAY_S))
-        });
-        let listeners =
-            member.page.iter().flat_map(|page| page.by("conclave_tls_certificate_not_after_seconds", "door"));
-        let others = listeners.filter(|(listener, _)| *listener != "client" || cert.is_none());
-        let others: Vec<_> =
-            others.map(|(listener, not_after)| (listener.to_owned(), not_after as i64, 7 * DAY_S)).collect();
-
         let member_name = name(&member.member);
-        let expiring =
-            cert.into_iter().chain(others).filter(move |(_, not_after, notice_s)| not_after - now < *notice_s);
-        expiring.map(move |(listener, not_after, _)| {
+        let expiring = expiries(member).into_iter().filter(move |expiry| expiry.not_after - now < expiry.notice_s);
+        expiring.map(move |Expiry { listener, not_after, .. }| {
             let days = (not_after - now) / DAY_S;
             let hours = (not_after - now) / 3600;
             let when = match not_after - now {
