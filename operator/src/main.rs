@@ -80,8 +80,8 @@ fn default_name() -> String {
 async fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Run(args) => run(args).await,
-        Command::Plan(args) => show(args).await,
-        Command::Crd => crd(),
+        Command::Plan(args) => print_plans(args).await,
+        Command::Crd => print_crds(),
         Command::Version => {
             println!("conclave-operator {}", env!("CARGO_PKG_VERSION"));
             Ok(())
@@ -152,7 +152,7 @@ async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     }
 }
 
-async fn show(args: Show) -> Done {
+async fn print_plans(args: Show) -> Done {
     let client = Client::try_default().await?;
     let namespace = args.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
     let names = match args.cluster {
@@ -183,7 +183,7 @@ async fn show(args: Show) -> Done {
     Ok(())
 }
 
-fn crd() -> Done {
+fn print_crds() -> Done {
     for definition in definitions() {
         print!("---\n{}", serde_saphyr::to_string(&definition)?);
     }

@@ -1,7 +1,7 @@
 //! Tests the backup lifecycle, schedules and backup Pods.
 
 use conclave_operator::{
-    backup::{BackupAction, Next, Times, failure, is_superseded, last_success, next, surplus, without_admission},
+    backup::{BackupAction, Next, Times, after_pod_rejection, failure, is_superseded, last_success, next, surplus},
     manifest,
     resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, time},
 };
@@ -113,7 +113,7 @@ fn every_attempt_has_a_deadline() {
     let mut rejected = backup(&Value::Null);
     rejected.metadata.creation_timestamp = time(ENDED_S);
     let phases =
-        [2_999, 3_000].map(|age_s| without_admission(&rejected, BackupStatus::default(), ENDED_S + age_s).phase);
+        [2_999, 3_000].map(|age_s| after_pod_rejection(&rejected, BackupStatus::default(), ENDED_S + age_s).phase);
     assert_eq!(phases, [BackupPhase::Pending, BackupPhase::Failed]);
 }
 

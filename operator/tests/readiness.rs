@@ -90,7 +90,7 @@ fn a_log_replay_does_not_count_towards_quorum_loss() {
 fn metrics_keep_their_names_and_disappear_with_their_cluster() {
     let metrics = Metrics::default();
     metrics.became_leader();
-    metrics.reconciled();
+    metrics.record_reconciliation();
     metrics.record_step("PodCreated");
     metrics.set_health("shop", "a", Health { voters: 2, desired: 3, conditions: [("Ready".to_owned(), false)].into() });
     let samples =

@@ -123,7 +123,9 @@ impl DesiredAccess {
         };
         let mut desired = Self { auth_enabled, ..Self::default() };
         for (name, user) in declared_users(users) {
-            desired.zookeeper_users.extend(user.may_use_zookeeper().then(|| name.clone()));
+            if user.may_use_zookeeper() {
+                desired.zookeeper_users.insert(name.clone());
+            }
             desired.users.insert(name, permissions(&user.spec.permissions));
         }
         desired
@@ -142,6 +144,7 @@ fn permissions(permissions: &[Permission]) -> Permissions {
     granted
 }
 
+/// Returns the keys of a permission in etcd's encoding, in which an empty end means a single key.
 fn range(permission: &Permission) -> Range {
     if let Some(key) = &permission.key {
         return (key.clone().into_bytes(), Vec::new());
@@ -172,12 +175,13 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
     for (user, permissions) in &desired.users {
         let role = format!("{ROLE_PREFIX}{user}");
         sync_permissions(&mut changes, current, &role, permissions);
-        ensure_role(&mut changes, current, user, &role);
+        ensure_user_with_role(&mut changes, current, user, &role);
     }
 
+    // A declared user no longer counts as restored, and has the ZooKeeper role only if its resource allows that.
     let users = || desired.users.keys();
-    changes.extend(set_marker(current, RESTORED_ROLE, users().map(|user| (user, false))));
-    changes.extend(set_marker(
+    changes.extend(marker_role_changes(current, RESTORED_ROLE, users().map(|user| (user, false))));
+    changes.extend(marker_role_changes(
         current,
         ZOOKEEPER_ROLE,
         users().map(|user| (user, desired.zookeeper_users.contains(user))),
@@ -196,12 +200,14 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
     }
 
     if desired.auth_enabled == Some(true) {
-        ensure_role(&mut changes, current, ROOT, ROOT);
-        ensure_role(&mut changes, current, MEMBERS, ROOT);
+        ensure_user_with_role(&mut changes, current, ROOT, ROOT);
+        ensure_user_with_role(&mut changes, current, MEMBERS, ROOT);
     }
-    changes.extend(
-        desired.auth_enabled.filter(|auth_enabled| *auth_enabled != current.auth_enabled).map(Change::SetAuthEnabled),
-    );
+    if let Some(auth_enabled) = desired.auth_enabled
+        && auth_enabled != current.auth_enabled
+    {
+        changes.push(Change::SetAuthEnabled(auth_enabled));
+    }
     changes
 }
 
@@ -225,11 +231,11 @@ fn sync_permissions(changes: &mut Vec<Change>, current: &ObservedAccess, role: &
 /// Returns the changes that keep the users of a restored backup from being deleted for lack of a resource.
 #[must_use]
 pub fn keep_restored_users(current: &ObservedAccess) -> Vec<Change> {
-    set_marker(current, RESTORED_ROLE, current.managed_users().map(|user| (user, true)))
+    marker_role_changes(current, RESTORED_ROLE, current.managed_users().map(|user| (user, true)))
 }
 
-/// Grants or revokes a role without permissions. `users` says whether each user should have it.
-fn set_marker<'a>(
+/// Returns the changes that grant or revoke a role without permissions. `users` says whether each user should have it.
+fn marker_role_changes<'a>(
     current: &ObservedAccess,
     role: &str,
     users: impl Iterator<Item = (&'a String, bool)>,
@@ -247,7 +253,7 @@ fn set_marker<'a>(
 }
 
 /// Creates the user and grants it the role, where either is missing.
-fn ensure_role(changes: &mut Vec<Change>, current: &ObservedAccess, user: &str, role: &str) {
+fn ensure_user_with_role(changes: &mut Vec<Change>, current: &ObservedAccess, user: &str, role: &str) {
     let roles = current.users.get(user);
     if roles.is_none() {
         changes.push(Change::AddUser(user.to_owned()));

@@ -1,4 +1,7 @@
 //! Decides a backup's next action from the state of its Pod.
+//!
+//! Each attempt is one Pod. Its `STORE` container takes the backup and leaves the manifest in its termination message.
+//! If the backup has retention rules, a `PRUNE` container then deletes older backups.
 
 use k8s_openapi::{
     api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
@@ -21,6 +24,8 @@ const TERMINATION_TIMEOUT_S: u64 = 300;
 const START_TIMEOUT_S: u64 = 600;
 /// Poll interval while the cluster is missing or hibernated.
 const CLUSTER_POLL_S: u64 = 30;
+/// A failure time so early that every retry delay has passed.
+const LONG_AGO_S: u64 = 0;
 
 /// The decision for one backup.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,12 +52,15 @@ pub enum BackupAction {
 #[must_use]
 pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Option<&Pod>, now_s: u64) -> Next {
     let mut old = backup.status.clone().unwrap_or_default();
+    // An attempt counts once its Pod exists, and the Pod has the number in a label.
     old.attempts = pod.and_then(attempt_of).unwrap_or(old.attempts);
 
-    let deleted_s = |pod: &Pod| pod.metadata.deletion_timestamp.as_ref().map(seconds);
-    let is_stuck = |pod: &&Pod| deleted_s(pod).is_some_and(|since_s| now_s > since_s + TERMINATION_TIMEOUT_S);
-    let Some(pod) = pod.filter(|pod| !is_stuck(pod)) else { return without_pod(backup, cluster, old) };
-    if deleted_s(pod).is_some() {
+    let Some(pod) = pod else { return without_pod(backup, cluster, old) };
+    if let Some(deleted) = &pod.metadata.deletion_timestamp {
+        let is_stuck = now_s > seconds(deleted) + TERMINATION_TIMEOUT_S;
+        if is_stuck {
+            return without_pod(backup, cluster, old);
+        }
         return Next { status: old, action: BackupAction::Requeue { after_s: TERMINATION_TIMEOUT_S } };
     }
     if old.phase.is_finished() {
@@ -74,6 +82,7 @@ fn follow_attempt(old: BackupStatus, pod: &Pod, now_s: u64) -> Next {
             let manifest = end.message.as_deref().unwrap_or_default();
             match with_manifest(&old, manifest) {
                 Ok(status) if is_terminal(pod) || now_s >= deadline_s => succeeded(status, termination(pod, PRUNE)),
+                // The backup is stored. Record that, and wait for pruning to end.
                 Ok(status) => Next { status, action: until_deadline },
                 Err(error) => {
                     let reason = format!("cannot parse the backup manifest from conclavectl ({error}): {manifest}");
@@ -85,11 +94,11 @@ fn follow_attempt(old: BackupStatus, pod: &Pod, now_s: u64) -> Next {
         // The Pod was evicted or timed out, so retry without further delay.
         None if is_terminal(pod) => {
             let message = pod.status.as_ref().and_then(|status| status.message.as_deref());
-            retry_or_abandon(old, message.unwrap_or("its Pod was terminated"), 0, now_s)
+            retry_or_abandon(old, message.unwrap_or("its Pod was terminated"), LONG_AGO_S, now_s)
         }
         None if now_s >= deadline_s => {
             let cause = problem(pod).map_or_else(String::new, |problem| format!(": {problem}"));
-            retry_or_abandon(old, &format!("its Pod did not {verb} within {limit_s} s{cause}"), 0, now_s)
+            retry_or_abandon(old, &format!("its Pod did not {verb} within {limit_s} s{cause}"), LONG_AGO_S, now_s)
         }
         None => {
             let message = problem(pod).unwrap_or_default();
@@ -104,7 +113,8 @@ fn retry_or_abandon(old: BackupStatus, reason: &str, failed_s: u64, now_s: u64) 
         return Next { status: abandoned(&old, reason), action: BackupAction::DeletePod };
     }
 
-    let pause_s = FIRST_PAUSE_S * 4_u64.pow(old.attempts.max(1).unsigned_abs() - 1);
+    let earlier_failures = old.attempts.max(1).unsigned_abs() - 1;
+    let pause_s = FIRST_PAUSE_S * 4_u64.pow(earlier_failures);
     let action = match (failed_s + pause_s).saturating_sub(now_s) {
         0 => BackupAction::DeletePod,
         after_s => BackupAction::Requeue { after_s },
@@ -113,9 +123,10 @@ fn retry_or_abandon(old: BackupStatus, reason: &str, failed_s: u64, now_s: u64) 
     Next { status: BackupStatus { message, ..old }, action }
 }
 
-/// Returns the status of a backup whose Pod the API server rejects. It gets as long as one whose Pods do not start.
+/// Returns the status of a backup whose Pod the API server rejects. Without a Pod no attempt is counted, so the backup
+/// fails after the time that all attempts would have had to start.
 #[must_use]
-pub fn without_admission(backup: &ConclaveBackup, status: BackupStatus, now_s: u64) -> BackupStatus {
+pub fn after_pod_rejection(backup: &ConclaveBackup, status: BackupStatus, now_s: u64) -> BackupStatus {
     let created_s = backup.metadata.creation_timestamp.as_ref().map_or(now_s, seconds);
     if now_s < created_s + START_TIMEOUT_S * u64::from(MAX_ATTEMPTS.unsigned_abs()) {
         return status;

@@ -16,7 +16,7 @@ mod history;
 mod progress;
 mod times;
 
-pub use attempt::{BackupAction, Next, next, without_admission};
+pub use attempt::{BackupAction, Next, after_pod_rejection, next};
 pub use history::{failure, is_superseded, last_success};
 pub use progress::BackupProgress;
 pub use times::{ScheduleError, Times, surplus};

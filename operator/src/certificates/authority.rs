@@ -44,7 +44,7 @@ impl<'n> Subject<'n> {
         Self { name, hosts: None, lifetime_s: 90 * DAY_S }
     }
 
-    /// A root identity, issued for a single reconciliation.
+    /// The user `root`, with a certificate that is issued for a single reconciliation.
     pub(super) fn operator() -> Self {
         Self { name: ROOT, hosts: None, lifetime_s: SKEW_S }
     }
@@ -68,7 +68,7 @@ impl CertificateAuthority {
     pub(super) fn read(pair: Pair) -> Option<Self> {
         let info = CertificateInfo::read(&pair.certificate)?;
         let key = KeyPair::from_pem(&pair.key).ok()?;
-        // The name is the only parameter that appears in issued certificates.
+        // The issuer's parameters can be rebuilt from the name, the only one that appears in issued certificates.
         let issuer = Issuer::new(ca_params(&info.name, info.begins_s), key);
         Some(Self { info, issuer, pair })
     }
@@ -90,7 +90,8 @@ impl CertificateAuthority {
         let key = KeyPair::generate()?;
         let mut certificate = params.signed_by(&key, &self.issuer)?.pem();
         if let Some(former) = former {
-            certificate += &ca_params(&self.info.name, now_s).signed_by(self.issuer.key(), &former.issuer)?.pem();
+            let cross_signed = ca_params(&self.info.name, now_s).signed_by(self.issuer.key(), &former.issuer)?;
+            certificate += &cross_signed.pem();
         }
         Ok(Pair { certificate, key: key.serialize_pem() })
     }

@@ -21,7 +21,7 @@ pub fn credentials(objects: &Objects, now_s: u64) -> Option<Credentials> {
         // Without access to the CA, use the client certificate.
         TlsMode::Auto => issue_for_operator(objects, now_s).or_else(|| from_client_secret(objects))?,
     };
-    Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).all_members() })
+    Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).shared_member_host() })
 }
 
 fn from_client_secret(objects: &Objects) -> Option<(String, Pair)> {

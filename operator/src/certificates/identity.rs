@@ -48,7 +48,7 @@ impl CertificateInfo {
     }
 
     /// Returns whether less than a third of the lifetime remains.
-    pub(super) fn is_due(&self, now_s: u64) -> bool {
+    pub(super) fn needs_renewal(&self, now_s: u64) -> bool {
         self.ends_s.saturating_sub(now_s) < self.ends_s.saturating_sub(self.begins_s) / 3
     }
 }
@@ -74,7 +74,8 @@ pub(super) struct TlsIdentity {
 }
 
 impl TlsIdentity {
-    /// Returns `None` if the certificate must be reissued.
+    /// Parses a Secret. Returns `None` if its certificate must be reissued: it is unreadable or expired, or its issuer
+    /// is not among the Secret's trusted CAs.
     pub(super) fn read(secret: &Secret, now_s: u64) -> Option<Self> {
         let pair = Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? };
         let info = CertificateInfo::read(&pair.certificate).filter(|info| now_s < info.ends_s)?;
@@ -96,7 +97,7 @@ impl TlsIdentity {
         CertificateSet { trusted: self.trusted.keys().copied().collect(), signed_by: self.signed_by }
     }
 
-    pub(super) fn is_for(&self, hosts: &BTreeSet<String>) -> bool {
+    pub(super) fn has_hosts(&self, hosts: &BTreeSet<String>) -> bool {
         self.info.hosts == *hosts
     }
 }
@@ -108,6 +109,7 @@ pub(super) fn data(trusted: &BTreeMap<CaFingerprint, String>, pair: &Pair) -> BT
     texts.into_iter().map(|(name, text)| (name.to_owned(), ByteString(text.into_bytes()))).collect()
 }
 
+/// Returns the Secret's entry `name` as text.
 pub(super) fn text(secret: &Secret, name: &str) -> Option<String> {
     String::from_utf8(secret.data.as_ref()?.get(name)?.0.clone()).ok()
 }

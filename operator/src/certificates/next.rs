@@ -1,4 +1,10 @@
 //! Chooses the next Secret to write. The first rule that applies wins.
+//!
+//! The CA Secret holds the *desired* CA and, during a rotation, the *former* one. The Secrets of members and clients
+//! each hold a certificate, its key and a *bundle* of trusted CAs.
+//!
+//! A rotation creates a CA, adds it to the bundles, reissues the certificates from it, removes the former CA from the
+//! bundles, and deletes it. Each change goes to the members' Secret first, and the client Secrets follow that one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +58,7 @@ pub fn next(
 ) -> Result<Next, Unusable> {
     let cluster = &objects.cluster;
     let names = Names::of(cluster);
+    // The user provides the certificates. Only check the one that the operator connects with.
     if cluster.spec.tls.mode == TlsMode::Secrets {
         let secret = objects.secret(&names.client_secret());
         let cert = secret.and_then(|secret| CertificateInfo::read(&text(secret, CERTIFICATE)?));
@@ -102,15 +109,16 @@ impl RotationInputs<'_> {
         manifest::secret(&self.objects.cluster, Names::of(&self.objects.cluster).members_secret())
     }
 
+    /// Issues the members' certificate from the CA of `same_issuer_as`, or from the desired CA if that is `None`.
     fn sign_for_members(&self, same_issuer_as: Option<&CertificateInfo>) -> Result<Pair, rcgen::Error> {
         self.stored_cas.sign(Subject::members(self.hosts.clone()), same_issuer_as, self.now_s)
     }
 
     /// Reissues the members' certificate if it expires soon or has the wrong host names.
     fn renew(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
-        let is_current = !members.info.is_due(self.now_s) && members.is_for(&self.hosts);
+        let is_current = !members.info.needs_renewal(self.now_s) && members.has_hosts(&self.hosts);
         // If the CA key is gone, the rotation to a new CA reissues the certificate anyway.
-        if is_current || !self.stored_cas.has_signed(&members.info) {
+        if is_current || !self.stored_cas.has_issuer_of(&members.info) {
             return Ok(None);
         }
         let pair = self.sign_for_members(Some(&members.info))?;
@@ -131,12 +139,13 @@ impl RotationInputs<'_> {
         for (name, empty) in std::iter::once(shared).chain(per_user) {
             let client =
                 self.objects.secret(&empty.name_any()).and_then(|secret| TlsIdentity::read(secret, self.now_s));
-            let is_old = |client: &TlsIdentity| {
-                let is_behind = client.info.issuer != members.info.issuer || client.info.is_due(self.now_s);
-                is_behind && self.stored_cas.has_signed(&members.info)
+            let needs_reissue = |client: &TlsIdentity| {
+                let is_behind = client.info.issuer != members.info.issuer || client.info.needs_renewal(self.now_s);
+                is_behind && self.stored_cas.has_issuer_of(&members.info)
             };
-            let pair = match client.filter(|client| !is_old(client)) {
+            let pair = match client.filter(|client| !needs_reissue(client)) {
                 Some(client) if client.trusted == members.trusted => continue,
+                // Only the bundle is outdated.
                 Some(client) => client.pair,
                 None => self.stored_cas.sign(Subject::client(&name), Some(&members.info), self.now_s)?,
             };
@@ -158,18 +167,19 @@ impl RotationInputs<'_> {
     ) -> Result<Next, Unusable> {
         let provided = members.certificate_set();
         let desired = plan::CaFingerprint(self.stored_cas.desired.info.fingerprint);
-        if self.stored_cas.former.is_none()
-            && provided == (CertificateSet { trusted: BTreeSet::from([desired]), signed_by: desired })
-        {
-            return self.begin_rotation(members);
+        let uses_only_desired_ca =
+            provided == CertificateSet { trusted: BTreeSet::from([desired]), signed_by: desired };
+        if self.stored_cas.former.is_none() && uses_only_desired_ca {
+            return self.begin_rotation_if_due(members);
         }
 
         let Some(loaded) = loaded else { return Ok(Next::QueryMembers) };
-        let certs = |loaded: &Loaded| {
+        // A member that presents an older certificate maps to `None`, like a silent one. The rotation waits for both.
+        let loaded_set = |loaded: &Loaded| {
             let presents_current = loaded.presented == members.info.fingerprint;
             presents_current.then(|| CertificateSet { trusted: loaded.trusted.clone(), signed_by: provided.signed_by })
         };
-        let loaded = loaded.iter().map(|(serial, loaded)| (*serial, loaded.as_ref().and_then(certs))).collect();
+        let loaded = loaded.iter().map(|(serial, loaded)| (*serial, loaded.as_ref().and_then(loaded_set))).collect();
 
         let mut trusted = members.trusted.clone();
         Ok(match rotate(&Trust { desired, provided, loaded }) {
@@ -209,18 +219,22 @@ impl RotationInputs<'_> {
     }
 
     /// Starts a CA rotation if one is due or requested.
-    fn begin_rotation(self, members: &TlsIdentity) -> Result<Next, Unusable> {
-        let StoredCas { desired: former, request: last, .. } = self.stored_cas;
-        let request = request::next(&self.objects.operations, last.as_deref());
-        if request.is_none() && !former.info.is_due(self.now_s) {
+    fn begin_rotation_if_due(self, members: &TlsIdentity) -> Result<Next, Unusable> {
+        // A request is the UID of a `rotateAuthority` operation. The CA Secret records it, so that it runs once.
+        let StoredCas { desired: former, request: last_request, .. } = self.stored_cas;
+        let request = request::next(&self.objects.operations, last_request.as_deref());
+        if request.is_none() && !former.info.needs_renewal(self.now_s) {
             return Ok(valid(&members.info));
         }
         let desired = CertificateAuthority::new(&self.objects.cluster.name_any(), self.now_s)?;
-        let cas = StoredCas { desired, former: Some(former), request: request.or(last) };
+        let cas = StoredCas { desired, former: Some(former), request: request.or(last_request) };
         Ok(write_cas(self.objects, &cas, "created a new CA"))
     }
 
+    /// Returns whether clients have had time to load their new certificates. The operator cannot ask them, so it waits
+    /// for a fixed time after the members' certificate was issued.
     fn client_grace_elapsed(&self, members: &TlsIdentity) -> bool {
+        // Certificates are backdated by `SKEW_S`.
         let signed_s = members.info.begins_s + SKEW_S;
         self.now_s >= signed_s + request::client_grace_s(&self.objects.operations, self.stored_cas.request.as_deref())
     }

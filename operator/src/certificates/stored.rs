@@ -56,7 +56,7 @@ impl StoredCas {
     }
 
     /// Returns whether the key of the CA that issued `cert` is still available.
-    pub(super) fn has_signed(&self, cert: &CertificateInfo) -> bool {
+    pub(super) fn has_issuer_of(&self, cert: &CertificateInfo) -> bool {
         self.is_former(cert) || self.desired.info.name == cert.issuer
     }
 

@@ -1,4 +1,7 @@
 //! The backup and schedule controllers. They run concurrently with the cluster controller and never block it.
+//!
+//! A schedule creates `ConclaveBackup` resources (`schedules`). For each of those, [`next`] decides what to do, and
+//! this module writes the status and creates or deletes the Pod.
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
@@ -29,7 +32,7 @@ use super::{
     schedules,
 };
 use crate::{
-    backup::{BackupAction, next, without_admission},
+    backup::{BackupAction, after_pod_rejection, next},
     manifest::{self, BACKUP, attempt_of},
     metrics::Metrics,
     report,
@@ -71,7 +74,8 @@ pub(super) async fn run(
         .owns(api::<DeserializeGuard<ConclaveBackup>>(&client, namespace), watcher::Config::default())
         .graceful_shutdown_on(stop)
         .run(reconcile_schedule, after_failure, backups);
-    // A deletion triggers no reconciliation, but every schedule has one queued.
+    // Drop the metrics of deleted schedules. A deletion triggers no reconciliation, but every schedule has one queued,
+    // which then fails with `ObjectNotFound`.
     let schedule_controller = schedule_controller.for_each(|result| {
         if let Err(controller::Error::ObjectNotFound(deleted)) = result {
             metrics.set_schedule(deleted.namespace.as_deref().unwrap_or_default(), &deleted.name, None);
@@ -113,15 +117,18 @@ async fn reconcile_backup(
     backups.reconcile(parsed(&backup)?).await
 }
 
+/// Returns the resource, or why it cannot be parsed. The guard keeps one invalid resource from failing the watch.
 fn parsed<K>(guarded: &DeserializeGuard<K>) -> Result<&K, ReconcileError> {
     guarded.0.as_ref().map_err(|invalid| ReconcileError::Invalid(invalid.error.clone()))
 }
 
 impl Backups {
-    /// Returns the cluster with its working template, so that a broken or unapproved change does not reach backup Pods.
+    /// Returns the cluster with the last Pod settings that worked, so that a broken or unapproved change does not reach
+    /// backup Pods. Returns `None` if the cluster is missing or cannot be parsed.
     pub(super) async fn cluster(&self, namespace: &str, name: &str) -> Option<ConclaveCluster> {
         _ = self.clusters.wait_until_ready().await;
-        let cluster = self.clusters.get(&ObjectRef::new(name).within(namespace))?.0.clone().ok()?;
+        let guarded = self.clusters.get(&ObjectRef::new(name).within(namespace))?;
+        let cluster = guarded.0.clone().ok()?;
         cluster.with_working_template().or(Some(cluster))
     }
 
@@ -130,7 +137,7 @@ impl Backups {
             return Ok(Action::await_change());
         }
 
-        // The store's writer lives as long as the loops.
+        // This fails only if the store's writer is dropped, and that lives as long as the controllers.
         _ = self.pods.wait_until_ready().await;
         let namespace = backup.namespace().unwrap_or_default();
         let cluster = self.cluster(&namespace, &backup.spec.cluster).await;
@@ -138,6 +145,7 @@ impl Backups {
         let is_owned = |pod: &Pod| {
             pod.metadata.namespace == backup.metadata.namespace && backup_of(pod) == backup.metadata.name.as_deref()
         };
+        // The Pod of an earlier attempt may still be terminating.
         let pod = self.pods.state_filter(is_owned).into_iter().max_by_key(|pod| attempt_of(pod));
 
         let next = next(backup, cluster, pod.as_deref(), now_s());
@@ -186,7 +194,7 @@ impl Backups {
         // Show causes such as a quota, a missing permission or a missing service account in the status.
         let old = backup.status.clone().unwrap_or_default();
         let status = BackupStatus { message: error.to_string(), ..old.clone() };
-        let status = if error.is_rejection() { without_admission(backup, status, now_s()) } else { status };
+        let status = if error.is_rejection() { after_pod_rejection(backup, status, now_s()) } else { status };
         let status = report::backup(backup, status, &Time(Timestamp::now()));
         if !error.is_stale() && status != old {
             update_status(&self.client, backup, &status).await?;

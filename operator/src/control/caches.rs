@@ -27,6 +27,7 @@ use crate::{
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser},
 };
 
+/// A cluster, or the error from parsing it. One invalid resource then does not fail the whole watch.
 pub(super) type Cluster = DeserializeGuard<ConclaveCluster>;
 
 pub(super) struct Caches {
@@ -51,7 +52,7 @@ where
 
 impl Caches {
     /// Returns the caches and a stream of the clusters affected by changes. Polling the stream fills the caches.
-    pub(super) fn fill(
+    pub(super) fn watch(
         client: &Client,
         namespace: Option<&str>,
         may_list_nodes: bool,
@@ -87,7 +88,7 @@ impl Caches {
     /// Returns a cluster's objects. Waits for the initial lists, so that an unread object is not mistaken for a missing
     /// one.
     pub(super) async fn objects(&self, cluster: &ConclaveCluster) -> Objects {
-        // Each store's writer lives as long as the loop.
+        // A wait fails only if the store's writer is dropped, and that lives as long as the controller.
         _ = self.pods.wait_until_ready().await;
         _ = self.claims.wait_until_ready().await;
         _ = self.secrets.wait_until_ready().await;
@@ -111,6 +112,7 @@ impl Caches {
         let claims = objects_of(&self.claims, by_label, cluster);
         let operations = objects_of(&self.operations, cluster_of_operation, cluster);
         let users = objects_of(&self.users, cluster_of_user, cluster);
+        // Secrets come last, because the cluster and its users name the ones that they need.
         let objects = Objects { cluster: cluster.clone(), pods, claims, secrets: Vec::new(), operations, users, nodes };
         let secrets = self.secrets.state_filter(|secret: &Secret| objects.uses(secret));
         Objects { secrets: secrets.into_iter().map(Arc::unwrap_or_clone).collect(), ..objects }

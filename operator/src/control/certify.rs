@@ -53,7 +53,7 @@ impl Operator {
                     self.metrics.record_step("SecretWritten");
                     tracing::info!(namespace, secret = name, reason, "wrote certificates");
                     let note = format!("{name}: {reason}");
-                    self.publish(&objects.cluster.metadata, EventType::Normal, "SecretWritten", &note).await;
+                    self.publish_event(&objects.cluster.metadata, EventType::Normal, "SecretWritten", &note).await;
                 }
                 Next::Idle(state) => return Ok(state),
             }

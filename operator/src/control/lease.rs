@@ -43,15 +43,15 @@ impl Lease {
 
     /// Waits until this process is the leader.
     pub async fn acquire(&mut self) {
-        let mut reported = None;
+        let mut logged_holder = None;
         loop {
-            match self.try_hold().await {
+            match self.try_acquire_or_renew().await {
                 Ok(true) => return,
                 Ok(false) => {
                     let holder = self.seen.as_ref().and_then(|(spec, _)| spec.holder_identity.clone());
-                    if reported != holder {
+                    if logged_holder != holder {
                         tracing::info!(holder, "another operator holds the lease; waiting");
-                        reported = holder;
+                        logged_holder = holder;
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot acquire the lease"),
@@ -62,8 +62,14 @@ impl Lease {
 
     /// Renews the lease until it is lost or renewal has failed for too long.
     pub async fn keep(&mut self) -> Lost {
-        while let Ok(true) = timeout_at(self.renewed_at + RENEW_DEADLINE, self.renew()).await {}
-        Lost
+        loop {
+            // Each renewal advances `renewed_at`, and with it the deadline.
+            let deadline = self.renewed_at + RENEW_DEADLINE;
+            let is_renewed = timeout_at(deadline, self.renew()).await.unwrap_or(false);
+            if !is_renewed {
+                return Lost;
+            }
+        }
     }
 
     /// Retries until the lease is renewed. Returns false if another process holds it. A slow attempt is not
@@ -71,7 +77,7 @@ impl Lease {
     async fn renew(&mut self) -> bool {
         loop {
             sleep(RETRY_PERIOD).await;
-            match self.try_hold().await {
+            match self.try_acquire_or_renew().await {
                 Ok(held) => return held,
                 Err(error) => tracing::warn!(%error, "cannot renew the lease"),
             }
@@ -89,18 +95,19 @@ impl Lease {
         }
     }
 
-    /// Acquires or renews the lease, unless another process holds it. A write conflict is an error to retry: the other
-    /// writer may be an earlier attempt of this process whose response was lost.
-    async fn try_hold(&mut self) -> Result<bool, kube::Error> {
+    /// Acquires or renews the lease. Returns false if another process holds it. A write conflict is an error to retry:
+    /// the other writer may be an earlier attempt of this process whose response was lost.
+    async fn try_acquire_or_renew(&mut self) -> Result<bool, kube::Error> {
         let started = Instant::now();
         let Some(mut record) = self.api.get_opt(&self.name).await? else {
             let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
-            let record = Record { metadata, spec: Some(self.renewed(&LeaseSpec::default())) };
+            let record = Record { metadata, spec: Some(self.renewed_spec(&LeaseSpec::default())) };
             self.api.create(&PostParams::default(), &record).await?;
             self.renewed_at = started;
             return Ok(true);
         };
 
+        // Every renewal changes the record, so one that stays the same for `LEASE_DURATION` has expired.
         let spec = record.spec.unwrap_or_default();
         if self.seen.as_ref().is_none_or(|(observed, _)| *observed != spec) {
             self.seen = Some((spec.clone(), Instant::now()));
@@ -111,13 +118,13 @@ impl Lease {
             return Ok(false);
         }
 
-        record.spec = Some(self.renewed(&spec));
+        record.spec = Some(self.renewed_spec(&spec));
         self.api.replace(&self.name, &PostParams::default(), &record).await?;
         self.renewed_at = started;
         Ok(true)
     }
 
-    fn renewed(&self, old: &LeaseSpec) -> LeaseSpec {
+    fn renewed_spec(&self, old: &LeaseSpec) -> LeaseSpec {
         let now = Some(MicroTime(Timestamp::now()));
         let is_mine = old.holder_identity.as_ref() == Some(&self.identity);
         LeaseSpec {

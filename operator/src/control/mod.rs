@@ -71,7 +71,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Namespace and name.
-type Key = (String, String);
+type ClusterKey = (String, String);
 
 struct Operator {
     client: Client,
@@ -82,13 +82,14 @@ struct Operator {
     metrics: Arc<Metrics>,
     /// The Kubernetes cluster domain.
     domain: String,
-    memory: Mutex<HashMap<Key, ClusterMemory>>,
+    memory: Mutex<HashMap<ClusterKey, ClusterMemory>>,
 }
 
 /// In-memory state for one cluster. It is safe to lose on restart.
 #[derive(Clone, Default)]
 struct ClusterMemory {
     unreachable: UnreachableSince,
+    /// Delays the recreation of Pods that keep terminating.
     backoff: Backoff,
     /// Consecutive steps that failed because their view was out of date.
     stale_steps: u32,
@@ -111,11 +112,11 @@ pub async fn run(
     let clusters: Api<DeserializeGuard<ConclaveCluster>> = caches::api(&client, namespace);
     let stop = stop.shared();
     let platform = tokio::select! {
-        platform = connect(&client, &clusters) => platform?,
+        platform = wait_for_api_server(&client, &clusters) => platform?,
         () = stop.clone() => return Ok(()),
     };
 
-    let (caches, triggers) = Caches::fill(&client, namespace, platform.may_list_nodes);
+    let (caches, triggers) = Caches::watch(&client, namespace, platform.may_list_nodes);
     let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(identity.to_owned()) };
     let config = Config::default().concurrency(CONCURRENCY).debounce(Duration::from_millis(50));
     let controller = Controller::new(clusters, watcher::Config::default())
@@ -148,18 +149,23 @@ pub async fn run(
 
 /// Waits until clusters can be listed, logging failures that a controller would retry silently. Exiting while the API
 /// server starts would incur a growing restart back-off.
-async fn connect(client: &Client, clusters: &Api<DeserializeGuard<ConclaveCluster>>) -> Result<Platform, kube::Error> {
+async fn wait_for_api_server(
+    client: &Client,
+    clusters: &Api<DeserializeGuard<ConclaveCluster>>,
+) -> Result<Platform, kube::Error> {
     loop {
         let attempt = async {
             clusters.list_metadata(&ListParams::default().limit(1)).await?;
             Platform::detect(client).await
         };
         match attempt.await {
-            Err(error) if !matches!(&error, kube::Error::Api(status) if status.is_not_found()) => {
+            Ok(platform) => return Ok(platform),
+            // The CRDs are not installed.
+            Err(kube::Error::Api(status)) if status.is_not_found() => return Err(kube::Error::Api(status)),
+            Err(error) => {
                 tracing::warn!(%error, "cannot reach the API server or list clusters; retrying");
                 tokio::time::sleep(LIST_RETRY_DELAY).await;
             }
-            result => return result,
         }
     }
 }
@@ -178,15 +184,20 @@ async fn reconcile(
     };
 
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    operator.metrics.reconciled();
+    operator.metrics.record_reconciliation();
+    // The pass works on a copy, so that the lock is not held while it waits for members.
     let mut memory = operator.memory.lock().await.get(&key).cloned().unwrap_or_default();
-    let requeue_after = operator.pass(cluster, &mut memory).await;
+    let result = operator.pass(cluster, &mut memory).await;
+    if result.is_ok() {
+        memory.failures = 0;
+    }
     let mut memories = operator.memory.lock().await;
-    memories.insert(key, ClusterMemory { failures: if requeue_after.is_ok() { 0 } else { memory.failures }, ..memory });
-    let requeue_after = requeue_after?;
+    memories.insert(key, memory);
+    let requeue_after = result?;
 
     // Deleting a cluster triggers no reconciliation, so prune its state here.
-    if requeue_after.is_none() || memories.len() > operator.clusters.len() {
+    let is_deleted = requeue_after.is_none();
+    if is_deleted || memories.len() > operator.clusters.len() {
         let is_present =
             |namespace: &str, name: &str| operator.clusters.get(&ObjectRef::new(name).within(namespace)).is_some();
         memories.retain(|(namespace, name), _| is_present(namespace, name));
@@ -202,15 +213,17 @@ fn after_failure(
     operator: Arc<Operator>,
 ) -> Action {
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    operator.metrics.failed();
+    operator.metrics.record_failure();
 
     // The memory lock is held only briefly. If it is contended, this failure does not increase the back-off.
     let failures = operator.memory.try_lock().map_or(1, |mut memories| {
         let memory = memories.entry(key.clone()).or_default();
+        // The cap keeps the power below from overflowing.
         memory.failures = (memory.failures + 1).min(16);
         memory.failures
     });
     let pause = MAX_PAUSE.min(Duration::from_millis(250) * 2_u32.pow(failures));
-    tracing::warn!(namespace = key.0, cluster = key.1, %error, pause_s = pause.as_secs_f32(), "reconciliation failed");
+    let (namespace, name) = key;
+    tracing::warn!(namespace, cluster = name, %error, pause_s = pause.as_secs_f32(), "reconciliation failed");
     Action::requeue(pause)
 }

@@ -1,4 +1,10 @@
 //! One reconciliation of one cluster.
+//!
+//! A pass updates the certificates, observes the cluster, applies its Services and disruption budget, and executes at
+//! most one planned step. It then updates operations, users and the status.
+//!
+//! An error is *stale* if the pass acted on an outdated view. That is normal, so the pass is soon repeated without
+//! reporting it.
 
 use std::time::Duration;
 
@@ -47,6 +53,7 @@ impl Operator {
         memory: &mut ClusterMemory,
     ) -> Result<Option<Duration>, ReconcileError> {
         let deleted = cluster.metadata.deletion_timestamp.is_some();
+        // Without the finalizer, Kubernetes deletes the Pods and the disks stay, so there is nothing to do.
         if deleted && !cluster.finalizers().iter().any(|name| name == FINALIZER) {
             return Ok(None);
         }
@@ -61,13 +68,16 @@ impl Operator {
         let observation = self.observe(cluster, objects, memory).await?;
         if is_managed {
             match self.sync_finalizer(cluster).await {
+                // The finalizer changed, and with it the resource version that later writes depend on.
                 Ok(true) => return Ok(Some(STEP_DELAY)),
-                held => outcome.failures.extend(held.err()),
+                Ok(false) => {}
+                Err(error) => outcome.failures.push(error),
             }
             outcome.failures.extend(self.apply_supporting_objects(&observation).await);
         }
 
         let plan = plan(&observation.observed);
+        // The teardown is complete, so remove the finalizer.
         if deleted && plan == Plan::Settled {
             match self.set_finalizer(cluster, false).await {
                 Ok(()) => return Ok(None),
@@ -75,10 +85,11 @@ impl Operator {
             }
         }
         if let Plan::Act(planned) = &plan {
-            outcome.step = self.execute_step(cluster, planned, &mut memory.unreachable).await.err();
+            outcome.step_error = self.execute_step(cluster, planned, &mut memory.unreachable).await.err();
         }
-        // A status write would outdate the next attempt too. A step that keeps failing this way is reported like any other.
-        let is_stale = outcome.step.as_ref().is_some_and(ReconcileError::is_stale);
+
+        // Retry a stale step without writing the status, because that write would make the next attempt stale too.
+        let is_stale = outcome.step_error.as_ref().is_some_and(ReconcileError::is_stale);
         memory.stale_steps = if is_stale { memory.stale_steps.saturating_add(1) } else { 0 };
         if is_stale && memory.stale_steps < MAX_STALE_STEPS {
             return Ok(Some(STEP_DELAY));
@@ -107,21 +118,21 @@ impl Operator {
             reported => reported?,
         }
 
-        match outcome.step {
+        match outcome.step_error {
             // No watch reports when the other object is deleted, so keep polling.
             Some(ReconcileError::NameConflict { .. }) => return Ok(Some(IDLE_INTERVAL)),
             Some(error) => return Err(error),
             None => {}
         }
-        // These get no back-off, which would delay the repair of members.
+        // The remaining failures are not returned, because the resulting back-off would delay the repair of members.
         for error in &outcome.failures {
-            self.metrics.failed();
+            self.metrics.record_failure();
             tracing::warn!(namespace = cluster.namespace(), cluster = cluster.name_any(), %error, "reconciliation failed");
         }
         Ok(Some(match plan {
             Plan::Act(_) => STEP_DELAY,
             Plan::Blocked(_) | Plan::Settled if !retry_soon => IDLE_INTERVAL,
-            _ => WAITING_INTERVAL,
+            Plan::Wait(_) | Plan::Blocked(_) | Plan::Settled => WAITING_INTERVAL,
         }))
     }
 
@@ -167,23 +178,23 @@ impl Operator {
         observation.execute(&self.client, self.platform, &planned.step).await?;
         self.metrics.record_step(step_name(&planned.step));
         tracing::info!(namespace, cluster = name, step = ?planned.step, why = planned.reason, "took a step");
-        self.publish(&cluster.metadata, EventType::Normal, step_name(&planned.step), &planned.reason).await;
+        self.publish_event(&cluster.metadata, EventType::Normal, step_name(&planned.step), &planned.reason).await;
         Ok(())
     }
 
     /// Adds or removes the finalizer to match the disk retention policy. Returns whether it changed.
     async fn sync_finalizer(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
         let desired = cluster.spec.storage.when_deleted == Retention::Delete;
-        let is_held = cluster.finalizers().iter().any(|name| name == FINALIZER);
-        if desired != is_held {
+        let is_present = cluster.finalizers().iter().any(|name| name == FINALIZER);
+        if desired != is_present {
             self.set_finalizer(cluster, desired).await?;
         }
-        Ok(desired != is_held)
+        Ok(desired != is_present)
     }
 
-    async fn set_finalizer(&self, cluster: &ConclaveCluster, held: bool) -> Result<(), ReconcileError> {
+    async fn set_finalizer(&self, cluster: &ConclaveCluster, should_be_present: bool) -> Result<(), ReconcileError> {
         let mut finalizers: Vec<_> = cluster.finalizers().iter().filter(|name| *name != FINALIZER).cloned().collect();
-        if held {
+        if should_be_present {
             finalizers.push(FINALIZER.to_owned());
         }
         let version = cluster.resource_version();
@@ -223,6 +234,7 @@ impl Operator {
     }
 }
 
+/// Returns the step's name in events and metrics.
 fn step_name(step: &Step) -> &'static str {
     match step {
         Step::WriteStatus(_) => "Decided",

@@ -27,12 +27,13 @@ pub(super) struct Outcome {
     /// None if certificates were not checked.
     pub(super) certificates: Option<Result<CertificateState, ReconcileError>>,
     /// Why the planned step failed.
-    pub(super) step: Option<ReconcileError>,
+    pub(super) step_error: Option<ReconcileError>,
     /// Failures of Services, the budget, operations and users.
     pub(super) failures: Vec<ReconcileError>,
 }
 
 impl Operator {
+    /// Builds the cluster's status from the results of a pass, and writes it.
     pub(super) async fn report(
         &self,
         observation: &Observation,
@@ -43,15 +44,15 @@ impl Operator {
         let Observation { objects, responses, observed } = observation;
         let cluster = &objects.cluster;
         let now = Time(Timestamp::now());
-        let rejected = outcome.step.as_ref().map(ToString::to_string);
-        let mut new = report::report(cluster, observed, &objects.pods, plan, rejected.as_deref(), &now);
+        let step_error = outcome.step_error.as_ref().map(ToString::to_string);
+        let mut new = report::report(cluster, observed, &objects.pods, plan, step_error.as_deref(), &now);
 
         // The first problem becomes the summary, so the most serious kinds come first.
         let mut problems: Vec<_> = Problem::blocked(plan, &objects.pods).into_iter().collect();
         if responses.leader_view.as_ref().is_some_and(|leader_view| leader_view.no_space) {
             problems.push(Problem::no_space());
         }
-        problems.extend(outcome.step.as_ref().map(|error| error.problem("StepRefused")));
+        problems.extend(outcome.step_error.as_ref().map(|error| error.problem("StepRefused")));
         problems.extend(outcome.failures.iter().map(|error| error.problem("ReconcileFailed")));
         if let Some(result) = &outcome.certificates {
             new.conditions.push(report::certificates(cluster, result, &now));
@@ -80,7 +81,7 @@ impl Operator {
     async fn write_status(
         &self,
         meta: &ObjectMeta,
-        replicas: i64,
+        desired_voters: i64,
         old: Option<ClusterStatus>,
         new: &ClusterStatus,
         problems: &[Problem],
@@ -88,7 +89,7 @@ impl Operator {
         let name = meta.name.as_deref().unwrap_or_default();
         let health = Health {
             voters: new.replicas.unwrap_or(0).into(),
-            desired: replicas,
+            desired: desired_voters,
             conditions: new
                 .conditions
                 .iter()
@@ -97,23 +98,26 @@ impl Operator {
         };
         self.metrics.set_health(meta.namespace.as_deref().unwrap_or_default(), name, health);
 
-        // Only the planner's steps write these two fields.
+        // Only the planner's steps write these two fields. `new` omits them, so the comparison does too.
         let old = ClusterStatus { progress: None, working_template: None, ..old.unwrap_or_default() };
         if *new == old {
             return Ok(());
         }
         let mut status = serde_json::to_value(new).unwrap_or_default();
         // A field that is left out of a merge patch would keep its old value.
-        for field in ["leader", "replicas", "readReplicas", "ready", "zookeeperConnect"] {
-            status.as_object_mut().map(|status| status.entry(field).or_insert(Value::Null));
+        if let Some(fields) = status.as_object_mut() {
+            for field in ["leader", "replicas", "readReplicas", "ready", "zookeeperConnect"] {
+                fields.entry(field).or_insert(Value::Null);
+            }
         }
         // Without the version, a recreated resource could be reported with the `Ready` of its predecessor.
         let change = json!({ "metadata": { "resourceVersion": meta.resource_version }, "status": status });
         self.untyped(meta).patch_status(name, &PatchParams::default(), &Patch::Merge(change)).await?;
 
         for problem in problems {
-            if !old.conditions.iter().any(|old| old.message.contains(&problem.message)) {
-                self.publish(meta, EventType::Warning, &problem.reason, &problem.message).await;
+            let was_reported = old.conditions.iter().any(|old| old.message.contains(&problem.message));
+            if !was_reported {
+                self.publish_event(meta, EventType::Warning, &problem.reason, &problem.message).await;
             }
         }
         Ok(())
@@ -125,8 +129,9 @@ impl Operator {
     }
 
     /// Records an event for a cluster. A failure is only logged.
-    pub(super) async fn publish(&self, cluster: &ObjectMeta, type_: EventType, reason: &str, note: &str) {
-        // Events with the same action are merged, and only the first note survives.
+    pub(super) async fn publish_event(&self, cluster: &ObjectMeta, type_: EventType, reason: &str, note: &str) {
+        // Events with the same action are merged, and only the first note survives, so the note is also the action.
+        // The API server limits the length of both.
         let action = note[..note.floor_char_boundary(128)].to_owned();
         let note = Some(note[..note.floor_char_boundary(1_000)].to_owned());
         let event = Event { type_, reason: reason.to_owned(), note, action, secondary: None };

@@ -1,4 +1,7 @@
 //! Executes one step as a call to the API server or the leader.
+//!
+//! A *revision* is a set of Pod settings. A new Pod gets the *working* revision, the last one on which all voters were
+//! ready, until a rollout *moves* its member to the desired one (`plan::rollout`).
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::{
@@ -62,7 +65,8 @@ impl Observation {
             }
             Step::CreatePod { serial, mode } => {
                 let created = self.create_pod(client, platform, serial, mode, &create).await;
-                // A policy may have begun to reject the working revision. The planner cannot see that, as there is no Pod.
+                // A policy may have begun to reject the working revision. The planner cannot see that, as there is no
+                // Pod. So move the member here, and its next Pod gets the desired revision.
                 if created.as_ref().is_err_and(ReconcileError::is_rejection)
                     && let Some(status) = self.observed.status_after_moving(serial)
                     && status != self.observed.status
@@ -95,18 +99,21 @@ impl Observation {
         Ok(())
     }
 
-    /// Fails if the resource has changed since it was read.
+    /// Stores the planner's status. Fails if the resource has changed since it was read.
     async fn write_status(&self, clusters: &Api<ConclaveCluster>, status: &Status) -> Result<(), ReconcileError> {
         let mut cluster = self.objects.cluster.clone();
-        if cluster.spec.bootstrap.is_some() && matches!(self.observed.status.stage, Stage::Bootstrapping { .. }) {
+        let is_from_backup = cluster.spec.bootstrap.is_some();
+        if is_from_backup && matches!(self.observed.status.stage, Stage::Bootstrapping { .. }) {
             self.keep_restored_users().await?;
         }
 
         let stored = cluster.status.get_or_insert_default();
         stored.progress = Some(Progress::of(status));
-        if status.working.is_none() || status.working != self.observed.status.working {
-            // The planner records only the desired revision as working.
-            stored.working_template = status.working.map(|_| PodTemplate::of(&cluster.spec));
+        if status.working.is_none() {
+            stored.working_template = None;
+        } else if status.working != self.observed.status.working {
+            // The planner records only the desired revision as working, so the spec holds its settings.
+            stored.working_template = Some(PodTemplate::of(&cluster.spec));
         }
         if matches!(status.stage, Stage::Recovering { .. }) {
             // The survivor may lack the write that enabled authentication.
@@ -114,12 +121,15 @@ impl Observation {
         }
 
         let written = clusters.replace_status(&cluster.name_any(), &PostParams::default(), &cluster).await?;
+        // The API server silently drops a field that the installed CRD lacks.
         if status.working.is_some() && written.with_working_template().is_none() {
             return Err(ReconcileError::OutdatedCrds);
         }
         Ok(())
     }
 
+    /// Marks the users from a restored backup, so that they are kept without a `ConclaveUser`.
+    ///
     /// Must complete before the bootstrap ends, because users without a resource are deleted from then on.
     async fn keep_restored_users(&self) -> Result<(), ReconcileError> {
         let url = &self.responses.leader_view.as_ref().ok_or(ReconcileError::Stale)?.url;
@@ -139,6 +149,7 @@ impl Observation {
         platform: Platform,
         serial: Serial,
     ) -> Result<(), ReconcileError> {
+        // Only the restart of a running Pod is checked.
         let Stage::Running {
             operation: Some(Operation { kind: OperationKind::Restart { serial: restarted, .. }, .. }),
             ..
@@ -193,15 +204,15 @@ impl Observation {
         mode: Mode,
         params: &PostParams,
     ) -> Result<(), ReconcileError> {
-        let is_updated = self.observed.revision_for(serial) == self.observed.desired.revision();
-        let working = if is_updated { None } else { self.objects.cluster.with_working_template() };
+        let gets_desired_revision = self.observed.revision_for(serial) == self.observed.desired.revision();
+        let working = if gets_desired_revision { None } else { self.objects.cluster.with_working_template() };
         let cluster = working.as_ref().unwrap_or(&self.objects.cluster);
 
         let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);
         let build = if is_replica { manifest::read_replica_pod } else { manifest::pod };
-        let pod = build(cluster, serial, &self.start(serial, mode)?);
-        let created =
-            platform.create_pod(client, cluster, pod.clone(), cluster.spec.pod.resources.is_none(), params).await;
+        let pod = build(cluster, serial, &self.start_parameters(serial, mode)?);
+        let default_resources = cluster.spec.pod.resources.is_none();
+        let created = platform.create_pod(client, cluster, pod.clone(), default_resources, params).await;
         check_name_conflict(client, &pod, CLUSTER, created).await
     }
 
@@ -219,7 +230,7 @@ impl Observation {
     }
 
     /// Returns the start parameters for `mode`.
-    fn start(&self, serial: Serial, mode: Mode) -> Result<Start, ReconcileError> {
+    fn start_parameters(&self, serial: Serial, mode: Mode) -> Result<Start, ReconcileError> {
         Ok(match mode {
             Mode::Bootstrap => Start::Bootstrap { token: rand::random() },
             Mode::Recover => match self.observed.status.stage {

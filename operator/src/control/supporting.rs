@@ -48,6 +48,8 @@ impl Operator {
         results.into_iter().filter_map(Result::err).collect()
     }
 
+    /// Makes the cluster the owner of its Pods.
+    ///
     /// Member Pods that were orphaned or restored have no owner, and would keep running after the cluster is deleted.
     async fn adopt_pods(&self, observation: &Observation) -> Result<(), ReconcileError> {
         let cluster = &observation.objects.cluster;
@@ -86,11 +88,12 @@ where
     }
 
     let namespace = cluster.namespace().unwrap_or_default();
-    let existing = cache.get(&ObjectRef::new(name).within(&namespace));
-    let Some(uid) = existing.filter(|object| Names::of(cluster).owns(object.meta())).map(|object| object.uid()) else {
+    let Some(existing) = cache.get(&ObjectRef::new(name).within(&namespace)) else { return Ok(()) };
+    if !Names::of(cluster).owns(existing.meta()) {
         return Ok(());
-    };
-    let same_object = DeleteParams::default().preconditions(Preconditions { uid, resource_version: None });
+    }
+    let same_object =
+        DeleteParams::default().preconditions(Preconditions { uid: existing.uid(), resource_version: None });
     Api::<K>::namespaced(client.clone(), &namespace).delete(name, &same_object).await?;
     Ok(())
 }
@@ -109,15 +112,16 @@ where
     // The hash also changes when a field is no longer wanted. Server-side apply then removes that field.
     let hash = format!("{:016x}", manifest::hash(&to_json(&desired)));
     desired.annotations_mut().insert(APPLIED.to_owned(), hash);
-    if cache
+    // The API server adds defaults, so an object that is up to date has more fields than `desired`.
+    let is_up_to_date = cache
         .get(&ObjectRef::from(&desired))
-        .is_some_and(|present| is_superset(&to_json(present.as_ref()), &to_json(&desired)))
-    {
+        .is_some_and(|present| is_superset(&to_json(present.as_ref()), &to_json(&desired)));
+    if is_up_to_date {
         return Ok(());
     }
 
     let mut params = PatchParams::apply(MANAGER);
-    // Force applies only to the very object whose ownership was checked.
+    // Force overwrites fields that others have set. The UID limits that to the object whose ownership was checked.
     if let Some(existing) = ownership::find(client, &desired, |meta| Names::of(cluster).owns(meta)).await? {
         desired.meta_mut().uid = existing.uid;
         params = params.force();

@@ -59,14 +59,19 @@ impl Operator {
         applied: &mut Option<AppliedAccess>,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
-        // The resource was recreated or the cluster recovered, so the last check may describe other data.
-        applied.take_if(|_| !matches!(observed.status.stage, Stage::Running { .. }));
+        let is_running = matches!(observed.status.stage, Stage::Running { .. });
+        if !is_running {
+            // The resource was recreated or the cluster recovered, so the last check may describe other data.
+            *applied = None;
+        }
 
+        // `state` applies to every user that has no entry in `failures`.
         let mut failures = BTreeMap::new();
         let state = match &responses.leader_view {
             _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
-            Some(leader_view) if matches!(observed.status.stage, Stage::Running { .. }) => {
+            Some(leader_view) if is_running => {
                 match self.apply_access(observation, leader_view, applied, &mut failures).await {
+                    // The result says whether authentication is enabled.
                     Ok(true) => UserState::Known,
                     Ok(false) => UserState::Unchecked,
                     Err(error) => {
@@ -93,10 +98,13 @@ impl Operator {
             let state = failures.remove(&name).map_or_else(|| state.clone(), UserState::Rejected);
             write_status(&self.client, user, &state, secret).await?;
         }
+
+        // Root has no `ConclaveUser`, so its failure is returned for the cluster's status.
         failures.remove(ROOT).map_or(Ok(()), |reason| Err(ReconcileError::Auth(reason)))
     }
 
     /// Applies the missing changes, and returns whether auth is enabled afterwards.
+    /// `failures` receives, by user name, why a password could not be set.
     async fn apply_access(
         &self,
         observation: &Observation,
@@ -106,16 +114,21 @@ impl Operator {
     ) -> Result<bool, ReconcileError> {
         let cluster = &observation.objects.cluster;
         let now_s = observation.observed.now_s;
+        // Without authentication, some Pods would serve every client or none. It stays on until they are replaced.
         let auth =
             if pods_rely_on_auth(cluster, &observation.objects.pods) { Auth::Enabled } else { cluster.spec.auth };
         let desired = DesiredAccess::declared(auth, &observation.objects.users);
-        let declared = Passwords::declared(&observation.objects);
+        let declared_passwords = Passwords::declared(&observation.objects);
 
         // Send no request while the last result is recent and nothing was declared since.
-        applied.take_if(|last| last.cluster != leader_view.cluster || now_s >= last.recheck_at_s);
+        let is_outdated =
+            applied.as_ref().is_some_and(|last| last.cluster != leader_view.cluster || now_s >= last.recheck_at_s);
+        if is_outdated {
+            *applied = None;
+        }
         if let Some(last) = applied.as_ref()
             && last.desired == desired
-            && (!last.auth_enabled || last.passwords == declared)
+            && (!last.auth_enabled || last.passwords == declared_passwords)
         {
             return Ok(last.auth_enabled);
         }
@@ -139,9 +152,10 @@ impl Operator {
 
         let auth_enabled = desired.auth_enabled.unwrap_or(current.auth_enabled);
         let recheck_at_s = last.as_ref().map_or(now_s + RECHECK_INTERVAL_S, |last| last.recheck_at_s);
+        // `passwords` holds those that are already set. `apply` sends only the others, and adds them to it.
         let mut passwords = last.map(|last| last.passwords).unwrap_or_default();
         if auth_enabled {
-            *failures = declared.apply(&mut passwords, &leader_view.url, tls.as_ref(), &current).await;
+            *failures = declared_passwords.apply(&mut passwords, &leader_view.url, tls.as_ref(), &current).await;
         }
         let undeclared_users = current.undeclared_users(&desired);
         *applied = Some(AppliedAccess {
@@ -180,14 +194,17 @@ pub(super) async fn run(
 ) {
     Controller::new(api::<ConclaveUser>(&client, namespace), watcher::Config::default())
         .graceful_shutdown_on(stop)
-        .run(reconcile, after_failure, Arc::new((client, clusters)))
+        .run(report_missing_cluster, after_failure, Arc::new((client, clusters)))
         .for_each(async |_| ())
         .await;
 }
 
-async fn reconcile(user: Arc<ConclaveUser>, context: Arc<(Client, Store<Cluster>)>) -> Result<Action, ReconcileError> {
+async fn report_missing_cluster(
+    user: Arc<ConclaveUser>,
+    context: Arc<(Client, Store<Cluster>)>,
+) -> Result<Action, ReconcileError> {
     let (client, clusters) = &*context;
-    // The store's writer lives as long as the loops.
+    // This fails only if the store's writer is dropped, and that lives as long as the controllers.
     _ = clusters.wait_until_ready().await;
     let cluster = ObjectRef::new(&user.spec.cluster).within(&user.namespace().unwrap_or_default());
     if clusters.get(&cluster).is_none() && user.metadata.deletion_timestamp.is_none() {

@@ -32,7 +32,7 @@ use crate::{
 pub const BACKUP: &str = "conclave.dev/backup";
 /// Pod label: the attempt number.
 const ATTEMPT: &str = "conclave.dev/attempt";
-/// Label on a `ConclaveBackup`: the `ConclaveBackupSchedule` that created it.
+/// Label on a `ConclaveBackup` or the Pod of a continuous backup: the `ConclaveBackupSchedule` that created it.
 pub const SCHEDULE: &str = "conclave.dev/schedule";
 /// Container names.
 pub(crate) const STORE: &str = "store";
@@ -40,12 +40,18 @@ pub(crate) const PRUNE: &str = "prune";
 pub(crate) const RESTORE: &str = "restore";
 /// Kubernetes reads a container's termination message from this file.
 const TERMINATION_LOG: &str = "/dev/termination-log";
-const CREDENTIALS: &str = "/run/credentials";
-const ENCRYPTION: &str = "/run/encryption";
-const CLIENT: &str = "/run/client";
-const BACKUPS: &str = "/backups";
+const CREDENTIALS_DIR: &str = "/run/credentials";
+const ENCRYPTION_DIR: &str = "/run/encryption";
+const CLIENT_DIR: &str = "/run/client";
+const BACKUPS_DIR: &str = "/backups";
 /// A backup that takes longer is considered hung.
 pub(crate) const MAX_DURATION_S: i64 = 24 * 3600;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MountMode {
+    ReadOnly,
+    ReadWrite,
+}
 
 /// The flags, environment and volumes that conclavectl needs to reach a cluster or backup location.
 #[derive(Default)]
@@ -57,11 +63,11 @@ struct Access {
 }
 
 impl Access {
-    fn mount(&mut self, volume: Volume, path: &str, read_only: bool) {
+    fn mount(&mut self, volume: Volume, path: &str, mode: MountMode) {
         self.mounts.push(VolumeMount {
             name: volume.name.clone(),
             mount_path: path.to_owned(),
-            read_only: read_only.then_some(true),
+            read_only: (mode == MountMode::ReadOnly).then_some(true),
             ..VolumeMount::default()
         });
         self.volumes.push(volume);
@@ -69,7 +75,8 @@ impl Access {
 
     fn mount_secret(&mut self, name: &str, secret: String, path: &str) {
         let files = SecretVolumeSource { secret_name: Some(secret), ..SecretVolumeSource::default() };
-        self.mount(Volume { name: name.to_owned(), secret: Some(files), ..Volume::default() }, path, true);
+        let volume = Volume { name: name.to_owned(), secret: Some(files), ..Volume::default() };
+        self.mount(volume, path, MountMode::ReadOnly);
     }
 }
 
@@ -84,35 +91,35 @@ fn cluster_access(cluster: &ConclaveCluster) -> Access {
         // With auth enabled, members can read all keys, but most clients cannot.
         let uses_member_certificate = cluster.spec.auth == Auth::Enabled && cluster.spec.tls.mode == TlsMode::Auto;
         let secret = if uses_member_certificate { names.members_secret() } else { names.client_secret() };
-        access.mount_secret("client", secret, CLIENT);
+        access.mount_secret("client", secret, CLIENT_DIR);
         let files = [("cacert", TRUSTED), ("cert", CERTIFICATE), ("key", KEY)];
-        access.flags.extend(files.map(|(flag, file)| format!("--{flag}={CLIENT}/{file}")));
+        access.flags.extend(files.map(|(flag, file)| format!("--{flag}={CLIENT_DIR}/{file}")));
     }
     access
 }
 
-/// Returns access to a backup location, passed in `flag`. `read_only` mounts its claim read-only.
-fn location_access(location: &Place, flag: &str, read_only: bool) -> Access {
+/// Returns access to a backup location, passed in `flag`. `mode` applies if the location is a volume claim.
+fn location_access(location: &Place, flag: &str, mode: MountMode) -> Access {
     let mut access = Access::default();
     if let Some(claim) = &location.claim {
         let claim = PersistentVolumeClaimVolumeSource { claim_name: claim.clone(), read_only: None };
         let volume = Volume { name: "backups".to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() };
-        access.mount(volume, BACKUPS, read_only);
+        access.mount(volume, BACKUPS_DIR, mode);
     }
     if let Some(secret) = &location.credentials {
-        access.mount_secret("credentials", secret.clone(), CREDENTIALS);
+        access.mount_secret("credentials", secret.clone(), CREDENTIALS_DIR);
         let variables = SecretEnvSource { name: secret.clone(), optional: None };
         access.environment.push(EnvFromSource { secret_ref: Some(variables), ..EnvFromSource::default() });
     }
     if let Some(secret) = &location.encryption_key_secret {
-        access.mount_secret("encryption", secret.name.clone(), ENCRYPTION);
-        access.flags.push(format!("--encryption-key-file={ENCRYPTION}/{}", secret.key));
+        access.mount_secret("encryption", secret.name.clone(), ENCRYPTION_DIR);
+        access.flags.push(format!("--encryption-key-file={ENCRYPTION_DIR}/{}", secret.key));
     }
 
-    let url = location.url.clone().unwrap_or_else(|| format!("file://{BACKUPS}"));
+    let url = location.url.clone().unwrap_or_else(|| format!("file://{BACKUPS_DIR}"));
     access.flags.push(format!("{flag}={url}"));
     access.flags.extend(location.endpoint.as_ref().map(|endpoint| format!("--store-endpoint={endpoint}")));
-    access.flags.extend(location.authority.as_ref().map(|key| format!("--store-cacert={CREDENTIALS}/{key}")));
+    access.flags.extend(location.authority.as_ref().map(|key| format!("--store-cacert={CREDENTIALS_DIR}/{key}")));
     access
 }
 
@@ -149,8 +156,9 @@ fn conclavectl(
 pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Pod {
     let location = &backup.spec.place;
     let from = cluster_access(cluster);
-    let to = location_access(location, "--to", false);
+    let to = location_access(location, "--to", MountMode::ReadWrite);
     let resources = Some(inherit::resources(cluster, &backup.spec.pod));
+    // The operator reads the backup's manifest from the container's termination message.
     let manifest = format!("--manifest={TERMINATION_LOG}");
     let store =
         conclavectl(cluster, STORE, &["backup", "create", "--verify", &manifest], &[&from, &to], resources.clone());
@@ -162,10 +170,8 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
         let id = cluster.status.as_ref().and_then(|status| status.cluster_id.clone());
         let name = "CONCLAVE_PRUNE_CLUSTER_ID".to_owned();
         let env = id.map(|id| vec![EnvVar { name, value: Some(id), ..EnvVar::default() }]);
-        Container {
-            env,
-            ..conclavectl(cluster, PRUNE, &command, &[&location_access(location, "--from", false)], resources)
-        }
+        let backups = location_access(location, "--from", MountMode::ReadWrite);
+        Container { env, ..conclavectl(cluster, PRUNE, &command, &[&backups], resources) }
     });
 
     // Storing in an init container ensures that nothing is pruned unless the new backup exists.
@@ -190,7 +196,7 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
 #[must_use]
 pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, intervals: Continuous) -> Pod {
     let from = cluster_access(cluster);
-    let to = location_access(&schedule.spec.place, "--to", false);
+    let to = location_access(&schedule.spec.place, "--to", MountMode::ReadWrite);
     let mut flags = schedule.spec.keep.map(retention_flags).unwrap_or_default();
     flags.push(format!("--every={}s", intervals.full_every_seconds));
     flags.push(format!("--increments-every={}s", intervals.increment_every_seconds));
@@ -210,7 +216,8 @@ pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, 
         owned_meta(schedule, format!("{}-continuous", schedule.name_any()), [(SCHEDULE, schedule.name_any())]);
     let mut pod = inherit::pod(cluster, &schedule.spec.pod, metadata, spec);
 
-    // conclavectl reads its certificates once. This condition's message changes when they are renewed or rotated.
+    // conclavectl reads its certificates once. This condition's message changes when they are renewed or rotated, so
+    // hashing it gets the Pod replaced then.
     let conditions = cluster.status.iter().flat_map(|status| &status.conditions);
     let certificates: Vec<_> = conditions
         .filter(|condition| condition.type_ == "CertificatesReady")
@@ -263,11 +270,17 @@ where
 
 /// Adds a restore init container to the bootstrap Pod. It does nothing if the disk already holds a member, so restarts
 /// are safe.
-pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: Serial, token: u64, source: &Restore) {
+pub(super) fn add_restore_container(
+    pod: &mut PodSpec,
+    cluster: &ConclaveCluster,
+    seed: Serial,
+    token: u64,
+    source: &Restore,
+) {
     let names = Names::of(cluster);
     let name = names.member(seed);
     let url = names.peer_url(seed);
-    let from = location_access(&source.place, "--from", true);
+    let from = location_access(&source.place, "--from", MountMode::ReadOnly);
     let data = Access { mounts: vec![data_mount()], ..Access::default() };
 
     let mut flags = vec![

@@ -40,6 +40,7 @@ impl<'c> Names<'c> {
     #[must_use]
     pub fn member_called(self, name: &str) -> Option<Serial> {
         let serial = Serial(name.strip_prefix(&format!("{}-", self.0.name_any()))?.parse().ok()?);
+        // Reject other spellings of the number, such as `01`.
         (self.member(serial) == name).then_some(serial)
     }
 
@@ -87,12 +88,12 @@ impl<'c> Names<'c> {
 
     /// Returns a member's host name. It omits the cluster domain, which can differ between Pods.
     fn host(self, serial: Serial) -> String {
-        format!("{}.{}", self.member(serial), self.all_members())
+        format!("{}.{}", self.member(serial), self.shared_member_host())
     }
 
     /// Returns the host name that all member certificates, and no others, contain.
     #[must_use]
-    pub fn all_members(self) -> String {
+    pub fn shared_member_host(self) -> String {
         format!("{}.{}.svc", self.peers(), self.0.namespace().unwrap_or_default())
     }
 
@@ -121,14 +122,15 @@ impl<'c> Names<'c> {
     #[must_use]
     pub fn user_secret(self, user: &str) -> String {
         let is_plain = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
-        let is_label = |part: &str| {
+        let is_dns_label = |part: &str| {
             part.starts_with(is_plain)
                 && part.ends_with(is_plain)
                 && part.chars().all(|character| is_plain(character) || character == '-')
         };
-        if user.split('.').all(is_label) {
+        if user.split('.').all(is_dns_label) {
             return format!("{}-user-{user}", self.0.name_any());
         }
+        // The suffix is the upper 32 bits of the hash.
         let simplified = user.to_lowercase().replace(|character| !is_plain(character), "-");
         format!("{}-user-{simplified}-{:08x}", self.0.name_any(), hash(&user.into()) >> 32)
     }
@@ -200,7 +202,7 @@ impl<'c> Names<'c> {
     }
 
     /// Returns metadata for an object that is deleted with the resource.
-    pub(super) fn owned(self, name: String) -> ObjectMeta {
+    pub(super) fn owned_meta(self, name: String) -> ObjectMeta {
         ObjectMeta { owner_references: owned_by(self.0), ..self.retained_meta(name) }
     }
 
@@ -213,7 +215,7 @@ impl<'c> Names<'c> {
             None => meta
                 .labels
                 .as_ref()
-                .is_some_and(|has| self.labels().iter().all(|(name, value)| has.get(name) == Some(value))),
+                .is_some_and(|actual| self.labels().iter().all(|(name, value)| actual.get(name) == Some(value))),
         }
     }
 

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{
     CLIENT_PORT, METRICS_PORT, PEER_PORT,
     auth_guard::{self, CLIENT_CERT_OPTIONAL},
-    backup::restore_first,
+    backup::add_restore_container,
     front_ends, hash,
     labels::{Names, READ_REPLICA, SERVES, matching, set_serial},
     pod_resources::{resources, set_resources_hash},
@@ -50,22 +50,14 @@ const CERTIFICATES_DIR: &str = "/etc/conclave/tls";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Bootstrap a cluster. `token` is random for each Pod. A member already on the disk keeps its IDs.
-    Bootstrap {
-        token: u64,
-    },
+    Bootstrap { token: u64 },
     /// Join through any of these members.
-    Join {
-        through: Vec<Serial>,
-    },
-    Resume {
-        cluster: Option<ClusterId>,
-        member: Option<MemberId>,
-    },
+    Join { through: Vec<Serial> },
+    /// Start from the data on the disk. The server rejects a disk whose IDs differ from those given.
+    Resume { cluster: Option<ClusterId>, member: Option<MemberId> },
     /// Convert the data into a new cluster, unless it was already recovered from `lost`. A delayed call can create this
     /// Pod a second time.
-    Recover {
-        lost: ClusterId,
-    },
+    Recover { lost: ClusterId },
 }
 
 /// Hashes the spec fields whose change requires a new Pod: [`Desired::template`](crate::plan::Desired::template). This
@@ -131,14 +123,16 @@ pub fn read_replica_pod(cluster: &ConclaveCluster, serial: Serial, start: &Start
     pod_with_role(cluster, serial, start, READ_REPLICA)
 }
 
+/// `role` is the label by which a Service selects the Pod: [`SERVES`] or [`READ_REPLICA`].
 fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role: &str) -> Pod {
     let names = Names::of(cluster);
     let requested = &cluster.spec.pod;
-    let mut metadata = names.owned(names.member(serial));
+    let mut metadata = names.owned_meta(names.member(serial));
     let labels = metadata.labels.get_or_insert_default();
     labels.extend(requested.labels.clone());
     // A user label can neither detach the Pod from its cluster nor give it a role.
     labels.retain(|name, _| name != SERVES && name != READ_REPLICA);
+    // A Pod that bootstraps or recovers a cluster gets no role, and therefore no clients.
     let serves = matches!(start, Start::Join { .. } | Start::Resume { .. });
     labels.extend(if serves { names.role_selector(role) } else { names.selector() });
     set_serial(&mut metadata, serial);
@@ -168,11 +162,12 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
         spec.containers.extend(requested.sidecars.iter().cloned());
     }
     if let (Start::Bootstrap { token }, Some(bootstrap)) = (start, &cluster.spec.bootstrap) {
-        restore_first(&mut spec, cluster, serial, *token, &bootstrap.restore);
+        add_restore_container(&mut spec, cluster, serial, *token, &bootstrap.restore);
     }
 
     let mut pod = Pod { metadata, spec: Some(spec), status: None };
     if !matches!(start, Start::Recover { .. }) {
+        // With `auth: Enabled`, keep clients out until the operator has turned authentication on.
         auth_guard::apply(cluster, &mut pod);
     }
     pod
@@ -221,8 +216,12 @@ pub(super) fn data_mount() -> VolumeMount {
 
 fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Container {
     let (image, pull_policy) = image(cluster);
-    let dns = front_ends::DNS.into_iter().filter(|_| cluster.spec.discovery.dns);
-    let ports = [CLIENT, PEER, METRICS].into_iter().chain(front_ends::ports(cluster)).chain(dns);
+    let mut ports = vec![CLIENT, PEER, METRICS];
+    ports.extend(front_ends::ports(cluster));
+    if cluster.spec.discovery.dns {
+        ports.extend(front_ends::DNS);
+    }
+
     let mut mounts = vec![data_mount(), mount("tmp", "/tmp")];
     if Names::of(cluster).has_tls() {
         mounts.push(VolumeMount { read_only: Some(true), ..mount(CERTIFICATES, CERTIFICATES_DIR) });
@@ -232,13 +231,15 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
     let mut env = if Names::of(cluster).has_tls() { conclavectl_environment() } else { Vec::new() };
     env.extend(cluster.spec.pod.env.iter().cloned());
     if let Start::Recover { lost } = start {
+        // With this variable, `conclavectl recover` leaves data alone that it has already converted.
         let name = "CONCLAVECTL_LOST_CLUSTER_ID".to_owned();
         let value = Some(format!("{:x}", lost.0));
         env.push(EnvVar { name, value, value_from: None });
     }
 
+    // A recovery runs conclavectl instead of the server, so there is nothing to probe.
     let recovers = matches!(start, Start::Recover { .. });
-    let probe = |path, period_s, failures| (!recovers).then(|| probe(path, period_s, failures));
+    let probe = |path, period_s, failures| (!recovers).then(|| http_probe(path, period_s, failures));
     Container {
         name: "conclave".to_owned(),
         image: Some(image),
@@ -246,11 +247,11 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         command: recovers.then(|| vec!["conclavectl".to_owned()]),
         args: Some(arguments(cluster, serial, start)),
         env: (!env.is_empty()).then_some(env),
-        ports: Some(ports.map(Port::in_container).collect()),
+        ports: Some(ports.into_iter().map(Port::in_container).collect()),
         resources: Some(resources(cluster)),
         security_context: Some(restricted()),
         volume_mounts: Some(mounts),
-        // Start-up reads the log and may wait for other members, which a restart would not speed up.
+        // Start-up reads the log and may wait for other members, which a restart would not speed up. Allow 30 minutes.
         startup_probe: probe("/livez", 5, 360),
         liveness_probe: probe("/livez", 10, 6),
         readiness_probe: probe("/readyz", 5, 3),
@@ -258,7 +259,7 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
     }
 }
 
-fn probe(path: &str, period_s: i32, failures: i32) -> Probe {
+fn http_probe(path: &str, period_s: i32, failures: i32) -> Probe {
     let port = IntOrString::String("metrics".to_owned());
     Probe {
         http_get: Some(HTTPGetAction { path: Some(path.to_owned()), port, ..HTTPGetAction::default() }),
@@ -323,7 +324,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     set("log-level", server.log_level.clone());
 
     arguments.extend(feature_arguments(cluster));
-    // The first Pod runs before authentication is enabled, and may hold restored data.
+    // The first Pod runs before authentication is enabled, and may hold restored data, so it requires certificates.
     if matches!(start, Start::Bootstrap { .. }) {
         arguments.retain(|argument| argument != CLIENT_CERT_OPTIONAL);
     }
@@ -357,7 +358,7 @@ fn tls_arguments(names: Names<'_>) -> Vec<String> {
             format!("--{port}client-cert-auth=true"),
         ]);
     }
-    arguments.push(format!("--peer-cert-allowed-hostname={}", names.all_members()));
+    arguments.push(format!("--peer-cert-allowed-hostname={}", names.shared_member_host()));
     // The check needs a reverse lookup of the peer's address, which not every DNS server supports.
     arguments.push("--peer-skip-client-san-verification=true".to_owned());
     arguments

@@ -13,7 +13,7 @@ pub const KEY: &str = "tls.key";
 /// Builds a standard TLS Secret, so that cert-manager can also use the operator's CA.
 #[must_use]
 pub fn secret(cluster: &ConclaveCluster, name: String) -> Secret {
-    of(Names::of(cluster).owned(name))
+    of(Names::of(cluster).owned_meta(name))
 }
 
 /// Builds the Secret for a user's certificate, which is deleted with the user.

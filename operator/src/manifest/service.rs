@@ -25,7 +25,8 @@ const DNS_SERVICE_PORT: i32 = 53;
 /// The maximum of `spec.replicas`.
 const MAX_VOTERS: usize = 9;
 
-fn ip_families(cluster: &ConclaveCluster) -> ServiceSpec {
+/// Returns the settings that all Services of a cluster share.
+fn base_spec(cluster: &ConclaveCluster) -> ServiceSpec {
     let service = &cluster.spec.service;
     let ip_families = Some(service.ip_families.clone()).filter(|families| !families.is_empty());
     ServiceSpec { ip_family_policy: service.ip_family_policy.clone(), ip_families, ..ServiceSpec::default() }
@@ -40,9 +41,9 @@ pub fn peers(cluster: &ConclaveCluster) -> Service {
         publish_not_ready_addresses: Some(true),
         selector: Some(names.selector()),
         ports: Some(vec![PEER.in_service(), CLIENT.in_service()]),
-        ..ip_families(cluster)
+        ..base_spec(cluster)
     };
-    Service { metadata: names.owned(names.peers()), spec: Some(spec), status: None }
+    Service { metadata: names.owned_meta(names.peers()), spec: Some(spec), status: None }
 }
 
 /// Builds the client Service. It routes to voters that have a leader, and never to a Pod that may bootstrap a cluster.
@@ -50,7 +51,7 @@ pub fn peers(cluster: &ConclaveCluster) -> Service {
 pub fn clients(cluster: &ConclaveCluster) -> Service {
     let names = Names::of(cluster);
     let requested = &cluster.spec.service;
-    let mut metadata = names.owned(cluster.name_any());
+    let mut metadata = names.owned_meta(cluster.name_any());
     metadata.annotations = (!requested.annotations.is_empty()).then(|| requested.annotations.clone());
     add_labels(&mut metadata, &requested.labels);
     let kind = match requested.kind {
@@ -64,7 +65,7 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
             .filter(|ranges| !ranges.is_empty()),
         selector: Some(names.role_selector(SERVES)),
         ports: Some([CLIENT].into_iter().chain(front_ends::ports(cluster)).map(Port::in_service).collect()),
-        ..ip_families(cluster)
+        ..base_spec(cluster)
     };
     Service { metadata, spec: Some(spec), status: None }
 }
@@ -75,7 +76,7 @@ pub fn read_service(cluster: &ConclaveCluster) -> Option<Service> {
     let name = Names::of(cluster).read_service();
     let ports = [CLIENT].into_iter().chain(cluster.spec.zookeeper.enabled.then_some(front_ends::ZOOKEEPER));
     (cluster.spec.read_replicas > 0)
-        .then(|| internal(cluster, name, READ_REPLICA, ports.map(Port::in_service).collect()))
+        .then(|| internal_service(cluster, name, READ_REPLICA, ports.map(Port::in_service).collect()))
 }
 
 /// Returns every possible name of a Service for ZooKeeper connect strings, with the Service if it should exist. Each
@@ -86,7 +87,7 @@ pub fn zookeeper_services(cluster: &ConclaveCluster, voters: &BTreeSet<Serial>) 
     let desired = names.zookeeper_services();
     let build = |(number, serial): (usize, &Serial)| {
         let service = desired.get(number).map(|name| {
-            let mut service = internal(cluster, name.clone(), SERVES, vec![front_ends::ZOOKEEPER.in_service()]);
+            let mut service = internal_service(cluster, name.clone(), SERVES, vec![front_ends::ZOOKEEPER.in_service()]);
             let selector = service.spec.get_or_insert_default().selector.get_or_insert_default();
             selector.insert(SERIAL.to_owned(), serial.0.to_string());
             service
@@ -102,14 +103,18 @@ pub fn zookeeper_services(cluster: &ConclaveCluster, voters: &BTreeSet<Serial>) 
 /// be a load balancer.
 #[must_use]
 pub fn dns(cluster: &ConclaveCluster) -> Option<Service> {
+    if !cluster.spec.discovery.dns {
+        return None;
+    }
     let ports = front_ends::DNS.map(|port| ServicePort { port: DNS_SERVICE_PORT, ..port.in_service() });
-    cluster.spec.discovery.dns.then(|| internal(cluster, Names::of(cluster).dns_service(), SERVES, ports.into()))
+    Some(internal_service(cluster, Names::of(cluster).dns_service(), SERVES, ports.into()))
 }
 
-fn internal(cluster: &ConclaveCluster, name: String, role: &str, ports: Vec<ServicePort>) -> Service {
+/// Builds a `ClusterIP` Service for the Pods that have the label `role`.
+fn internal_service(cluster: &ConclaveCluster, name: String, role: &str, ports: Vec<ServicePort>) -> Service {
     let names = Names::of(cluster);
-    let spec = ServiceSpec { selector: Some(names.role_selector(role)), ports: Some(ports), ..ip_families(cluster) };
-    Service { metadata: names.owned(name), spec: Some(spec), status: None }
+    let spec = ServiceSpec { selector: Some(names.role_selector(role)), ports: Some(ports), ..base_spec(cluster) };
+    Service { metadata: names.owned_meta(name), spec: Some(spec), status: None }
 }
 
 /// Builds the disruption budget (see [`crate::plan::min_available`]). Unready Pods may always be evicted: they add
@@ -123,5 +128,5 @@ pub fn budget(cluster: &ConclaveCluster, min_available: i32) -> PodDisruptionBud
         unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
         ..PodDisruptionBudgetSpec::default()
     };
-    PodDisruptionBudget { metadata: names.owned(cluster.name_any()), spec: Some(spec), status: None }
+    PodDisruptionBudget { metadata: names.owned_meta(cluster.name_any()), spec: Some(spec), status: None }
 }

@@ -38,6 +38,7 @@ pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<
             let permits = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
             current.roles.insert(role, permits.into_iter().map(range_and_access).collect::<Permissions>());
         } else if [ZOOKEEPER_ROLE, RESTORED_ROLE].contains(&role.as_str()) {
+            // These roles only mark users, and have no permissions to read.
             current.roles.insert(role, Permissions::new());
         }
     }
@@ -82,6 +83,7 @@ pub async fn change_access(leader_url: &str, tls: Option<&Credentials>, changes:
             }
             Change::AddUser(name) => {
                 // Root cannot be recreated while authentication is enabled, so it must be able to get a password later.
+                // A user created with `no_password` cannot, so root starts with a random one.
                 let password = if name == ROOT { unguessable() } else { String::new() };
                 let options = Some(authpb::UserAddOptions { no_password: password.is_empty() });
                 let user = pb::AuthUserAddRequest { name, password, options, ..pb::AuthUserAddRequest::default() };

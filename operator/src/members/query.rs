@@ -66,22 +66,30 @@ pub struct QuorumChecks {
 pub async fn query_members(urls: impl IntoIterator<Item = String>, tls: Option<&Credentials>) -> MemberResponses {
     let mut calls: JoinSet<_> = urls.into_iter().map(|url| query_member(url, tls.cloned())).collect();
     let mut responses = MemberResponses::default();
-    while let Some(observation) = calls.join_next().await {
+    while let Some(joined) = calls.join_next().await {
         // A panic in a query is a bug, and counts as no response.
-        responses.replaying |= matches!(&observation, Ok(Err(status)) if status.message().contains(REPLAYING));
-        let Ok(Ok((cluster, member, info, leader_view))) = observation else { continue };
-        responses.clusters.insert(cluster);
-        responses.infos.insert(member, info);
-        responses.leader_view = responses.leader_view.or(leader_view);
+        let Ok(result) = joined else { continue };
+        match result {
+            Ok(MemberResponse { cluster, member, info, leader_view }) => {
+                responses.clusters.insert(cluster);
+                responses.infos.insert(member, info);
+                responses.leader_view = responses.leader_view.or(leader_view);
+            }
+            Err(status) => responses.replaying |= status.message().contains(REPLAYING),
+        }
     }
     responses
 }
 
-/// Returns a member's cluster ID, member ID and status, and its view of the cluster if it is the leader.
-async fn query_member(
-    url: String,
-    tls: Option<Credentials>,
-) -> Result<(ClusterId, MemberId, admin::InfoResponse, Option<LeaderView>), Status> {
+struct MemberResponse {
+    cluster: ClusterId,
+    member: MemberId,
+    info: admin::InfoResponse,
+    /// Set if the member is the leader.
+    leader_view: Option<LeaderView>,
+}
+
+async fn query_member(url: String, tls: Option<Credentials>) -> Result<MemberResponse, Status> {
     let channel = connect(&url, tls.as_ref(), DEADLINE).await.ok_or_else(|| Status::unavailable("cannot connect"))?;
     let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await?.into_inner();
     let header = status.header.as_ref().ok_or_else(|| Status::internal("the response has no header"))?;
@@ -89,10 +97,11 @@ async fn query_member(
     let member = MemberId(header.member_id);
     let info = AdminClient::new(channel.clone()).info(admin::InfoRequest {}).await?.into_inner();
     if status.leader != header.member_id {
-        return Ok((cluster, member, info, None));
+        return Ok(MemberResponse { cluster, member, info, leader_view: None });
     }
     // A member that has just lost leadership is treated as a follower.
-    Ok((cluster, member, info, leader_view(url, &channel, &status).await.ok().flatten()))
+    let leader_view = query_leader(url, &channel, &status).await.ok().flatten();
+    Ok(MemberResponse { cluster, member, info, leader_view })
 }
 
 /// `deadline` applies to each call.
@@ -105,7 +114,8 @@ pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Dura
     endpoint.connect().await.ok()
 }
 
-async fn leader_view(
+/// Asks the leader about all members. The linearizable member list fails unless there is a quorum.
+async fn query_leader(
     url: String,
     channel: &Channel,
     status: &pb::StatusResponse,
@@ -114,6 +124,7 @@ async fn leader_view(
     let listed = ClusterClient::new(channel.clone()).member_list(pb::MemberListRequest { linearizable: true }).await?;
     // After the member list, so that no listed replica is mistaken for a leftover learner.
     let read_replicas = match client.read_replicas(admin::ReadReplicasRequest { linearizable: false }).await {
+        // An older server has no read replicas.
         Err(status) if status.code() == Code::Unimplemented => BTreeSet::new(),
         response => response?.into_inner().ids.into_iter().map(MemberId).collect(),
     };

@@ -33,6 +33,7 @@ pub struct Metrics {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     pub voters: i64,
+    /// The desired number of voters.
     pub desired: i64,
     /// Whether each condition is true.
     pub conditions: BTreeMap<String, bool>,
@@ -96,11 +97,11 @@ impl Metrics {
         self.is_leader.set(1);
     }
 
-    pub fn reconciled(&self) {
+    pub fn record_reconciliation(&self) {
         self.reconciliations.inc();
     }
 
-    pub fn failed(&self) {
+    pub fn record_failure(&self) {
         self.failures.inc();
     }
 

@@ -92,7 +92,8 @@ impl Objects {
 
         let status = status(&self.cluster)?;
         let mut disks = disks(&self.claims)?;
-        // To adopt a claim that has no cluster ID, take the ID from the member that runs on it.
+        // A new resource adopts the claims of an earlier cluster. Older operators did not label them with the cluster
+        // ID, so take it from the member that runs on the claim.
         if status.stage == Stage::New && responses.clusters.len() == 1 {
             for disk in
                 disks.values_mut().filter(|disk| disk.member.is_some_and(|id| responses.infos.contains_key(&id)))

@@ -49,12 +49,13 @@ pub(super) fn requests(objects: &Objects) -> Vec<Request> {
     let mut started: Vec<_> =
         objects.operations.iter().filter(|operation| phase(operation) == Phase::Running).collect();
     started.sort_by_key(|operation| (created_s(&operation.metadata), operation.name_any()));
+    // A running compaction has its revision in its status, so the default of 0 is not used.
     started.into_iter().filter_map(|operation| request(operation, objects, 0)).collect()
 }
 
-/// Converts an operation, or returns `None` if it is handled elsewhere or names no valid member. `newest` is the
-/// default compaction revision, used until one is recorded.
-fn request(operation: &ConclaveOperation, objects: &Objects, newest: i64) -> Option<Request> {
+/// Converts an operation, or returns `None` if it is handled elsewhere or names no valid member. A compaction uses
+/// `default_revision` if neither its status nor its spec has one.
+fn request(operation: &ConclaveOperation, objects: &Objects, default_revision: i64) -> Option<Request> {
     let names = Names::of(&objects.cluster);
     match &operation.spec.task {
         Task::RecoverQuorum(_) | Task::RotateAuthority(_) => None,
@@ -62,13 +63,14 @@ fn request(operation: &ConclaveOperation, objects: &Objects, newest: i64) -> Opt
         Task::Replace(requested) => names.member_called(&requested.member).map(Request::Replace),
         Task::Restart(requested) => {
             let is_selected = |name: &str| requested.member.as_ref().is_none_or(|member| member == name);
+            // A Pod that is newer than the request counts as restarted, so the set shrinks until it is empty.
             let predates_request = |meta: &ObjectMeta| created_s(meta) <= created_s(&operation.metadata);
             let old = objects.pods.iter().filter(|pod| is_selected(&pod.name_any()) && predates_request(&pod.metadata));
             Some(Request::Restart(old.filter_map(|pod| serial_of(&pod.metadata)).collect()))
         }
         Task::Compact(requested) => {
             let recorded = operation.status.as_ref().and_then(|status| status.revision);
-            Some(Request::Compact(recorded.or(requested.revision).unwrap_or(newest)))
+            Some(Request::Compact(recorded.or(requested.revision).unwrap_or(default_revision)))
         }
     }
 }
@@ -102,11 +104,14 @@ pub fn progress_of(
     objects: &Objects,
     observed: &Observed,
 ) -> Result<OperationStatus, Unreadable> {
-    let request = request(operation, objects, observed.member_list().map_or(0, |member_list| member_list.revision));
+    let newest_revision = observed.member_list().map_or(0, |member_list| member_list.revision);
+    let request = request(operation, objects, newest_revision);
     let (phase, message) = match &operation.spec.task {
         Task::RecoverQuorum(requested) => recovery_phase(operation, requested, &objects.cluster, observed)?,
         _ => request_phase(operation, request.as_ref(), observed),
     };
+
+    // Record a compaction's revision when it starts, so that its target does not move with later writes.
     let revision = match request {
         Some(Request::Compact(revision)) if phase != Phase::Pending => Some(revision),
         _ => None,
@@ -149,7 +154,8 @@ fn request_phase(operation: &ConclaveOperation, request: Option<&Request>, obser
         let message = "no such member in this cluster; use the name of its Pod";
         return (Phase::Rejected, message.to_owned());
     };
-    match request_status(observed, request, phase(operation) == Phase::Running) {
+    let started = phase(operation) == Phase::Running;
+    match request_status(observed, request, started) {
         RequestStatus::Waits(_) if is_expired(&operation.metadata, observed.now_s) => {
             (Phase::Rejected, EXPIRED.to_owned())
         }

@@ -61,6 +61,7 @@ fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>
         taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     };
     let (state, since_s) = state(pod);
+    let ready_s = if state == PodState::Running { ready_since_s(pod) } else { None };
     Ok(Pod {
         stamp: stamp(&pod.metadata)?,
         mode: mode_of(pod).ok_or_else(|| Unreadable::Pod(pod.name_any()))?,
@@ -68,7 +69,8 @@ fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>
         resources_hash: pod_resources_hash(pod),
         state,
         since_s,
-        ready_since_s: ready_since_s(pod).filter(|_| state == PodState::Running).map(|ready_s| ready_s.max(since_s)),
+        // Readiness from before the last start of the server does not count.
+        ready_since_s: ready_s.map(|ready_s| ready_s.max(since_s)),
         failing: problem(pod).is_some(),
         needless_auth_guard: has_needless_auth_guard(cluster, pod),
         // An unscheduled Pod has not lost its node.
@@ -77,6 +79,7 @@ fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>
     })
 }
 
+/// Returns when the Pod became ready or was last resized, whichever is later, or `None` if it is not ready.
 fn ready_since_s(pod: &KubePod) -> Option<u64> {
     let conditions = pod.status.as_ref()?.conditions.as_deref()?;
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
@@ -94,8 +97,9 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     // The phase comes first: the container statuses of a terminal Pod may be missing or out of date.
     if is_terminal(pod) {
         return match server(pod).and_then(last_exit) {
-            Some((0, at_s)) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
-            end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |(_, at_s)| at_s)),
+            Some(Exit { code: 0, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
+            // `Backoff::apply` sets `backing_off` later.
+            end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |exit| exit.at_s)),
         };
     }
     if let Some(rejected_s) = restore_failed_s(pod) {
@@ -111,13 +115,14 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     // Between restarts, the last exit decides.
     match last_exit(server) {
         // The recovery command reads only its disk, and reports no cause. Higher codes come from signals.
-        Some((1..128, at_s)) if mode_of(pod) == Some(Mode::Recover) => (PodState::Rejected, at_s),
-        Some((_, at_s)) if rejected_its_disk(server) => (PodState::Rejected, at_s),
-        end => (PodState::Waiting, end.map_or(created_s, |(_, at_s)| at_s)),
+        Some(Exit { code: 1..128, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Rejected, at_s),
+        Some(Exit { at_s, .. }) if rejected_its_disk(server) => (PodState::Rejected, at_s),
+        end => (PodState::Waiting, end.map_or(created_s, |exit| exit.at_s)),
     }
 }
 
 fn rejected_its_disk(server: &ContainerStatus) -> bool {
+    // A server that stops by itself writes the cause to its termination message, as JSON.
     let message = last_end(server).and_then(|end| end.message.as_deref()).unwrap_or_default();
     let exit: serde_json::Value = serde_json::from_str(message).unwrap_or_default();
     exit["cause"].as_str().is_some_and(|cause| DISK_CAUSES.contains(&cause))
@@ -126,14 +131,18 @@ fn rejected_its_disk(server: &ContainerStatus) -> bool {
 /// Returns when the restore init container last failed. It counts as failed until a retry succeeds.
 fn restore_failed_s(pod: &KubePod) -> Option<u64> {
     let init_containers = pod.status.as_ref()?.init_container_statuses.as_deref()?;
-    let (code, at_s) = last_exit(init_containers.iter().find(|container| container.name == RESTORE)?)?;
+    let Exit { code, at_s } = last_exit(init_containers.iter().find(|container| container.name == RESTORE)?)?;
     (code != 0).then_some(at_s)
 }
 
-/// Returns the code and time of the last exit.
-fn last_exit(container: &ContainerStatus) -> Option<(i32, u64)> {
+struct Exit {
+    code: i32,
+    at_s: u64,
+}
+
+fn last_exit(container: &ContainerStatus) -> Option<Exit> {
     let end = last_end(container)?;
-    Some((end.exit_code, end.finished_at.as_ref().map_or(0, seconds)))
+    Some(Exit { code: end.exit_code, at_s: end.finished_at.as_ref().map_or(0, seconds) })
 }
 
 fn server(pod: &KubePod) -> Option<&ContainerStatus> {

@@ -19,14 +19,17 @@ pub(super) fn ensure_pods(observed: &Observed, member_list: Option<&MemberList>)
 
     // The API server may reject Pods of a new revision, which must not keep those of the working one from being created.
     let steps = voters.filter_map(|(serial, _)| Some((*serial, ensure_pod(observed, *serial)?)));
-    let is_updated = |(serial, _): &(Serial, Plan)| Some(observed.revision_for(*serial)) != observed.status.working;
-    delete_ended(observed).or_else(|| steps.min_by_key(is_updated).map(|(_, plan)| plan))
+    let gets_new_revision =
+        |(serial, _): &(Serial, Plan)| Some(observed.revision_for(*serial)) != observed.status.working;
+    // `false` sorts first, so a Pod of the working revision is chosen if there is one.
+    delete_ended(observed).or_else(|| steps.min_by_key(gets_new_revision).map(|(_, plan)| plan))
 }
 
 /// Ensures that a member with a usable disk has a Pod.
 pub(super) fn ensure_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
     let disk = observed.disks.get(&serial).filter(|disk| disk.state == DiskState::Intact && !disk.retained)?;
     let Some(pod) = observed.pods.get(&serial) else {
+        // A disk gets its member label once that member has run on it. Until then, the member has to join.
         let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
         return Some(Plan::act(Step::CreatePod { serial, mode }, format!("creating the Pod of {serial}")));
     };
@@ -37,6 +40,7 @@ pub(super) fn ensure_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
         PodState::Done => {
             observed.delete_pod(serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
         }
+        // This leaves a running Pod alone.
         _ => rollout::replace_stopped(observed, serial),
     }
 }
@@ -91,9 +95,11 @@ fn release_leftover_disk(context: &Context<'_>) -> Option<Plan> {
 
 /// This rule runs only while no member is being added, so no learner of the operator is waiting for promotion.
 fn remove_stray_learner(context: &Context<'_>) -> Option<Plan> {
+    // A member without a serial was not added by the operator, and is left alone.
     let mut members = context.member_list.members.iter();
     let (id, _) = members.find(|(_, member)| !member.voter && !member.read_replica && member.serial.is_some())?;
-    Some(context.begin(OperationKind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
+    let reason = format!("removing leftover learner {:x}", id.0);
+    Some(context.begin_operation(OperationKind::Remove { member: *id }, reason))
 }
 
 /// Expands disks; they never shrink. A storage class that rejects the expansion blocks no other step.

@@ -93,7 +93,7 @@ impl Desired {
     }
 }
 
-/// Identifies the settings of a member's Pod, by the hashes of [`Desired`].
+/// Identifies the settings of a member's Pod, by the hashes of [`Desired`]. It is unrelated to the revisions of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Revision {
     pub template: u64,
@@ -158,7 +158,7 @@ pub struct Status {
     pub version: u64,
     pub next_serial: Serial,
     pub stage: Stage,
-    /// When a member was last abandoned on a suspected, unproven loss.
+    /// When a member was last replaced only because it was unreachable or slow. Such replacements are rate-limited.
     pub suspected_s: Option<u64>,
     /// The UID of the last completed recovery.
     pub recovered: Option<u128>,
@@ -187,7 +187,7 @@ impl Status {
 pub enum Stage {
     /// No cluster has been bootstrapped yet.
     New,
-    /// The seed may bootstrap a cluster. No other stage allows that.
+    /// The first member, `seed`, may bootstrap a cluster. No other stage allows that.
     Bootstrapping { seed: Serial },
     /// The survivor's data directory is being converted from cluster `lost` into a new cluster. `recreated` is set once
     /// that is done.
@@ -327,7 +327,7 @@ pub struct MemberList {
     pub cluster: ClusterId,
     pub leader: MemberId,
     pub db_bytes: u64,
-    /// The newest revision. `compacted` is the oldest readable one.
+    /// The newest revision of the keys. `compacted` is the oldest readable one.
     pub revision: i64,
     pub compacted: i64,
     /// All voters support a feature level that the cluster does not use yet.
@@ -386,8 +386,9 @@ impl MemberList {
     /// # Errors
     /// Returns the reason why it may not.
     pub fn may_stop(&self, id: MemberId) -> Result<(), QuorumRisk> {
-        let alone = self.voters().all(|(voter, _)| voter == id);
-        self.members.get(&id).map_or(Ok(()), |member| if alone { Ok(()) } else { member.stop.clone() })
+        let Some(member) = self.members.get(&id) else { return Ok(()) };
+        let is_sole_voter = self.voters().all(|(voter, _)| voter == id);
+        if is_sole_voter { Ok(()) } else { member.stop.clone() }
     }
 
     /// # Errors

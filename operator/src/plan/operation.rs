@@ -1,5 +1,9 @@
 //! Continues the recorded operation; no other starts meanwhile. Progress is observed, not stored: each function plans
 //! the first missing step.
+//!
+//! A call from a crashed operator can arrive late, but not after `lost_after_s`. An operation that is older than that
+//! is *overdue*. If it cannot proceed and a late call could still do harm, it is *abandoned*: the operation `Quiet`
+//! takes its place and blocks others for that long again.
 
 use super::{
     maintenance,
@@ -17,7 +21,9 @@ pub(super) fn advance(context: &Context<'_>) -> Option<Plan> {
         OperationKind::Add { serial, replaces } => add(context, serial, replaces, operation.since_s),
         OperationKind::Remove { member } => remove(context, member, overdue),
         OperationKind::Restart { serial, pod } => restart(context, serial, pod, overdue),
-        OperationKind::Quiet if overdue => context.end("requests of the abandoned operation can no longer arrive"),
+        OperationKind::Quiet if overdue => {
+            context.end_operation("requests of the abandoned operation can no longer arrive")
+        }
         OperationKind::Quiet => Plan::wait("requests of the abandoned operation to time out"),
     })
 }
@@ -28,16 +34,17 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
     let observed = context.observed;
     let Some((id, member)) = context.member_list.find(serial) else {
         if observed.disks.contains_key(&serial) || observed.pods.contains_key(&serial) {
-            return context.end(format!("{serial} was removed while joining; a new member will be added"));
+            return context.end_operation(format!("{serial} was removed while joining; a new member will be added"));
         }
         let add = Plan::act(Step::AddLearner { serial }, format!("adding {serial} as a learner"));
         return add.only_if(Guard::Unused(serial));
     };
     if member.voter {
-        return context.end(format!("{serial} is now a voter"));
+        return context.end_operation(format!("{serial} is now a voter"));
     }
     if member.read_replica {
-        return context.end(format!("a delayed call made {serial} a read replica; another member will be added"));
+        return context
+            .end_operation(format!("a delayed call made {serial} a read replica; another member will be added"));
     }
 
     // Give up on a learner that cannot or need not become a voter.
@@ -49,11 +56,13 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
         None => member.started,
     };
     if rejected || is_disk_lost {
-        return context
-            .begin(OperationKind::Remove { member: id }, format!("{serial} lost its disk before it was promoted"));
+        return context.begin_operation(
+            OperationKind::Remove { member: id },
+            format!("{serial} lost its disk before it was promoted"),
+        );
     }
     if replaces.is_none() && context.member_list.voters().count() >= context.desired_voters() {
-        return context.begin(OperationKind::Remove { member: id }, format!("{serial} is no longer needed"));
+        return context.begin_operation(OperationKind::Remove { member: id }, format!("{serial} is no longer needed"));
     }
 
     let Some(disk) = disk else {
@@ -68,10 +77,13 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
     }
 
     // A learner's Pod is never ready, but one with a failing container would not become ready as a voter either.
+    // Replacing a serving voter with it would cost the client Service an endpoint.
     let old = replaces.and_then(|old| context.member_list.members.get(&old));
     let loses_endpoint =
         old.is_some_and(|old| context.is_serving(old)) && context.pod_of(member).is_some_and(|pod| pod.failing);
-    if member.ready && context.runs_steadily(member) && disk.member == Some(id) && !loses_endpoint {
+    let has_caught_up = member.ready;
+    let is_disk_labelled = disk.member == Some(id);
+    if has_caught_up && context.is_steadily_running(member) && is_disk_labelled && !loses_endpoint {
         return match replaces.filter(|old| context.member_list.members.contains_key(old)) {
             Some(old) => {
                 Plan::act(Step::Replace { old, new: id }, format!("{serial} has caught up and replaces the old member"))
@@ -86,8 +98,9 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
 /// Removes a member, after which its Pod and disk are leftovers.
 fn remove(context: &Context<'_>, id: MemberId, overdue: bool) -> Plan {
     if !context.member_list.members.contains_key(&id) {
-        return context.end(format!("member {:x} was removed", id.0));
+        return context.end_operation(format!("member {:x} was removed", id.0));
     }
+    // A leader first hands over its leadership, and a later pass removes it.
     match context.member_list.may_remove(id) {
         Ok(()) => context.transfer_leadership(id).unwrap_or_else(|| {
             let step = Step::RemoveMember { member: id };
@@ -98,33 +111,37 @@ fn remove(context: &Context<'_>, id: MemberId, overdue: bool) -> Plan {
     }
 }
 
-/// Deletes only the recorded version of the Pod, so a delayed call cannot hit a newer one.
+/// Deletes the member's Pod and waits for it to rejoin; another rule creates the new Pod. Only the
+/// recorded version of the Pod is deleted, so a delayed call cannot hit a newer one.
 fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool) -> Plan {
     let Some((id, member)) = context.member_list.find(serial) else {
-        return context.end(format!("{serial} is no longer a member"));
+        return context.end_operation(format!("{serial} is no longer a member"));
     };
 
-    // The recorded Pod is gone or terminating, so calls in flight are harmless.
+    // Once the recorded Pod is gone or terminating, calls in flight are harmless, so a timeout needs no `Quiet`.
     let wait_or_time_out = |reason: String| {
-        if overdue { context.end(format!("timed out waiting for {reason}")) } else { Plan::wait(reason) }
+        if overdue { context.end_operation(format!("timed out waiting for {reason}")) } else { Plan::wait(reason) }
     };
     let pod = context.observed.pods.get(&serial);
     let Some(old) = pod.filter(|pod| pod.stamp.uid == recorded.uid) else {
+        // The recorded Pod is gone. `pod` is its successor, if that exists yet.
         let is_back = member.is_reachable() && pod.is_some_and(|pod| pod.state == PodState::Running);
         return if is_back {
-            context.end(format!("{serial} has rejoined"))
+            context.end_operation(format!("{serial} has rejoined"))
         } else if context.observed.is_off_revision(serial) {
-            context.end(format!("the specification changed while {serial} restarted"))
+            context.end_operation(format!("the specification changed while {serial} restarted"))
         } else {
             wait_or_time_out(format!("{serial} to rejoin"))
         };
     };
     if old.state == PodState::Leaving {
+        // For a terminating Pod, this plans a step only if its node is gone.
         let force = context.observed.delete_pod(serial, format!("the node of {serial} is gone"));
         return force.unwrap_or_else(|| wait_or_time_out(format!("the old Pod of {serial} to terminate")));
     }
     if old.stamp != recorded {
-        return context.end(format!("the Pod of {serial} changed after its restart was planned; planning again"));
+        return context
+            .end_operation(format!("the Pod of {serial} changed after its restart was planned; planning again"));
     }
 
     // The API server may keep rejecting the new Pod, which must not hold up a repair.
@@ -149,5 +166,5 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
 
 /// Abandons the operation and waits for calls in flight to time out. Even an old operation may have just made a call.
 fn abandon(context: &Context<'_>, reason: &str) -> Plan {
-    context.begin(OperationKind::Quiet, format!("operation postponed: {reason}"))
+    context.begin_operation(OperationKind::Quiet, format!("operation postponed: {reason}"))
 }

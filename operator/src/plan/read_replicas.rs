@@ -29,8 +29,8 @@ pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
     }
 
     let (id, ..) = replicas(context)
-        .max_by_key(|(_, serial, member)| (!context.is_serving(member), !context.is_steady(member), *serial))?;
-    Some(context.begin(OperationKind::Remove { member: id }, format!("scaling to {desired} read replicas")))
+        .max_by_key(|(_, serial, member)| (!context.is_serving(member), !context.is_steadily_ready(member), *serial))?;
+    Some(context.begin_operation(OperationKind::Remove { member: id }, format!("scaling to {desired} read replicas")))
 }
 
 /// Removes a lost replica, after which [`grow`] adds another.
@@ -50,7 +50,8 @@ pub(super) fn remove_lost(context: &Context<'_>) -> Option<Plan> {
                 Loss::Suspected(reason) => reason,
             },
         };
-        Some(context.begin(OperationKind::Remove { member: id }, format!("{reason}; removing the read replica")))
+        let reason = format!("{reason}; removing the read replica");
+        Some(context.begin_operation(OperationKind::Remove { member: id }, reason))
     })
 }
 
@@ -74,7 +75,7 @@ pub(super) fn ensure_pods(context: &Context<'_>) -> Option<Plan> {
 /// Adds a replica once all earlier members run.
 pub(super) fn grow(context: &Context<'_>) -> Option<Plan> {
     let is_bootstrapping = context.observed.pods.values().any(|pod| pod.mode == Mode::Bootstrap);
-    let all_steady = context.member_list.members.values().all(|member| context.is_steady(member));
+    let all_steady = context.member_list.members.values().all(|member| context.is_steadily_ready(member));
     if replicas(context).count() >= desired_count(context) || is_bootstrapping || !all_steady {
         return None;
     }

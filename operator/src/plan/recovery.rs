@@ -1,7 +1,9 @@
 //! Recovers from permanent quorum loss by creating a new cluster from the survivor that a user names.
 //!
 //! The other members are stopped first, or they could regain a quorum and cause a split brain. Their disks are labelled
-//! as retained before the new cluster is recorded, because they would then count as leftovers.
+//! as retained before the new cluster is recorded, because they would then count as leftovers and could be deleted.
+//!
+//! Throughout, `lost` is the ID of the old cluster.
 
 use super::{
     bootstrap, maintenance,
@@ -20,7 +22,7 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
         return None;
     }
     let survivor = recovery.survivor;
-    if !may_survive(observed, survivor) {
+    if !can_be_survivor(observed, survivor) {
         return Some(Plan::blocked(
             Reason::NoSuchSurvivor,
             format!("the survivor, {survivor}, has no disk with a voter's data"),
@@ -35,7 +37,7 @@ fn is_quorum_lost(observed: &Observed) -> bool {
     matches!(observed.cluster, Cluster::Silent { since_s } if observed.has_passed(since_s, observed.desired.lost_after_s))
 }
 
-fn may_survive(observed: &Observed, serial: Serial) -> bool {
+fn can_be_survivor(observed: &Observed, serial: Serial) -> bool {
     observed.disks.get(&serial).is_some_and(|disk| {
         !disk.retained && !disk.read_replica && disk.member.is_some() && disk.state == DiskState::Intact
     })
@@ -46,7 +48,7 @@ fn may_survive(observed: &Observed, serial: Serial) -> bool {
 fn should_cancel(observed: &Observed, recovery: Recovery, lost: ClusterId) -> bool {
     let has_leader = observed.member_list().is_some_and(|member_list| member_list.cluster == lost);
     let is_superseded = observed.desired.recovery.is_some_and(|request| request.request != recovery.request);
-    has_leader || is_superseded || !may_survive(observed, recovery.survivor)
+    has_leader || is_superseded || !can_be_survivor(observed, recovery.survivor)
 }
 
 /// Converts the survivor's data in one Pod, then starts the new cluster in another. `recreated` is set between the two.
@@ -83,6 +85,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         return Plan::act(Step::CreatePod { serial: survivor, mode }, reason).only_if(Guard::OnlyPod(survivor));
     };
 
+    // A Pod that cannot start may need other settings, such as a corrected image.
     if let Some(plan) = rollout::replace_stopped(observed, survivor) {
         return plan;
     }
@@ -99,7 +102,9 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         (Mode::Recover, PodState::Waiting | PodState::Running, false) => {
             Plan::wait(format!("the recovery Pod of {survivor} to finish"))
         }
+        // The Pod of the new cluster exists.
         (Mode::Resume(None), _, true) => finish(observed, recovery),
+        // The Pod belongs to an earlier step: it is the old cluster's server, or the finished conversion.
         _ => {
             let next = observed.delete_pod(survivor, "the next recovery step needs a new Pod");
             next.unwrap_or_else(|| Plan::wait(format!("the Pod of {survivor} to terminate")))

@@ -29,7 +29,9 @@ pub(super) fn loss(context: &Context<'_>, member: &ListedMember) -> Option<Loss>
     if disk != Some(DiskState::Intact) && !member.is_reachable() {
         return Some(Loss::Proven(format!("the disk of {serial} is gone")));
     }
-    if observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected) && !observed.is_unproven(serial) {
+    // New Pod settings that have worked for no member yet may be at fault instead of the disk.
+    let has_rejected_disk = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
+    if has_rejected_disk && !observed.has_unproven_revision(serial) {
         return Some(Loss::Proven(format!("the disk of {serial} no longer holds its data")));
     }
     if member.corrupt {
@@ -52,16 +54,18 @@ fn may_replace_suspect(context: &Context<'_>) -> bool {
     has_interval_passed && template_works(context)
 }
 
-/// Returns whether a healthy voter runs the working or the desired template. If not, a new member may not start either.
+/// Returns whether a healthy voter runs the last Pod template that worked, or the desired one. If not, a new member
+/// may not start either.
 pub(super) fn template_works(context: &Context<'_>) -> bool {
     let templates =
         [context.observed.status.working.map(|working| working.template), Some(context.observed.desired.template)];
     let is_current = |member| context.pod_of(member).is_some_and(|pod| templates.contains(&Some(pod.template)));
-    context.member_list.voters().any(|(_, member)| context.runs_steadily(member) && is_current(member))
+    context.member_list.voters().any(|(_, member)| context.is_steadily_running(member) && is_current(member))
 }
 
-fn is_unproven(context: &Context<'_>, member: &ListedMember) -> bool {
-    member.serial.is_some_and(|serial| context.observed.is_unproven(serial))
+/// Returns whether a rollout gave the member Pod settings that have worked for no member yet.
+fn has_unproven_revision(context: &Context<'_>, member: &ListedMember) -> bool {
+    member.serial.is_some_and(|serial| context.observed.has_unproven_revision(serial))
 }
 
 /// Replaces lost voters, one at a time.
@@ -70,9 +74,9 @@ pub(super) fn replace_lost(context: &Context<'_>) -> Option<Plan> {
         return None;
     }
     context.member_list.voters().find_map(|(id, member)| match loss(context, member)? {
-        Loss::Proven(reason) => Some(context.begin_adding(Some(id), false, format!("{reason}; replacing the member"))),
-        Loss::Suspected(reason) if may_replace_suspect(context) && !is_unproven(context, member) => {
-            Some(context.begin_adding(Some(id), true, format!("{reason}; replacing the member")))
+        Loss::Proven(reason) => Some(context.begin_adding(Some(id), format!("{reason}; replacing the member"))),
+        Loss::Suspected(reason) if may_replace_suspect(context) && !has_unproven_revision(context, member) => {
+            Some(context.begin_replacing_suspect(id, format!("{reason}; replacing the member")))
         }
         Loss::Suspected(_) => None,
     })
@@ -90,7 +94,7 @@ pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
             let remedy = "bring the member back, or set `repair.replace` to true to replace it";
             return Some(Plan::blocked(Reason::RepairDisabled, reason, remedy));
         }
-        if !template_works(context) || is_unproven(context, member) {
+        if !template_works(context) || has_unproven_revision(context, member) {
             let message = format!("{reason}, and no Pod with the current specification is healthy");
             let remedy = "check the Pod's events, and correct the image, resources or scheduling; \
                           the other members are left running";

@@ -43,9 +43,13 @@ pub fn request_status(observed: &Observed, request: &Request, started: bool) -> 
     if started && is_done(member_list, operation.as_ref(), request) {
         return RequestStatus::Done;
     }
-    match (started, request) {
-        (true, Request::Restart(_) | Request::Replace(_) | Request::Compact(_)) => RequestStatus::Runs,
-        _ => check_request(observed, member_list, request).err().unwrap_or(RequestStatus::Runs),
+    // Only a leadership transfer is checked again after it has started, because its target may have become unreachable.
+    if started && !matches!(request, Request::Lead(_)) {
+        return RequestStatus::Runs;
+    }
+    match check_request(observed, member_list, request) {
+        Ok(()) => RequestStatus::Runs,
+        Err(status) => status,
     }
 }
 
@@ -53,7 +57,7 @@ fn is_done(member_list: &MemberList, operation: Option<&Operation>, request: &Re
     match request {
         Request::Lead(serial) => member_list.find(*serial).is_some_and(|(id, _)| id == member_list.leader),
         Request::Restart(old) => {
-            // The last member has a new Pod but may not have rejoined yet.
+            // `old` holds the Pods that predate the request. When it is empty, the last member may still be rejoining.
             old.is_empty()
                 && !operation.is_some_and(|operation| matches!(operation.kind, OperationKind::Restart { .. }))
         }
@@ -109,25 +113,26 @@ fn no_member(serial: Serial) -> RequestStatus {
 
 /// Returns a wait if an unfinished request has no possible step.
 pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
+    // The planner sees only accepted requests.
+    let started = true;
     let open = context
         .observed
         .desired
         .requests
         .iter()
-        .any(|request| request_status(context.observed, request, true) == RequestStatus::Runs);
+        .any(|request| request_status(context.observed, request, started) == RequestStatus::Runs);
     open.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
 }
 
-/// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Requires a template
-/// that works.
+/// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Waits until the Pod
+/// template is known to work and the client Service can do without the member.
 pub(super) fn replace(context: &Context<'_>) -> Option<Plan> {
     let (serial, id) = context.observed.desired.requests.iter().find_map(|request| match request {
         Request::Replace(serial) => Some((*serial, voter(context.member_list, *serial).ok()?.0)),
         _ => None,
     })?;
     let reason = format!("replacing {serial} on request");
-    (repair::template_works(context) && context.may_lose_endpoint(id))
-        .then(|| context.begin_adding(Some(id), false, reason))
+    (repair::template_works(context) && context.may_lose_endpoint(id)).then(|| context.begin_adding(Some(id), reason))
 }
 
 pub(super) fn compact(context: &Context<'_>) -> Option<Plan> {
@@ -145,9 +150,10 @@ pub(super) fn lead(context: &Context<'_>) -> Option<Plan> {
         Request::Lead(serial) => Some(*serial),
         _ => None,
     })?;
-    let (to, _) = voter(context.member_list, serial)
-        .ok()
-        .filter(|(id, member)| *id != context.member_list.leader && member.is_reachable())?;
+    let (to, member) = voter(context.member_list, serial).ok()?;
+    if to == context.member_list.leader || !member.is_reachable() {
+        return None;
+    }
     let lead = Plan::act(Step::MoveLeader { to }, format!("transferring leadership to {serial} on request"));
     Some(lead.only_if(Guard::LeadershipRequested(serial)))
 }

@@ -29,7 +29,7 @@ pub(super) fn begin(context: &Context<'_>) -> Option<Plan> {
     })?;
 
     // Scale up a sole member first to avoid downtime. A seed must not have peers.
-    if pod.mode != Mode::Bootstrap && context.is_sole_member(id) && context.desired_voters() > 1 {
+    if pod.mode != Mode::Bootstrap && context.is_sole_voter(id) && context.desired_voters() > 1 {
         return None;
     }
     if !context.others_can_cover(id) || context.member_list.may_stop(id).is_err() {

@@ -1,4 +1,4 @@
-//! Decides which revision each member's Pod gets, so that a bad change costs at most one Pod.
+//! Decides which revision (set of Pod settings) each member's Pod gets, so that a bad change costs at most one Pod.
 //!
 //! The status holds the *working* revision: the last one on which all voters were ready. A new Pod gets that revision,
 //! unless the rollout has *moved* its member to the desired one. A moved member is *on trial* until the desired revision
@@ -79,7 +79,7 @@ impl Observed {
     }
 
     /// Returns whether the member is on trial and no member has passed. Its failure then says nothing about its disk.
-    pub(super) fn is_unproven(&self, serial: Serial) -> bool {
+    pub(super) fn has_unproven_revision(&self, serial: Serial) -> bool {
         self.is_on_trial(serial) && !self.pods.keys().any(|other| self.is_on_trial(*other) && self.passes_trial(*other))
     }
 
@@ -90,9 +90,11 @@ impl Observed {
             return None;
         }
         if self.revision_for(serial) == self.desired.revision() {
+            // The member gets the desired revision already.
             return Some(self.status.clone());
         }
 
+        // The other members on trial must have passed. They stay moved, along with this one.
         let is_replica = self.disks.get(&serial)?.read_replica;
         let mut members = BTreeSet::from([serial]);
         for (other, disk) in &self.disks {
@@ -100,7 +102,8 @@ impl Observed {
                 continue;
             }
             // Voters never wait for read replicas.
-            if (is_replica || !disk.read_replica) && !self.passes_trial(*other) {
+            let waits_for_other = is_replica || !disk.read_replica;
+            if waits_for_other && !self.passes_trial(*other) {
                 return None;
             }
             members.insert(*other);
@@ -117,7 +120,8 @@ pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Pla
         return observed.delete_pod(serial, format!("the Pod of {serial} is outdated and not running"));
     }
 
-    // The working revision can stop working, for example when its image is deleted.
+    // The working revision can stop working, for example when its image is deleted. Move the member then, so that the
+    // next pass deletes its Pod above.
     let is_failing =
         pod.state == PodState::Waiting && (pod.failing || observed.has_passed(pod.since_s, START_TIMEOUT_S));
     if !is_failing || pod.has(observed.desired.revision()) || observed.trial_may_block_election() {
@@ -145,7 +149,7 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
 }
 
 /// Makes the desired revision the working one once all voters are ready with it, and forgets an abandoned rollout.
-pub(super) fn record(context: &Context<'_>) -> Option<Plan> {
+pub(super) fn record_working_revision(context: &Context<'_>) -> Option<Plan> {
     let status = &context.observed.status;
     let desired = context.observed.desired.revision();
     if status.moved.as_ref().is_some_and(|moved| moved.to != desired) {
@@ -153,13 +157,15 @@ pub(super) fn record(context: &Context<'_>) -> Option<Plan> {
         return Some(Plan::act(Step::WriteStatus(status), "the specification changed during its rollout"));
     }
 
+    // A member without a serial was not added by the operator, and has no Pod.
     let voters = || context.member_list.voters().map(|(_, member)| member).filter(|member| member.serial.is_some());
     let works = match status.working {
-        Some(working) => working != desired && voters().all(|member| context.is_steady(member)),
-        // There is no better revision to keep.
+        Some(working) => working != desired && voters().all(|member| context.is_steadily_ready(member)),
+        // There is no working revision to fall back on, so one serving voter is enough.
         None => voters().any(|member| context.is_serving(member)),
     };
-    (works && voters().all(|member| context.pod_of(member).is_some_and(|pod| pod.has(desired)))).then(|| {
+    let has_desired = |member| context.pod_of(member).is_some_and(|pod| pod.has(desired));
+    (works && voters().all(has_desired)).then(|| {
         let status = Status { working: Some(desired), moved: None, ..status.clone() };
         Plan::act(Step::WriteStatus(status), "all voters run the current specification")
     })
@@ -182,6 +188,7 @@ pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
         return None;
     }
     let status = observed.status_after_moving(serial)?;
+    // Record the move first. The next pass finds the status unchanged, and resizes the Pod.
     if status != observed.status {
         return Some(Plan::act(Step::WriteStatus(status), format!("the Pod of {serial} is resized next")));
     }
@@ -193,7 +200,8 @@ pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
 pub(super) fn finalize(context: &Context<'_>) -> Option<Plan> {
     let observed = context.observed;
     let desired = observed.desired.revision();
-    let is_upgraded = |member| context.is_steady(member) && context.pod_of(member).is_some_and(|pod| pod.has(desired));
+    let is_upgraded =
+        |member| context.is_steadily_ready(member) && context.pod_of(member).is_some_and(|pod| pod.has(desired));
     let is_due = observed.desired.finalize
         && context.member_list.finalizable
         && observed.status.working == Some(desired)

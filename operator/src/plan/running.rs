@@ -27,7 +27,7 @@ const RULES: &[fn(&Context<'_>) -> Option<Plan>] = &[
     scaling::shrink,
     repair::replace_lost,
     requests::replace,
-    rollout::record,
+    rollout::record_working_revision,
     restart::begin,
     scaling::grow,
     requests::compact,
@@ -51,6 +51,7 @@ fn continue_operation(context: &Context<'_>) -> Option<Plan> {
     }
 }
 
+/// Returns the next plan. `cluster` and `operation` are those recorded in the status.
 pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option<&Operation>) -> Plan {
     match &observed.cluster {
         Cluster::Split(ids) => report_split_brain(cluster, ids),
@@ -90,10 +91,9 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
 
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
-    // Reverting the specification would restore the quorum without losing data.
-    if running_pods + 1 > voters / 2
-        && let Some(serial) = rollout::failing_trial(observed).next()
-    {
+    // If the missing member fails on new Pod settings, reverting them restores the quorum without losing data.
+    let one_more_makes_quorum = running_pods + 1 > voters / 2;
+    if one_more_makes_quorum && let Some(serial) = rollout::failing_trial(observed).next() {
         return rollout::report_halt(serial);
     }
 
@@ -118,7 +118,7 @@ impl Context<'_> {
         self.observed.desired.replicas as usize
     }
 
-    pub(super) fn is_sole_member(&self, id: MemberId) -> bool {
+    pub(super) fn is_sole_voter(&self, id: MemberId) -> bool {
         self.member_list.voters().all(|(voter, _)| voter == id)
     }
 
@@ -135,11 +135,13 @@ impl Context<'_> {
     }
 
     /// Returns whether the member is reachable and its Pod has run for `min_ready_s`.
-    pub(super) fn runs_steadily(&self, member: &ListedMember) -> bool {
+    pub(super) fn is_steadily_running(&self, member: &ListedMember) -> bool {
         let runs = |pod: &Pod| {
             pod.state == PodState::Running && self.observed.has_passed(pod.since_s, self.observed.desired.min_ready_s)
         };
-        member.is_reachable() && member.serial.is_none_or(|_| self.pod_of(member).is_some_and(runs))
+        // A member that the operator did not add has no Pod to check.
+        let is_unmanaged = member.serial.is_none();
+        member.is_reachable() && (is_unmanaged || self.pod_of(member).is_some_and(runs))
     }
 
     /// Returns whether a Service routes clients to the member.
@@ -148,15 +150,15 @@ impl Context<'_> {
     }
 
     /// Returns whether the member is reachable and its Pod has been ready for `min_ready_s`.
-    pub(super) fn is_steady(&self, member: &ListedMember) -> bool {
-        self.runs_steadily(member) && self.pod_of(member).is_none_or(|pod| self.observed.has_been_ready(pod))
+    pub(super) fn is_steadily_ready(&self, member: &ListedMember) -> bool {
+        self.is_steadily_running(member) && self.pod_of(member).is_none_or(|pod| self.observed.has_been_ready(pod))
     }
 
     /// Returns whether the other members can do this member's work while it restarts. They need not be ready if it serves
     /// no clients itself; otherwise two Pods that are not ready could never be corrected.
     pub(super) fn others_can_cover(&self, id: MemberId) -> bool {
         let Some(stopping) = self.member_list.members.get(&id) else { return true };
-        let is_healthy = if self.is_serving(stopping) { Self::is_steady } else { Self::runs_steadily };
+        let is_healthy = if self.is_serving(stopping) { Self::is_steadily_ready } else { Self::is_steadily_running };
         // Only replicas wait for other replicas, and not for one that is down.
         self.member_list.members.iter().all(|(other, member)| {
             let both_replicas = stopping.read_replica && member.read_replica;
@@ -181,22 +183,30 @@ impl Context<'_> {
     }
 
     /// Records a new operation. Later passes carry it out.
-    pub(super) fn begin(&self, kind: OperationKind, reason: impl Into<String>) -> Plan {
+    pub(super) fn begin_operation(&self, kind: OperationKind, reason: impl Into<String>) -> Plan {
         self.record_operation(Some(kind), self.observed.status.clone(), reason)
     }
 
-    /// Starts adding a member under an unused serial.
-    pub(super) fn begin_adding(&self, replaces: Option<MemberId>, suspected: bool, reason: impl Into<String>) -> Plan {
+    /// Starts adding a member, which takes the place of the voter `replaces` if that is set.
+    pub(super) fn begin_adding(&self, replaces: Option<MemberId>, reason: impl Into<String>) -> Plan {
+        self.record_addition(replaces, self.observed.status.clone(), reason)
+    }
+
+    /// Starts replacing a voter whose loss is only suspected, and records the time to rate-limit such replacements.
+    pub(super) fn begin_replacing_suspect(&self, suspect: MemberId, reason: impl Into<String>) -> Plan {
+        let status = Status { suspected_s: Some(self.observed.now_s), ..self.observed.status.clone() };
+        self.record_addition(Some(suspect), status, reason)
+    }
+
+    /// Writes `status` with the operation that adds a member under an unused serial.
+    fn record_addition(&self, replaces: Option<MemberId>, mut status: Status, reason: impl Into<String>) -> Plan {
         let serial = adoption::unused_serial(self.observed);
-        let mut status = Status { next_serial: Serial(serial.0 + 1), ..self.observed.status.clone() };
-        if suspected {
-            status.suspected_s = Some(self.observed.now_s);
-        }
+        status.next_serial = Serial(serial.0 + 1);
         self.record_operation(Some(OperationKind::Add { serial, replaces }), status, reason)
     }
 
     /// Clears the recorded operation.
-    pub(super) fn end(&self, reason: impl Into<String>) -> Plan {
+    pub(super) fn end_operation(&self, reason: impl Into<String>) -> Plan {
         self.record_operation(None, self.observed.status.clone(), reason)
     }
 

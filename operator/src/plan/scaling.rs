@@ -23,7 +23,7 @@ pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
     let (id, _) = removable.max_by_key(|&(id, member)| {
         (
             !context.is_serving(member),
-            !context.is_steady(member),
+            !context.is_steadily_ready(member),
             voters_in_zone(member),
             id != context.member_list.leader,
             member.serial,
@@ -31,7 +31,10 @@ pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
     })?;
 
     context.may_lose_endpoint(id).then(|| {
-        context.begin(OperationKind::Remove { member: id }, format!("scaling to {} members", context.desired_voters()))
+        context.begin_operation(
+            OperationKind::Remove { member: id },
+            format!("scaling to {} members", context.desired_voters()),
+        )
     })
 }
 
@@ -39,5 +42,5 @@ pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
 pub(super) fn grow(context: &Context<'_>) -> Option<Plan> {
     let is_bootstrapping = context.observed.pods.values().any(|pod| pod.mode == Mode::Bootstrap);
     let should_grow = context.member_list.voters().count() < context.desired_voters() && !is_bootstrapping;
-    should_grow.then(|| context.begin_adding(None, false, format!("scaling to {} members", context.desired_voters())))
+    should_grow.then(|| context.begin_adding(None, format!("scaling to {} members", context.desired_voters())))
 }

@@ -34,8 +34,10 @@ pub struct Blocked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
     NoReplicas,
+    /// Disks of an earlier cluster exist and cannot be adopted.
     DisksOfBefore,
     BootstrapFailed,
+    /// The first member of a new or recovered cluster is not its only voter.
     NotAlone,
     SplitBrain,
     QuorumLost,
@@ -211,7 +213,7 @@ impl Plan {
         Self::Blocked(Blocked { reason, message: message.into(), remedy: remedy.into() })
     }
 
-    /// Adds a precondition.
+    /// Adds a precondition to a step. Other plans are returned unchanged.
     pub(super) fn only_if(mut self, guard: Guard) -> Self {
         if let Self::Act(act) = &mut self {
             act.guards.push(guard);
@@ -227,10 +229,11 @@ impl Observed {
         let pod = self.pods.get(&serial)?;
         let force = pod.state == PodState::Leaving;
         let delete = Plan::act(Step::DeletePod { serial, force }, reason).only_if(Guard::Pod(serial, pod.stamp));
-        match force {
-            false => Some(delete),
-            true => pod.node_gone.then(|| delete.only_if(Guard::NodeGone(serial))),
+        if !force {
+            return Some(delete);
         }
+        // A terminating Pod may still run, so it is deleted by force only when its node is gone.
+        pod.node_gone.then(|| delete.only_if(Guard::NodeGone(serial)))
     }
 
     /// Applies `retention` to an unused disk. Returns `None` if that is done or in progress.

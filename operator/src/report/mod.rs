@@ -43,15 +43,15 @@ impl ConditionState {
     }
 }
 
-/// Builds a cluster's status. `rejected` is the error of the plan's step, if it failed. `now` is the transition time for
-/// changed conditions.
+/// Builds a cluster's status. `step_error` is the error of the plan's step, if it failed. `now` is the transition time
+/// for changed conditions.
 #[must_use]
 pub fn report(
     cluster: &ConclaveCluster,
     observed: &Observed,
     pods: &[Pod],
     plan: &Plan,
-    rejected: Option<&str>,
+    step_error: Option<&str>,
     now: &Time,
 ) -> ClusterStatus {
     let names = Names::of(cluster);
@@ -61,7 +61,7 @@ pub fn report(
     let members = membership.into_iter().flat_map(|member_list| member_list.members.values());
     let read_replicas = members.filter(|member| member.read_replica && member.is_reachable()).count();
 
-    let progress = progressing(plan, rejected);
+    let progress = progressing(plan, step_error);
     let mut conditions = BTreeMap::from([
         ("Available", available(observed)),
         ("Degraded", degraded(observed)),
@@ -74,6 +74,7 @@ pub fn report(
     ]);
     conditions.extend(membership.map(|member_list| ("FinalizationPending", finalization(cluster, member_list))));
     if let (Plan::Blocked(blocked), Some(problem)) = (plan, Problem::blocked(plan, pods)) {
+        // A blocked plan overrides the condition that its reason affects, such as the two that default to true above.
         // `Degraded` is the only one of these conditions for which true is bad.
         let condition = blocked.reason.condition();
         conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
@@ -85,9 +86,8 @@ pub fn report(
         Plan::Blocked(blocked) => format!("{:?}", blocked.reason),
         Plan::Act(_) | Plan::Wait(_) => progress.message.clone(),
     };
-    if !matches!(plan, Plan::Blocked(blocked) if blocked.reason.condition() == "Progressing") {
-        conditions.insert("Progressing", progress);
-    }
+    // A blocked plan may have set this condition above.
+    conditions.entry("Progressing").or_insert(progress);
 
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let generation = cluster.metadata.generation;
@@ -131,12 +131,12 @@ pub(crate) fn condition(
     }
 }
 
-fn progressing(plan: &Plan, rejected: Option<&str>) -> ConditionState {
-    match (plan, rejected) {
-        (Plan::Act(act), Some(rejected)) => ConditionState::new(
+fn progressing(plan: &Plan, step_error: Option<&str>) -> ConditionState {
+    match (plan, step_error) {
+        (Plan::Act(act), Some(step_error)) => ConditionState::new(
             false,
             "StepRefused",
-            format!("step failed ({}): {rejected}. Retrying with back-off", act.reason),
+            format!("step failed ({}): {step_error}. Retrying with back-off", act.reason),
         ),
         (Plan::Act(act), None) => ConditionState::new(true, "Working", act.reason.clone()),
         (Plan::Wait(description), _) => ConditionState::new(true, "Waiting", format!("waiting for {description}")),

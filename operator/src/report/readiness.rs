@@ -94,8 +94,9 @@ pub fn add_readiness(
 ) {
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let generation = cluster.metadata.generation;
-    let is_working = status.conditions.iter().any(|current| current.type_ == "Progressing" && current.status == "True");
-    let unready = pods
+    let is_progressing =
+        status.conditions.iter().any(|current| current.type_ == "Progressing" && current.status == "True");
+    let first_unready_pod = pods
         .iter()
         .filter(|pod| serial_of(&pod.metadata).is_some() && !pods::is_ready(pod))
         .map(ResourceExt::name_any)
@@ -104,7 +105,7 @@ pub fn add_readiness(
     let summary = status.summary.get_or_insert_default();
     let (state, reason, message) = if let Some(first) = problems.first() {
         // Work in progress, such as the rollout of a larger quota, may still solve the problem.
-        let is_stalled = !is_working && problems.iter().any(|problem| problem.needs_user);
+        let is_stalled = !is_progressing && problems.iter().any(|problem| problem.needs_user);
         let messages: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
         summary.clone_from(&first.reason);
         (
@@ -112,11 +113,12 @@ pub fn add_readiness(
             first.reason.as_str(),
             messages.join("; "),
         )
-    } else if cluster.spec.paused || (cluster.spec.hibernate && !is_working) {
+    } else if cluster.spec.paused || (cluster.spec.hibernate && !is_progressing) {
+        // A suspended cluster has none of the three conditions; see `Readiness::Suspended`.
         return;
-    } else if is_working {
+    } else if is_progressing {
         (Readiness::Reconciling, "Progressing", summary.clone())
-    } else if let Some(pod) = unready {
+    } else if let Some(pod) = first_unready_pod {
         *summary = format!("waiting for Pod {pod} to become ready");
         (Readiness::Reconciling, "PodNotReady", summary.clone())
     } else {
@@ -127,9 +129,11 @@ pub fn add_readiness(
     if let Some(problem) = problems.iter().find(|problem| problem.reason == NO_SPACE) {
         for (kind, holds) in [("Degraded", true), ("StorageReady", false)] {
             let new = condition(kind, ConditionState::new(holds, NO_SPACE, &problem.message), old, generation, now);
-            let healthy =
-                status.conditions.iter_mut().filter(|current| current.type_ == kind && current.status != new.status);
-            healthy.for_each(|current| current.clone_from(&new));
+            for current in &mut status.conditions {
+                if current.type_ == kind && current.status != new.status {
+                    current.clone_from(&new);
+                }
+            }
         }
     }
     status.conditions.extend(state.conditions(reason, &message, old, generation, now));

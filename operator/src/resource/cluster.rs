@@ -21,7 +21,8 @@ const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|e
 
 /// Allows a variable that sets a server flag only if it comes from a Secret and the operator does not own the flag.
 fn flag_variable_rule() -> String {
-    // The second replacement repairs the character range that the first one breaks.
+    // Flag names become variable names: `data-dir` turns into `DATA_DIR`. That also breaks the range `a-z` in the
+    // pattern, which the second replacement repairs.
     let owned = OWNED_FLAGS.to_uppercase().replace('-', "_").replace("A_Z", "A-Z");
     format!(
         "!has(self.env) || self.env.all(e, !e.name.matches('^(ETCD|CONCLAVE)_') || \

@@ -65,16 +65,17 @@ pub fn definitions() -> Vec<CustomResourceDefinition> {
         let versions = definition.spec.versions.iter_mut();
         for schema in versions.filter_map(|version| version.schema.as_mut()?.open_api_v3_schema.as_mut()) {
             normalize(schema);
-            default_status(schema);
+            set_default_status(schema);
             if definition.spec.names.kind == "ConclaveCluster" {
                 schema.x_kubernetes_validations.get_or_insert_default().push(service_name_rule());
-                bound_variable_names(schema);
+                limit_env_name_length(schema);
             }
         }
     }
     definitions
 }
 
+/// Removes from a schema, recursively, the details that other tools mishandle.
 fn normalize(schema: &mut JSONSchemaProps) {
     // A description from Kubernetes ends a line with `rw-rw----`, which simple tools take for a YAML document separator.
     schema.description = schema.description.take().map(|text| text.replace("---\n", "---.\n"));
@@ -87,7 +88,7 @@ fn normalize(schema: &mut JSONSchemaProps) {
 }
 
 /// The API server accepts a rule on the names in `pod.env` only if it can bound the rule's cost.
-fn bound_variable_names(schema: &mut JSONSchemaProps) {
+fn limit_env_name_length(schema: &mut JSONSchemaProps) {
     let env =
         ["spec", "pod", "env"].into_iter().try_fold(schema, |parent, field| parent.properties.as_mut()?.get_mut(field));
     if let Some(JSONSchemaPropsOrArray::Schema(variable)) = env.and_then(|env| env.items.as_mut())
@@ -101,8 +102,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Without a default, kstatus considers a resource healthy until the operator first writes its status.
-fn default_status(schema: &mut JSONSchemaProps) {
+/// Without a default, kstatus (Helm, Flux) considers a resource healthy until the operator first writes its status.
+fn set_default_status(schema: &mut JSONSchemaProps) {
     let Some(status) = schema.properties.as_mut().and_then(|properties| properties.get_mut("status")) else { return };
     let mut default = json!({ "observedGeneration": UNOBSERVED });
     if status.properties.as_ref().is_some_and(|properties| properties.contains_key("phase")) {

@@ -154,10 +154,11 @@ pub enum Phase {
 }
 
 impl OperationStatus {
-    /// As of this time, in seconds since 1970.
+    /// Builds a status. If `phase` is final, `now_s` (Unix seconds) becomes the finishing time.
     #[must_use]
     pub fn at(now_s: u64, phase: Phase, message: String) -> Self {
-        Self { phase, message, finished_at: time(now_s).filter(|_| phase.is_finished()), ..Self::default() }
+        let finished_at = if phase.is_finished() { time(now_s) } else { None };
+        Self { phase, message, finished_at, ..Self::default() }
     }
 }
 

@@ -1,5 +1,8 @@
 //! The operator's persistent state, as stored in the resource's status. It must survive upgrades, so the format has a
 //! version and a golden file (`tests/golden/progress.jsonl`). IDs are strings, because JSON has no 64-bit integers.
+//!
+//! The field and variant names are part of that format, so some differ from the planner's: `Founding` is
+//! `Bootstrapping`, `remade` is `recreated`, and `instead_of` is `replaces`.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -171,7 +174,8 @@ impl Progress {
         }
     }
 
-    /// Parses the stored status, except for the working revision. `version` is the resource's `resourceVersion`.
+    /// Parses the stored status, except for the working revision, which `status.workingTemplate` holds.
+    /// `version` is the resource's `resourceVersion`.
     ///
     /// # Errors
     /// See [`Unreadable`].

@@ -49,7 +49,7 @@ fn member_certificates_cover_every_host_name() {
 fn client_certificates_cannot_act_as_members() {
     let mut world = World::new(&json!({}));
     world.settle();
-    let name = Names::of(&world.objects.cluster).all_members();
+    let name = Names::of(&world.objects.cluster).shared_member_host();
     assert!(has_name(&world.secret("orders-members"), &name));
     assert!(!has_name(&world.secret("orders-client"), &name));
     world.handshake(&world.secret("orders-client"), &world.secret("orders-client"), &name).unwrap_err();

@@ -64,6 +64,7 @@ pub(crate) struct Point {
 }
 
 impl LocationArgs {
+    /// Returns the location in the flags, or else the one that the cluster's schedules share.
     async fn location(self, target: &TargetCluster) -> Done<Place> {
         let Self { url, claim, credentials, encryption_key_secret } = self;
         if url.is_some() || claim.is_some() {
@@ -96,6 +97,7 @@ pub(crate) async fn take(target: &TargetCluster, to: LocationArgs, waits: bool) 
         keep: None,
         pod: BackupPod::default(),
     };
+    // `submit` generates the name. Until an operator writes a status, the API server shows an `UNOBSERVED` default.
     submit(target, ConclaveBackup::new("", spec), waits, |backup| {
         Some(request_status(backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?))
     })
@@ -133,11 +135,16 @@ pub(crate) async fn restore(
     let mut restore =
         Restore { place, backup, to_time, to_revision, to_index, to_end, allow_incomplete, ..Restore::default() };
 
-    // The location may also hold backups of other clusters. Every version of the image can select by name.
-    if restore.backup.is_none() && restore.to_time.is_none() && to_revision.is_none() && to_index.is_none() {
+    // The location may also hold backups of other clusters, so the restore selects by name or by cluster ID. A name is
+    // preferred, because every version of the image supports it.
+    let wants_newest =
+        restore.backup.is_none() && restore.to_time.is_none() && to_revision.is_none() && to_index.is_none();
+    if wants_newest {
         let schedules = target.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
-        if !schedules.iter().any(|schedule| schedule.spec.cluster == target.name && schedule.spec.continuous.is_some())
-        {
+        // A continuous backup creates no `ConclaveBackup`s, so they would not show the newest data.
+        let is_continuous =
+            schedules.iter().any(|schedule| schedule.spec.cluster == target.name && schedule.spec.continuous.is_some());
+        if !is_continuous {
             let backups = target.api::<ConclaveBackup>().list(&ListParams::default()).await?.items;
             restore.backup = newest(backups, &target.name, &restore.place);
         }
@@ -166,7 +173,8 @@ async fn copy_users(target: &TargetCluster, restored: &ConclaveCluster) -> Done 
     let cluster = restored.name_any();
     let originals: Vec<_> = all.iter().filter(|user| user.spec.cluster == target.name).cloned().collect();
     for (name, original) in declared_users(&originals) {
-        if all.iter().any(|user| user.spec.cluster == cluster && user.user_name() == name) {
+        let is_declared = all.iter().any(|user| user.spec.cluster == cluster && user.user_name() == name);
+        if is_declared {
             continue;
         }
         let spec = UserSpec { cluster: cluster.clone(), user_name: Some(name), ..original.spec.clone() };

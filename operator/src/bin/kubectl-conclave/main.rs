@@ -30,6 +30,7 @@ use clap_complete::Shell;
 use conclave_operator::resource::{Compact, MoveLeader, RecoverQuorum, Replace, Restart, RotateAuthority, Task};
 use target::{ContextArgs, TargetCluster};
 
+/// The result of a command. `main` prints the error.
 type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// Inspects and manages Conclave clusters on Kubernetes.
@@ -37,7 +38,7 @@ type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
 #[command(name = "kubectl-conclave", bin_name = "kubectl conclave", version, arg_required_else_help = true)]
 struct Cli {
     #[command(flatten)]
-    place: ContextArgs,
+    context: ContextArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -205,8 +206,8 @@ struct WaitArgs {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let Cli { place, command } = Cli::parse();
-    match run(&place, command).await {
+    let Cli { context, command } = Cli::parse();
+    match run(&context, command).await {
         Ok(code) => code,
         Err(error) => {
             let message = match error.downcast_ref() {
@@ -254,8 +255,10 @@ async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
             backup::restore(&target(cluster).await?, name, from, point, !wait.no_wait).await?;
         }
         Command::RecoverQuorum { survivor: Member { cluster, member: survivor, wait }, accept_data_loss } => {
-            let accept_data_loss = accept_data_loss || operation::accepts_data_loss()?;
-            run_task(cluster, Task::RecoverQuorum(RecoverQuorum { survivor, accept_data_loss }), wait).await?;
+            if !accept_data_loss {
+                operation::confirm_data_loss()?;
+            }
+            run_task(cluster, Task::RecoverQuorum(RecoverQuorum { survivor, accept_data_loss: true }), wait).await?;
         }
         Command::Hibernate(args) => set_spec_field(args, "hibernate", true).await?,
         Command::Wake(args) => set_spec_field(args, "hibernate", false).await?,

@@ -24,14 +24,14 @@ const CONSENT: &str = "data may be lost";
 ///
 /// # Errors
 /// Fails if there is no terminal or the user declines.
-pub(crate) fn accepts_data_loss() -> Done<bool> {
+pub(crate) fn confirm_data_loss() -> Done {
     if !stdin().is_terminal() {
         return Err("writes that reached only the lost members will be lost; confirm with `--accept-data-loss`".into());
     }
     eprint!("Writes that reached only the lost members will be lost permanently. To continue, type `{CONSENT}`: ");
     let mut answer = String::new();
     stdin().read_line(&mut answer)?;
-    if answer.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
+    if answer.trim() == CONSENT { Ok(()) } else { Err("nothing was done".into()) }
 }
 
 /// The status of a request, as reported by the operator.
@@ -49,6 +49,7 @@ pub(crate) enum RequestStatus {
 pub(crate) async fn execute(target: &TargetCluster, task: Task, waits: bool) -> Done {
     let spec = OperationSpec { cluster: target.name.clone(), task, ttl_seconds_after_finished: Some(RETENTION_S) };
     let status_of = |operation: &ConclaveOperation| {
+        // Until an operator writes a status, the API server shows an `UNOBSERVED` default.
         let OperationStatus { phase, message, .. } =
             operation.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?;
         Some(match phase {
@@ -60,7 +61,8 @@ pub(crate) async fn execute(target: &TargetCluster, task: Task, waits: bool) -> 
     submit(target, ConclaveOperation::new("", spec), waits, status_of).await
 }
 
-/// Creates a request resource with a generated name, and follows its status.
+/// Creates a request resource with a generated name, and follows its status if `waits` is set. `status_of` returns
+/// `None` until an operator has processed the request.
 ///
 /// # Errors
 /// Fails if the request fails, is deleted or is never processed.

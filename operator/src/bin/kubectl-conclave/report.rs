@@ -28,11 +28,13 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// A file's name and contents.
 pub(crate) type Part = (String, String);
 
+/// Writes the report to a new file, and prints its path.
+///
 /// # Errors
 /// Fails if the cluster cannot be read or the file already exists.
 pub(crate) async fn write(target: &TargetCluster, output: Option<PathBuf>) -> Done {
     let observation = target.get().await?;
-    let mut parts = known(&observation);
+    let mut parts = observed_parts(&observation);
     parts.extend(fetch_parts(target, &observation).await);
     let path = output.unwrap_or_else(|| format!("{}-report.tar.gz", target.name).into());
     let mut file = File::create_new(&path)
@@ -43,15 +45,15 @@ pub(crate) async fn write(target: &TargetCluster, output: Option<PathBuf>) -> Do
 }
 
 /// Returns the report files that need no further requests.
-pub(crate) fn known(observation: &Observation) -> Vec<Part> {
+pub(crate) fn observed_parts(observation: &Observation) -> Vec<Part> {
     let objects = &observation.objects;
     vec![
         ("status.txt".to_owned(), status::screen(observation)),
         ("members.txt".to_owned(), format!("{:#?}\n", observation.responses)),
-        text("cluster", &objects.cluster),
-        text("operations", &objects.operations),
-        text("pods", &objects.pods),
-        text("claims", &objects.claims),
+        yaml_part("cluster", &objects.cluster),
+        yaml_part("operations", &objects.operations),
+        yaml_part("pods", &objects.pods),
+        yaml_part("claims", &objects.claims),
     ]
 }
 
@@ -60,8 +62,8 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
     let names = Names::of(&observation.objects.cluster);
     let ours = ListParams::default().labels(&names.query());
     let mut parts = vec![
-        listed("services", target.api::<Service>().list(&ours).await.map(|list| list.items)),
-        listed("budgets", target.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
+        list_part("services", target.api::<Service>().list(&ours).await.map(|list| list.items)),
+        list_part("budgets", target.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
     ];
 
     let is_affected = |event: &Event| {
@@ -69,9 +71,10 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
         name == target.name || names.member_called(name).is_some()
     };
     let events = target.api::<Event>().list(&ListParams::default().limit(MAX_EVENTS)).await;
-    parts.push(listed("events", events.map(|list| list.items.into_iter().filter(is_affected).collect())));
+    parts.push(list_part("events", events.map(|list| list.items.into_iter().filter(is_affected).collect())));
 
     for pod in &observation.objects.pods {
+        // `previous` selects the log from before the container's last restart.
         for previous in [false, true] {
             let params = LogParams {
                 container: Some("conclave".to_owned()),
@@ -89,11 +92,11 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
     parts
 }
 
-fn listed<T: Serialize>(name: &str, list: Result<Vec<T>, kube::Error>) -> Part {
-    list.map_or_else(|error| (format!("{name}.yaml"), format!("# not read: {error}\n")), |list| text(name, &list))
+fn list_part<T: Serialize>(name: &str, list: Result<Vec<T>, kube::Error>) -> Part {
+    list.map_or_else(|error| (format!("{name}.yaml"), format!("# not read: {error}\n")), |list| yaml_part(name, &list))
 }
 
-fn text<T: Serialize>(name: &str, objects: &T) -> Part {
+fn yaml_part<T: Serialize>(name: &str, objects: &T) -> Part {
     // Kubernetes objects always serialize to JSON.
     let mut value = serde_json::to_value(objects).unwrap_or_default();
     redact(&mut value);
@@ -107,7 +110,9 @@ fn redact(value: &mut Value) {
         Value::Object(fields) => {
             fields.retain(|name, _| name != "managedFields" && name != LAST_APPLIED);
             for variable in fields.get_mut("env").and_then(Value::as_array_mut).into_iter().flatten() {
-                variable.as_object_mut().map(|variable| variable.remove("value"));
+                if let Some(variable) = variable.as_object_mut() {
+                    variable.remove("value");
+                }
             }
             fields.values_mut().for_each(redact);
         }
@@ -115,6 +120,8 @@ fn redact(value: &mut Value) {
     }
 }
 
+/// Returns a gzipped tarball with the files in the directory `dir`.
+///
 /// # Errors
 /// No I/O error is expected, because the tarball is built in memory.
 pub(crate) fn pack(dir: &str, parts: &[Part]) -> io::Result<Vec<u8>> {

@@ -12,6 +12,7 @@ use conclave_operator::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
 
+/// Formats the output of `kubectl conclave status`.
 pub(crate) fn screen(observation: &Observation) -> String {
     let cluster = &observation.objects.cluster;
     let status = cluster.status.clone().unwrap_or_default();
@@ -25,6 +26,7 @@ pub(crate) fn screen(observation: &Observation) -> String {
     );
 
     let mut rows = vec![["CONDITION", "STATUS", "REASON", "MESSAGE"].map(str::to_owned).to_vec()];
+    // Each `Reason` names a state in which the planner is blocked until a user acts.
     let needs_manual_action =
         |condition: &&Condition| Reason::ALL.iter().any(|reason| format!("{reason:?}") == condition.reason);
     rows.extend(status.conditions.iter().map(|condition| {
@@ -76,7 +78,7 @@ fn row(observation: &Observation, serial: Serial) -> Vec<String> {
     let pod = objects.pods.iter().find(|pod| serial_of(&pod.metadata) == Some(serial));
     let zone = observed.pods.get(&serial).map(|pod| pod.zone.clone()).filter(|zone| !zone.is_empty());
 
-    let known = [
+    let cells = [
         Some(Names::of(&objects.cluster).member(serial)),
         observed.member_list().map(|member_list| role(member, member_list.leader).to_owned()),
         lag,
@@ -86,7 +88,7 @@ fn row(observation: &Observation, serial: Serial) -> Vec<String> {
         pod.and_then(node_of).map(str::to_owned),
         zone,
     ];
-    known.map(|known| known.unwrap_or_else(|| "-".to_owned())).to_vec()
+    cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
 }
 
 fn role(member: Option<(MemberId, &ListedMember)>, leader: MemberId) -> &'static str {

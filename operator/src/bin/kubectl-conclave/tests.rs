@@ -158,7 +158,7 @@ fn a_report_has_no_secret() {
         pod["spec"]["initContainers"] = json!([{ "name": "before", "env": env }]);
         pod["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"] = "hunter2".into();
     });
-    let packed = report::pack("orders", &report::known(&observation(objects))).unwrap();
+    let packed = report::pack("orders", &report::observed_parts(&observation(objects))).unwrap();
     let mut snapshot = String::new();
     GzDecoder::new(&packed[..]).read_to_string(&mut snapshot).unwrap();
     for existing in ["orders/pods.yaml", "PASSWORD", "secretKeyRef", "sidecar", "orders-x7k2p", "QuorumServes"] {
