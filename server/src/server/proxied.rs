@@ -223,14 +223,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         }
     }
 
-    let socket = ListenSocket::Tcp(listen(&flags.listen_addr)?);
-    let mut listeners = vec![Port { socket, tls: client_tls(flags)?, tls_optional: false }];
-    if !flags.metrics_addr.is_empty() {
-        let endpoint = Endpoint::parse(&flags.metrics_addr)?;
-        let tls = if endpoint.tls() { listeners[0].tls.clone() } else { None };
-        listeners.push(Port { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
-    }
-
+    let listeners = grpc_proxy_ports(flags)?;
     let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
         let tls = member_tls(flags)?;
@@ -242,7 +235,12 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
             when_idle: flags.pings.permit_without_stream,
         });
         // Without TLS flags, `https` endpoints are verified against the system's roots.
-        let tls = tls.or_else(|| tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None).ok());
+        let tls = match tls {
+            None if member_urls.iter().any(|(_, url)| url.tls) => {
+                Some(tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None)?)
+            }
+            configured => configured,
+        };
         let proxy =
             Proxy::new(Upstream::new(Endpoints::new(member_urls, ENDPOINT_COOLDOWN), tls, pings), options(flags));
         tokio::task::spawn_local(Rc::clone(&proxy).register());
@@ -276,6 +274,23 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         }
         Ok(())
     }))
+}
+
+/// Binds the port for clients, followed by that for metrics if there is one.
+fn grpc_proxy_ports(flags: &ProxyFlags) -> Result<Vec<Port>, String> {
+    let socket = ListenSocket::Tcp(listen(&flags.listen_addr)?);
+    let clients = Port { socket, tls: client_tls(flags)?, tls_optional: false };
+    if flags.metrics_addr.is_empty() {
+        return Ok(vec![clients]);
+    }
+
+    let endpoint = Endpoint::parse(&flags.metrics_addr)?;
+    if endpoint.tls() && clients.tls.is_none() {
+        return Err("--metrics-addr uses TLS, which needs --cert-file and --key-file, or --auto-tls".to_owned());
+    }
+    let tls = if endpoint.tls() { clients.tls.clone() } else { None };
+    let metrics = Port { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false };
+    Ok(vec![clients, metrics])
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;

@@ -200,6 +200,7 @@ fn invalid_proxy_flags_are_rejected() -> Result<()> {
         (&["grpc-proxy", "start", "--resolver-ttl=5"][..], "invalid resolver-prefix \"\""),
         (&["grpc-proxy", "start", "--experimental-leasing-prefix=x"][..], "is not available"),
         (&["grpc-proxy", "start", "--cert=/nowhere", "--key=/nowhere"][..], "--cert /nowhere"),
+        (&["grpc-proxy", "start", "--metrics-addr=https://127.0.0.1:1234"][..], "needs --cert-file"),
     ] {
         let program = Program::new(Kind::Conclave)?;
         let mut command = program.command();
