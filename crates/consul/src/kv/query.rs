@@ -131,7 +131,13 @@ impl Query<'_> {
         let _counted = (access.watch_permit()?, self.consul.metrics.blocked());
         let revision = tokio::select! {
             biased;
-            () = sleep_until(deadline) => None,
+            () = sleep_until(deadline) => {
+                // A member that has just been cut off sees no change either, so confirm that with the leader.
+                if !self.consul.may_be_stale(self.params) {
+                    Box::pin(access.handle().linearizable()).await?;
+                }
+                None
+            }
             revision = subscription.changed() => Some(revision),
             error = self.consul.leader_lost(self.params) => return Err(error),
             () = access.stopping() => None,
