@@ -5,7 +5,10 @@ use std::fmt::{self, Write};
 use bytes::Bytes;
 use conclave_state::state::{self, Request};
 use conclave_wire::{
-    conclave::{admin::v1 as admin, v1::ListInstancesRequest},
+    conclave::{
+        admin::v1 as admin,
+        v1::{AcquireRequest, ListInstancesRequest, PutNumberedRequest, ReleaseRequest},
+    },
     etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
@@ -171,12 +174,7 @@ fn fields(method: Method, body: Bytes) -> Result<Fields, Status> {
             pick!(body, admin::FinalizeUpgradeRequest, "voters_only" Flag voters_only)
         }
         Method::AdminDrain => pick!(body, admin::DrainRequest, "undo" Flag undo),
-        Method::Lock => pick!(body, LockRequest, "name" Name name, "lease" Lease lease),
-        Method::Unlock => pick!(body, UnlockRequest, "key" Name key),
-        Method::Campaign => pick!(body, CampaignRequest, "name" Name name, "lease" Lease lease),
-        Method::Proclaim => leader_key_fields(codec::decode::<ProclaimRequest>(body)?.leader),
-        Method::Leader => pick!(body, LeaderRequest, "name" Name name),
-        Method::Resign => leader_key_fields(codec::decode::<ResignRequest>(body)?.leader),
+        Method::AdminZnodes => pick!(body, admin::ZnodesRequest, "path" Text path),
         Method::RegistryListServices => Vec::new(),
         Method::RegistryListInstances => {
             vec![("service", Value::Text(registry_request::decode::<ListInstancesRequest>(body)?.service))]
@@ -184,6 +182,22 @@ fn fields(method: Method, body: Bytes) -> Result<Fields, Status> {
         _ if method.is_registry() => {
             vec![("instance", Value::Text(registry_request::instance_of(method, body)?.to_string()))]
         }
+        _ => coordination_fields(method, body)?,
+    })
+}
+
+/// Returns the logged fields of a call about locks, elections or numbered keys.
+fn coordination_fields(method: Method, body: Bytes) -> Result<Fields, Status> {
+    Ok(match method {
+        Method::Lock => pick!(body, LockRequest, "name" Name name, "lease" Lease lease),
+        Method::Unlock => pick!(body, UnlockRequest, "key" Name key),
+        Method::Campaign => pick!(body, CampaignRequest, "name" Name name, "lease" Lease lease),
+        Method::Proclaim => leader_key_fields(codec::decode::<ProclaimRequest>(body)?.leader),
+        Method::Leader => pick!(body, LeaderRequest, "name" Name name),
+        Method::Resign => leader_key_fields(codec::decode::<ResignRequest>(body)?.leader),
+        Method::LockAcquire => pick!(body, AcquireRequest, "name" Name name, "lease" Lease session),
+        Method::LockRelease => pick!(body, ReleaseRequest, "key" Name key),
+        Method::PutNumbered => pick!(body, PutNumberedRequest, "prefix" Name prefix, "lease" Lease lease),
         _ => auth_fields(method, body)?,
     })
 }

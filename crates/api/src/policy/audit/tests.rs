@@ -61,3 +61,14 @@ fn long_transactions_are_truncated() {
     let kind = Operations::of(&Request::Txn(&txn));
     assert!(kind.items.len() < 18_000 && kind.more > 980, "{} and {}", kind.items.len(), kind.more);
 }
+
+#[test]
+fn calls_of_the_extensions_name_their_target() {
+    use crate::Method::{AdminZnodes, LockAcquire, LockRelease, PutNumbered};
+
+    // Each request has its target in field 1.
+    for method in [AdminZnodes, LockAcquire, LockRelease, PutNumbered] {
+        let operations = super::describe::Operations::of_message(method, "\x0a\x04/app".into());
+        assert!(operations.items.contains("/app"), "{method:?}");
+    }
+}
