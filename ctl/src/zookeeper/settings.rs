@@ -187,8 +187,11 @@ impl Translator {
         if voters.len() > 1 {
             // Servers that share a host need different ports.
             let shares_host = |host: &str| voters.iter().filter(|(_, other)| *other == host).count() > 1;
-            let scheme =
-                if self.untranslated.get("sslQuorum").is_some_and(|on| on == "true") { "https" } else { "http" };
+            let scheme = if self.untranslated.get("sslQuorum").is_some_and(|on| on.eq_ignore_ascii_case("true")) {
+                "https"
+            } else {
+                "http"
+            };
             let members = voters.iter().enumerate().map(|(index, (id, host))| {
                 format!("zk{id}={scheme}://{host}:{}", if shares_host(host) { 2380 + 10 * index } else { 2380 })
             });
