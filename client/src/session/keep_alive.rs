@@ -111,7 +111,7 @@ pub(super) async fn begin(
             // The server has no sessions. The next attempt uses a lease.
             _ if status.code() == Code::Unimplemented && !task.is_lease => task.grant_lease().await?,
             AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
-            AttemptOutcome::Unauthenticated => task.client.forget_token(),
+            AttemptOutcome::Unauthenticated => task.client.renew_token(&status)?,
             AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.switch_member(&link, &status),
         }
         tokio::time::sleep(RETRY_DELAY).await;

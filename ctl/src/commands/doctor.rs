@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     cli::{Doctor, Globals},
+    contexts,
     failure::{Failure, code},
     print::{Format, emit, escaped},
 };
@@ -27,7 +28,7 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
         // Only the endpoints themselves can be diagnosed.
         Err(failure) => (ClusterReport::default(), Some(failure)),
     };
-    inspect_deeply(&session, globals, &metrics_urls, &mut cluster_report).await;
+    inspect_deeply(&session, &contexts::applied(globals)?, &metrics_urls, &mut cluster_report).await;
 
     // A member that rejects the request is reachable, but needs credentials.
     let is_reachable = |probe: &EndpointProbe| probe.response.as_ref().err().is_none_or(|error| error.is_rejection());

@@ -189,7 +189,7 @@ pub(super) fn disk_space(report: &ClusterReport) -> Vec<Finding> {
             if is_scarce { Severity::Wrong } else { Severity::Soon },
             format!("the disk of {member_name} has {remaining} left, {:.0}% of it", free * 100.0 / total.max(1.0)),
             if is_scarce {
-                "writes that add data are rejected"
+                "it exits when the disk is full, and writes that add data are rejected unless a majority has space"
             } else {
                 "writes that add data will be rejected before the disk is full"
             },

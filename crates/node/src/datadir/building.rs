@@ -200,7 +200,7 @@ impl DataDir {
     /// Fails if the marker cannot be written. Recovery has then not begun.
     pub fn begin_recovery(&self, successor: Successor) -> Result<(), DataDirError> {
         let dir = &self.dir;
-        Unfinished::Recover(successor).write(&dir.io).map_err(|error| dir.failed("start the restore", error))
+        Unfinished::Recover(successor).write(&dir.io).map_err(|error| dir.failed("start the recovery", error))
     }
 
     /// Returns whether the replacement log still has to be created.

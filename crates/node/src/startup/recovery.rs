@@ -198,9 +198,10 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
             // If there is no majority without this member, a damaged store that opens is better than waiting forever.
             let voters = startup::members_without_store(config, dir).voters();
             let others_have_quorum = voters.has_quorum(|voter| voter != dir.identity().member);
-            let is_quarantined = others_have_quorum && quarantine(config, dir, &found)?;
-            if !is_quarantined {
+            if !others_have_quorum {
                 tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
+            } else if !quarantine(config, dir, &found)? {
+                tracing::error!(target: "conclave", found, "the store is corrupt and cannot be set aside for repair: replace this member");
             }
         }
         dir.reset_damage_report();
