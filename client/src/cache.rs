@@ -334,9 +334,9 @@ mod tests {
         let put = Event { r#type: EventType::Put.into(), kv: Some(kv("a", "333")), prev_kv: None };
         let delete = Event { r#type: EventType::Delete.into(), kv: Some(kv("b", "")), prev_kv: None };
         data.apply(Changes { events: vec![put, delete], revision: 7 });
-        assert_eq!((data.kvs.len(), data.bytes, data.revision, data.changed), (1, 4, 7, 7));
+        assert_eq!((data.kvs.len(), data.bytes, data.revision, data.generation), (1, 4, 7, 7));
         data.apply(Changes { events: Vec::new(), revision: 9 });
-        assert_eq!((data.revision, data.changed), (9, 7), "nothing changed, and that is known");
+        assert_eq!((data.revision, data.generation), (9, 7), "nothing changed, and that is known");
         data.replace(Listing { kvs: Vec::new(), revision: 8 });
         assert_eq!((data.kvs.len(), data.revision), (0, 8), "the copy follows a restored cluster");
     }
