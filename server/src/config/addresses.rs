@@ -17,6 +17,7 @@ pub(super) struct Addresses {
     pub(super) listen_metrics: Vec<Endpoint>,
     pub(super) advertise_client: Vec<Endpoint>,
     pub(super) advertise_peer: Vec<Endpoint>,
+    /// The initial members' peer URLs by name. An error is stored, because only the first start needs the list.
     pub(super) initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError>,
 }
 
@@ -36,6 +37,8 @@ impl Addresses {
         }
         let mut advertise_client = values.endpoints("advertise-client-urls")?;
         let mut advertise_peer = values.endpoints("initial-advertise-peer-urls")?;
+
+        // A member that listens on `0.0.0.0` advertises this host's address in place of the default `localhost` URL.
         if let ([Endpoint::Network(url)], Some(Endpoint::Network(listen))) =
             (&mut advertise_client[..], listen_client.first())
         {

@@ -36,29 +36,43 @@ pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Res
     })
 }
 
-/// A plain number is hours, or revisions; as etcd reads it, 0 is off.
+/// Reads the retention, which is a plain number or a duration. In periodic mode a plain number counts hours, and in
+/// revision mode it counts revisions. As in etcd, zero in either form turns automatic compaction off.
 fn auto_compaction(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<Option<AutoCompaction>, String> {
     const HOUR: Duration = Duration::from_secs(3_600);
     let mode = values.text("auto-compaction-mode");
     let text = values.text("auto-compaction-retention");
-    let invalid = |wanted| Err(format!("--auto-compaction-retention={text}: mode {mode} requires {wanted}"));
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     if !matches!(mode.as_str(), "periodic" | "revision") {
         return Err(format!("unknown auto-compaction-mode {mode:?}"));
     }
 
-    match (mode.as_str(), number, value::duration(&text)) {
-        (_, Some(0), _) => Ok(None),
-        ("revision", Some(number), _) => Ok(Some(AutoCompaction::Revisions(number))),
-        (_, None, Some(time)) if time.is_zero() => Ok(None),
-        ("revision", None, Some(time)) => {
-            let message = "the retention is a duration but the mode is revision; keeping one revision per nanosecond, as etcd does";
-            messages.push(DeferredLog::warning(message, "auto-compaction-retention", text.clone()));
-            Ok(Some(AutoCompaction::Revisions(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))))
-        }
-        ("revision", None, None) => invalid("a number of revisions, such as 1000"),
-        (_, Some(hours), _) => Ok(Some(AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX)))),
-        (_, None, Some(time)) => Ok(Some(AutoCompaction::Periodic(time))),
-        (_, None, None) => invalid("a duration, such as 30m, or a number of hours"),
+    let is_periodic = mode == "periodic";
+    if let Some(number) = number {
+        return Ok(match number {
+            0 => None,
+            hours if is_periodic => Some(AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX))),
+            revisions => Some(AutoCompaction::Revisions(revisions)),
+        });
     }
+
+    let Some(time) = value::duration(&text) else {
+        let wanted = if is_periodic {
+            "a duration, such as 30m, or a number of hours"
+        } else {
+            "a number of revisions, such as 1000"
+        };
+        return Err(format!("--auto-compaction-retention={text}: mode {mode} requires {wanted}"));
+    };
+    if time.is_zero() {
+        return Ok(None);
+    }
+    if is_periodic {
+        return Ok(Some(AutoCompaction::Periodic(time)));
+    }
+
+    let message =
+        "the retention is a duration but the mode is revision; keeping one revision per nanosecond, as etcd does";
+    messages.push(DeferredLog::warning(message, "auto-compaction-retention", text));
+    Ok(Some(AutoCompaction::Revisions(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))))
 }

@@ -25,8 +25,13 @@ impl ConsoleMode {
 }
 
 impl Config {
-    /// Returns whether the peer port serves `/members/status`. Each peer listener must require a certificate, or be on an address
-    /// where anyone can read `/metrics`.
+    /// Returns whether the peer port serves `/members/status`, which another member's console reads.
+    ///
+    /// That page contains metrics and needs no login, so it must not expose them to more hosts. Every peer listener
+    /// must meet one of two conditions:
+    ///
+    /// - It requires a client certificate.
+    /// - Each host that can reach it can already read `/metrics` on another listener, without a certificate.
     pub(crate) fn shares_status(&self) -> bool {
         let http_listeners =
             if self.listen_client_http.is_empty() { &self.listen_client } else { &self.listen_client_http };

@@ -132,10 +132,12 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
         return provided.set(flag, &text).map_err(|reason| format!("invalid value {text:?}: {reason}"));
     }
 
-    // The key names no flag. It may be a section with a value, or part of a flag that was written as a section.
+    // The key names no flag. It may be a section that was given a value, as in `socket-options: true`.
     if SECTIONS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
         return Err("expected a section of keys and values".to_owned());
     }
+    // Or it may be nested under a flag, as in `data-dir: {path: x}`. etcd ignores the names of Conclave's own flags, so
+    // under one of those the key only gets the warning below.
     if let Some((parent, _)) = path.rsplit_once('.')
         && let Some(flag) = find(parent)
         && flag.group != CONCLAVE_GROUP
@@ -155,6 +157,9 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
 }
 
 /// Returns the flag for a key path. As in etcd, a key that belongs in a section is recognized only there.
+///
+/// For example, `peer-transport-security.cert-file` gives the flag `peer-cert-file`, but a top-level key
+/// `peer-cert-file` gives `None`. A flag without a section, such as `data-dir`, is its own key.
 fn find(path: &str) -> Option<&'static Flag> {
     let name = match SECTIONS.iter().find(|(key, _)| *key == path) {
         Some((_, flag)) => *flag,

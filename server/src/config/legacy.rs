@@ -70,6 +70,12 @@ pub(super) enum Legacy {
 }
 
 impl Legacy {
+    /// Returns the meaning of an old flag, or `None` if the name is unknown. The cases, in order:
+    ///
+    /// 1. A current flag under its old name, such as `log-output` or `experimental-max-learners`.
+    /// 2. `debug`.
+    /// 3. An obsolete flag, such as `enable-v2`.
+    /// 4. A flag that became a feature gate, such as `experimental-initial-corrupt-check`.
     pub(super) fn find(name: &str) -> Option<Self> {
         let lookup = |table: &[(&str, &'static str)]| table.iter().find(|(old, _)| *old == name).map(|(_, new)| *new);
         let current = lookup(RENAMED).or(name.strip_prefix("experimental-")).and_then(parse::find);

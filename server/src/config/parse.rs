@@ -221,6 +221,7 @@ fn from_environment(
             continue;
         }
         let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable) else {
+            // The variable may belong to a flag of an older etcd release.
             let name = variable.strip_prefix("ETCD_").unwrap_or_default().to_lowercase().replace('_', "-");
             let is_applied = match Legacy::find(&name) {
                 Some(legacy) => legacy.apply(provided, &name, &value).is_ok(),
@@ -321,6 +322,8 @@ pub(super) fn closest(name: &str, names: impl Iterator<Item = &'static str>) -> 
 
 /// Returns the Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
+    // `row[j]` is the distance between the part of `a` handled so far and the first `j` bytes of `b`. The row is
+    // updated in place, so `diagonal` keeps the value that `row[j]` had before the current byte of `a`.
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, left) in a.bytes().enumerate() {
         let mut diagonal = row[0];

@@ -144,8 +144,11 @@ pub(super) struct Scan {
     seen: usize,
     /// A byte other than whitespace was seen.
     started: bool,
+    /// The number of open objects and arrays.
     depth: usize,
+    /// The scan is inside a string.
     quoted: bool,
+    /// The previous byte was a backslash that begins an escape sequence.
     escaped: bool,
 }
 
@@ -167,6 +170,10 @@ impl Scan {
     }
 
     /// Updates the state with the next byte. Returns whether that byte ends the value.
+    ///
+    /// Outside all brackets, a string ends at its closing quote, and a number or literal at the whitespace after it. An
+    /// object or array ends at its matching bracket. The first four arms handle strings, in which brackets do not
+    /// count.
     fn advance(&mut self, byte: u8) -> bool {
         match byte {
             _ if self.escaped => self.escaped = false,

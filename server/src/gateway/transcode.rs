@@ -58,6 +58,14 @@ impl Transcoder {
     }
 
     /// Moves a bounded part of `input`, which holds length-prefixed messages, to `out`.
+    ///
+    /// Each call does the first of these that applies:
+    ///
+    /// 1. Continue a large byte string.
+    /// 2. Begin the next response, if no message is open.
+    /// 3. Close the innermost open message, if all its fields are converted.
+    /// 4. Open that message's next field, if it is a large message or byte string.
+    /// 5. Convert the next field whole.
     pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
         if self.bytes_left > 0 {
             return Ok(self.continue_byte_string(input, out));
@@ -74,7 +82,9 @@ impl Transcoder {
         }
 
         let available = &input[..input.len().min(object.remaining)];
-        let Some((number, header_bytes, mut length)) = field_at(available) else { return Ok(Step::NeedsInput) };
+        let Some(EncodedField { number, header_bytes, mut length }) = field_at(available) else {
+            return Ok(Step::NeedsInput);
+        };
         if length > object.remaining {
             return Err(malformed());
         }
@@ -99,15 +109,16 @@ impl Transcoder {
         if length > available.len() {
             return Ok(Step::NeedsInput);
         }
-        while let Some((next, _, more)) = field_at(&available[length..])
-            && next == number
-            && length + more <= available.len().min(self.batch_bytes)
+        while let Some(next) = field_at(&available[length..])
+            && next.number == number
+            && length + next.length <= available.len().min(self.batch_bytes)
         {
-            length += more;
+            length += next.length;
         }
         object.remaining -= length;
 
-        // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value. Only the values are copied.
+        // These bytes are a valid message with only this field. Its JSON is `{"name":VALUE}` or `{"name":[VALUES]}`, of
+        // which only the values are copied. A default value gives `{}`, so `get` finds nothing to copy.
         let field_json = json::write(input.split_to(length).freeze(), &object.message_type, false)?;
         let brackets = usize::from(field.is_list());
         let values_start = r#"{"":"#.len() + field.name().len() + brackets;
@@ -171,8 +182,17 @@ impl Object {
     }
 }
 
-/// The number of the first field, the offset of its payload and its total length. None until these have arrived.
-fn field_at(bytes: &[u8]) -> Option<(u32, usize, usize)> {
+/// One field in protobuf's encoding. Each element of a repeated message field is encoded as a field of its own.
+struct EncodedField {
+    number: u32,
+    /// The offset of the payload.
+    header_bytes: usize,
+    /// The bytes of the header and the payload together.
+    length: usize,
+}
+
+/// Describes the field at the start of `bytes`. Returns `None` until its header has arrived.
+fn field_at(bytes: &[u8]) -> Option<EncodedField> {
     let mut rest = bytes;
     let (number, wire_type) = decode_key(&mut rest).ok()?;
     let payload = match wire_type {
@@ -184,7 +204,7 @@ fn field_at(bytes: &[u8]) -> Option<(u32, usize, usize)> {
         WireType::StartGroup | WireType::EndGroup => 0,
     };
     let header_bytes = bytes.len() - rest.len();
-    Some((number, header_bytes, header_bytes.checked_add(payload)?))
+    Some(EncodedField { number, header_bytes, length: header_bytes.checked_add(payload)? })
 }
 
 fn malformed() -> Status {

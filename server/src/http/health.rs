@@ -76,7 +76,8 @@ impl Http {
             }
 
             let counts = &self.shared.health.probes[number];
-            // An obstacle is a reason why clients are not served. The reads below bypass that check, so apply it here.
+            // A member may be turning clients away, for example while it replays its log. `obstacle` gives the reason.
+            // A probe's own read is not turned away, so the read checks of `/readyz` are failed here.
             let obstacle = if probe.kind == "readyz" { self.handle.readiness().get().obstacle() } else { None };
             let checked = match (obstacle, probe.check) {
                 (Some(reason), Check::SerializableRead | Check::LinearizableRead) => Err(reason.to_owned()),

@@ -45,19 +45,23 @@ pub(super) fn command_line() -> Vec<String> {
 
 fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
     // A Go-style flag takes its value after `=` or as the next argument.
-    let mut is_value = false;
-    let displayed = |argument: String| {
-        if std::mem::take(&mut is_value) {
-            return "...".to_owned();
+    let is_secret = |flag: &str| SECRET_FLAGS.contains(&flag.trim_start_matches('-'));
+    let mut follows_secret_flag = false;
+    let mut displayed = Vec::new();
+    for argument in arguments {
+        if follows_secret_flag {
+            follows_secret_flag = false;
+            displayed.push("...".to_owned());
+        } else if let Some((flag, _)) = argument.split_once('=')
+            && is_secret(flag)
+        {
+            displayed.push(format!("{flag}=..."));
+        } else {
+            follows_secret_flag = is_secret(&argument);
+            displayed.push(argument);
         }
-        let (flag, value) = argument.split_once('=').map_or((&*argument, None), |(flag, value)| (flag, Some(value)));
-        if !SECRET_FLAGS.contains(&flag.trim_start_matches('-')) {
-            return argument;
-        }
-        is_value = value.is_none();
-        if is_value { argument } else { format!("{flag}=...") }
-    };
-    arguments.map(displayed).collect()
+    }
+    displayed
 }
 
 #[cfg(test)]
