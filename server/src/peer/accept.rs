@@ -117,6 +117,7 @@ impl Inbound {
         match decision.admitted {
             Ok((admitted, purpose, peer_last_index)) => {
                 context.transport.peer_log_ends_at(admitted.member(), peer_last_index);
+                // If the hello advertised new addresses, wake the task that updates the dialers.
                 if decision.moved {
                     context.addresses_changed.notify_one();
                 }
@@ -160,7 +161,9 @@ impl Inbound {
         loop {
             tokio::select! {
                 frame = self.reader.frame() => {
-                    // A first start can outdate a handshake. Closing makes the peer dial again and repeat it.
+                    // Around its first start, this member records which data directories created the cluster. A peer
+                    // that was admitted before that record changed may need to be validated again. Closing the
+                    // connection makes it dial again and repeat the handshake.
                     if !context.gate.is_current(from) {
                         return Ok(());
                     }

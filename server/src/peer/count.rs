@@ -11,25 +11,37 @@ use super::WireError;
 /// this many.
 const MAX_PARTS: usize = 1 << 18;
 
-/// The message type being scanned.
+// Field tags from `peer.proto`, named after their message type and field.
+const FRAME_MESSAGES: u32 = 1;
+const MESSAGE_ENTRIES: u32 = 7;
+const MESSAGE_LEASE_ASKS: u32 = 17;
+const MESSAGE_LEASE_ANSWERS: u32 = 18;
+/// The only field of `Messages`, `LeaseAsks` and `LeaseAnswers`.
+const LIST_ELEMENT: u32 = 1;
+
+/// The protobuf type being scanned. Each is nested in the one before it.
 #[derive(Clone, Copy)]
 enum Level {
     Frame,
     Messages,
     Message,
     /// Lease queries or responses.
-    List,
+    LeaseList,
 }
 
 impl Level {
-    /// Returns whether a field counts, and its type if it must be scanned too. The tags are from `peer.proto`.
-    fn field(self, tag: u32) -> (bool, Option<Self>) {
+    /// Returns whether this field counts towards [`MAX_PARTS`].
+    fn is_part(self, tag: u32) -> bool {
+        matches!((self, tag), (Self::Messages | Self::LeaseList, LIST_ELEMENT) | (Self::Message, MESSAGE_ENTRIES))
+    }
+
+    /// Returns this field's type, if the field can contain further parts.
+    fn nested(self, tag: u32) -> Option<Self> {
         match (self, tag) {
-            (Self::Frame, 1) => (false, Some(Self::Messages)),
-            (Self::Messages, 1) => (true, Some(Self::Message)),
-            (Self::Message, 7) | (Self::List, 1) => (true, None),
-            (Self::Message, 17 | 18) => (false, Some(Self::List)),
-            _ => (false, None),
+            (Self::Frame, FRAME_MESSAGES) => Some(Self::Messages),
+            (Self::Messages, LIST_ELEMENT) => Some(Self::Message),
+            (Self::Message, MESSAGE_LEASE_ASKS | MESSAGE_LEASE_ANSWERS) => Some(Self::LeaseList),
+            _ => None,
         }
     }
 }
@@ -49,12 +61,12 @@ fn count(mut bytes: &[u8], level: Level, parts: &mut usize) -> Result<(), WireEr
         }
         let len = usize::try_from(decode_varint(&mut bytes)?).unwrap_or(usize::MAX);
         let (inner, rest) = bytes.split_at_checked(len).ok_or(WireError::Unexpected("truncated field"))?;
-        let (counts, inside) = level.field(tag);
-        *parts += usize::from(counts);
+
+        *parts += usize::from(level.is_part(tag));
         if *parts > MAX_PARTS {
             return Err(WireError::Unexpected("too many elements in a frame"));
         }
-        if let Some(inside) = inside {
+        if let Some(inside) = level.nested(tag) {
             count(inner, inside, parts)?;
         }
         bytes = rest;

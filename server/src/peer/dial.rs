@@ -130,8 +130,9 @@ pub(super) async fn keep_connected(context: Rc<PeerContext>, target: Target, lan
             context.transport.connection_refused(target.member);
         }
 
-        // A first start must not count a peer as absent if it answers unreadably, because that peer may hold the
-        // cluster's data. A rejection needs no such report: the gate has read and judged that reply.
+        // On its first start, a member may go ahead without peers that are down. A peer that answers with a TLS error
+        // or in another protocol is not down, and may hold the cluster's data. Reporting it as *unidentified* makes the
+        // start wait for it. A rejection needs no such report, because the gate has read that reply.
         if !matches!(error, DialError::Rejected(_) | DialError::RejectedByPeer(_)) {
             if error.is_unreadable_answer() {
                 last_unreadable_answer = Some(Instant::now());

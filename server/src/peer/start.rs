@@ -205,7 +205,7 @@ impl PeerContext {
         }
     }
 
-    /// Completes at the next [`Self::request_redial`] for this member.
+    /// Completes at the next [`Self::request_redial`] for this member. Never completes if the member is not dialled.
     pub(super) async fn redial_requested(&self, member: MemberId, lane: Lane) {
         let redial = self.dialled.borrow().get(&member).map(|dialled| Rc::clone(&dialled.redial));
         match redial {

@@ -236,6 +236,7 @@ fn split(message: Message) -> impl Iterator<Item = Message> {
     std::iter::from_fn(move || {
         let mut message = rest.take()?;
         let mut bytes = 0;
+        // Find the first entry that has at least `SPLIT_BYTES` before it. It begins the next part.
         let end = message.entries.iter().position(|entry| {
             let is_full = bytes >= SPLIT_BYTES;
             bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();

@@ -129,6 +129,7 @@ impl ResponseCache {
         }
 
         if writes.len() + ranges.len() > MAX_WRITES {
+            // Replace the list with one write to all keys, at the highest of its revisions.
             let revision = writes.drain(..).map(|write| write.revision).fold(revision, i64::max);
             let all_keys = Range(Bytes::new(), Bytes::from_static(b"\0"));
             writes.push_back(Write { range: all_keys, revision, at });

@@ -36,6 +36,9 @@ impl Endpoints {
     }
 
     /// Returns all endpoint indexes in the order in which to try them.
+    ///
+    /// Endpoints that failed within the cooldown come after all others. Each of the two groups is sorted by priority.
+    /// Every call starts one endpoint further on, which spreads the load.
     pub(super) fn order(&self) -> Vec<usize> {
         let first = self.next_index.replace(self.next_index.get().wrapping_add(1));
         let mut order: Vec<_> = (0..self.count()).map(|n| (first % self.count() + n) % self.count()).collect();
@@ -51,9 +54,12 @@ impl Endpoints {
         &self.all[number].url
     }
 
-    pub(super) fn failed(&self, number: usize, reason: &str) {
+    /// Starts or restarts the endpoint's cooldown.
+    pub(super) fn record_failure(&self, number: usize, reason: &str) {
         let entry = &self.all[number];
-        if entry.failed.replace(Some(Instant::now())).is_none_or(|before| before.elapsed() >= self.cooldown) {
+        let previous_failure = entry.failed.replace(Some(Instant::now()));
+        let was_cooling_down = previous_failure.is_some_and(|at| at.elapsed() < self.cooldown);
+        if !was_cooling_down {
             tracing::warn!(target: "conclave", endpoint = %entry.url, error = reason, rest = ?self.cooldown, "deactivated endpoint");
         }
     }
@@ -63,7 +69,7 @@ impl Endpoints {
         self.all[number].failed.get().is_some_and(|at| at >= moment)
     }
 
-    pub(super) fn works(&self, number: usize) {
+    pub(super) fn record_success(&self, number: usize) {
         self.all[number].failed.set(None);
     }
 }
@@ -79,9 +85,9 @@ mod tests {
         let url = |port| Url { tls: false, host: "m".to_owned(), port };
         let endpoints = Endpoints::new([(0, url(1)), (0, url(2)), (5, url(3))], Duration::from_secs(60));
         assert_eq!([(); 3].map(|()| endpoints.order()), [[0, 1, 2], [1, 0, 2], [0, 1, 2]]);
-        endpoints.failed(0, "gone");
+        endpoints.record_failure(0, "gone");
         assert_eq!([(); 3].map(|()| endpoints.order()), [[1, 2, 0], [1, 2, 0], [1, 2, 0]]);
-        endpoints.works(0);
+        endpoints.record_success(0);
         assert!(endpoints.order().ends_with(&[2]));
     }
 }

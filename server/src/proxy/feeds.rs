@@ -70,7 +70,9 @@ pub(super) struct Watcher {
     pub(super) caller: CallerKey,
     pub(super) progress_notify: bool,
     pub(super) stream: Rc<Stream>,
-    /// The first undelivered revision, or 0 until a member supplies it.
+    /// The watcher needs no revision before this one. It is 0 until a member supplies the start revision.
+    ///
+    /// Delivering events advances only the feed's `next_revision`, so the watcher's position is the larger of the two.
     pub(super) next_revision: Cell<i64>,
     /// The `created` response was sent.
     pub(super) created: Cell<bool>,
@@ -90,7 +92,7 @@ pub(super) struct Feed {
     synced: Cell<bool>,
     /// May include watchers that were canceled.
     watchers: RefCell<Vec<Rc<Watcher>>>,
-    /// The number of active watchers.
+    /// The number of `watchers` that this feed still delivers to.
     active_count: Cell<usize>,
     /// Sends on the current upstream stream.
     requests: RefCell<Option<mpsc::Sender<Bytes>>>,
@@ -112,6 +114,7 @@ pub(super) struct Feeds {
     upstream: Rc<Upstream>,
     namespace: Namespace,
     main: RefCell<HashMap<FeedOptions, Rc<Feed>>>,
+    /// A feed holds a permit from its start until it becomes a main feed or ends.
     catch_up_permits: Semaphore,
     watcher_count: Cell<usize>,
     /// The number of upstream responses saved by coalescing.
@@ -211,6 +214,7 @@ impl Feeds {
                     sleep(backoff).await;
                 }
                 Ended::Canceled(response) => self.handle_cancellation(&feed, &first, &response),
+                // Only the watcher whose credentials were used fails. The next round uses another one's.
                 Ended::Broken(Some(status)) if is_caller_error(&status) => {
                     first.stream.fail(&status);
                     self.cancel_watcher(&first);
@@ -294,6 +298,8 @@ impl Feeds {
             if is_main {
                 permit.take();
             }
+            // A feed can merge only after a response. A non-main feed therefore asks for progress often, so that it
+            // also merges while its range has no events.
             let message = tokio::select! {
                 message = messages.next() => message,
                 _ = ticker.tick(), if !is_main => { feed.request_progress(); continue }
@@ -321,6 +327,8 @@ impl Feeds {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         feed.member_revision.set(revision);
         if response.created {
+            // A watch that starts now or in the future has no history to catch up on. One that starts in the past is
+            // synced at its first progress notification.
             let start = feed.next_revision.get();
             let starts_now = start == 0;
             feed.synced.set(starts_now || start > revision);
@@ -395,22 +403,27 @@ impl Feeds {
             return false;
         }
         let main = self.main.borrow().get(&feed.options).cloned();
-        match main {
+        let Some(main) = main else {
             // A main feed that starts at a future revision would keep others from joining.
-            None if feed.next_revision.get() > feed.member_revision.get() + 1 => {}
-            None => drop(self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed))),
-            Some(main) if !Rc::ptr_eq(&main, feed) && main.next_revision.get() <= feed.next_revision.get() => {
-                for watcher in feed.active_watchers() {
-                    watcher.next_revision.set(watcher.next_revision.get().max(feed.next_revision.get()));
-                    main.add_watcher(watcher);
-                }
-                feed.watchers.take();
-                return true;
+            let starts_in_future = feed.next_revision.get() > feed.member_revision.get() + 1;
+            if !starts_in_future {
+                self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed));
             }
-            // This is the main feed, or it is still behind the main feed.
-            Some(_) => {}
+            return false;
+        };
+
+        // The watchers would miss the revisions that the main feed has delivered and this feed has not.
+        let is_behind_main = feed.next_revision.get() < main.next_revision.get();
+        if Rc::ptr_eq(&main, feed) || is_behind_main {
+            return false;
         }
-        false
+
+        for watcher in feed.active_watchers() {
+            watcher.next_revision.set(watcher.next_revision.get().max(feed.next_revision.get()));
+            main.add_watcher(watcher);
+        }
+        feed.watchers.take();
+        true
     }
 }
 

@@ -18,14 +18,14 @@ pub async fn relay(mut client: TcpStream, endpoints: &Endpoints) -> io::Result<(
         let url = endpoints.url(number);
         match timeout(CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await {
             Ok(Ok(mut member)) => {
-                endpoints.works(number);
+                endpoints.record_success(number);
                 client.set_nodelay(true)?;
                 member.set_nodelay(true)?;
                 copy_bidirectional(&mut client, &mut member).await?;
                 return Ok(());
             }
-            Ok(Err(error)) => endpoints.failed(number, &error.to_string()),
-            Err(_) => endpoints.failed(number, "connection timed out"),
+            Ok(Err(error)) => endpoints.record_failure(number, &error.to_string()),
+            Err(_) => endpoints.record_failure(number, "connection timed out"),
         }
     }
     Err(io::ErrorKind::NotConnected.into())

@@ -51,7 +51,9 @@ pub(super) struct RenewalStream {
 /// The callers waiting for renewals of one lease.
 #[derive(Default)]
 struct Waiting {
+    /// The callers that get the response to the renewal in flight.
     in_flight: Vec<oneshot::Sender<Bytes>>,
+    /// The callers that arrived after that renewal was sent. Its response starts one more renewal for all of them.
     next_batch: Vec<oneshot::Sender<Bytes>>,
 }
 
@@ -202,7 +204,7 @@ impl Body for KeepAliveBody {
         let frame = match std::task::ready!(self.responses.poll_next_unpin(cx)) {
             Some(Ok(message)) => Frame::data(transport::in_frame(&message)),
             Some(Err(_)) => self.end(Err(stream_closed())),
-            // No renewal is pending, but the client may send more.
+            // No renewal is pending. `poll_requests` has arranged a wake-up for the client's next request.
             None if self.reads_requests => return Poll::Pending,
             None => self.end(Ok(())),
         };

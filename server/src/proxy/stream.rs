@@ -142,15 +142,17 @@ impl Stream {
     }
 
     /// Returns the lowest progress of the watchers' feeds, or `None` if one of them has ended or was merged.
+    ///
+    /// Never completes if a feed is merged while it is being asked, so the caller needs a timeout.
     async fn delivered_up_to(&self) -> Option<i64> {
         let feeds: Vec<_> = self.watchers.borrow().values().map(|watcher| watcher.feed.borrow().clone()).collect();
-        let mut seen: Vec<*const _> = Vec::new();
+        let mut asked_feeds: Vec<*const _> = Vec::new();
         let mut min = None;
         for feed in feeds {
-            if seen.contains(&feed.as_ptr()) {
+            if asked_feeds.contains(&feed.as_ptr()) {
                 continue;
             }
-            seen.push(feed.as_ptr());
+            asked_feeds.push(feed.as_ptr());
             let feed = Weak::upgrade(&feed)?;
             let reported = feed.delivered_up_to().await;
             min = Some(min.map_or(reported, |min: i64| min.min(reported)));
@@ -312,12 +314,14 @@ impl http_body::Body for WatchBody {
                 }
             }
 
+            // Send the queued responses. If there are none, the outbox wakes this task when a feed adds one.
             let this = &mut *self;
             let Poll::Ready(taken) = this.stream.outbox.poll_take(cx, &mut this.frames) else { return Poll::Pending };
             let chunk = this.take_chunk();
             match taken {
                 // The outbox was held, and is empty now.
                 DrainState::AllSendDrained => this.stream.resume(&this.feeds),
+                // `Stream::fail` has closed the outbox. Its error follows the last response.
                 DrainState::Closed if chunk.is_empty() => {
                     let status = this.stream.failed.borrow_mut().take().unwrap_or_else(|| Error::Stopped.into());
                     return Poll::Ready(Some(Ok(this.end(&status))));

@@ -186,7 +186,7 @@ impl Upstream {
             let mut connection = match self.connection_to(endpoint).await {
                 Ok(connection) => connection,
                 Err(error) => {
-                    self.endpoints.failed(endpoint, &error);
+                    self.endpoints.record_failure(endpoint, &error);
                     reason = error;
                     continue;
                 }
@@ -198,7 +198,7 @@ impl Upstream {
             *request.headers_mut() = forwarded_headers(headers);
             match connection.try_send_request(request).await {
                 Ok(response) => {
-                    self.endpoints.works(endpoint);
+                    self.endpoints.record_success(endpoint);
                     return Ok(response);
                 }
                 Err(mut error) => {
