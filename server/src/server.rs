@@ -248,22 +248,29 @@ struct Opened {
 }
 
 impl Opened {
-    /// Returns `None` if a signal arrives first.
+    /// Binds the sockets, converts etcd's data if there is any, and opens the data directory. Returns `None` if a
+    /// signal arrives first.
+    ///
+    /// TLS is set up at one of three points:
+    ///
+    /// - Without self-signed certificates, it comes first, so that an invalid file fails before anything is written.
+    /// - Self-signed certificates are stored in the data directory, so they are normally generated last, once the
+    ///   directory is known to be this member's.
+    /// - If it holds etcd's data, they are generated before the conversion, which contacts the other members.
     fn open(
         mut config: Config,
         main_runtime: &runtime::Runtime,
         stop_signals: &mut StopSignals,
     ) -> Result<Option<Self>, Failure> {
-        // Invalid certificate files must fail the start before anything is written. Generated ones are written only
-        // once the data directory is known to be this member's.
         let makes_certificates = config.tls.client.auto || config.tls.peer.auto;
         let mut tls_setup = if makes_certificates { None } else { Some(TlsSetup::load(&config)?) };
         let bound = Bound::bind(&config)?;
         // Sockets keep the administrator's umask. Files written from here on are private, even in a directory that
         // others can read.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-        forced::memory(&config)?;
-        // A conversion from etcd contacts the other members before the directory is opened, so it needs certificates now.
+        forced::warn_if_no_sync(&config);
+        forced::lock_memory(&config)?;
+
         if makes_certificates && etcd::has_data(&config.data_dir) {
             tls_setup = Some(TlsSetup::generate(&mut config)?);
         }
@@ -458,7 +465,7 @@ async fn accept_until_stopped(
             None
         }
         // A removed member's data is intact, so it stops gracefully and keeps it.
-        failure = members::wait_until_expelled(peers) => causes::unless_removed(failure)?,
+        failure = members::wait_until_expelled(peers) => Some(causes::accept_only_removal(failure)?),
     };
     accept_loops.close().await;
     Ok(removed)

@@ -6,7 +6,8 @@ use conclave_node::{
 };
 use conclave_storage::{failure::Failure, types::MemberId};
 
-/// A peer has recorded a different incarnation for this member.
+/// The peer `by` has recorded `known` as this member's *incarnation*, the random number that identifies a data
+/// directory, but the present directory has another.
 pub(super) fn emptied(by: u64, known: u64) -> Failure {
     Failure {
         code: EXIT_IDENTITY,
@@ -59,8 +60,8 @@ pub(super) fn removed(member: MemberId, by: MemberId) -> Failure {
 }
 
 /// Returns `Ok` for a removal, which allows a graceful stop. Other failures stop the member immediately.
-pub(super) fn unless_removed(failure: Failure) -> Result<Option<Failure>, Failure> {
-    if failure.code == EXIT_REMOVED { Ok(Some(failure)) } else { Err(failure) }
+pub(super) fn accept_only_removal(failure: Failure) -> Result<Failure, Failure> {
+    if failure.code == EXIT_REMOVED { Ok(failure) } else { Err(failure) }
 }
 
 /// The member's configuration conflicts with existing state.

@@ -323,6 +323,7 @@ where
 
     // After the last request the connection is closed, unless that request upgraded it to a WebSocket.
     let mut writer = stream.clone();
+    // Set after the last request. Closing the stream may take further polls, which must not poll hyper again.
     let mut is_finished = false;
     let mut upgraded = None;
     let step = |connection: &mut http1::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
@@ -345,7 +346,8 @@ where
     Ok(())
 }
 
-/// Relays an upgraded connection both ways until the inner side closes. `first` holds bytes already read.
+/// Copies bytes both ways between the client and `upgraded`, the pipe to the gateway's WebSocket task, until that task
+/// closes it. `first` holds bytes that were already read from the client.
 async fn relay<S>(
     stream: &BufferedConnection<S>,
     first: &[u8],
@@ -360,7 +362,7 @@ where
     let mut writer = stream.clone();
     // This direction never completes, so only the end of the output ends the relay.
     let inward = async {
-        // Ignore errors: the inner side's output must still be sent after it stops reading.
+        // Ignore errors: the WebSocket task's output must still be sent after it stops reading.
         let _ = requests.write_all(first).await;
         let _ = tokio::io::copy(&mut reader, &mut requests).await;
         let _ = requests.shutdown().await;
@@ -381,7 +383,8 @@ where
 #[derive(Clone)]
 pub(super) struct ShutdownSignal {
     pub(super) stopping: Receiver<bool>,
-    /// Disconnects existing clients. Connections opened during a drain stay, so that an operator can cancel it.
+    /// Set while an operator *drains* the member, which moves its clients to other members. Only connections from
+    /// before the drain are closed, so that the operator can still connect to cancel it.
     pub(super) draining: Receiver<bool>,
 }
 
@@ -400,6 +403,8 @@ impl ShutdownSignal {
     }
 
     /// Completes when the member stops, or when a new drain begins.
+    ///
+    /// A drain that is already in progress does not count, so this waits for `draining` to change and then be true.
     pub(super) async fn begins(mut self) {
         self.draining.mark_unchanged();
         // A dropped sender means that the member has stopped.

@@ -106,6 +106,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     ports.probes.set_phase("reading etcd's data");
     let etcd = in_background(move || EtcdDir::open(&paths, &mut progress_logger())).await?;
     let current = Conversion::new(&dir)?;
+    // `--wal-dir` holds etcd's WAL, so the Raft log gets a subdirectory there.
     config.log_dir = config.log_dir.as_deref().map(|wal_dir| current.log_dir(wal_dir));
     if phase == Phase::Joining {
         // An earlier start gave this member its identity, but the cluster has not admitted it yet.
@@ -130,6 +131,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     for (socket, is_secure) in ports.peer {
         listeners.push((socket.try_clone()?, if *is_secure { tls.peer.clone() } else { None }));
     }
+    // The election publishes this member's ballot in the channel, and the peer port serves it to the other members.
     let (announce, announced) = watch::channel(None);
     let elect_and_create = async {
         let outcome = Election { etcd: &etcd, conversion, dialer: &tls.dialer, announce }.run().await?;

@@ -23,6 +23,7 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
         Err(error) => return Err(error.to_string().into()),
     };
     let old = recovery.identity().clone();
+    // A *resumed* recovery continues an interrupted one. It must finish even if it lists no other members by now.
     if !recovery.is_resumed() && recovery.members().iter().all(|member| member.id == old.member) {
         tracing::warn!("--force-new-cluster has no effect because this is the only member; remove the flag");
         return Ok(());
@@ -39,14 +40,17 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Locks current and future pages on first use. Locking eagerly would commit every thread's entire stack.
-pub(super) fn memory(config: &Config) -> Result<(), Failure> {
+pub(super) fn warn_if_no_sync(config: &Config) {
     if config.forced.no_sync {
         tracing::warn!(
             "--unsafe-no-fsync: writes are not synced to disk. A power cut or a crash of the machine LOSES \
              ACKNOWLEDGED WRITES and may leave a member that does not start"
         );
     }
+}
+
+/// Locks current and future pages on first use. Locking eagerly would commit every thread's entire stack.
+pub(super) fn lock_memory(config: &Config) -> Result<(), Failure> {
     if config.forced.lock_memory {
         mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(|error| {
             format!(

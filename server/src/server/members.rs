@@ -115,7 +115,12 @@ pub(super) fn start(
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
 }
 
-/// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives first.
+/// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives
+/// first.
+///
+/// A first start with peers waits until they admit it. One that would create a cluster of one has no peers to ask. But
+/// the cluster may have grown before this member lost its data, and those members would still dial it. So it listens
+/// for them during `--bootstrap-delay`. Any other start continues at once.
 pub(super) async fn check_first_start(
     prepared: &Prepared,
     peers: &Peers,
@@ -125,7 +130,7 @@ pub(super) async fn check_first_start(
         return wait_for_admission(prepared.role(), peers, stop_signals).await;
     }
 
-    // Only a start that would create a cluster of one has a delay. It has no peers to ask, so it listens for former ones.
+    // Only a start that would create a cluster of one has a delay.
     let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
     tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
     tokio::select! {
@@ -259,6 +264,10 @@ pub(super) async fn persist_addresses(
 
 /// Joins a cluster on first start: requests the member's ID, creates its data directory, and claims the ID. Returns
 /// `None` if a signal arrives first.
+///
+/// That takes two successful requests. While the directory is empty, the claim is `Unknown`, and the request looks the
+/// ID up by the peer URLs. Once the directory is initialized, the claim is `Known`, and the request binds the ID to its
+/// incarnation. A member that restarts in between continues with the second request.
 pub(super) async fn join(
     config: &Config,
     mut opening: Opening,

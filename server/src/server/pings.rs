@@ -177,10 +177,12 @@ impl HeaderDeadline {
         self.needs_continuation = self.in_headers && head.flags & END_HEADERS == 0;
     }
 
-    /// Called when no input is available. Fails once incomplete headers time out.
+    /// Called after a read of the socket was pending, so new input wakes the task. Never succeeds: it stays pending, or
+    /// fails once incomplete headers time out.
     fn poll(&mut self, incoming: &FrameTracker, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let is_incomplete =
-            incoming.head_len > 0 || self.needs_continuation || (self.in_headers && incoming.remaining > 0);
+        let is_in_frame_header = incoming.head_len > 0;
+        let is_in_headers_payload = self.in_headers && incoming.remaining > 0;
+        let is_incomplete = is_in_frame_header || self.needs_continuation || is_in_headers_payload;
         if !is_incomplete {
             self.until = None;
             return Poll::Pending;
@@ -193,6 +195,10 @@ impl HeaderDeadline {
 }
 
 /// A connection that enforces the ping policy and the header timeout on the frames that pass through it.
+///
+/// After one ping too many, it closes in three steps. It lets the HTTP/2 code finish the frame that it is writing, and
+/// drops all later output. Then it sends the GOAWAY. Finally it discards input for up to [`GOAWAY_GRACE`], and reports
+/// the end of the stream.
 pub(super) struct Monitored<S> {
     stream: S,
     incoming: FrameTracker,

@@ -20,13 +20,16 @@ pub(super) fn enforce(handle: &Handle, limit: Duration) {
     }
 }
 
+/// Marks the replica as stale whenever its latest proof is older than `limit`. Returns only if this is no read replica.
+///
+/// Each round waits for a proof, serves clients for as long as further proofs arrive in time, and then rejects them.
 async fn run(handle: Handle, limit: Duration) {
-    let gate = handle.readiness();
+    let readiness = handle.readiness();
     let interval = MAX_PROOF_INTERVAL.min(limit / 4);
     loop {
         let Ok(mut current_at) = timeout(limit, prove_current(&handle, interval)).await else {
             // A new replica starts open, and may lose its leader before the first proof.
-            gate.set_stale(is_read_replica(&handle));
+            readiness.set_stale(is_read_replica(&handle));
             continue;
         };
 
@@ -36,13 +39,14 @@ async fn run(handle: Handle, limit: Duration) {
         }
 
         while let Some(remaining) = limit.checked_sub(current_at.elapsed()) {
-            gate.set_stale(false);
+            readiness.set_stale(false);
+            // After a timeout, `current_at` stays as it is and has become too old, which ends this loop.
             current_at = timeout(remaining, prove_current(&handle, interval)).await.unwrap_or(current_at);
         }
-        if !gate.get().is_stale {
+        if !readiness.get().is_stale {
             tracing::warn!(?limit, "rejecting clients until this read replica has caught up with the leader");
         }
-        gate.set_stale(true);
+        readiness.set_stale(true);
     }
 }
 
@@ -51,7 +55,8 @@ fn is_read_replica(handle: &Handle) -> bool {
     members::get(&handle.read_view().view, handle.status().member).is_some_and(|member| member.read_replica)
 }
 
-/// Returns a time up to which this member has every acknowledged write.
+/// Returns a time up to which this member has every acknowledged write. Retries until a read succeeds, so it never
+/// completes without a leader.
 async fn prove_current(handle: &Handle, interval: Duration) -> Instant {
     loop {
         sleep(interval).await;

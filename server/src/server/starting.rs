@@ -71,6 +71,7 @@ impl Probes {
                 }
             }
 
+            // Serve until `Probes` is dropped. Its `drop` sends a channel, and blocks until this thread drops that.
             let confirmation = tasks.block_on(&runtime, stop_request);
             stopping.send_replace(true);
             drop(confirmation);

@@ -38,19 +38,22 @@ impl TlsSetup {
     /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let TlsConfig { client, peer, zookeeper, .. } = &config.tls;
-        let server = |wanted: bool, listener, flags, checks_source_address| {
-            wanted
+        // A listener gets an acceptor only if one of its URLs uses TLS. With `checks_source_address`, a client
+        // certificate that names hosts is accepted only from those hosts.
+        let server = |uses_tls: bool, listener, flags, checks_source_address| {
+            uses_tls
                 .then(|| Server::new(listener, flags, checks_source_address, config.limits.handshake).map(Arc::new))
                 .transpose()
         };
 
         // Without their own certificates, ZooKeeper's ports use those of the client port.
+        let zookeeper_urls: &[Endpoint] = if zookeeper.is_none() { &config.zookeeper.listen } else { &[] };
         let mut client_urls = config
             .listen_client
             .iter()
             .chain(&config.listen_client_http)
             .chain(front_ends::urls(config))
-            .chain(config.zookeeper.listen.iter().filter(|_| zookeeper.is_none()));
+            .chain(zookeeper_urls);
         let peers_use_tls = config.listen_peer.iter().any(Endpoint::tls);
 
         Ok(Self {

@@ -50,7 +50,14 @@ pub use reader::encoding;
 
 /// Handles any request routed to gRPC, valid or not.
 ///
-/// Every call allocates the returned future, so it holds no request headers and none of tonic's state.
+/// Unless it is rejected, a call takes one of three paths:
+///
+/// - A unary key-value call on Conclave's own HTTP/2 stack skips tonic, if its message arrived in one frame.
+/// - Any other unary call goes through `services::unary`.
+/// - A streaming call goes through `services::streaming`.
+///
+/// Every call allocates the returned future, so it must be small. This is therefore no `async fn`: the headers are
+/// handled before the future is created, and tonic's state is boxed separately.
 pub fn serve(
     api: Rc<Api>,
     request: Request<Incoming>,

@@ -113,6 +113,13 @@ impl Reader {
     }
 
     /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call [`Self::complete`].
+    ///
+    /// A message passes through these states:
+    ///
+    /// 1. `Prefix` collects the five bytes, and returns them once the message is charged.
+    /// 2. `Waiting` delays that return if the budget has no room yet.
+    /// 3. `Payload` returns the message's bytes as they arrive.
+    /// 4. `complete` goes back to `Prefix` if the client streams its requests, and on to `Draining` otherwise.
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             if matches!(self.state, State::Prefix { .. } | State::Payload { .. }) {
@@ -153,7 +160,8 @@ impl Reader {
         }
     }
 
-    /// Charges a message in full, because tonic allocates its buffer at once. Returns false if it has to wait.
+    /// Checks the size of a message and charges it in full, because tonic allocates its buffer at once. Returns false
+    /// if the message has to wait for memory, in which case the state is now `Waiting`.
     fn admit(&mut self) -> Result<bool, Status> {
         let length = self.last_length();
         if length > self.max_bytes {
@@ -161,7 +169,7 @@ impl Reader {
             return Err(Status::with(Code::ResourceExhausted, text));
         }
 
-        // A message that waited in a stream would delay the heartbeats behind it.
+        // A stream fails if the budget is full, because waiting would delay the heartbeats behind this message.
         if self.shape == Shape::BidiStream {
             self.grow_charge(length)?;
             return Ok(true);
@@ -218,7 +226,8 @@ impl Reader {
                 outcome => break outcome.map(drop),
             }
         };
-        // Only the client can free the message while the call waits here.
+        // The call holds its message in memory until the client ends the body. During that wait the message counts in
+        // the backlog, so that a client that never ends it is detected as stalled.
         if let (State::Draining { message_bytes, pending }, Some((_, connection))) = (&mut self.state, &self.account) {
             *pending = drained.is_pending().then(|| connection.backlog().add(*message_bytes));
         }

@@ -1,4 +1,8 @@
 //! The tonic services: one for the unary methods, and one for the streaming methods.
+//!
+//! A call's [`Codec`] has two roles: tonic reads the request body from it, and decodes the messages with it. Large
+//! responses do not go through tonic's encoder. [`Bypass::split`] takes them out of the handler's stream, and
+//! [`Bypass::merge`] puts them back into the response body, in order.
 
 use std::{
     future::{Ready, ready},
@@ -32,6 +36,7 @@ pub(super) async fn unary(call: &mut Call, reader: Reader) -> Result<http::Respo
     let bypass = Bypass::default();
     let service = UnaryMethod(Some((call, &bypass)));
     let response = server(&codec).server_streaming(service, http::Request::new(codec.clone())).await;
+    // tonic does not report every read error, so the codec keeps the original one.
     codec.take_failure()?;
     Ok(bypass.merge(response))
 }
@@ -51,6 +56,8 @@ fn server(codec: &Codec) -> Grpc<Codec> {
     Grpc::new(codec.clone()).max_decoding_message_size(usize::MAX)
 }
 
+/// The service of one call. It holds an `Option` so that `call`, which gets only `&mut self`, can move the contents
+/// out.
 struct UnaryMethod<'a>(Option<(&'a mut Call, &'a Bypass)>);
 
 impl<'a> ServerStreamingService<Bytes> for UnaryMethod<'a> {

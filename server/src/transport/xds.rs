@@ -29,6 +29,7 @@ pub(crate) async fn serve(gate: Gate, request: Request<Incoming>) -> Response<Bo
     let backlog = parts.extensions.get().cloned().unwrap_or_default();
     match AdsStream::open(&gate, rpc, &Credentials::from_request(&parts), backlog, requests).await {
         Ok(ads) => {
+            // The state becomes `None` with the trailers, and `ads?` then ends the body.
             let frames =
                 stream::unfold(Some(ads), |ads| async { Some(next_frames(ads?).await) }).flat_map(stream::iter);
             super::stream(Body::other(StreamBody::new(frames.map(Ok::<_, Infallible>))))

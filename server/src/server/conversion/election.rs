@@ -64,14 +64,17 @@ impl Ballot {
         (self.log_end, self.member)
     }
 
-    /// The member to vote for now, if any.
+    /// Returns the member to vote for now: the highest-ranked voter among `others`, if it outranks this member. Returns
+    /// `None` if this member has already voted, or no majority is waiting yet.
     fn choose(&self, others: &[Self]) -> Option<u64> {
         let best = others.iter().filter(|other| other.is_voter).max_by_key(|other| other.rank())?;
-        // A lagging member may have an outdated list of voters.
+        // This member's list of voters may be outdated, so it also accepts the better member's count.
         let has_majority = self.sees_majority || best.sees_majority;
         (self.vote.is_none() && has_majority && best.rank() > self.rank()).then_some(best.member)
     }
 
+    /// Returns whether this member has not voted, and has a majority. Its supporters are itself, the members that voted
+    /// for it, those that voted for one of them, and so on.
     fn has_won(&self, others: &[Self], voter_sets: &[BTreeSet<MemberId>]) -> bool {
         let mut supporters = BTreeSet::from([MemberId(self.member)]);
 
@@ -86,7 +89,15 @@ impl Ballot {
         self.is_voter && self.vote.is_none() && is_majority(&supporters, voter_sets)
     }
 
-    /// How to enter a cluster that other members already run, if this member may.
+    /// Returns how to enter a cluster that other members already run, or `None` to continue the election.
+    ///
+    /// A committed source is always acceptable. An uncommitted one must list this member as a voter, and its log must
+    /// be at least as up to date, or following it could lose acknowledged writes. The cases:
+    ///
+    /// - The best acceptable source lists this member as a voter: follow it.
+    /// - It does not: join through the member that announced it.
+    /// - No source is announced: join through a member that has a leader, if there is one.
+    /// - Only unacceptable sources are announced: wait.
     fn way_to_enter(&self, round: &Round) -> Option<Outcome> {
         let is_voter = |source: &ConversionSource| source.voters.contains(&self.member);
         let is_acceptable = |source: &ConversionSource| {
@@ -175,8 +186,11 @@ impl Election<'_> {
         Ok(())
     }
 
-    /// Whether etcd has committed entries that `source` lacks, as when the announcing member has missed a rollback.
-    /// A source that `--force-new-cluster` made may lack some on purpose, but this member is not one of its voters.
+    /// Returns whether `source` is obsolete, because this member's etcd log has committed entries that it lacks. That
+    /// happens if the cluster went back to etcd, and the announcing member missed the rollback.
+    ///
+    /// Only a source that lists this member as a voter is checked. One that `--force-new-cluster` made may lack entries
+    /// on purpose, and it lists no other voters.
     fn has_etcd_served_since(&self, source: &ConversionSource) -> bool {
         let (_, own_id) = self.etcd.wal.ids();
         let (_, source_last_index) = source.log_end;

@@ -43,6 +43,7 @@ pub(super) fn deciders(members: &Members) -> Voters {
 
 /// Judges the members that supplied a sample. `samples` includes `own`, this member's sample.
 pub(super) fn decide(voters: &Voters, own: Sample, samples: &BTreeMap<MemberId, Sample>) -> Decision {
+    // A member has no hash here if it did not respond, or has compacted to another revision than this member.
     let hash_of = |id| samples.get(&id).filter(|sample| sample.compacted == own.compacted).map(|sample| sample.hash);
     let Some(majority_hash) = voters.agreed(hash_of) else {
         let is_disputed = voters.iter().filter_map(hash_of).any(|hash| hash != own.hash);

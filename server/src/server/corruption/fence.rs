@@ -40,6 +40,7 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     tokio::task::spawn_local(async move {
         let readiness = handle.readiness();
         tokio::select! {
+            // Another check has found the difference.
             () = readiness.wait_for(|now| now.integrity == Integrity::Diverged) => {}
             () = until_outvoted(&handle, &tls) => readiness.set_integrity(Integrity::Diverged),
         }
@@ -51,7 +52,10 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     });
 }
 
-/// Exits once the other voters can repair this member. Without the marker, its alarm has to stay to fence it.
+/// Exits once the other voters can repair this member.
+///
+/// The alarm blocks writes in the whole cluster, so it is cleared first if the marker was written (`is_marked`).
+/// Otherwise it stays, as the only thing that keeps this member from serving after a restart.
 async fn exit_to_repair(handle: &Handle, is_marked: bool) {
     tracing::warn!("keeping the store until a quorum of other voters is healthy and not named in a CORRUPT alarm");
     while !handle.may_discard_store() {
@@ -71,8 +75,15 @@ fn own_alarm(handle: &Handle) -> Alarm {
     Alarm { kind: Kind::CORRUPT, member: handle.status().member }
 }
 
-/// Compares this member with the voters whenever it comes under suspicion, and suspends client calls meanwhile.
-/// Completes if it differs from their majority.
+/// Compares this member with the voters whenever it is a *suspect*, and suspends client calls meanwhile. Completes only
+/// if it differs from their majority, so on a healthy member it never does.
+///
+/// The member becomes a suspect when a new alarm names it, or when the leader asks it to verify its data. It is no
+/// suspect, or no longer one, in these cases:
+///
+/// - Its hash matched the majority's. An alarm that stays raised does not make it a suspect again.
+/// - There is no other voter to compare with.
+/// - It is a voter, and no alarm names it.
 async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
     let readiness = handle.readiness();
     let alarm = own_alarm(handle);
@@ -88,7 +99,7 @@ async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
         if is_suspect || is_requested || is_newly_named {
             let voters = members::all(&handle.read_view().view).voters();
             let can_compare = voters.has_other_than(alarm.member);
-            // Clearing a voter's alarm ends the doubt. Any other member's is cleared only so that writes resume.
+            // A non-voter's alarm is cleared only so that writes resume, which says nothing about its data.
             let is_cleared_voter = !is_named && voters.contains(alarm.member);
             is_suspect = can_compare && !is_cleared_voter;
         }

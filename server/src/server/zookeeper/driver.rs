@@ -92,7 +92,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         }
     }
 
-    /// Reads, executes and writes. Is ready if another round can make progress at once.
+    /// Reads, executes and writes once.
+    ///
+    /// Returns `Ok` if another round can make progress at once, and `Err` if the connection must close. After
+    /// `Pending`, the task is woken by the socket, by a result or event for the connection, or by `timer`.
     fn poll_round(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<Result<(), Close>> {
         let is_socket_empty = self.read(cx).is_pending();
         let now_ms = self.service.now_ms();
@@ -102,6 +105,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         let is_unblocked = self.write(cx).map_err(|_| Close::Finished)?;
         self.update_charges();
 
+        // The deadline is when the connection wants its next poll. It is now if the connection yielded with work left.
         let deadline_ms = self.connection.deadline_ms();
         let can_read_more = !is_socket_empty && self.connection.wants_input();
         if is_unblocked || can_read_more || deadline_ms == Some(now_ms) {
@@ -116,7 +120,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         timer.poll(cx).map(Ok)
     }
 
-    /// Is pending once the socket has nothing more. After a short read, tokio knows that without a system call.
+    /// Passes input to the connection. Returns `Pending` if it emptied the socket, even if it read some bytes first.
+    /// Returns `Ready` if it stopped earlier, at [`READ_BYTES`] or because the connection wants no more.
+    ///
+    /// After a short read, tokio knows without a system call that the socket is empty.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut storage = [MaybeUninit::uninit(); READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut storage);
