@@ -179,8 +179,8 @@ enum Role {
     Unresponsive,
 }
 
-/// Orders --endpoints: followers (most up to date first), the leader, learners, then unresponsive members, for their
-/// errors.
+/// Orders --endpoints by `Role`, and within a role puts the most up-to-date member first. Unresponsive members stay in
+/// the list, so that there is an error to report if no member responds.
 async fn ranked_endpoints(session: &Session) -> Vec<Endpoint> {
     let targets = session.config.targets.clone();
     if targets.len() < 2 {
@@ -233,6 +233,7 @@ async fn open_on_member(session: &Session, target: Endpoint, allow_stale: bool) 
         let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
         match rpc!(client, by deadline, Repeat::Yes, KvClient.range, request) {
             Ok(reply) => acknowledged_revision = reply.header.unwrap_or_default().revision,
+            // The user may not read this key, so the snapshot's revision goes unchecked.
             Err(fault) if fault.text() == "etcdserver: permission denied" => {}
             Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
         }

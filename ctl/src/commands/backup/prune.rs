@@ -32,6 +32,7 @@ pub(super) async fn prune(
         (Some(_), true) => return Err(Failure::bad_args("--cluster-id cannot be combined with --all-clusters")),
         (Some(id), false) => Scope::Cluster(id),
         (None, true) => Scope::All,
+        // Only the cluster that still writes to the location. If several do, no backup is deleted.
         (None, false) => Scope::Current,
     };
 
@@ -58,7 +59,10 @@ pub(super) async fn prune(
     emit(format!("{} backups kept, {} deleted\n", plan.keep.len(), plan.delete.len()).as_bytes())
 }
 
-/// Plans a prune. With `verify`, first reads everything that the latest point of each history depends on.
+/// Decides which backups and increments to delete. `sweep` deletes them.
+///
+/// With `verify`, first checks what a restore of the latest state would need: the newest backup, the backup that the
+/// latest increments build on, and all their increments. If those are damaged, the older backups must stay.
 pub(super) async fn plan_prune(
     location: &Location,
     rules: Rules,

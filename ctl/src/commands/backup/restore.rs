@@ -1,4 +1,14 @@
 //! `backup restore`, and test restores into a temporary directory.
+//!
+//! A restore loads a full backup, and can then apply its *increments*: the stored log entries that follow it. The
+//! `--to-*` flags give the *point* at which it stops. A *history* is the set of backups of one Raft log.
+//!
+//! | NAME | Point | Result |
+//! |---|---|---|
+//! | no | no | The latest stored state |
+//! | no | yes | A backup before the point, with its increments up to the point |
+//! | yes | no | That backup alone |
+//! | yes | yes | That backup, with its increments up to the point |
 
 use std::{fs::File, io::Write, path::Path};
 
@@ -31,7 +41,8 @@ enum Input<'i> {
 /// The backup that the user's arguments select.
 struct Choice {
     backup: Manifest,
-    /// The backup that reaches furthest in the same history. Unknown if no increments apply.
+    /// The backup of the same history whose increments reach furthest. It is only for `warn_of_later_writes`, and
+    /// `None` if a backup is restored alone.
     furthest: Option<Base>,
 }
 
@@ -82,12 +93,15 @@ pub(super) async fn run(
     restore::report(format, &backup.name, &options, &restored)
 }
 
+/// Returns the point of the `--to-*` flag. The parser allows at most one of them.
 fn requested_point(target: &RestoreTarget) -> Option<Until> {
     let revision = target.to_revision.map(|revision| Until::Revision(Revision(revision)));
     let time = target.to_time.map(|time| Until::Time(time.timestamp_millis()));
     revision.or(time).or(target.to_index.map(Until::Index)).or(target.to_end.then_some(Until::End))
 }
 
+/// Chooses the backup for the requested point. An `unattended` restore fails if there are several clusters to choose
+/// from, because no one would read a warning.
 async fn choose_by_point(location: &Location, target: &RestoreTarget, unattended: bool) -> Result<Choice, Failure> {
     let cluster = target.cluster_id.as_deref();
     let inventory = Inventory::read_for_restore(location).await?;
@@ -102,7 +116,8 @@ async fn choose_by_name(location: &Location, name: &str, until: Option<Until>) -
     let backup = by_name(location, name).await?;
     let Some(until) = until else { return Ok(Choice { backup, furthest: None }) };
 
-    // Use the inventory's copy of the manifest, which names no chain of increments that belongs to another history.
+    // A stored manifest can name a chain of increments that belongs to another history. The inventory's copy of the
+    // manifest does not, so use that copy.
     let inventory = Inventory::read(location).await?;
     let choice = inventory.histories.iter().find_map(|history| {
         let base = history.bases.iter().find(|base| base.backup.name == backup.name && backup.is_before(until))?;
@@ -118,8 +133,9 @@ async fn choose_by_name(location: &Location, name: &str, until: Option<Until>) -
 /// expect the revision to include them.
 fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
     let end = furthest.end();
-    // The later entries, less one for each later revision.
-    let without_revision = end.index.saturating_sub(index).saturating_sub(end.revision.abs_diff(revision));
+    let later_entries = end.index.saturating_sub(index);
+    let later_revisions = end.revision.abs_diff(revision);
+    let without_revision = later_entries.saturating_sub(later_revisions);
     if without_revision > 0 {
         warn(format_args!(
             "leaving out {without_revision} later log entries that created no revision, such as changes to znodes or \

@@ -54,11 +54,11 @@ struct Runner<'r> {
     metrics: RefCell<BackupMetrics>,
     /// The restorable span, which is served over HTTP for the Kubernetes operator.
     progress: watch::Sender<Progress>,
-    /// The chain being written.
+    /// The ID of the chain being written, or `None` without increments. A new ID wakes `wait_until_due`.
     chain: watch::Sender<Option<String>>,
     /// The full backup that new increments build on.
     base: RefCell<Option<Name>>,
-    /// Set when that backup has been deleted or damaged.
+    /// Set when that backup has been deleted or damaged, which also wakes `wait_until_due`.
     base_lost: watch::Sender<bool>,
 }
 
@@ -90,14 +90,14 @@ pub(super) async fn run(
     let mut stop = Stop::new()?;
     let progress = Progress::publish().await?;
 
-    // Credentials that cannot list are enough for full backups; the first one is then due at once.
+    // Full backups also work with credentials that may not list the location. The first backup is then due at once.
     let inventory = Inventory::read(location).await.map_err(Failure::from);
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", one_line(reason))));
     let resumed = match inventory {
         Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
         Err(_) => None,
     };
-    // A backup counts only if it is encrypted exactly when this run's backups are.
+    // Start afresh if encryption has been turned on or off since that backup.
     let (newest, chain_end) = match resumed {
         Some((backup, chain_end)) if location.may_read(&backup).is_ok() => (Some(backup), chain_end),
         _ => (None, None),
@@ -147,11 +147,15 @@ pub(super) async fn run(
         ended = runner.take_backups(newest, &mut stop) => ended,
         ended = increments => ended,
     };
-    // Store a final increment.
+    // Only `take_backups` can have ended the `select!`. Store a final increment, even if it failed.
     ended.and(runner.ship(&mut shipper).await)
 }
 
-/// The backup and increment to continue from. Backups of other clusters must not postpone this cluster's first one.
+/// Returns the stored backup that this run continues from, and the last increment of its chain.
+///
+/// A location can hold several *histories*, each with the backups of one Raft log. Backups of another log must not
+/// postpone this cluster's first one. So this uses the last history that has the cluster's ID and is not ahead of the
+/// cluster. If no member responds, it uses the last history.
 async fn resume_point(
     session: &Session,
     inventory: &Inventory,
@@ -161,8 +165,7 @@ async fn resume_point(
         return None;
     }
 
-    // A history is the backups of one Raft log. Ask any member for the cluster's ID and position, and choose the last
-    // history that is not ahead of it. If no member responds, choose the last one.
+    // The first member that responds supplies the cluster's ID, revision and commit index.
     let mut position = None;
     for target in &session.config.targets {
         let mut client = endpoint::member_client(session, target.clone());
@@ -225,7 +228,8 @@ impl Runner<'_> {
         self.update_status(|metrics| metrics.shipped = shipper.end.map(|end| end.time));
         self.progress.send_modify(|progress| {
             progress.current_at = shipper.end.map(|end| end.time);
-            // The time of `shipper.end` advances even without writes, but `progress.end` names a stored increment.
+            // `progress.end` must name a stored increment, and the time is part of that name. The time of `shipper.end`
+            // advances even if nothing was stored, so copy it only if its chain or index has changed.
             let position = |end: Increment| (end.chain(), end.last);
             if progress.end.map(position) != shipper.end.map(position) {
                 progress.end = shipper.end;
@@ -269,6 +273,7 @@ impl Runner<'_> {
     async fn take_backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
         // Start time of the last backup, successful or not.
         let mut started = newest.as_ref().map(|backup| backup.created);
+        // The chain that was being written when that backup started.
         let mut chain = newest.as_ref().and_then(|backup| backup.chain.clone());
         let mut has_succeeded = false;
         while self.wait_until_due(started, &chain, stop).await {
@@ -284,7 +289,8 @@ impl Runner<'_> {
                     has_succeeded = true;
                     self.record_backup(&created.manifest, created.elapsed);
                     emit(created.text(self.location).as_bytes())?;
-                    // Test the previous backup, so that its increments are tested too.
+                    // Test the previous backup of the same chain, because restoring it also applies the increments
+                    // since then. If there is none, test the new backup.
                     let previous = newest.replace(created.manifest.clone());
                     let previous_in_chain = previous.filter(|previous| chain.is_some() && previous.chain == chain);
                     self.test_and_prune(
@@ -313,7 +319,10 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Waits until a backup is due or a chain needs a base. Returns false on a stop signal.
+    /// Waits until the next full backup must start. Returns false on a stop signal.
+    ///
+    /// `last` and `chain` are the start time and the chain of the previous backup. The wait ends after `--every`, or
+    /// earlier if the increment loop starts another chain or finds that the base is lost.
     async fn wait_until_due(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
         let mut chains = self.chain.subscribe();
         let mut base_lost = self.base_lost.subscribe();

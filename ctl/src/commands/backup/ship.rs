@@ -1,4 +1,8 @@
 //! `backup run --increments-every`: fetches and stores newly applied log entries.
+//!
+//! An *increment* is a stored batch of log entries, and a *chain* is an unbroken series of increments. Each request
+//! starts at the chain's last entry, so comparing that entry shows whether the member's log continues the chain. If no
+//! member's log does, for example because they have truncated that entry, a new chain starts at the last applied entry.
 
 use chrono::Utc;
 use conclave_backup::{Increment, Location};
@@ -16,7 +20,8 @@ pub(super) struct Shipper<'s> {
     location: &'s Location,
     /// The member that responded last. It retains its log for the next request.
     client: Option<Client>,
-    /// The end of the chain. Its time advances even without writes.
+    /// The chain's last increment, or `None` before a chain has started. The chain holds every write that was
+    /// acknowledged up to its `time`, which therefore advances even if there is nothing new to store.
     pub(super) end: Option<Increment>,
     /// The same increment, with the time under which it was stored.
     stored: Option<Increment>,
@@ -29,30 +34,41 @@ impl<'s> Shipper<'s> {
 
     /// Stores all acknowledged writes, starting a new chain if this one cannot continue.
     pub(super) async fn ship(&mut self) -> Result<(), Failure> {
-        // The applied index of the first response. Chasing later ones might never end.
+        // A response may hold only a part of the backlog. Fetch until the chain reaches the applied index of the first
+        // response. On a busy cluster, it might never reach that of the latest response.
         let mut goal = None;
-        while self.end.zip(goal).is_none_or(|(end, goal)| end.last < goal) {
+        loop {
             let Some((mut next, response)) = self.fetch_increment().await? else {
-                // Start a new chain, unless that is what has just failed.
-                self.end.take().ok_or_else(|| Failure::new(code::ERROR, "no member has its last entry in its log"))?;
+                if self.end.is_none() {
+                    // Even the request that starts a new chain has failed.
+                    return Err(Failure::new(code::ERROR, "no member has its last entry in its log"));
+                }
+                // Forget this chain, so that the next request starts a new one.
+                self.end = None;
                 self.stored = None;
                 goal = None;
                 continue;
             };
 
-            // An idle cluster has no new entries to store, but the chain's time still advances.
-            if self.end.is_none_or(|end| end.last < next.last) {
+            let has_new_entries = self.end.is_none_or(|end| end.last < next.last);
+            if has_new_entries {
                 next.store(self.location, &response).await?;
                 self.stored = Some(next);
             }
+            // A partial response repeats the time of `stored`, which must not move the chain's time back.
             next.time = self.end.map_or(next.time, |end| end.time.max(next.time));
             self.end = Some(next);
-            goal.get_or_insert(response.applied_index);
+
+            let goal_index = *goal.get_or_insert(response.applied_index);
+            if next.last >= goal_index {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 
-    /// Fetches the next increment. Returns `None` if no responding member can continue the chain.
+    /// Fetches the next increment from the first member that can continue the chain.
+    ///
+    /// Returns `None` if members responded but none can continue it. Fails if no member responded.
     async fn fetch_increment(&mut self) -> Result<Option<(Increment, LogResponse)>, Failure> {
         let others =
             self.session.config.targets.iter().map(|target| endpoint::member_client(self.session, target.clone()));
@@ -60,6 +76,7 @@ impl<'s> Shipper<'s> {
         let mut failure = None;
         for mut client in self.client.take().into_iter().chain(others) {
             let requested_at = Utc::now();
+            // Index 0 asks for the member's last applied entry.
             let request = LogRequest { first: self.end.map_or(0, |end| end.last) };
             match rpc!(client, Repeat::Yes, AdminClient.log, request) {
                 Ok(response) => {
@@ -67,8 +84,10 @@ impl<'s> Shipper<'s> {
                         self.client = Some(client);
                         return Ok(Some((next, response)));
                     }
+                    // The response does not start with the chain's last entry.
                     responded = true;
                 }
+                // The member's log does not contain the requested index.
                 Err(Fault::Status(status)) if status.code() == tonic::Code::OutOfRange => responded = true,
                 Err(fault) => failure = Some(fault.into()),
             }

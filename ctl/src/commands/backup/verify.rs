@@ -62,7 +62,8 @@ pub(super) async fn verify(
     }
 }
 
-/// Verifies a backup and its increments up to index `next`, where the next verified backup starts.
+/// Verifies a backup and its increments up to the log index `next`, and returns a summary. Pass `u64::MAX` to verify
+/// all its increments.
 pub(super) async fn verify_one(
     location: &Location,
     chains: &Chains,
@@ -96,6 +97,7 @@ async fn verify_all(
 ) -> Result<(), Failure> {
     let chains = Chains::list(location).await?;
     for (position, manifest) in manifests.iter().enumerate() {
+        // Backups of one chain share their later increments. Leave those to the next backup of the chain.
         let next = manifests[position + 1..].iter().find(|next| next.chain == manifest.chain);
         let verified = match test_restore_dir {
             Some(dir) => restore::test_restore(location, manifest, dir).await,

@@ -1,6 +1,8 @@
 //! Reading the source: all keys at one revision, a page at a time, and then their changes.
 //!
-//! Both commands use this code. The destination has a checkpoint under `mirror`, and none under `make-mirror`.
+//! Both commands use this code, and `has_checkpoint()` tells them apart. Only `mirror` has a *checkpoint*: a key at the
+//! destination that says up to which source revision the copy is complete. `Destination::write(changes, revision)`
+//! applies the changes, in which `None` deletes a key, and sets the checkpoint to `revision`.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
@@ -50,7 +52,7 @@ fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
 
 impl Mirror {
     /// Returns the source's header, and whether the destination has keys.
-    pub(super) async fn observe(&self) -> Result<(pb::ResponseHeader, bool), Error> {
+    pub(super) async fn read_both_sides(&self) -> Result<(pb::ResponseHeader, bool), Error> {
         let count = |prefix| RangeRequest { count_only: true, ..first_page(prefix) };
         let header = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
         Ok((header, self.destination.client.range(count(&self.dest_prefix)).await?.count > 0))
@@ -72,7 +74,7 @@ impl Mirror {
         let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
         let mut destination_range = first_page(&self.dest_prefix);
         let mut progress = Progress::new();
-        // Without changes, this only sets the checkpoint.
+        // This only sets the checkpoint. With revision 0, it marks the copy as incomplete until the last page.
         self.destination.write(Changes::new(), revision).await?;
 
         let mut backoff = Backoff::default();
@@ -102,12 +104,13 @@ impl Mirror {
                 leases.grant(&mut wanted).await.map_err(rejected)?;
             }
 
-            // Compare this page with the part of the destination that it covers, and write the differences.
+            // This page covers the destination's keys up to where the next page starts, or to the end of the prefix.
+            // `mirror` reads that range, and writes only the differences.
             let range_end =
                 next.as_ref().map_or_else(|| destination_range.range_end.clone(), |next| self.destination_key(next));
             if self.destination.has_checkpoint() {
-                self.compare(RangeRequest { range_end: range_end.clone(), ..destination_range.clone() }, &mut wanted)
-                    .await?;
+                let covered = RangeRequest { range_end: range_end.clone(), ..destination_range.clone() };
+                self.reconcile(covered, &mut wanted).await?;
             }
             // The copy is complete only with the last page, so the checkpoint stays until then.
             let checkpoint_revision = if next.is_some() { revision } else { source_range.revision };
@@ -121,8 +124,9 @@ impl Mirror {
         Ok(source_range.revision)
     }
 
-    /// Deletes stray destination keys in `range`, and removes matching keys from `wanted`.
-    async fn compare(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
+    /// Deletes the destination's keys in `range` that `wanted` lacks. Removes from `wanted` the keys that the
+    /// destination already has with the same value and lease, which leaves those that the caller must write.
+    async fn reconcile(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
         loop {
             let page = self.destination.client.range(range.clone()).await?;
             let next = next_page_start(&page);
@@ -184,7 +188,10 @@ impl Mirror {
         }
     }
 
-    /// Writes each revision atomically if it fits in a transaction. `mirror` also batches revisions.
+    /// Writes the events, and moves the checkpoint to `up_to`.
+    ///
+    /// The changes of one revision stay in one transaction if they fit. `make-mirror` writes each revision separately,
+    /// whereas `mirror` collects revisions until the next one no longer fits.
     async fn write(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let mut buffered = Changes::new();

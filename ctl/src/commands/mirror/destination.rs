@@ -198,6 +198,7 @@ impl Destination {
             return self.client.txn(TxnRequest { success: operations, ..Default::default() }).await.map(drop);
         };
 
+        // The transaction is: if the checkpoint has its last known value, apply the operations and store `next`.
         let next = Checkpoint { revision, writes: checkpoint.writes + 1, ..checkpoint.clone() };
         operations.push(operation((key.clone(), Some(Put { value: next.encode(), lease: 0 }))));
         let target = CompareTarget::Value.into();

@@ -1,8 +1,9 @@
 //! `mirror` and etcdctl's `make-mirror`: copy the keys of one cluster to another, and then each change.
 //!
-//! `mirror` keeps a checkpoint at the destination and owns the keys under its prefix there. A cluster ID and a revision do
-//! not identify a history, because the source may have been restored or bootstrapped again. After every interruption the
-//! mirror therefore compares all keys at the checkpoint's revision before it applies later changes.
+//! `mirror` owns the keys under its prefix at the destination. It also keeps a *checkpoint* there: a key that says up
+//! to which source revision the copy is complete. During an interruption, the source may be restored or bootstrapped
+//! again, and then have other data under the same cluster ID and revision. After every interruption, the mirror
+//! therefore compares all keys at the checkpoint's revision before it applies later changes.
 //!
 //! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects another history.
 
@@ -95,7 +96,7 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     let (mut mirror, mut leases) = connect(globals, "mirror", args.ends).await?;
     let key =
         args.checkpoint_key.map_or_else(|| [b"__conclave/mirror/", &mirror.dest_prefix[..]].concat().into(), bytes);
-    take_over(&mut mirror, key, args.overwrite).await?;
+    claim_checkpoint(&mut mirror, key, args.overwrite).await?;
     // `--finish` makes one last copy, this time with the leases, and removes the checkpoint.
     if args.finish {
         let revision = mirror.copy(CURRENT_REVISION, Some(&mut leases)).await.map_err(failure)?;
@@ -104,17 +105,21 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     }
     let mut stop = Stop::new()?;
     tokio::select! {
-        Err(failure) = keep_up(&mut mirror) => Err(failure),
+        Err(failure) = mirror_until_error(&mut mirror) => Err(failure),
         () = stop.requested() => Ok(()),
     }
 }
 
-/// Claims the checkpoint, if the destination is empty, mirrors this source or may be overwritten.
-async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
-    // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, making
-    // it look foreign.
+/// Writes this run's checkpoint to `key`, which makes any other mirror that uses the key stop at its next write.
+///
+/// - If the stored checkpoint is for this source and these prefixes, the new one keeps its revision.
+/// - If the destination has no checkpoint and no keys under the prefix, the new one starts at revision 0.
+/// - Otherwise the destination holds other data, and starting at revision 0 needs `overwrite`.
+async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
+    // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, and
+    // `resumed` rejects a checkpoint that is ahead of the source.
     let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
-    let (source, has_keys) = mirror.observe().await.map_err(failure)?;
+    let (source, has_keys) = mirror.read_both_sides().await.map_err(failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let resumed = stored.as_ref().and_then(|stored| fresh.resumed(&stored.value, source.revision));
     if resumed.is_none() && (has_keys || stored.is_some()) && !overwrite {
@@ -142,17 +147,18 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
 }
 
 /// Mirrors through interruptions, until an error needs the user.
-async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
+async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> {
     let mut backoff = Backoff::default();
     let mut is_compacted = false;
     // The highest revision that the checkpoint has had. A full copy resets the checkpoint itself to 0.
-    let mut reached = 0;
+    let mut highest_checkpoint = 0;
     loop {
-        reached = mirror.destination.revision().max(reached);
-        let Err(error) = match mirror.observe().await {
+        highest_checkpoint = mirror.destination.revision().max(highest_checkpoint);
+        // `resume` runs until it fails, so every round ends with an error.
+        let Err(error) = match mirror.read_both_sides().await {
             // The destination may now hold the only copy of the later writes, so the user decides.
-            Ok((source, _)) if source.revision < reached => {
-                let text = format!("the source went back from revision {reached} to {}", source.revision);
+            Ok((source, _)) if source.revision < highest_checkpoint => {
+                let text = format!("the source went back from revision {highest_checkpoint} to {}", source.revision);
                 return Err(Failure::new(code::ERROR, text).hint(
                     "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.",
                 ));
