@@ -88,12 +88,15 @@ impl Rules {
     }
 
     /// Splits the keys into ranges in which one rule applies: that for the exact key, or else for the longest prefix.
+    ///
+    /// For example, `write` on the prefix `a` with `deny` on the prefix `am` has the bounds `a`, `am`, `an` and `b`. It
+    /// gives write permissions on `a..am` and `an..b`, and none on `am..an`.
     fn key_permissions(&self) -> Vec<Permission> {
         let stored = |name: &str| Bytes::from(format!("{KEY_PREFIX}{name}"));
         let prefixes =
             self.key_prefixes.iter().map(|(name, policy)| (stored(name)..prefix_end(&stored(name)), *policy));
         let keys = self.keys.iter().map(|(name, policy)| (stored(name)..stored(&format!("{name}\0")), *policy));
-        // Of the rules that cover a key, the most specific is last.
+        // A prefix sorts before its extensions, and exact keys follow. So the last rule that covers a key decides.
         let rules: Vec<_> = prefixes.chain(keys).collect();
 
         // No rule starts or ends between two neighbouring bounds, so the first key decides for that whole range.
@@ -106,6 +109,9 @@ impl Rules {
     }
 
     /// Returns the permissions on services and nodes, and adds the rules that they cannot express to `left_out`.
+    ///
+    /// A permission can cover all services, all nodes or one named service. A rule for a prefix or for one node
+    /// therefore takes effect only as far as `common_policy` grants the same access to every name.
     fn catalog_permissions(&mut self) -> Vec<Permission> {
         let on_all_services = common_policy(&self.services, &self.service_prefixes);
         let on_all_nodes = common_policy(&self.nodes, &self.node_prefixes);
@@ -116,24 +122,25 @@ impl Rules {
             ("node", &self.nodes, on_all_nodes, "a permission covers all nodes"),
         ] {
             // A rule is unmet if it grants more than the access that all names get.
-            let unmet = rules.iter().filter(|(_, policy)| ![Policy::Deny, common].contains(*policy));
+            let unmet = rules.iter().filter(|(_, policy)| **policy != Policy::Deny && **policy != common);
             self.left_out.extend(unmet.map(|(name, _)| format!("{resource} {name:?}: {reason}")));
         }
 
         // The permission on all services also covers the nodes, so it can exceed a stricter rule for a node.
         let mut node_rules = self.nodes.values().chain(self.node_prefixes.values());
-        let is_exceeded = |policy: &Policy| ![Policy::Write, on_all_services].contains(policy);
+        let is_exceeded = |policy: &Policy| *policy != Policy::Write && *policy != on_all_services;
         if on_all_services != Policy::Deny && node_rules.any(is_exceeded) {
             self.left_out.insert("the limits on nodes: the permission on all services includes them".to_owned());
         }
 
         let mut granted = vec![(ALL_SERVICES, on_all_services), (ALL_NODES, on_all_nodes)];
         for (name, policy) in self.services.iter().filter(|(_, policy)| **policy != Policy::Deny) {
-            // The key prefix of any other name could cover more than the service.
-            if name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            // For some names, `NAME/` could cover more than the service. For example, `*/` means all services, and the
+            // registry keeps its own records under `conclave/`.
+            let is_safe_name = name.starts_with(|first: char| first.is_ascii_alphanumeric())
                 && !name.contains(['/', '%'])
-                && name != "conclave"
-            {
+                && name != "conclave";
+            if is_safe_name {
                 granted.push((name.as_str(), *policy));
             } else {
                 self.left_out.insert(format!("service {name:?}"));

@@ -52,7 +52,8 @@ pub(crate) struct LocalCheck {
 }
 
 impl LocalCheck {
-    /// Takes the probe out of a check's definition, and leaves a TTL check. Returns `None` for other kinds of check.
+    /// Builds the local check from a definition, and rewrites `check` into the TTL check that the caller registers.
+    /// Returns `None` for a kind of check that does not run here.
     pub(crate) fn extract(check: &mut Value, allows_scripts: bool) -> Result<Option<Self>, String> {
         // These fields select a check that cannot run here. `definitions` has put all field names in lower case and
         // removed their underscores.
@@ -182,7 +183,10 @@ struct Thresholds {
 }
 
 impl Thresholds {
-    /// Counts a result, and returns the status to report. A warning counts as a success.
+    /// Counts a result, and returns the status to report. A `WARNING` result counts as a success.
+    ///
+    /// For example, with `warning` 2 and `critical` 3, a passing check still passes after one failure, warns after two,
+    /// and is critical after three. It then stays critical until it has `passing` successes in a row.
     fn record(&self, result: &'static str) -> Option<&'static str> {
         let has_failed = result == CRITICAL;
         let (streak, broken_streak) =

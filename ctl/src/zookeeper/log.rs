@@ -30,6 +30,7 @@ pub(super) fn parse(file: &[u8]) -> Result<Log<'_>, FileError> {
         transactions.push(Transaction::read(frame.transaction)?);
         rest = frame.rest;
     }
+    // ZooKeeper preallocates the file with zeros, so any other byte here belongs to a broken record.
     let is_torn = rest.iter().any(|byte| *byte != 0);
     if is_torn && is_corrupt(rest) {
         return Err(FileError::Checksum(file.len() - rest.len()));
@@ -37,10 +38,14 @@ pub(super) fn parse(file: &[u8]) -> Result<Log<'_>, FileError> {
     Ok(Log { transactions, is_torn })
 }
 
-/// Distinguishes corruption from an interrupted write, which has no end mark and no intact record after it.
+/// Whether the broken record at the start of `tail` is corrupt, rather than an interrupted write.
+///
+/// An interrupted write is incomplete and last. So the record is corrupt if it is complete with a wrong checksum, or if
+/// an intact record starts at any later byte.
 fn is_corrupt(tail: &[u8]) -> bool {
-    let is_record = |at: usize| Frame::read(&tail[at..]).is_some_and(|frame| frame.is_intact());
-    Frame::read(tail).is_some() || (1..tail.len()).any(is_record)
+    let is_complete = Frame::read(tail).is_some();
+    let starts_intact_record = |at: usize| Frame::read(&tail[at..]).is_some_and(|frame| frame.is_intact());
+    is_complete || (1..tail.len()).any(starts_intact_record)
 }
 
 struct Frame<'f> {
@@ -50,6 +55,7 @@ struct Frame<'f> {
 }
 
 impl<'f> Frame<'f> {
+    /// Reads a record up to its end mark, without verifying its checksum.
     fn read(bytes: &'f [u8]) -> Option<Self> {
         let mut fields = Reader::new(bytes);
         let checksum = u32::try_from(fields.i64().ok()?).ok()?;
@@ -65,7 +71,8 @@ impl<'f> Frame<'f> {
 impl<'f> Transaction<'f> {
     fn read(bytes: &'f [u8]) -> Result<Self, Malformed> {
         let mut fields = Reader::new(bytes);
-        let (session, _xid) = (fields.i64()?, fields.i32()?);
+        let session = fields.i64()?;
+        let _xid = fields.i32()?;
         Ok(Self { session, zxid: fields.i64()?, time_ms: fields.i64()?, opcode: fields.i32()?, body: fields.rest() })
     }
 }

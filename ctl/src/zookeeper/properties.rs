@@ -24,11 +24,13 @@ pub(crate) fn parse(file: &[u8]) -> Result<BTreeMap<String, String>, SyntaxError
             continue;
         }
         let mut line = first.to_owned();
+        // A trailing backslash continues the line.
         while ends_with_escape(&line) {
             line.pop();
             line.extend(lines.next().map(|(_, continuation)| continuation));
         }
 
+        // The key ends at the first separator that is not escaped: `a=1`, `a : 1` and `a 1` mean the same.
         let separators = line.match_indices(|c: char| matches!(c, '=' | ':') || c.is_whitespace());
         let end = separators.map(|(at, _)| at).find(|at| !ends_with_escape(&line[..*at])).unwrap_or(line.len());
         let rest = line[end..].trim_start();

@@ -148,8 +148,8 @@ impl Translator {
 
     /// Turns the `server.N` lines into `--initial-cluster`, and returns the client address in this server's line.
     ///
-    /// If that line is unknown or has none, the first line that has one supplies the port, and its host if that is a
-    /// loopback address.
+    /// If `own_id` is unknown or its line has no client address, the port comes from the first line that has one. That
+    /// line's host belongs to another server, so it is used only if it is a loopback address.
     fn translate_servers(&mut self, own_id: Option<&str>) -> Result<Option<ClientAddress>, SettingError> {
         let servers: Vec<_> = self.untranslated.extract_if(.., |key, _| key.starts_with("server.")).collect();
         let mut voters = Vec::new();
@@ -307,6 +307,7 @@ impl Translator {
             self.add_flag("zookeeper-x509-super-user", subject);
         }
 
+        // ZooKeeper has two ways to require authentication. The switch for SASL takes precedence over the list.
         let listed = self.untranslated.remove("enforce.auth.schemes").unwrap_or_default();
         let is_enforced = self.take_switch("enforce.auth.enabled")?;
         if self.take_switch("sessionRequireClientSASLAuth")? {

@@ -2,6 +2,9 @@
 //!
 //! Each round compares the definitions with what the cluster lists for this machine, and registers those that are
 //! missing or differ. Each check that runs locally has its own task, which ends when a reload drops its definition.
+//!
+//! Conclave has no agents, so the `agent/*` routes identify the caller's node by its source address. The node is named
+//! after that address, unless a node with that address and an ID was registered in the catalog first.
 
 use std::{
     collections::BTreeSet,
@@ -75,6 +78,7 @@ fn print_definitions(args: &ConsulRegister) -> Result<(), Failure> {
     }
     for definition in definitions.entries.into_values() {
         let line = json!({ definition.kind.name(): definition.body }).to_string();
+        // This only validates the definition.
         Entry::new(definition, args, definitions.allows_scripts)?;
         emit((escaped_json(&line) + "\n").as_bytes())?;
     }
@@ -116,6 +120,7 @@ impl Machine {
 
     /// Registers the missing definitions, and returns the number that the cluster refused.
     async fn synchronize(&mut self, api: &Api) -> Result<usize, ApiError> {
+        // First deregister the definitions that a reload dropped. After a transient error, the next round continues.
         while let Some((kind, id)) = self.removed.first() {
             let outcome = api.put(&format!("agent/{}/deregister/{}", kind.name(), encoded(id)), &json!({})).await;
             let should_repeat = outcome.as_ref().is_err_and(ApiError::is_transient);
@@ -126,7 +131,8 @@ impl Machine {
             self.removed.pop_first();
         }
 
-        // In this order, a loss between two requests does not cost the node its name.
+        // The cluster may lose this machine's registrations between two requests. Read the node first: an unnamed node
+        // together with stale registrations would make `describe_node` give up on `node_name`.
         let caller: Value = api.get("agent/self").await?;
         let services: Value = api.get("agent/services").await?;
         let checks: Value = api.get("agent/checks").await?;
@@ -141,7 +147,10 @@ impl Machine {
         Ok(refused)
     }
 
-    /// Names the node only while it is new, because registrations would stay behind under its previous name.
+    /// Registers this machine's node with `node_name` and `node_meta`, unless it already has them. `caller` is the
+    /// reply to `agent/self`.
+    ///
+    /// Only a new node gets the name, because existing registrations would stay behind under the previous name.
     async fn describe_node(&mut self, api: &Api, caller: &Value, has_no_registrations: bool) -> Result<(), ApiError> {
         let address = text(&caller["Member"], "Addr");
         let current = text(&caller["Config"], "NodeName");
@@ -163,7 +172,7 @@ impl Machine {
             return Ok(());
         }
 
-        // Only a node with an ID stands for the programs at its address.
+        // Without an ID, the cluster would not assign requests from this address to the node.
         let id = Some(text(node, "ID")).filter(|id| !id.is_empty()).map_or_else(random_node_id, str::to_owned);
         let node = json!({ "ID": id, "Node": name, "Address": address, "NodeMeta": self.node_meta });
         api.put("catalog/register", &node).await
@@ -235,7 +244,8 @@ impl Entry {
         self.registered == Some(self.listing(services)) && self.check_ids.iter().all(|id| is_running(&checks[id]))
     }
 
-    /// Returns the fields that a restore of an older registration could change.
+    /// Returns this service's main fields from the reply to `agent/services`, or null for a separate check. They change
+    /// if the cluster loses the registration, or is restored from a backup with an older one.
     fn listing(&self, services: &Value) -> Value {
         if self.definition.kind == Kind::Check {
             return Value::Null;
@@ -257,7 +267,8 @@ impl Entry {
 
         let path = format!("agent/{}/register?replace-existing-checks=true", self.definition.kind.name());
         api.put(&path, &self.definition.body).await?;
-        // An instance that was removed for failing must not return as passing.
+        // Send the initial status only once. If the cluster later removes the instance because its checks fail, the
+        // next round registers it again, and must not make it pass.
         for check in self.definition.checks_mut() {
             check["status"] = Value::Null;
         }

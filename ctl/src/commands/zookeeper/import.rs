@@ -2,7 +2,8 @@
 //!
 //! An import is a `Begin` step, the batches and a `Finish` step, all under one random ID. The cluster either builds the
 //! tree in place, and refuses ZooKeeper clients until the end, or *stages* the batches: it stores them beside the old
-//! tree, and builds the new one in the last step. An import below `--chroot` is always staged.
+//! tree, and builds the new one in the last step. It stages them if it already holds a complete tree and has feature
+//! level 4. An import below `--chroot` is always staged.
 
 use std::{collections::BTreeMap, iter::Peekable, path::Path};
 
@@ -107,17 +108,22 @@ fn warn_about_acls(tree: &SourceTree) {
 fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Failure> {
     // SOURCE is a list of HOST:PORT if it has a colon and is not an existing path.
     let servers = source.to_str().filter(|text| text.contains(':') && !source.exists());
-    let tree = match (servers, &args.log_dir, args.snapshot_only) {
-        (Some(servers), None, false) => {
-            live::read(servers, &args.digest.iter().map(|given| with_password(given)).collect::<Result<Vec<_>, _>>()?)
-        }
-        (Some(_), ..) => {
+    let tree = if let Some(servers) = servers {
+        if args.log_dir.is_some() || args.snapshot_only {
             return Err(Failure::bad_args("--log-dir and --snapshot-only need a data directory as SOURCE"));
         }
-        _ if !args.digest.is_empty() => return Err(Failure::bad_args("--digest needs a running ensemble as SOURCE")),
-        (None, Some(_), true) => return Err(Failure::bad_args("--log-dir cannot be combined with --snapshot-only")),
-        (None, None, true) => files::read(source, None),
-        (None, log_dir, false) => files::read(source, log_dir.as_deref().or(Some(source))),
+        let credentials = args.digest.iter().map(|given| with_password(given)).collect::<Result<Vec<_>, _>>()?;
+        live::read(servers, &credentials)
+    } else {
+        if !args.digest.is_empty() {
+            return Err(Failure::bad_args("--digest needs a running ensemble as SOURCE"));
+        }
+        if args.log_dir.is_some() && args.snapshot_only {
+            return Err(Failure::bad_args("--log-dir cannot be combined with --snapshot-only"));
+        }
+        // Without `--log-dir`, the transaction logs are in the data directory.
+        let log_dir = if args.snapshot_only { None } else { Some(args.log_dir.as_deref().unwrap_or(source)) };
+        files::read(source, log_dir)
     };
     tree.map_err(|error| Failure::new(code::ERROR, error.to_string()).hint("Nothing was imported."))
 }
@@ -174,6 +180,7 @@ impl Upload {
         let finish = ZnodeImportFinish { total: tree.nodes.len() as u64, zxid: tree.zxid };
         let batches = into_batches(tree.nodes.into_values());
         let mut old_znodes = 0;
+        // With `replace`, `Begin` may delete the old tree at once, so first check that the new one will fit.
         if replace {
             let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
             old_znodes = rpc!(self.client, Repeat::Yes, AdminClient.znodes, root)?.total_nodes;
@@ -244,13 +251,15 @@ impl Upload {
         }
     }
 
+    /// Discards an unfinished import. The `Abort` step handles only a staged one, and is rejected as invalid otherwise.
     async fn abort(&mut self) -> Result<(), Failure> {
         match self.send(Step::Abort(ZnodeImportAbort {})).await {
             Err(failure) if failure.text().contains(Error::ZnodeImportInvalid.text()) => {}
             outcome => return outcome.map(drop),
         }
 
-        // Nothing is staged. An import that builds the tree in place ends when an empty one takes over.
+        // An import may instead be building the tree in place. A new import supersedes it, so import an empty tree.
+        // Without `replace`, the cluster refuses that if it holds a complete tree.
         let replace = false;
         match self.import(SourceTree::default(), replace).await {
             Err(failure) if failure.text().contains(Error::ZnodesExist.text()) => {

@@ -1,7 +1,11 @@
 //! Copies nodes and their instances.
 //!
-//! Only an agent knows how to run its checks, and no route reveals that. A check is therefore copied as a status, which
-//! holds until the next import or until the instance registers itself.
+//! Consul's API shows the status of a health check, but only the node's agent knows how to run it. A check is therefore
+//! copied as a fixed status, which holds until the next import or until the instance registers itself.
+//!
+//! The *source* is Consul, and the *cluster* is Conclave. Every write goes through `Import::apply`, which skips a
+//! `Change::Replace` without `--overwrite`, and a `Change::Delete` without `--prune`. `Change::Withdraw` deletes an
+//! earlier copy, and does not need `--prune`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,7 +85,7 @@ impl Node {
     }
 
     /// Whether an import created the instance, and it has not registered itself since.
-    fn has_copy(&self, id: &str) -> bool {
+    fn has_imported_copy(&self, id: &str) -> bool {
         self.services.get(id).is_some_and(|service| service[IMPORTED] == true) && !self.runs_checks_of(id)
     }
 
@@ -118,6 +122,7 @@ impl Import<'_> {
 }
 
 impl NodeCopy<'_> {
+    /// Copies the node's record and then its instances. Deletes a node that only the cluster has, unless it is in use.
     async fn run(&self) -> Result<(), ApiError> {
         let Self { import, name, in_source, in_cluster } = self;
         if in_source.has_failed {
@@ -162,7 +167,8 @@ impl NodeCopy<'_> {
         let is_equal = NODE_FIELDS.iter().all(|field| wanted[field].is_null() || wanted[field] == present[field]);
         let exists = !in_cluster.record.is_null();
         let change = match self.plan_change(NODE_ITSELF, exists, is_equal) {
-            // The cluster lists a member's machine without anyone having described it.
+            // The cluster lists a member's machine as a node even if no one registered it. Replacing that record does
+            // not need `--overwrite`.
             Change::Replace if in_cluster.is_server => Change::Copy,
             change => change,
         };
@@ -177,6 +183,13 @@ impl NodeCopy<'_> {
         Ok(is_accepted)
     }
 
+    /// Handles an instance that at least one side has. The first case that applies decides:
+    ///
+    /// 1. Only the cluster has it: delete it, unless its checks run there.
+    /// 2. It has registered itself in the cluster: leave it alone.
+    /// 3. It has a `Kind`, so it is a proxy or gateway of the service mesh: leave it out.
+    /// 4. Its agent has failed: leave it out, and withdraw an earlier copy.
+    /// 5. Otherwise create or update its copy.
     async fn copy_instance(&self, id: &str) -> Result<(), ApiError> {
         let Self { import, in_source, in_cluster, .. } = self;
         let label = self.label(id);
@@ -187,13 +200,15 @@ impl NodeCopy<'_> {
                 import.record(Item::Instance, &label, Outcome::Extra);
                 return Ok(());
             }
-            // A copy would otherwise keep its last health, and go on receiving traffic.
-            let is_withdrawn = in_cluster.has_copy(id) && import.args.overwrite && import.sees_whole_source.get();
+            // `--overwrite` is enough to remove an earlier copy, which would otherwise keep its last health and go on
+            // receiving traffic. With a limited token, however, the source may only be hiding the instance.
+            let is_withdrawn =
+                in_cluster.has_imported_copy(id) && import.args.overwrite && import.sees_whole_source.get();
             let change = if is_withdrawn { Change::Withdraw } else { Change::Delete };
             return import.apply(Item::Instance, &label, change, self.deregister("ServiceID", id)).await;
         };
 
-        let reason = if present.is_some() && !in_cluster.has_copy(id) {
+        let reason = if present.is_some() && !in_cluster.has_imported_copy(id) {
             "it has registered itself in the cluster"
         } else if !text(service, "Kind").is_empty() {
             NO_MESH
@@ -214,7 +229,10 @@ impl NodeCopy<'_> {
         Ok(())
     }
 
-    /// Decides what an instance or the node needs, and names the checks that lose their definition.
+    /// Chooses the change for an instance, or for `NODE_ITSELF`. `exists` says whether the cluster has the entry, and
+    /// `is_equal` whether its fields match the source's. If only the statuses of its checks differ, it is copied again.
+    ///
+    /// Also reports each check that is copied as a status only.
     fn plan_change(&self, id: &str, exists: bool, is_equal: bool) -> Change {
         let copies_health = !self.in_cluster.runs_checks_of(id);
         let is_defined = |check: &&Value| is_running(check) || !is_empty(&check["Definition"]);

@@ -1,4 +1,7 @@
-//! Copies keys with their flags. A locked key is copied as the end of its session would leave it.
+//! Copies keys with their flags.
+//!
+//! Sessions are not copied. A key that a session has locked is copied without its lock, or left out if the session has
+//! the behaviour `delete`, with which Consul deletes the key when the session ends.
 //!
 //! Throughout, `wanted` is a key's entry in the source, and `present` its entry in the cluster.
 
@@ -131,14 +134,16 @@ async fn write(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Res
     if compare_and_swap(api, name, wanted, index).await? {
         return Ok(true);
     }
-    // A request that was repeated on another member conflicts with its own first attempt.
+    // The conflict may be with this very write: `Api` repeats a request whose reply was lost. So it still counts as a
+    // success if the key has the wanted content.
     let present = read(api, vec![name]).await?.remove(name).transpose();
     Ok(present.is_ok_and(|present| present.as_ref().map(Entry::content) == wanted.map(Entry::content)))
 }
 
 async fn compare_and_swap(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Result<bool, ApiError> {
     let operation = match wanted {
-        // Only a PUT holds the largest values, and only a transaction can name a key such as `a//b`.
+        // A transaction is preferred, because a URL cannot name a key such as `a//b`. But it carries the value in
+        // base64, so the largest values fit only in a plain PUT.
         Some(Entry { value, flags, .. }) if value.len() > MAX_TXN_VALUE_BYTES => {
             return api
                 .send(Method::PUT, &format!("kv/{}?cas={index}&flags={flags}", encoded(name)), value.clone())
@@ -165,7 +170,7 @@ async fn read(api: &Api, mut names: Vec<&str>) -> Result<BTreeMap<String, Result
         let operations: Value = names.iter().map(|name| json!({ "KV": { "Verb": "get", "Key": name } })).collect();
         let reply: TxnReply = api.send(Method::PUT, "txn?consistent", operations.to_string().into()).await?;
         let Some(error) = reply.errors.into_iter().flatten().find(|error| error.op_index < names.len()) else {
-            // Start with an error for each key. The entries that were returned replace it.
+            // The transaction succeeded. Mark every key as unreadable, and then overwrite those that it returned.
             found.extend(
                 names.iter().map(|name| ((*name).to_owned(), Err("it is listed, but not readable".to_owned()))),
             );
@@ -174,6 +179,7 @@ async fn read(api: &Api, mut names: Vec<&str>) -> Result<BTreeMap<String, Result
             break;
         };
 
+        // A key that was deleted since the listing gets no entry in `found`.
         let name = names.remove(error.op_index).to_owned();
         if name.contains(char::REPLACEMENT_CHARACTER) {
             found.insert(name, Err("its name is not UTF-8".to_owned()));
