@@ -186,20 +186,29 @@ impl File {
     }
 
     /// Applies the context to settings that neither flags nor the environment set.
+    ///
+    /// Whether the context's credentials are used depends on the endpoints that the user gave:
+    ///
+    /// | Endpoints from flags or the environment | The context supplies |
+    /// |---|---|
+    /// | None | Endpoints and credentials |
+    /// | Some or all of the context's | Credentials |
+    /// | Others, on the command line together with `--context` | Credentials |
+    /// | Others, in any other way | Nothing |
     fn fill(&self, globals: &mut Globals) -> Result<(), Failure> {
         // `globals.sources` has an entry for each flag that the command line or the environment set.
         let name = if globals.sources.contains_key("context") { Some(&globals.context) } else { self.current.as_ref() };
         let Some(name) = name.filter(|name| !name.is_empty()).cloned() else { return Ok(()) };
         let Context { endpoints, cacert, cert, key, user, password } = self.get(&name)?.clone();
 
-        // Credentials and endpoints from different sources are combined only on explicit request.
         let context_endpoints = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
         let endpoints_flag = if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" };
         let endpoints_source = globals.sources.get(endpoints_flag);
         let is_explicit = endpoints_source == Some(&FlagSource::CommandLine)
             && globals.sources.get("context") == Some(&FlagSource::CommandLine);
         if endpoints_source.is_none() {
-            // The context supplies the endpoints. `globals` still has the default one, which etcdctl would use.
+            // `globals` still has the default endpoint, for which any credentials in `ETCDCTL_` variables were meant.
+            // They must not go to another address.
             if !is_subset(&context_endpoints, &globals.endpoints) {
                 drop_etcdctl_credentials(globals, &name);
             }

@@ -174,7 +174,8 @@ pub(crate) fn status_text(status: &Status) -> String {
     format!("rpc error: code = {name} desc = {message}")
 }
 
-/// Returns whether the status is a transport failure rather than a server response.
+/// Returns whether the status is a transport failure rather than a server response. Only a status that tonic created
+/// from a local error has a source.
 fn is_transport_failure(status: &Status) -> bool {
     status.source().is_some() && status.code() != Code::OutOfRange
 }
@@ -200,7 +201,13 @@ enum ConnectAttempt {
 }
 
 impl Client {
-    /// Sends a request, connecting first if needed.
+    /// Sends a request, connecting first if needed. A failed attempt has one of three results:
+    ///
+    /// - If the auth token was stale, the client logs in again and resends. This includes writes, because the member
+    ///   has rejected the request.
+    /// - If the member or the connection failed, the client moves to the next endpoint. It resends only with
+    ///   `Repeat::Yes`, because the request may have been applied.
+    /// - Any other error is returned.
     pub(crate) async fn call<T, R>(
         &mut self,
         repeat: Repeat,
@@ -237,10 +244,11 @@ impl Client {
 
             let endpoint = self.endpoint().to_owned();
             self.debug(|| format!("{endpoint}: attempt {attempt}: {}", status_text(&status)));
+            // The request carries the deadline too, so gRPC may report the timeout before `limit` does.
             if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
                 return Err(Fault::Deadline { connect_error: None });
             }
-            // Log in again, but not twice in a row.
+            // Without a channel and a token, `connected` logs in again. Do not try that twice in a row.
             if !has_renewed_token && self.can_reauthenticate(status.message()) {
                 self.token = None;
                 self.channel = None;
@@ -261,7 +269,10 @@ impl Client {
         }
     }
 
-    /// Waits for a response on the current connection, and fails as unavailable if another member should be used instead.
+    /// Waits for a response on the current connection, and meanwhile probes the member's health.
+    ///
+    /// Fails as unavailable once this member is unhealthy and another is healthy, which never happens with a single
+    /// endpoint. `failover` only waits for that moment. The caller must switch to another endpoint.
     pub(crate) async fn with_failover<T>(
         &self,
         response: impl Future<Output = Result<T, Status>>,
@@ -335,6 +346,7 @@ impl Client {
         self.current = current;
         self.debug(|| format!("connected to {}", self.endpoint()));
 
+        // As in `with_failover`, give up on the login if this member is unhealthy and another is healthy.
         let config = self.config.clone();
         let login = tokio::select! {
             login = self.authenticate(&channel, deadline) => login,

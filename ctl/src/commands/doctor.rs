@@ -30,7 +30,8 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     };
     inspect_deeply(&session, &contexts::applied(globals)?, &metrics_urls, &mut cluster_report).await;
 
-    // A member that rejects the request is reachable, but needs credentials.
+    // If the member list failed although an endpoint is reachable, a report of "No member responds" would be wrong, so
+    // return that failure. A member that rejects the probe, for example for lack of credentials, counts as reachable.
     let is_reachable = |probe: &EndpointProbe| probe.response.as_ref().err().is_none_or(|error| error.is_rejection());
     if let Some(failure) = failure
         && cluster_report.inspection.probes.iter().any(is_reachable)

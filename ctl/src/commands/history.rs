@@ -1,7 +1,10 @@
 //! `history`: shows a key's past values, back to the last compaction.
 //!
-//! Reading one revision before each version gives the previous one, back to the key's creation. Earlier history, and
-//! that of a deleted key, comes from a watch that starts in the past.
+//! It works in two phases. Take a key that was put at revision 2, deleted at 4, and put at 6 and 9:
+//!
+//! 1. Reads walk back to the key's latest creation. The current value is that of revision 9. A read at 8 finds that of
+//!    revision 6, which has version 1.
+//! 2. A read at 5 would find nothing, and not say when the key last existed. So a watch replays revisions 1 to 5.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -146,7 +149,7 @@ impl HistoryReader {
             if compacted > until {
                 return Ok(end);
             }
-            // The value at the compaction revision is still readable, but not as an event.
+            // A value that was put before the compaction revision may still be readable there, but has no event.
             let (oldest, _) = self.read_at(compacted).await?;
             entries.clear();
             entries.extend(oldest.filter(|kv| kv.mod_revision < compacted).map(HistoryEntry::Put));
@@ -159,7 +162,11 @@ impl HistoryReader {
         Ok(end)
     }
 
-    /// Collects past events. Returns the compaction revision if `from` was compacted.
+    /// Appends the key's events in the revisions `from..=until` to `entries`. Returns `None` once it has them all, or
+    /// the compaction revision if `from` was compacted.
+    ///
+    /// A watch does not say when it has replayed the past. So this keeps requesting progress notifications, and ends
+    /// with one that has reached `until`, or with an event after `until`.
     async fn collect_events(
         &mut self,
         from: i64,

@@ -23,7 +23,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
             .hint("Restore it with `conclavectl snapshot restore FILE --data-dir=NEW_DIR`."));
     }
 
-    // A member that never started has no name.
+    // The new cluster defaults to the snapshot's voters. One that never started has no name, so it is left out.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
     let named = voters.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
     let member_list = initial_cluster.unwrap_or_else(|| named.collect::<Vec<_>>().join(","));
@@ -35,9 +35,12 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
 /// Returns this member's name, which is optional for a single member, and the member list.
 fn members(member_list: &str, name: Option<String>) -> Result<(String, Vec<InitialMember>), Failure> {
     let pairs: Vec<_> = member_list.split(',').filter_map(|pair| pair.split_once('=')).collect();
-    let sole_member = pairs.first().filter(|first| pairs.iter().all(|pair| pair.0 == first.0));
-    let name = name.or(sole_member.map(|pair| pair.0.to_owned())).unwrap_or_default();
-    let own_urls: Vec<_> = pairs.iter().filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
+    // The list is `NAME=URL,NAME=URL`, and repeats the name of a member that has several URLs.
+    let first_name = pairs.first().map(|(member, _)| *member);
+    let sole_name = first_name.filter(|first| pairs.iter().all(|(member, _)| member == first));
+    let name = name.or(sole_name.map(str::to_owned)).unwrap_or_default();
+
+    let own_urls: Vec<_> = pairs.iter().filter(|(member, _)| *member == name).map(|(_, url)| *url).collect();
     if own_urls.is_empty() {
         return Err(Failure::bad_args(format!("--name must be one of these members: {member_list}"))
             .hint("To use different members than those in the file, set --initial-cluster."));
@@ -50,15 +53,17 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, error.to_string());
     let stopped = StoppedMember::open(data_dir)
         .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save FILE`."))?;
-    let last_index = stopped.log().map_err(|error| failed(&error))?.last.0;
+    let (last_index, _) = stopped.log().map_err(|error| failed(&error))?.last;
     let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
+    // `point` is the store's applied position. Only the store is exported, so it must have applied the whole log.
     let point = state.point().filter(|point| point.index == last_index).ok_or_else(|| {
         failed(&"the member's log has unapplied entries that may have been acknowledged")
             .hint("Start it, and use `conclavectl snapshot save FILE`.")
     })?;
 
     let revision = point.revision;
-    let export = state.export(point, &file.with_file_name("."));
+    let temp_dir = file.with_file_name(".");
+    let export = state.export(point, &temp_dir);
     let mut part = Part::begin(file)?;
     let bytes = export.bytes();
     export.write(&mut part.file).map_err(|error| failed(&format_args!("{}: {error}", file.display())))?;

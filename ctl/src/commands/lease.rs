@@ -96,6 +96,8 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
 }
 
 /// Renews three times per TTL, until the lease is reported gone or must have expired.
+///
+/// The outer loop opens a stream to a member, and the inner loop renews on that stream until it fails.
 async fn renew_until_expired(
     client: &mut Client,
     id: i64,
@@ -143,7 +145,10 @@ struct Renewals {
     responses: Responses,
 }
 
-/// A server may send its response headers only with the first response.
+/// The response side of the stream.
+///
+/// A server may send its response headers only with the first response, so awaiting the call before the first request
+/// could block forever. The call runs in a task instead, which `renew` awaits after it has sent that request.
 enum Responses {
     Opening(tokio::task::JoinHandle<Result<tonic::Streaming<pb::LeaseKeepAliveResponse>, tonic::Status>>),
     Open(Box<tonic::Streaming<pb::LeaseKeepAliveResponse>>),

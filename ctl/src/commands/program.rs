@@ -61,6 +61,11 @@ pub(super) async fn supervise(
     ended
 }
 
+/// Starts the program, and waits for the first of three endings:
+///
+/// - The program and all its descendants, the `Tree`, have exited.
+/// - `kill_after` has passed since the first forwarded signal, so the tree is killed. Zero disables this.
+/// - `holding` is lost or about to expire, so the tree gets SIGTERM and then SIGKILL.
 async fn run(
     holder: &mut Holder,
     holding: &Holding<'_>,

@@ -52,6 +52,7 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
     }
 }
 
+/// Prints the storage quota. `bytes` is 0 if it is unset, and negative if it is unlimited.
 fn show_storage(bytes: i64, is_json: bool) -> Result<(), Failure> {
     let line = match u64::try_from(bytes) {
         _ if is_json => json!({ "storage_bytes": bytes }).to_string(),

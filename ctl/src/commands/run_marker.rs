@@ -1,7 +1,9 @@
 //! Keeps a program from starting while its predecessor under the same lock is still being stopped.
 //!
-//! A forced release passes a lock on before its holder knows. So while a program runs, its command also keeps a lease
-//! whose ID is a hash of the lock's name, and the next command waits until that lease is revoked or no longer renewed.
+//! If a user deletes a lock's key or revokes its lease, the next waiter gets the lock before the old holder has stopped
+//! its program. So while a program runs, its command also keeps a *marker*: a lease whose ID is a hash of the lock's
+//! name. Only one lease can have that ID, so the next command waits until the marker is revoked or no longer renewed.
+//!
 //! Unlike a key, a lease needs no permission, uses no revision, and is not deleted with the lock's prefix.
 
 use std::{convert::Infallible, time::Duration};
@@ -26,15 +28,19 @@ pub(super) struct RunMarker {
     is_owned: bool,
 }
 
-/// Returns how long a marker with this TTL counts without a renewal: its session's TTL, up to [`MAX_WAIT`].
+/// Returns how long a marker with this TTL may go without a renewal before another command revokes it.
+///
+/// That is the TTL of its owner's session, up to [`MAX_WAIT`]. Halving recovers it, because `RunMarker::new` doubles a
+/// session's TTL up to that limit: a session of 4 s has a marker of 8 s.
 fn abandoned_after(ttl: Duration) -> Duration {
     (ttl / 2).min(MAX_WAIT)
 }
 
 impl RunMarker {
     pub(super) fn new(client: &Client, name: &[u8], session_ttl: Duration) -> Self {
+        // Six bytes of the digest fill the 48 bits below `ID_PREFIX`.
         let hash = digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte));
-        // `lease list` sorts by expiry, so the lock's own lease stays first.
+        // The marker outlasts the session, so that `lease list`, which sorts by expiry, shows the session first.
         let ttl = session_ttl + session_ttl.min(MAX_WAIT);
         Self { client: client.clone(), id: ID_PREFIX | hash, ttl, is_owned: false }
     }
@@ -69,11 +75,13 @@ impl RunMarker {
     async fn refresh(&mut self) -> Result<(), Error> {
         if self.is_owned {
             match self.client.renew_lease(self.id).await {
+                // The marker has expired or was revoked, so create it again below.
                 Err(Error::SessionLost) => self.is_owned = false,
                 renewed => return renewed.map(drop),
             }
         }
 
+        // The grant returns false if the marker exists. Its last renewal was then `granted - remaining` ago.
         self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
         if !self.is_owned
             && let Some((remaining, granted)) = self.client.lease_times(self.id).await?

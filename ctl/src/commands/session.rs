@@ -2,6 +2,9 @@
 //!
 //! "Session" here means the client library's: a lease that heartbeats keep alive. The `Session` of the parent module
 //! holds only the command's settings.
+//!
+//! A session is *protected* for as long as the last heartbeat's response guarantees that it has not expired. After
+//! that, another client may hold its locks.
 
 use std::time::Duration;
 
@@ -80,8 +83,10 @@ impl OpenSession {
         }
     }
 
-    /// Reports who is first in the queue of `name`, and warns of a key that is not a lock key. One read is enough, because
-    /// only keys that already exist can block this waiter.
+    /// Reports who is first in the queue of `name`, and warns of a key that is not a lock key. One read is enough,
+    /// because only keys that already exist can block this waiter.
+    ///
+    /// Never completes: it runs beside the wait for the lock, and is dropped when that ends.
     async fn explain_wait(&self, command: &Session, name: &[u8]) -> std::convert::Infallible {
         sleep(NOTICE_DELAY).await;
         let queue = self.client.participants(&String::from_utf8_lossy(name), CHECKED_KEYS).await.unwrap_or_default();
@@ -119,7 +124,7 @@ pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
 impl Holder {
     /// Opens a session that ends at most `ttl` seconds after this process.
     pub(super) async fn new(session: &Session, ttl: i64) -> Result<Self, Failure> {
-        // First, so that a signal never leaves a session behind.
+        // Catch signals first. Otherwise one could end the process before it has closed the new session.
         let stop = Stop::new()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
         Ok(Self {
@@ -137,6 +142,7 @@ impl Holder {
         &mut self,
         mut work: impl AsyncFnMut(&mut Self) -> Result<T, Failure>,
     ) -> Result<Option<T>, Failure> {
+        // Every `Stop` receives each signal, so this one also sees a signal that `work` has taken from `self.stop`.
         let mut stop = Stop::new()?;
         let mut backoff = Backoff::default();
         loop {
@@ -145,6 +151,7 @@ impl Holder {
                 Err(failure) => failure,
             };
 
+            // Opening the new session can fail too, so retry that in the same way.
             self.current = loop {
                 if !failure.is_retryable {
                     return Err(failure);
@@ -167,7 +174,8 @@ impl Holder {
         }
     }
 
-    /// Waits for the lock `name`, through any outage. Returns it with a read of its key.
+    /// Waits for the lock `name`, and returns it with a read of its key. If the session is lost meanwhile, this opens a
+    /// new one and joins the end of the queue again. A signal ends the wait with an error.
     pub(super) async fn acquire(
         &mut self,
         command: &Session,

@@ -88,7 +88,10 @@ impl TreeBuilder {
         Self { root: Branch::default(), depth, lines_left: limit, is_truncated: false }
     }
 
-    /// Adds the next key. `path` excludes the common prefix.
+    /// Adds the next key, and counts it in each branch on its path. `path` excludes the common prefix.
+    ///
+    /// For example, `a/b/c` becomes the branches `a/` and `b/` and the leaf `c`. The key `a/` becomes the branch `a/`
+    /// and a leaf with an empty name.
     fn add(&mut self, path: &[u8], separator: &[u8], bytes: u64) {
         let mut branch = &mut self.root;
         branch.keys += 1;
@@ -100,7 +103,6 @@ impl TreeBuilder {
             let separator_at = path.windows(separator.len()).position(|window| window == separator);
             let (name, tail) = path.split_at(separator_at.map_or(path.len(), |at| at + separator.len()));
             let is_key = separator_at.is_none();
-            // A key that ends with a separator is a nameless one in its own branch.
             rest = if is_key { None } else { Some(tail) };
 
             // Keys are sorted, so only the last branch can match.

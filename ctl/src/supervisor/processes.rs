@@ -26,16 +26,19 @@ impl Stat {
         // The name can contain any bytes, including parentheses.
         let stat = String::from_utf8_lossy(stat);
         let (pid, rest) = stat.split_once(" (")?;
+        // The fields after it are the state, parent, group, session, terminal and foreground group.
         let fields: Vec<_> = rest.rsplit_once(") ")?.1.split(' ').collect();
         let field = |index: usize| fields.get(index)?.parse().ok();
         Some(Self { pid: pid.parse().ok()?, parent: field(1)?, group: field(2)?, foreground: field(5)? })
     }
 }
 
+/// Sends `signal` to every process below `root`, but not to `root` itself.
 pub(super) fn signal_descendants(root: Pid, signal: Signal) {
-    // The terminal sends Ctrl-C to its whole foreground group, and many programs take a second one as "abort".
+    // The terminal sends Ctrl-C to its whole foreground group. If this process is in that group, assume that the rest
+    // of the group has the signal already. Skip them, because many programs take a second Ctrl-C as "abort".
     let is_from_keyboard = [Signal::INT, Signal::QUIT].contains(&signal);
-    let signalled_group = match Stat::read(Path::new("/proc/self")) {
+    let skipped_group = match Stat::read(Path::new("/proc/self")) {
         Some(own) if is_from_keyboard && own.group == own.foreground => Some(own.group),
         _ => None,
     };
@@ -48,7 +51,7 @@ pub(super) fn signal_descendants(root: Pid, signal: Signal) {
     let mut pending = children.remove(&root.as_raw_nonzero().get()).unwrap_or_default();
     while let Some(process) = pending.pop() {
         pending.extend(children.remove(&process.pid).unwrap_or_default());
-        if Some(process.group) != signalled_group
+        if Some(process.group) != skipped_group
             && let Some(pid) = Pid::from_raw(process.pid)
         {
             // It may have exited since it was listed.
@@ -62,6 +65,7 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) => exited(pid, status),
+            // `ECHILD` means that there are no children. `Ok(None)` means that they are all still running.
             outcome => return outcome.err() != Some(Errno::CHILD),
         }
     }

@@ -7,7 +7,8 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::failure::{Failure, code};
 
-/// Handled unless they are ignored at start, as SIGHUP is under `nohup`. Any other fatal signal acts like SIGKILL.
+/// The signals that `Stop` receives besides SIGINT and SIGTERM, unless they are ignored at start, as SIGHUP is under
+/// `nohup`. A fatal signal that is not listed still ends the process at once.
 const OTHERS: [Signal; 10] = [
     Signal::HUP,
     Signal::QUIT,
@@ -21,7 +22,8 @@ const OTHERS: [Signal; 10] = [
     Signal::POWER,
 ];
 
-/// Receives terminating signals. Once one exists, they no longer end the process.
+/// Receives terminating signals. Once a `Stop` has been created, those signals no longer end the process. If there are
+/// several, each receives every signal.
 pub(crate) struct Stop(Vec<(Signal, unix::Signal)>);
 
 impl Stop {
@@ -30,7 +32,8 @@ impl Stop {
         // Bit N - 1 of the mask is set if signal N is ignored.
         let ignored_mask =
             status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let others = OTHERS.into_iter().filter(|signal| ignored_mask.unwrap_or(0) & (1 << (signal.as_raw() - 1)) == 0);
+        let is_ignored = |signal: Signal| ignored_mask.unwrap_or(0) & (1 << (signal.as_raw() - 1)) != 0;
+        let others = OTHERS.into_iter().filter(|signal| !is_ignored(*signal));
 
         let listen =
             |signal: Signal| unix::signal(SignalKind::from_raw(signal.as_raw())).map(|stream| (signal, stream));

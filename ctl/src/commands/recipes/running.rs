@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Retries `wait` through transient errors. Returns `None` if a signal arrives.
-pub(super) async fn next<T>(
+pub(super) async fn retry_until_stopped<T>(
     stop: &mut Stop,
     mut wait: impl AsyncFnMut() -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
@@ -39,12 +39,14 @@ pub(super) async fn next<T>(
 /// Runs `work`, and again with a new session after each retryable failure, until it succeeds or a signal arrives.
 ///
 /// `work` gets the number of runs that remain of `count`, and decrements it. `None` means no limit.
-pub(super) async fn serve(
+pub(super) async fn run_in_session(
     context: &RecipeContext,
     ttl: i64,
     count: Option<u64>,
     mut work: impl AsyncFnMut(&mut Holder, &mut Stop, &mut u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    // `supervise` takes signals from the holder's own `Stop`, and forwards them to the program. This second listener
+    // still has the signal afterwards, so `work` ends instead of starting another run.
     let mut stop = Stop::new()?;
     let mut holder = Holder::new(&context.session, ttl).await?;
     let mut remaining = count.unwrap_or(u64::MAX);
@@ -67,10 +69,10 @@ pub(super) async fn work(
 ) -> Result<(), Failure> {
     // A claim on a job lasts this long unless it is extended.
     let visibility = Duration::from_millis(queue.options().visibility_ms.into());
-    serve(context, program.ttl, program.count, async |holder, stop, remaining| {
+    run_in_session(context, program.ttl, program.count, async |holder, stop, remaining| {
         let mut worker = queue.worker(holder.session());
         while *remaining > 0 {
-            let claims = next(stop, async || worker.claim(1).await).await?;
+            let claims = retry_until_stopped(stop, async || worker.claim(1).await).await?;
             let Some(claim) = claims.and_then(|mut claims| claims.pop()) else { break };
             *remaining -= 1;
 
@@ -82,6 +84,8 @@ pub(super) async fn work(
                 command.env("CONCLAVE_JOB_TOKEN", claim.token().to_string());
             };
 
+            // An error of `supervise`, such as a lost claim, leaves this closure. If only the program fails, the job is
+            // marked as failed and the loop continues.
             let job = Holding::Job(&claim, visibility);
             let ended = tokio::select! {
                 ended = supervise(holder, claim.id().as_bytes(), &job, &program.words, program.kill_after, prepare) => check_status(ended?),
@@ -110,6 +114,7 @@ async fn complete(queue: &Queue, claim: &Claim) -> Result<(), Error> {
     }
 }
 
+/// Keeps extending the claim. Never completes; the caller drops it when the program has ended.
 async fn extend(claim: &Claim, interval: Duration) -> Infallible {
     loop {
         tokio::time::sleep(interval).await;
@@ -126,10 +131,10 @@ pub(super) async fn cron(
     schedule: Schedule,
     program: &Program,
 ) -> Result<(), Failure> {
-    serve(context, program.ttl, program.count, async |holder, stop, remaining| {
+    run_in_session(context, program.ttl, program.count, async |holder, stop, remaining| {
         let mut scheduler = Scheduler::join(&context.client, holder.session(), name, schedule.clone()).await?;
         while *remaining > 0 {
-            let Some(run) = next(stop, async || scheduler.next().await).await? else { break };
+            let Some(run) = retry_until_stopped(stop, async || scheduler.next().await).await? else { break };
             *remaining -= 1;
             // The previous run was never marked as done.
             if let Some(time_s) = run.interrupted {

@@ -7,7 +7,7 @@ use conclave_client::{
 
 use super::{
     RecipeContext, bytes, each_batch,
-    running::{next, serve},
+    running::{retry_until_stopped, run_in_session},
     show, text,
 };
 use crate::{cli::recipes::Topic as Command, failure::Failure};
@@ -44,9 +44,9 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
             };
             for (partition, progress) in topic.progress(group.as_deref().unwrap_or_default()).await?.iter().enumerate()
             {
-                let lag = group
-                    .as_ref()
-                    .map(|_| progress.kept.end.saturating_sub(progress.committed.unwrap_or(progress.kept.start)));
+                // `kept` holds the offsets of the retained records. A group without a commit starts at the oldest.
+                let next_offset = progress.committed.unwrap_or(progress.kept.start);
+                let lag = if group.is_some() { Some(progress.kept.end.saturating_sub(next_offset)) } else { None };
                 let consumer = owners.get(partition).and_then(|owner| Some(&owner.as_ref()?.name));
                 show!(
                     context,
@@ -65,12 +65,12 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
 }
 
 async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
-    serve(context, TTL_S, count, async |holder, stop, remaining| {
+    run_in_session(context, TTL_S, count, async |holder, stop, remaining| {
         let mut consumer =
             topic.consumer(holder.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
         while *remaining > 0 {
             let max = usize::try_from(*remaining).unwrap_or(MAX_BATCH).min(MAX_BATCH);
-            let Some(batch) = next(stop, async || consumer.poll(max).await).await? else { break };
+            let Some(batch) = retry_until_stopped(stop, async || consumer.poll(max).await).await? else { break };
             for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
                 show!(
                     context,

@@ -1,4 +1,6 @@
 //! The `service` commands that use the Registry API.
+//!
+//! A *managed* instance is one that was registered through that API. Any other instance is a plain record.
 
 use std::time::Duration;
 
@@ -51,6 +53,7 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
             .hint("Use --interval and --failures-before-critical."));
     }
 
+    // A host may contain colons only if it is an IPv6 address in brackets.
     let address = args.address.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'));
     let (host, port) =
         address.and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?))).ok_or_else(|| {
@@ -73,11 +76,14 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
     Ok(())
 }
 
-/// Removes a managed instance, or else one that was registered with `--check` alone.
+/// Removes a managed instance, or else a plain record that was registered with `--check` alone.
+///
+/// The arguments do not say which kind it is, so this tries the Registry API first. If that does not have the instance,
+/// rejects its name or the user, or is missing on this server, it tries the plain record. Only a managed instance has a
+/// node, so there is no second attempt with `--node`.
 pub(super) async fn deregister(client: &Client, name: &InstanceName) -> Result<(), Error> {
     use Code::{InvalidArgument, NotFound, PermissionDenied, Unimplemented};
     match instance(client, name).deregister().await {
-        // The registry does not have the instance or cannot tell, so try the plain registration.
         Err(
             error @ Error::Refused {
                 code: code @ (NotFound | InvalidArgument | PermissionDenied | Unimplemented), ..
