@@ -93,10 +93,8 @@ pub(super) async fn run(
     // Full backups also work with credentials that may not list the location. The first backup is then due at once.
     let inventory = Inventory::read(location).await.map_err(Failure::from);
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", one_line(reason))));
-    let resumed = match inventory {
-        Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
-        Err(_) => None,
-    };
+    let with_increments = schedule.increments_every.is_some();
+    let resumed = if let Ok(found) = inventory { resume_point(session, &found, with_increments).await } else { None };
     // Start afresh if encryption has been turned on or off since that backup.
     let (newest, chain_end) = match resumed {
         Some((backup, chain_end)) if location.may_read(&backup).is_ok() => (Some(backup), chain_end),
