@@ -47,7 +47,7 @@ impl Barrier {
     async fn write(&self, change: RequestOp) -> Result<(), Error> {
         self.client.check_recipe_name(&self.key, Layout::Key).await?;
         let request = TxnRequest { success: vec![change], ..Default::default() };
-        self.client.call("/etcdserverpb.KV/Txn", Repeat::Deduplicated, request).await
+        self.client.call("/etcdserverpb.KV/Txn", Repeat::YesWithKey, request).await
     }
 
     /// Waits until the barrier is open, with no timeout.

@@ -1,5 +1,18 @@
 //! Retries a request until it succeeds, is rejected or times out.
 //!
+//! Each *attempt* goes to the member in use. If it fails, [`classify`] decides what a unary call does next:
+//!
+//! | Outcome | Next step |
+//! |---|---|
+//! | `Rejected` | Return the error |
+//! | `Unauthenticated` | Log in again and retry, but only once |
+//! | `NotDone` | Retry at the next member |
+//! | `Lost` | Retry at the next member if the caller's [`Repeat`] allows it, because the request may have been applied |
+//!
+//! A hung member would never fail an attempt. So each attempt races against [`Client::switch_when_unhealthy`], which
+//! probes the member and stays pending while it is healthy. If that wins, the attempt is *abandoned* and counts as
+//! `Lost`.
+//!
 //! *Invariants*: a write is applied at most once. All attempts carry the same idempotency key, which Conclave
 //! deduplicates. With other servers, a write whose connection is lost returns [`Error::Unknown`] and is not retried.
 //!
@@ -42,10 +55,12 @@ const SEND_QUEUE_CAPACITY: usize = 64;
 pub(crate) enum Repeat {
     /// The request is read-only or idempotent.
     Yes,
-    /// Always, but with an idempotency key, so that on Conclave a delayed attempt cannot undo a later write.
-    Deduplicated,
-    /// Only if the server deduplicates requests.
-    IfRemembered,
+    /// Like `Yes`, and sends an idempotency key, so that on Conclave a delayed attempt cannot undo a later write.
+    YesWithKey,
+    /// The request must not be applied twice. It has an idempotency key, and is retried only if the server honours
+    /// that.
+    IfDeduplicated,
+    /// The call fails with [`Error::Unknown`].
     No,
 }
 
@@ -80,7 +95,8 @@ impl Client {
         self.call_noting_retry(path, repeat, message, until, &mut false).await
     }
 
-    /// Makes a unary call with retries. Sets `retried` if an attempt was abandoned, which may still reach a member.
+    /// Makes a unary call with retries. Sets `retried` if it goes on after a `Lost` or `NotDone` attempt. The caller
+    /// must then assume that the earlier attempt was applied too, or still will be.
     pub(crate) async fn call_noting_retry<T, R>(
         &self,
         path: &'static str,
@@ -95,7 +111,7 @@ impl Client {
     {
         self.namespace.add_to(&mut message);
         let idempotency_key: [u8; 16] = rand::random();
-        let idempotency_key = matches!(repeat, Repeat::IfRemembered | Repeat::Deduplicated)
+        let idempotency_key = matches!(repeat, Repeat::IfDeduplicated | Repeat::YesWithKey)
             .then(|| BinaryMetadataValue::from_bytes(&idempotency_key));
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
@@ -106,9 +122,10 @@ impl Client {
                 request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
             }
 
-            // Leave an unhealthy member in the middle of an attempt only if the request may be sent again.
+            // A request that must not be sent again keeps waiting, even for an unhealthy member, because only that
+            // member's response can tell its outcome. In that case `abandon` never completes.
             let abandon = async {
-                self.failover(&link).await;
+                self.switch_when_unhealthy(&link).await;
                 if !Box::pin(self.may_repeat(repeat, until)).await {
                     std::future::pending::<()>().await;
                 }
@@ -150,8 +167,9 @@ impl Client {
     }
 
     fn switch_member_after_timeout(&self, link: &Link) {
-        // The deadline may have been too short to probe the member's health, and a new connection starts with a probe.
-        // With a single endpoint, there is nothing to switch to.
+        // The member may be hung, and a short deadline passes before the first probe could show that. Dropping the
+        // connection moves later calls to the next member, and this one is probed before it is used again. With a
+        // single endpoint, there is nothing to switch to.
         if self.shared.endpoints.len() > 1 {
             self.disconnect(link);
         }
@@ -159,8 +177,8 @@ impl Client {
 
     async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
         match repeat {
-            Repeat::Yes | Repeat::Deduplicated => true,
-            Repeat::IfRemembered => self.deduplicates(until).await || mutant_resends_writes(),
+            Repeat::Yes | Repeat::YesWithKey => true,
+            Repeat::IfDeduplicated => self.deduplicates(until).await || mutant_resends_writes(),
             Repeat::No => false,
         }
     }
@@ -179,13 +197,15 @@ impl Client {
         request
     }
 
-    /// Returns whether the servers deduplicate writes. Queried lazily, when a write may need a retry.
+    /// Returns whether the servers deduplicate writes. They are asked when a write first needs a retry, and the answer
+    /// is cached. If no member answers by `until`, this returns false and caches nothing.
     async fn deduplicates(&self, until: Instant) -> bool {
         if let Some(known) = self.shared.deduplicates.get() {
             return *known;
         }
 
         // Only Conclave deduplicates, and only Conclave has the method `Admin/Info`.
+        // The first eight retries are quick. The pauses never run out, so only an answer or the deadline ends the loop.
         let pauses = [FIRST_PAUSE; 8].into_iter().chain(std::iter::repeat(MAX_PAUSE));
         for pause in pauses {
             let Ok(link) = self.link(until).await else { return false };
@@ -194,7 +214,7 @@ impl Client {
                 "/conclave.admin.v1.Admin/Info",
                 self.request(InfoRequest {}),
             );
-            match timeout_at(until, attempt(info, self.failover(&link))).await {
+            match timeout_at(until, attempt(info, self.switch_when_unhealthy(&link))).await {
                 Err(_) => return false,
                 Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::Lost | AttemptOutcome::NotDone) => {
                     self.switch_member(&link, &status);
@@ -250,7 +270,7 @@ impl Client {
             Err(status) if classify(&status) == AttemptOutcome::Rejected => {
                 Err(Error::Login(status.message().to_owned()))
             }
-            // Another endpoint may answer.
+            // The caller fills in the endpoint, and tries the next one.
             Err(status) => Err(Error::Unreachable { endpoint: String::new(), why: status.message().to_owned() }),
         }
     }
@@ -264,8 +284,11 @@ pub(crate) fn messages<T>(first: T) -> (ReceiverStream<T>, mpsc::Sender<T>) {
 }
 
 impl Client {
-    /// Opens a stream on a reachable member that has a leader. For each attempt, `begin` creates the request stream and
-    /// a companion value, typically the stream's sender. The successful attempt's companion is returned.
+    /// Opens a stream on a reachable member that has a leader.
+    ///
+    /// Each attempt consumes its request stream, so `begin` is called for each. It returns the requests, and the sender
+    /// that adds to them, or `()` if there is none. The result has the responses, sender and link of the attempt that
+    /// succeeded.
     pub(crate) async fn stream<M, K, R>(
         &self,
         path: &'static str,
@@ -278,13 +301,13 @@ impl Client {
         let until = Instant::now() + self.options().deadline;
         loop {
             let link = self.link(until).await?;
-            let (messages, companion) = begin();
-            let status =
-                match timeout_at(until, attempt(self.stream_at(&link, path, messages), self.failover(&link))).await {
-                    Err(_) => return Err(Error::Deadline),
-                    Ok(Ok(responses)) => return Ok((responses, companion, link)),
-                    Ok(Err(status)) => status,
-                };
+            let (messages, sender) = begin();
+            let opening = self.stream_at(&link, path, messages);
+            let status = match timeout_at(until, attempt(opening, self.switch_when_unhealthy(&link))).await {
+                Err(_) => return Err(Error::Deadline),
+                Ok(Ok(responses)) => return Ok((responses, sender, link)),
+                Ok(Err(status)) => status,
+            };
 
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
@@ -370,6 +393,8 @@ pub(crate) enum AttemptOutcome {
     Lost,
 }
 
+/// Decides what a failure means for the request. The order of the arms matters: several failures that are known to have
+/// had no effect also have the code `Unavailable`, which otherwise leaves the outcome open.
 pub(crate) fn classify(status: &Status) -> AttemptOutcome {
     match (status.code(), status.message()) {
         (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old") => {
@@ -388,7 +413,8 @@ pub(crate) fn classify(status: &Status) -> AttemptOutcome {
 
 /// Returns whether the status is a transport failure rather than a server response.
 pub(crate) fn is_broken(status: &Status) -> bool {
-    // Only a status that was made from a local error has a source.
+    // Only a status that was made from a local error has a source. tonic uses `OutOfRange` for a message that is too
+    // large, which is no fault of the connection.
     status.source().is_some() && status.code() != Code::OutOfRange
 }
 

@@ -70,7 +70,8 @@ impl TransportOptions {
 
     /// Completes when the member at index `current` is unhealthy and another is healthy, and returns the other's index.
     ///
-    /// Run it beside a request on `channel` that is safe to repeat.
+    /// Run it beside a request on `channel` that is safe to repeat. It never completes while the member stays healthy,
+    /// and it changes nothing: the caller must switch to the returned endpoint.
     pub async fn failover(&self, endpoints: &[Endpoint], current: usize, channel: &Channel) -> usize {
         if endpoints.len() < 2 {
             return pending().await;
@@ -108,7 +109,9 @@ impl TransportOptions {
                 });
             }
 
-            // A failure to connect ranks as `None`, below every health.
+            // Wait for an attempt to end, or for the head start to pass (`Err`). A healthy member is returned at once,
+            // and any other outcome is kept if it is the best so far. A failure to connect ranks as `None`, below every
+            // health.
             let rank = |outcome: &Result<Candidate, Error>| outcome.as_ref().ok().map(|found| found.health);
             match timeout(STAGGER, attempts.join_next()).await {
                 Ok(Some(Ok(outcome))) if rank(&outcome) == Some(Health::Healthy) => return outcome,

@@ -130,7 +130,7 @@ impl Client {
     }
 
     async fn put_request(&self, request: PutRequest) -> Result<i64, Error> {
-        let response: PutResponse = self.call("/etcdserverpb.KV/Put", Repeat::IfRemembered, request).await?;
+        let response: PutResponse = self.call("/etcdserverpb.KV/Put", Repeat::IfDeduplicated, request).await?;
         Ok(response.header.unwrap_or_default().revision)
     }
 
@@ -141,7 +141,7 @@ impl Client {
     pub async fn delete(&self, keys: &Keys) -> Result<i64, Error> {
         let request = DeleteRangeRequest { key: keys.key.clone(), range_end: keys.end.clone(), ..Default::default() };
         let response: DeleteRangeResponse =
-            self.call("/etcdserverpb.KV/DeleteRange", Repeat::IfRemembered, request).await?;
+            self.call("/etcdserverpb.KV/DeleteRange", Repeat::IfDeduplicated, request).await?;
         Ok(response.deleted)
     }
 
@@ -163,7 +163,7 @@ impl Client {
     /// # Errors
     /// Same as [`Client::put`].
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
-        self.call("/etcdserverpb.KV/Txn", Repeat::IfRemembered, request).await
+        self.call("/etcdserverpb.KV/Txn", Repeat::IfDeduplicated, request).await
     }
 }
 

@@ -44,7 +44,9 @@ impl Latch {
         let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
         match self.parts.saturating_sub(txn::counted(&response)) {
             0 => {
-                // The count includes nested latches. Reading at its revision keeps concurrent parts from both seeing 0.
+                // The count may be too high, because it includes the parts of nested latches. Before reporting 0, read
+                // the keys and count exactly. The read is at the revision of this write: at a later one, two parts that
+                // finish together could both report 0.
                 let all = Get::range(self.keys()).at_revision(response.header.unwrap_or_default().revision);
                 match self.client.range(all.into()).await {
                     Err(Error::Compacted) => Ok(self.remaining(&self.client.list(&self.keys()).await?.kvs)),
@@ -65,7 +67,9 @@ impl Latch {
         done.until(|done: &Listing| (self.remaining(&done.kvs) == 0).then_some(())).await
     }
 
-    /// Keys without the marker count as parts, because older clients and other tools do not write it.
+    /// Returns how many parts are not done. A key belongs to a nested latch if the part that its value names is not the
+    /// whole rest of the key after `NAME/`. A value without [`PART`] counts, because older clients and other tools omit
+    /// it.
     fn remaining(&self, kvs: &[KeyValue]) -> usize {
         let is_own = |kv: &&KeyValue| {
             kv.value.strip_prefix(PART.as_bytes()).is_none_or(|part| kv.key.get(self.name.len() + 1..) == Some(part))

@@ -249,8 +249,8 @@ impl Client {
         self.shared.current_index.store(index, Relaxed);
         let link = Link { channel, index };
 
-        // `None` means that the member failed during the login, and the client has switched to another.
-        let why = match store::before(self.failover(&link), self.log_in(&link.channel)).await {
+        // `before` cancels the login and returns `None` if the client switches to another member first.
+        let why = match store::before(self.switch_when_unhealthy(&link), self.log_in(&link.channel)).await {
             Some(Ok(())) => {
                 *locked(&self.shared.channels[index]) = Some(link.channel.clone());
                 return Ok(link);
@@ -263,8 +263,11 @@ impl Client {
         Err(Error::Unreachable { endpoint: self.endpoint(index).to_owned(), why })
     }
 
-    /// Completes when the link's member has failed and the client has switched to a healthy one.
-    pub(crate) async fn failover(&self, link: &Link) {
+    /// Probes the link's member until it is unhealthy and another is healthy, and then switches the client to the
+    /// other.
+    ///
+    /// This may never complete, so race it against a request on `link`.
+    pub(crate) async fn switch_when_unhealthy(&self, link: &Link) {
         let next = self.options().links.failover(&self.shared.endpoints, link.index, &link.channel).await;
         *locked(&self.shared.channels[link.index]) = None;
         // If another call has switched already, its choice stands.

@@ -168,8 +168,9 @@ pub struct Guard {
     events: Events,
     /// The event that granted the lock.
     grant: LockEvent,
-    /// Fenced writes with an unknown outcome. If any exist, they may precede the release in the log, so the lock passes
-    /// on only after the release commits.
+    /// The number of writes under this lock whose outcome is unknown. If it is 0 at the release, the member may grant
+    /// the lock to the next waiter before the release commits. Otherwise the member waits for the commit, because such
+    /// a write could still be applied until then.
     unresolved_writes: AtomicUsize,
 }
 
@@ -265,7 +266,9 @@ impl Guard {
     }
 
     fn send_release(&self) {
-        self.session.locks().release(self.id, self.unresolved_writes.load(Relaxed) == 0);
+        let mut locks = self.session.locks();
+        let writes_completed = self.unresolved_writes.load(Relaxed) == 0;
+        locks.release(self.id, writes_completed);
     }
 
     /// Releases the lock.

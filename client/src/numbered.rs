@@ -31,7 +31,7 @@ impl Client {
         let lease = session.map_or(0, Session::id);
         let request = PutNumberedRequest { prefix: prefix.into(), value: value.into(), lease };
         let path = "/conclave.v1.KV/PutNumbered";
-        match self.call::<_, PutNumberedResponse>(path, Repeat::IfRemembered, request.clone()).await {
+        match self.call::<_, PutNumberedResponse>(path, Repeat::IfDeduplicated, request.clone()).await {
             Ok(response) => Ok(response.key),
             Err(Error::Refused { code: Code::Unimplemented, .. }) => self.etcd_fallback(request).await,
             Err(error) => Err(error),
@@ -45,6 +45,7 @@ impl Client {
         // `:` follows the digits in ASCII.
         let end = Bytes::from([&prefix[..], b":"].concat());
         loop {
+            // The new number must exceed both the store's revision and the highest number in use.
             let last = RangeRequest {
                 key: numbered(0),
                 range_end: end.clone(),

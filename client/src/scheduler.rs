@@ -125,7 +125,9 @@ impl Scheduler {
             // If a run is due, record its start before returning it.
             if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
                 if !office.is_protected() {
-                    // The run would be stopped at once, and its scheduled time used up.
+                    // This process may have lost the office. A run would be cancelled at once, and would not be
+                    // repeated, so wait instead. `step` rereads the assigner's keys, and revokes the office if it was
+                    // lost.
                     let (_, revision) = self.member.step().await?;
                     prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
                     continue;
@@ -145,6 +147,7 @@ impl Scheduler {
             let (moves, revision) = self.member.step().await?;
             let next_ms = self.schedule.after(now_s).map_or(u64::MAX, |next_s| next_s.unsigned_abs() * 1_000);
             let remaining_ms = next_ms.saturating_sub(prefix.store.wall_ms()).min(POLL_INTERVAL_MS);
+            // A revoked office is released only by the next call on `member`, so do not sleep before that.
             if moves.revoked.is_empty() {
                 prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(remaining_ms)).await?;
             }

@@ -94,7 +94,7 @@ impl Txn {
         } else if requests().any(returns_values) {
             Repeat::No
         } else {
-            Repeat::IfRemembered
+            Repeat::IfDeduplicated
         };
 
         let response: TxnResponse = self.client.call("/etcdserverpb.KV/Txn", repeat, self.request).await?;

@@ -1,4 +1,8 @@
 //! Watches that survive reconnections and deliver each change exactly once.
+//!
+//! When a stream ends, the watcher opens another at the first revision that it has not delivered. That is correct only
+//! if the cluster was not restored or replaced in between. So the watcher remembers its last event, and checks with one
+//! read that the cluster still has it before it uses the new stream (`continuity`).
 
 mod continuity;
 
@@ -163,7 +167,8 @@ impl Watcher {
                 let observed = self.observed.get_or_insert_default();
                 observed.record(&response, self.next_revision, self.keys_only);
                 if !self.options.filters.is_empty() {
-                    // An event that the filter hid may have changed the same key since.
+                    // The check after a reconnect expects the key to be as the last event left it. With a filter, a
+                    // hidden event may change the key, so only the cluster ID and the revision can be checked.
                     observed.forget_event();
                 }
             }

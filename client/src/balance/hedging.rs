@@ -70,7 +70,17 @@ impl HedgeDelay {
     }
 }
 
-/// Microseconds below 16 have a bucket each; above, each doubling has sixteen. An hour is in bucket 458.
+/// Returns a latency's bucket. Buckets come in groups of 16: `doublings` selects the group, and `step` the bucket in
+/// it.
+///
+/// | `doublings` | Microseconds | Width of a bucket |
+/// |---|---|---|
+/// | 0 | 0 to 15 | 1 |
+/// | 1 | 16 to 31 | 1 |
+/// | 2 | 32 to 63 | 2 |
+/// | 3 | 64 to 127 | 4 |
+///
+/// An hour is in bucket 458.
 fn bucket(time: Duration) -> usize {
     let micros = time.as_micros() as u64;
     let doublings = u64::from((micros / STEPS).checked_ilog2().map_or(0, |log| log + 1));

@@ -37,6 +37,9 @@ impl CumulativeWeights {
         if remaining == 0 {
             return None;
         }
+
+        // Draw as if the skipped ranges were cut out, then shift the number past each of them that it reaches. With the
+        // ranges 0..2, 2..5 and 5..6 and the second one skipped, the number is below 3, and a 2 becomes 5.
         let mut drawn = rng.random_range(0..remaining);
         for index in without {
             if drawn >= self.start(*index) {

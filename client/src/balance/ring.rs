@@ -34,12 +34,19 @@ impl Ring {
     /// Returns a predicate for instances below 1 + ε times their share of calls, including this call. At least one
     /// always qualifies, because the limits sum to more than the total.
     fn has_capacity(&self, members: &[Member]) -> impl Fn(&Member) -> bool + use<> {
+        // Without a bound, `max` is infinite, so the totals are not needed.
         let counted = if self.epsilon.is_some() { members } else { &[] };
-        let open = counted.iter().filter(|member| member.effective_weight() > 0);
-        let (calls, weight) = open
-            .fold((1, 0), |(calls, weight), member| (calls + member.in_flight(), weight + member.effective_weight()));
+        // The count starts with the call that is being placed.
+        let mut calls = 1_u64;
+        let mut weight = 0_u64;
+        for member in counted.iter().filter(|member| member.effective_weight() > 0) {
+            calls += member.in_flight();
+            weight += member.effective_weight();
+        }
+
         let max = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
-        // Cross-multiply, because rounding a quotient up would admit one call too many.
+        // A member's limit is `max * effective_weight / weight`. Cross-multiply, because rounding that quotient up
+        // would admit one call too many.
         move |member| ((member.in_flight() * weight) as f64) < max * member.effective_weight() as f64
     }
 }

@@ -24,8 +24,9 @@ impl Chooser for SmoothWeighted {
         let old_total = total(former);
         let new_total = total(members);
 
-        // Rescale credit to the new total weight. Otherwise, after a heavy instance left, others would wait for as many
-        // calls as it used to get.
+        // An instance keeps its credit, unless it is new or was not eligible. Credits are of the order of the total
+        // weight, so they are rescaled to the new total. Otherwise, after a heavy instance left, a light one could need
+        // many calls to earn back a large negative credit.
         let scaled = |credit: i64| (i128::from(credit) * i128::from(new_total) / i128::from(old_total.max(1))) as i64;
         let kept = |member: &Member| {
             let index = find(former, member.id()).filter(|index| former[*index].effective_weight() > 0)?;
@@ -34,10 +35,9 @@ impl Chooser for SmoothWeighted {
         let mut credits = members.iter().map(|member| kept(member).unwrap_or(0)).collect::<Vec<_>>();
 
         // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
-        let open = members.iter().filter(|member| member.effective_weight() > 0).count() as i64;
-        let sum =
-            credits.iter().zip(members).filter(|(_, member)| member.effective_weight() > 0).map(|(credit, _)| credit);
-        let surplus = sum.sum::<i64>() / open.max(1);
+        let eligible_count = members.iter().filter(|member| member.effective_weight() > 0).count() as i64;
+        let eligible = credits.iter().zip(members).filter(|(_, member)| member.effective_weight() > 0);
+        let surplus = eligible.map(|(credit, _)| credit).sum::<i64>() / eligible_count.max(1);
         credits.iter_mut().for_each(|credit| *credit -= surplus);
         self.credits = credits;
 

@@ -7,6 +7,11 @@
 //! | `void/LEASE` | Nothing. Writing it makes the lease's claims that are still in flight fail |
 //!
 //! The outcome of a finished operation is kept under its ID in [`IdempotencyKeys`].
+//!
+//! A process *claims* an operation by creating `runs/ID`, and releases it by deleting that key. If the caller gives up
+//! before the claim has a response, the request may still be applied later. The operation would then have an owner that
+//! does not run it. To prevent that, each claim requires that `void/LEASE` was not written since its read, and a caller
+//! that gives up writes that key.
 
 use conclave_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use serde::{Serialize, de::DeserializeOwned};
@@ -61,8 +66,7 @@ pub(super) struct Entry {
     pub(super) token: i64,
     /// The claim has succeeded or may still succeed, and has not been released.
     needs_release: bool,
-    /// The write to `void/LEASE`, while the claim request has no response. If that request were applied after the
-    /// drop, it would block the operation with no task running it.
+    /// The write to `void/LEASE`. Empty once the claim request has a response.
     cancel_claim: Vec<RequestOp>,
 }
 
@@ -129,6 +133,7 @@ impl Journal {
             needs_release: true,
             cancel_claim,
         };
+        // `None` means that a condition failed, so there is nothing to release.
         let claimed_at = prefix.write(conditions, writes).await?;
         entry.needs_release = claimed_at.is_some();
         entry.cancel_claim.clear();

@@ -172,6 +172,8 @@ impl Saga {
             let outcome = self.attempt_step(session, &entry, &mut record, step).await?;
             let is_undoing = record.failure.is_some();
             record.attempts = 0;
+            // `outcome` is `None` if the step failed for good. Going forward, that starts the rollback. During the
+            // rollback, it blocks the saga until a recovery tries again.
             match outcome {
                 Some(_) if is_undoing => record.to_undo = step,
                 Some(output) => record.outputs.push(output),
@@ -229,7 +231,8 @@ impl Saga {
 
             // The attempt is cancelled at its timeout, or as soon as another process may have taken over the saga.
             let attempt = before(store.pause(millis(self.options.patience)), attempt);
-            let (reason, is_final) = match before(session.unprotected(), attempt).await.ok_or(Error::SessionLost)? {
+            let Some(outcome) = before(session.unprotected(), attempt).await else { return Err(Error::SessionLost) };
+            let (reason, is_final) = match outcome {
                 Some(Ok(output)) if encode(&output).len() <= MAX_OUTPUT_BYTES => return Ok(Some(output)),
                 Some(Ok(_)) => (format!("its output has more than {MAX_OUTPUT_BYTES} bytes"), true),
                 Some(Err(StepError::Final(reason))) => (reason, true),

@@ -99,8 +99,12 @@ impl<T: DeserializeOwned> Reader<T> {
         Ok(Version { value: Arc::new(value), revision, seen: revision })
     }
 
-    /// Chooses the staged value if it applies, or else the main value. Falls back to the previous value if neither is
-    /// valid.
+    /// Returns the state that follows `former`. The instance uses the first of these that exists and is valid:
+    ///
+    /// 1. `next`, if the rollout includes this instance.
+    /// 2. `value`.
+    /// 3. `last`, if the instance has been using a staged value or the default.
+    /// 4. The value that it has been using.
     pub(super) fn choose(&self, listing: &Listing, former: &Chosen<T>) -> Chosen<T> {
         let next = self.find(listing, "next");
         let value = self.find(listing, "value");
@@ -109,8 +113,7 @@ impl<T: DeserializeOwned> Reader<T> {
         let staged = next.map(|_| self.percent(listing, &mut rejection));
 
         let is_in_rollout = f64::from(staged.unwrap_or(0)) / 100.0 > self.rollout_position;
-        // If `value` is unusable, the instance keeps its previous value. It needs `last` only if that value was staged,
-        // or is the default, whose revision is 0.
+        // Only the default has revision 0.
         let needs_fallback = former.is_staged || former.current.revision == 0;
         let staged_value = if is_in_rollout { next } else { None };
         let fallback = if needs_fallback { last } else { None };
@@ -132,6 +135,7 @@ impl<T: DeserializeOwned> Reader<T> {
             first_valid.unwrap_or_else(|| (former.current.clone(), former.text.clone(), former.is_staged));
         current.seen = last_write_revision(listing);
 
+        // A missing `value` is normal for a configuration that was never written. Otherwise it is reported.
         let had_value = last.is_some() || former.current.revision > 0;
         if value.is_none() && had_value {
             let deleted = Error::Rejected { revision: listing.revision, why: "it was deleted".to_owned() };

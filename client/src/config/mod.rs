@@ -269,9 +269,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     async fn replace(&self, text: Bytes, seen: &Version<T>) -> Result<i64, Error> {
         let Shared { client, name, versions, cache, .. } = &*self.shared;
         let Keys { key, end: range_end } = history::keys(name);
-        let names = client.range(RangeRequest { key, range_end, keys_only: true, ..Default::default() }).await?;
-        // If the cache is stale, the transaction's comparison fails.
-        let history_writes = history::keep(name, &names.kvs, &cache.list(), *versions);
+        let saved = client.range(RangeRequest { key, range_end, keys_only: true, ..Default::default() }).await?;
+        // The old value is taken from the cache. If the cache is stale, the comparison in `change` fails.
+        let history_writes = history::save_and_trim(name, &saved.kvs, &cache.list(), *versions);
         let keys = [("value", Some(text.clone())), ("last", Some(text)), ("next", None), ("percent", None)];
         self.change(history_writes, keys, seen).await
     }
@@ -303,7 +303,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
             Err(error) => tracing::debug!(%error, "written configuration is not visible yet"),
         }
 
-        // An attempt whose response was lost may already have applied the change.
+        // A failed comparison need not be a conflict. If a response was lost, the retry fails because of this call's
+        // own first attempt. So the change counts as applied if all keys already have the wanted contents.
         let is_applied = |(key, text): &(&str, Option<Bytes>)| {
             let found = choice::find(name, &stored, key);
             found.map(|kv| &kv.value) == text.as_ref()

@@ -119,7 +119,7 @@ fn promoting_a_staged_value_is_not_a_change() {
 fn keep(kept: &mut BTreeMap<String, String>, now: &Listing, versions: usize) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let names = kept.keys().map(|key| KeyValue { key: key.clone().into(), ..Default::default() }).collect::<Vec<_>>();
-    let ops = history::keep("c", &names, now, versions);
+    let ops = history::save_and_trim("c", &names, now, versions);
     let puts = ops.iter().filter(|op| matches!(op.request, Some(Request::RequestPut(_)))).count();
     for op in ops {
         match op.request.unwrap() {

@@ -1,6 +1,13 @@
 //! A worker of an assigner. There is no leader: any worker that sees an outdated plan writes the next one. A worker
 //! takes a planned shard once the previous owner has released it or left.
 //!
+//! Each live worker has a key `worker/ID`. `plan` says which worker should own each shard, and `owner/SHARD` which one
+//! does. The revision of that key is the owner's fencing token. A shard moves in three steps:
+//!
+//! 1. The old owner *revokes* it, which tells the application to finish with it.
+//! 2. When the application calls again, the old owner *releases* it by deleting the owner key.
+//! 3. The new owner *acquires* it by writing that key.
+//!
 //! *Invariants*: a shard stops being protected before its release is sent. Its token is never used again, because that
 //! request may still arrive.
 
@@ -149,6 +156,7 @@ impl Member {
             self.released_tokens.insert(shard, token);
             txn::delete(Keys::one(key()))
         } else if is_planned && !view.workers.contains_key(owner) {
+            // The shard has no owner, or its owner has left.
             txn::put_on(self.lease.id(), key(), self.id.clone())
         } else {
             return None;

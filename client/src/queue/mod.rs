@@ -232,7 +232,9 @@ impl Queue {
             return Err(Error::Full { most: self.options.max_jobs });
         }
 
-        // Tolerate as many concurrent batches as fit, so that producers conflict only when the queue is nearly full.
+        // Other producers may have added jobs since the count. Each of their batches raises the version of `batches` by
+        // one, and adds at most `MAX_BATCH` jobs. The condition allows as many full batches as fit in the room that is
+        // left, so producers conflict only when the queue is nearly full.
         conditions.push(txn::written_at_most(prefix.key("batches"), batch + room_left / MAX_BATCH as i64));
         writes.push(txn::put(prefix.key("batches"), ""));
         Ok(prefix.write(conditions, writes).await?.map(|_| ids))

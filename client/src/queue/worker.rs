@@ -108,8 +108,9 @@ impl Worker {
         let Queue { prefix, options } = &self.queue;
         let lease = self.lease.id();
         let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
-        // A job that crashes its worker fails the whole batch, so last attempts run alone, unless they are also the first.
-        // The batch ends before such a job, or holds only that job if it is at the front.
+        // A job that crashes its worker costs every job in the batch an attempt. To keep that from turning the others
+        // into dead letters, a job's last attempt runs alone: the batch ends before such a job, or holds only that job
+        // if it is at the front. First attempts are exempt, or a queue with `max_attempts` of 1 could never batch.
         let attempts_before_last = options.max_attempts.max(2) - 1;
         if let Some(position) = records.iter().position(|record| record.attempts >= attempts_before_last) {
             records.truncate(position.max(1));
@@ -148,6 +149,7 @@ impl Worker {
         ];
         let ([due, next_delayed, ready, mut claimed, mut workers], revision) = prefix.read(reads).await?;
 
+        // The worker may sleep until the next delay or claim expires, but not at all if a job is ready or gets moved.
         let mut idle = IdlePeriod { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
         if let Some(kv) = next_delayed.kvs.first() {
             idle.shorten_to(due_time_ms(prefix, kv)?.saturating_sub(prefix.store.wall_ms()));

@@ -48,7 +48,8 @@ impl Discovery {
         for kv in self.cache.list().kvs {
             let id = String::from_utf8_lossy(&kv.key[self.prefix_len..]).into_owned();
             match Record::decode(&kv.value) {
-                // A slash that is not part of the address marks the key of a nested service.
+                // Skip the instances of a nested service: for `web`, the key `web/admin/host:80` belongs to
+                // `web/admin`. An ID that equals the record's address, such as `http://host:80`, may contain slashes.
                 record if id.contains('/') && !record.as_ref().is_ok_and(|record| record.address == id) => {}
                 Ok(record) => found.push(DiscoveredInstance { id, record }),
                 Err(why) => rejected.push(RejectedRecord { id, why }),

@@ -101,7 +101,7 @@ pub(super) async fn begin(
     };
     let (stream, link) = loop {
         let link = task.client.link(until).await?;
-        let status = match timeout_at(until, attempt(task.open(&link), client.failover(&link))).await {
+        let status = match timeout_at(until, attempt(task.open(&link), client.switch_when_unhealthy(&link))).await {
             Err(_) => return Err(Error::Deadline),
             Ok(Ok(Some(stream))) => break (stream, link),
             Ok(Ok(None)) => return Err(Error::SessionLost),
@@ -231,6 +231,8 @@ impl KeepAliveTask {
     /// Sends heartbeats until the session or stream ends.
     async fn send_heartbeats(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> StreamEnd {
         let grace = self.options.grace;
+        // `max_silence` is how long the stream may go without a response. It includes the interval before a heartbeat.
+        // With the default grace of 600 ms, a session sends a heartbeat every 200 ms, and waits 1 s for its response.
         let (interval, max_silence) = if self.is_lease {
             // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
             (grace / 6, grace / 2 + Duration::from_millis(600))
@@ -300,7 +302,8 @@ impl KeepAliveTask {
                 Ok(Err(status)) => self.client.switch_member(&link, &status),
                 Err(_) => {
                     self.client.disconnect(&link);
-                    // The members may only be slow, or the table large.
+                    // The members may only be slow, or the session may have many locks to resume. Double the timeout,
+                    // up to a third of the TTL, but never shorten it.
                     attempt_timeout = attempt_timeout.max((attempt_timeout * 2).min(self.options.ttl / 3));
                 }
             }

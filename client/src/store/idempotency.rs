@@ -40,7 +40,10 @@ impl IdempotencyKeys<'_> {
             return Ok(());
         }
         let deletions = expired.kvs.iter().map(|kv| {
-            let key = self.key(self.0.suffix(kv).split_once('/').unwrap_or_default().1);
+            // Delete `forget/TIME/KEY` and `key/KEY` together. If another writer has already done so, the key may be in
+            // use again, so nothing is deleted.
+            let (_time, name) = self.0.suffix(kv).split_once('/').unwrap_or_default();
+            let key = self.key(name);
             txn::replace_if_unchanged(kv, vec![txn::delete(Keys::one(key))])
         });
         self.0.write_each(deletions.collect()).await.map(drop)

@@ -2,6 +2,14 @@
 //!
 //! A *declared* recipe, such as a queue, is recognized by its key `NAME/about`. An *undeclared* one, such as a counter,
 //! has no such key. Its name is checked on first use, and less strictly.
+//!
+//! For example, if the queue `app/jobs` exists:
+//!
+//! | New name | Declared recipe | Undeclared recipe |
+//! |---|---|---|
+//! | `app` | Rejected | Rejected, unless the name is its only key |
+//! | `app/jobs/ready` | Rejected | Rejected, because `ready` is one of the [`SECTIONS`] |
+//! | `app/jobs/paused` | Rejected | Allowed |
 
 use serde::de::IgnoredAny;
 
@@ -101,7 +109,8 @@ impl KeyPrefix {
         Ok(conditions)
     }
 
-    /// Returns the conditions under which the name is still free of overlaps.
+    /// Checks the name of a recipe that is being declared. The caller must add the returned conditions to its write, so
+    /// that two overlapping names cannot be declared concurrently.
     pub(super) async fn check_nesting(&self) -> Result<Vec<Compare>, Error> {
         let mut conditions = self.check_ancestors(Overlap::Always).await?;
         conditions.push(self.check_descendants().await?);

@@ -151,7 +151,8 @@ impl Consumer {
                 continue;
             }
 
-            // Take the next owned partition that has unread records. The subtraction wraps, which makes it a rotation.
+            // Of the owned partitions with unread records, take the first at or after `next_partition`. For lower
+            // numbers the subtraction wraps to a large value, so they come last: from 2, the order is 2, 3, 0, 1.
             let progress = topic.progress(&self.group).await?;
             let own = self.member.shards().filter_map(|shard| Some((shard, progress.get(shard.number() as usize)?)));
             let behind = own.filter(|(_, position)| position.next_offset() < position.kept.end);

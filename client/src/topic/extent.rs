@@ -1,4 +1,7 @@
 //! Tracks a partition's offsets in *segments*, which retention drops whole without reading records. Performs no I/O.
+//!
+//! A segment is the count, size and start time of a run of consecutive records. New records join the last segment while
+//! it is *open*, which it is until it reaches 1/16 of a retention limit.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -32,10 +35,14 @@ impl Extent {
     /// Applies retention and appends records. New records are kept even if they alone exceed a limit.
     pub(super) fn grow(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
         let age_ms = |segment: &Segment| now_ms.saturating_sub(segment.began_ms);
+
+        // Drop the oldest segments until the new records fit and no segment has expired.
         while let Some(oldest) = self.segments.front() {
             let fits = self.sum(|segment| segment.records).saturating_add(records) <= limits.keep_records
                 && self.sum(|segment| segment.bytes).saturating_add(bytes) <= limits.keep_bytes;
-            if fits && age_ms(oldest) <= limits.keep_ms.saturating_add(limits.keep_ms / SEGMENTS) {
+            // A segment's newest record can be younger than the segment by as long as a segment stays open.
+            let max_age_ms = limits.keep_ms.saturating_add(limits.keep_ms / SEGMENTS);
+            if fits && age_ms(oldest) <= max_age_ms {
                 break;
             }
             self.first = self.first.saturating_add(oldest.records);
@@ -52,6 +59,7 @@ impl Extent {
                 last.records += records;
                 last.bytes += bytes;
             }
+            // The caller only wanted to apply retention.
             _ if records == 0 => {}
             _ => self.segments.push_back(Segment { records, bytes, began_ms: now_ms }),
         }

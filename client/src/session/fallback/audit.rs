@@ -1,4 +1,10 @@
 //! Compares a stream's lock keys with the store, once a second while it has any.
+//!
+//! `context.keys` lists the keys that the stream's acquisitions use. The store can differ from it in two ways:
+//!
+//! - A listed key is gone, for example because another client deleted it. Its acquisition is reported as lost.
+//! - The session has a lock key that is not listed, because an earlier stream or a delayed write left it behind. It
+//!   would block other clients until the session ends, so a *sweep* deletes it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +28,8 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns only if the keys cannot be confirmed within `ttl`. Drops `first_sweep` after the first sweep.
+/// Audits until a request fails or a round takes longer than `ttl`, and never returns `Ok`. The error fails the stream.
+/// Dropping `first_sweep` wakes the tasks that wait for the keys of earlier streams to be deleted.
 pub(super) async fn run(
     context: Arc<Context>,
     ttl: Duration,
@@ -43,12 +50,14 @@ pub(super) async fn run(
     }
 }
 
+/// Turns sweeps on for as long as a write that was already sent may still arrive. At other times they are skipped.
 pub(super) fn expect_late_writes(context: &Context) {
     *locked(&context.sweep_until) = Instant::now() + MAX_WRITE_DELAY;
 }
 
 /// Returns an event for each holder or waiter whose key is gone.
 pub(super) async fn lost_keys(context: &Context) -> Result<Vec<LockEvent>, Error> {
+    // A token is the key's create revision. It is 0 while the key is being created or released, and may be absent.
     let expected: Vec<_> = locked(&context.keys).values().filter(|event| event.token != 0).cloned().collect();
     let mut lost = Vec::new();
     for batch in expected.chunks(MAX_BATCH) {
@@ -58,7 +67,9 @@ pub(super) async fn lost_keys(context: &Context) -> Result<Vec<LockEvent>, Error
         let keys = locked(&context.keys);
         for event in batch {
             let exists = found.iter().any(|kv| kv.key == event.key && kv.create_revision == event.token);
-            if !exists && keys.get(&event.key).is_some_and(|current| current.token == event.token) {
+            // The acquisition may have released its key during the read.
+            let is_still_expected = || keys.get(&event.key).is_some_and(|current| current.token == event.token);
+            if !exists && is_still_expected() {
                 lost.push(new_event(event.id, State::Lost));
             }
         }
@@ -76,7 +87,7 @@ async fn sweep(context: &Context) -> Result<(), Error> {
 
 /// Deletes those of `keys` that this stream or an earlier one left behind, and returns how many there were.
 ///
-/// The stream must already know all acquisitions that it resumes.
+/// Acquisitions that continue from an earlier stream must already be in `context.keys`, or their keys are deleted too.
 pub(super) async fn delete_unwanted(context: &Context, mut keys: Vec<Bytes>) -> Result<usize, Error> {
     keys.retain(|key| {
         creating_stream(key, context.session).is_some_and(|number| (1..=context.stream).contains(&number))
@@ -89,7 +100,8 @@ pub(super) async fn delete_unwanted(context: &Context, mut keys: Vec<Bytes>) -> 
     Ok(keys.len())
 }
 
-/// Returns the stream number in a key of the form `NAME/SESSION/PLACE[/shared]`.
+/// Returns the number of the stream that created a key `NAME/SESSION/PLACE[/shared]`, or `None` for any other key. A
+/// session numbers its streams from 1, and that number is in the upper bits of `PLACE`.
 fn creating_stream(key: &[u8], session: i64) -> Option<u64> {
     let key = String::from_utf8_lossy(key.strip_suffix(SHARED.as_bytes()).unwrap_or(key));
     let (_, place) = key.rsplit_once(&format!("/{session:x}/"))?;

@@ -51,7 +51,7 @@ struct Context {
     events: mpsc::UnboundedSender<LockEvent>,
 }
 
-/// Closes when a task has finished its deletions.
+/// Closes when a task has finished its deletions. Nothing is ever sent, so `changed()` waits for exactly that.
 type Done = watch::Receiver<()>;
 
 struct Acquisition {
@@ -185,7 +185,8 @@ impl Fallback {
         }
         locked(&self.context.keys).insert(key.clone(), request.last.clone().unwrap_or_default());
 
-        // A request that does not wait must not find the lock busy with a key that this session has released.
+        // Each release runs in its own task. A `try_lock` just after a release could overtake it, and find the lock
+        // busy with this session's old key. So it first waits for the releases in progress, and for the first sweep.
         let mut earlier_releases = Vec::new();
         if request.no_wait {
             let released = self.acquisitions.values().filter(|acquisition| acquisition.release_on_drop.is_none());
