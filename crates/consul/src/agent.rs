@@ -1,4 +1,7 @@
 //! Reads about the caller's own node.
+//!
+//! In Consul, the agent on the caller's machine answers these. Conclave has no agents, so it selects the catalog's
+//! instances on the node that it derives from the source address ([`Caller`]).
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,12 +39,15 @@ impl AgentRoute {
         let node = caller.node();
         let mut found = match self {
             Self::Service | Self::HealthById => catalog.find_instances(node, argument),
-            // All callers share their IDs, so their instances have no node by which to look them up.
+            // With `--consul-id-scope=cluster`, instances are stored without a node, so all services are searched.
             _ if node.is_empty() => {
                 catalog.services().iter().flat_map(|service| service.instances()).cloned().collect()
             }
             _ => catalog.on_node(node),
         };
+
+        // Omit records that clients wrote as plain keys, and the node's own record, which is stored as an instance too.
+        // Only the list of checks needs the latter, for the checks of the node itself.
         found.retain(|instance| instance.managed && !instance.is_node() && *instance.node == *node);
         match self {
             Self::HealthByName => found.retain(|instance| instance.service.eq_ignore_ascii_case(argument)),

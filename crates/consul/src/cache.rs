@@ -1,4 +1,7 @@
 //! Keeps recent replies about single services, so that a change is encoded once for all of its watchers.
+//!
+//! The catalog replaces a service's `Arc` on every change. A cached reply is therefore current exactly if it was made
+//! from the `Arc` that the query has found, and nothing needs to be invalidated.
 
 use std::{
     cell::RefCell,
@@ -33,7 +36,8 @@ struct Entry {
     /// The snapshot that `body` describes.
     snapshot: Weak<Service>,
     body: Bytes,
-    /// Responses in flight share one charge. An idle entry holds none, so the cache cannot crowd out other replies.
+    /// The body's reservation in the memory budget. The responses that are being sent own it together, and the last one
+    /// frees it. An idle entry thus reserves nothing, so the cache cannot crowd out other replies.
     charge: RefCell<Weak<Charge>>,
 }
 

@@ -1,5 +1,8 @@
 //! `catalog/register` and `catalog/deregister`. A request can change a node and several instances, so all of its writes
 //! are authorized and validated before the first is made.
+//!
+//! A node's *record* holds its address, metadata and checks. It is stored as an [`Instance`] of the hidden service
+//! [`NODES`].
 
 use std::sync::Arc;
 
@@ -23,6 +26,7 @@ impl Writer<'_> {
     pub(crate) async fn catalog_register(&self, catalog: &Catalog, mut request: Registration) -> Result<(), Error> {
         keep_known_spelling(catalog, &mut request);
         let stored = catalog.node_record(&request.node_name);
+        // `node` and `instance` are the records to write. `SkipNodeUpdate` protects only a node that already exists.
         let mut node = if request.skip_node_update && stored.is_some() { None } else { request.node.take() };
         let mut instance = request.take_instance(node.as_ref().or(stored.as_deref()))?;
         if node.is_none() && instance.is_none() && !request.skip_node_update {
@@ -30,6 +34,7 @@ impl Writer<'_> {
         }
 
         // A check whose node or instance is in the request is written with it. Any other is added to its stored owner.
+        // An empty service ID means that the check belongs to the node.
         let mut check_steps = Vec::new();
         for (service_id, check) in request.checks {
             let given = if service_id.is_empty() {
@@ -63,11 +68,16 @@ impl Writer<'_> {
             check_steps.push((owner, change));
         }
 
-        // An instance needs no record of its node. Omit a record that adds nothing, if writing it would fail.
+        // Clients send the node's address along with an instance, but the instance works without a node record. If the
+        // record cannot be written and has only that address, omit it instead of failing the request.
         if instance.is_some() && !self.can_write_nodes().await {
             node.take_if(|node| is_only_an_address(node));
         }
 
+        // The writes, in order:
+        // 1. The node's record, and the stored instances that use its address if that has changed.
+        // 2. The request's instance, and the checks of stored owners.
+        // 3. If the node was renamed, the removal of everything under its former name.
         let moved = node.iter().flat_map(|node| moved_with(catalog, node));
         let registered = node.iter().cloned().chain(moved).chain(instance.clone());
         let keep_other_checks = true;
@@ -75,6 +85,8 @@ impl Writer<'_> {
         let renamed = node.iter().flat_map(|node| under_former_name(catalog, node));
         let removals = renamed.map(|one| (one, Change::Deregister));
         self.apply_all(registrations.chain(check_steps).chain(removals).collect()).await?;
+
+        // Another service may have had an instance with the same ID on this node.
         match instance {
             Some(instance) => self.remove_replaced(catalog, &instance).await,
             None => Ok(()),

@@ -23,6 +23,9 @@ impl Consul {
     }
 
     /// Completes when a blocked query must fail, because this member would no longer hear of a change.
+    ///
+    /// That is when it has been out of contact with the leader for `CUT_OFF_AFTER`, or for `?max_stale` if that is
+    /// longer. For a query that accepts data of any age, this never completes.
     pub(crate) async fn leader_lost(&self, params: &Params) -> Error {
         if params.stale && params.max_stale.is_none() {
             return pending().await;

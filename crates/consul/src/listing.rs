@@ -93,7 +93,8 @@ impl Listing {
         self.services.iter().flat_map(|service| service.instances()).map(Arc::as_ref)
     }
 
-    /// The name of the node whose ID is the argument. Only the catalog's routes accept an ID, and a name comes first.
+    /// Returns the name of the node whose UUID is the argument, or `None` if the argument is to be used as a name. Only
+    /// `catalog/node` and `catalog/node-services` accept a UUID, and only if no node has it as its name.
     fn node_named_by_id(&self, list: List) -> Option<String> {
         let id = &self.argument;
         let may_be_id = matches!(list, List::NodeServiceMap | List::NodeServiceArray) && id.len() == UUID_BYTES;
@@ -120,6 +121,7 @@ impl Listing {
             .filter(|service| sieve.keeps(service));
 
         match list {
+            // Both arms map service names to tags. With a filter, only the tags of the matching instances count.
             List::Services if sieve.keeps_all() && filter.node_meta.is_empty() => {
                 out.encode(&Object(services.iter().map(|service| (service.name(), service.tags()))));
             }
@@ -161,8 +163,11 @@ impl Listing {
     }
 }
 
-/// Returns one instance per node, sorted by node name: the one with the newest record of that node. A stored record
-/// wins over the one that is generated for a cluster member.
+/// Returns one instance per node, from which to describe that node, sorted by node name.
+///
+/// A node need not have a record, so nodes are found through their instances. Each instance refers to its node's record
+/// if there is one (`described_node`), and the instance with the newest record is chosen. A stored record wins over the
+/// one that is generated for a cluster member.
 fn nodes<'a>(instances: impl Iterator<Item = &'a Instance>) -> Vec<&'a Instance> {
     let rank = |instance: &Instance| instance.described_node().map(|node| node.mod_revision);
     let mut nodes = BTreeMap::new();

@@ -12,7 +12,8 @@ const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').r
 pub(crate) fn to_plain_path(method: &Method, uri: &Uri) -> Option<Response<Bytes>> {
     let plain = plain_form(&percent_decode_str(uri.path()).decode_utf8().ok()?)?;
     let plain = utf8_percent_encode(&plain, ESCAPED_IN_PATH).to_string();
-    // The ID of a service or check may be a URL, so only keys are never taken literally.
+    // The ID of a service or check may be a URL, as in `/v1/agent/service/http://a`. So a path that already matches a
+    // route is served as it is. The exception is the path of a key, which is always redirected.
     if !uri.path().starts_with(KEYS) && route::find(method, uri.path()).is_ok() {
         return None;
     }

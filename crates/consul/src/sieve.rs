@@ -9,10 +9,12 @@ use serde_json::json;
 
 use crate::{Consul, filter::Filter, reply::Error};
 
-/// The default keeps every entry.
+/// The `?filter` expression of one request. The default keeps every entry.
 #[derive(Default)]
 pub(crate) struct Sieve {
     filter: Option<Filter>,
+    /// The first error from evaluating the filter. `keeps` runs inside iterators and cannot return it, so
+    /// [`Consul::sieved`] reports it after the encoding.
     failure: OnceLock<String>,
 }
 
@@ -31,11 +33,16 @@ impl Sieve {
 
     pub(crate) fn keeps(&self, entry: &impl Serialize) -> bool {
         let Some(filter) = &self.filter else { return true };
-        self.failure.get().is_none()
-            && filter.matches(&json!(entry)).unwrap_or_else(|error| {
+        if self.failure.get().is_some() {
+            return false;
+        }
+        match filter.matches(&json!(entry)) {
+            Ok(is_match) => is_match,
+            Err(error) => {
                 self.failure.get_or_init(|| error.to_string());
                 false
-            })
+            }
+        }
     }
 }
 

@@ -103,8 +103,10 @@ impl<'a> Writer<'a> {
 
     /// After `instance` was registered, removes older instances of other services that have its node and ID.
     ///
-    /// An ID moves to the service that it was last registered for, unless the old instance belongs to another user.
+    /// In Consul, an ID is unique on its node, so registering it for another service replaces the old instance. The
+    /// registry stores instances by service, and would keep both. An old instance that the caller may not write stays.
     pub(crate) async fn remove_replaced(&self, catalog: &Catalog, instance: &Instance) -> Result<(), Error> {
+        // `catalog` is updated in place. If the new instance is not in it, `registered_at` is 0 and nothing is removed.
         let same_id = catalog.find_instances(&instance.node, &instance.id);
         let registered_at =
             same_id.iter().find(|one| one.service == instance.service).map_or(0, |one| one.create_revision);

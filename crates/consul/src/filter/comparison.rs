@@ -1,4 +1,6 @@
 //! Applies one operator to the values that a selector names.
+//!
+//! A *selector* is a path into an entry's JSON, such as `Service.Meta.version` in `Service.Meta.version == "2"`.
 
 use conclave_net::value::boolean;
 use regex::Regex;
@@ -57,7 +59,10 @@ impl Comparison {
             return self.holds_below(field, depth + 1);
         }
 
-        // The field is absent. That is valid for the key of a map and for an omitted field, and otherwise an error.
+        // The field is absent. There are three cases:
+        // - A key of a map, as in `Service.Meta.version`: only `is empty` holds, before any negation.
+        // - An omitted field or a part of one, as in `Service.Kind`: it is compared as a zero value.
+        // - Any other name is misspelt, which is an error.
         let path = &self.selector[..=depth];
         let has_fields = value.is_object() || value.is_null();
         let is_map_key = depth > 0 && has_suffix(&path[depth - 1], &MAPS);

@@ -1,4 +1,8 @@
 //! Wakes blocked queries. All queries of a thread share one watcher, which runs only while some are blocked.
+//!
+//! A query subscribes to a key or a prefix, its *subject*. Queries with the same subject share one [`NextChange`]. When
+//! the watcher's task sees a matching key change, it removes that entry and wakes its queries. A subscription thus
+//! reports one change, and a query that wants to wait longer subscribes again.
 
 use std::{
     cell::{Cell, RefCell},
@@ -64,9 +68,15 @@ impl Awaited {
     fn wake(&mut self, change: KeyChange<'_>) {
         match change {
             KeyChange::Key { key, revision } => {
-                let prefixes =
-                    self.prefixes.range_mut(..=key.len()).filter_map(|(length, table)| table.remove(&key[..*length]));
-                prefixes.chain(self.keys.remove(key)).for_each(|next| next.announce(revision));
+                // For each length in use, only the key's own prefix of that length can match.
+                for (length, table) in self.prefixes.range_mut(..=key.len()) {
+                    if let Some(next) = table.remove(&key[..*length]) {
+                        next.announce(revision);
+                    }
+                }
+                if let Some(next) = self.keys.remove(key) {
+                    next.announce(revision);
+                }
             }
             KeyChange::Unknown => {
                 let Self { keys, prefixes } = std::mem::take(self);
@@ -101,6 +111,7 @@ impl Changes {
         Subscription { changes: self, subject, next }
     }
 
+    /// Spawns the task that watches all of Consul's stored keys. It ends when a periodic check finds no query waiting.
     fn start_watching(self: &Rc<Self>, access: &Admitted) {
         let feed = access.key_feed(ROOT);
         let changes = Rc::clone(self);

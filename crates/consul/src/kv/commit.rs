@@ -1,4 +1,8 @@
 //! Runs a transaction until its outcome is certain.
+//!
+//! Each attempt evaluates the Consul transaction on a view of the store. That yields its outcome and, if anything
+//! changes, a *batch*: an etcd transaction whose compares fail if the data that the outcome relied on has changed. If
+//! they fail, the next attempt starts from a newer view.
 
 use std::{sync::Arc, time::Instant};
 
@@ -15,7 +19,7 @@ use super::{
 };
 use crate::{Consul, reply::Error};
 
-/// A leader of an older level would not end sessions.
+/// The cluster feature level that writes of keys and sessions need. A leader of an older level would not end sessions.
 pub(crate) const REQUIRED_LEVEL: u32 = 4;
 pub(crate) const MAX_ATTEMPTS: usize = 100;
 
@@ -49,7 +53,12 @@ impl Consul {
         Ok(self.access.read_store(view, read).await?)
     }
 
-    /// The first attempt uses this member's view, which saves a round to the leader: the batch's compares detect a stale one.
+    /// Applies a transaction, and returns its outcome with the charge for the outcome's memory.
+    ///
+    /// - Attempt 0 uses this member's view, which saves a round trip to the leader. That view may be stale, so the
+    ///   outcome counts only if a batch commits.
+    /// - Attempt 1 waits for a linearizable view. From then on, an outcome without a batch counts too.
+    /// - Later attempts use this member's view again, which is now at least that recent.
     pub(super) async fn commit(&self, txn: Transaction, principal: &Principal) -> Result<(Outcome, Charge), Error> {
         let started = Instant::now();
         self.require_level().await?;
@@ -57,7 +66,6 @@ impl Consul {
         let txn = Arc::new(txn);
         let mut is_rate_charged = false;
         for attempt in 0..MAX_ATTEMPTS {
-            // After one linearizable read, every later view is recent enough too.
             let view = if attempt == 1 { handle.linearizable().await? } else { handle.read_view() };
             let (Plan { mut outcome, write }, charge) = self.evaluate(&view, &txn, principal).await?;
             let (request, quotas) = match write {
@@ -67,7 +75,8 @@ impl Consul {
                 None => return Ok((outcome, charge)),
             };
 
-            // A late release would free the lock that its session has since taken again.
+            // If this member was cut off during the request, the client may have given up and continued at another
+            // member. A retry could then undo its later writes, for example release a lock that it has taken again.
             if attempt > 0 && handle.may_be_overtaken(started.elapsed()) {
                 return Err(StoreError::NoLeader.into());
             }
@@ -77,6 +86,7 @@ impl Consul {
                 self.access.charge_write_rates(writes.map(|operation| Table::Values.key(&operation.key)))?;
             }
             if let Some(revision) = propose(handle, &view, Kind::Txn(request), quotas).await? {
+                // The plan could not know the revision of its own writes, and used `COMMIT_INDEX` as a placeholder.
                 let indexes =
                     outcome.iter_mut().flatten().flat_map(|entry| [&mut entry.create_index, &mut entry.modify_index]);
                 indexes.filter(|index| **index == COMMIT_INDEX).for_each(|index| *index = revision);

@@ -3,6 +3,17 @@
 //! The operations run in order on in-memory copies of their keys ([`KeyState`]), and note how much of the stored state
 //! they relied on ([`Dependence`]). `finish` turns the changed copies into writes and the dependences into compares, so
 //! the batch fails if a concurrent write would have changed the outcome.
+//!
+//! A Consul key is stored as up to four *rows*, each an etcd key under the prefix of a [`Table`]:
+//!
+//! | Table | Row |
+//! |---|---|
+//! | `Values` | The value. Its revisions are the key's `CreateIndex` and `ModifyIndex` |
+//! | `Meta` | The flags and the lock index, unless both are 0 |
+//! | `Holders` | The session that has locked the key |
+//! | `Held` | The same lock under `SESSION/KEY`, so that a session's keys can be found when it ends |
+//!
+//! A deletion leaves a *tombstone* in `DeletedKeys` or `DeletedTrees`, from which queries learn its revision.
 
 use std::collections::BTreeMap;
 
@@ -393,10 +404,13 @@ impl KeyState {
     fn add_compares(&self, view: &ReadView, key: &[u8], batch: &mut Batch) {
         match (self.dependence, &self.stored) {
             (Dependence::Nothing, _) => {}
+            // The key must still be absent.
             (_, None) => batch.require_modified_at(&Table::Values.key(key), 0),
+            // The other rows change only together with the value, so its revision covers them too.
             (Dependence::Everything, Some(stored)) => {
                 batch.require_modified_at(&Table::Values.key(key), stored.modify_index)
             }
+            // `Holder` or `LockIndex`: the value may change, but the key must not be deleted or change its holder.
             (dependence, Some(stored)) => {
                 batch.require_created_at(&Table::Values.key(key), stored.create_index);
                 batch.require_unchanged(view, Table::Holders, key);
@@ -409,6 +423,7 @@ impl KeyState {
 
     fn add_writes(self, key: &[u8], batch: &mut Batch) {
         // A lock is stored twice: by key in `Table::Holders`, and by session in `Table::Held`.
+        // Remove the old lock and add the new one. In a batch, a later write of a row replaces an earlier one.
         let former_holder = self.stored.as_ref().and_then(|entry| entry.session.as_deref());
         let holder = self.current.as_ref().and_then(|entry| entry.session.as_deref());
         if self.was_deleted || holder != former_holder {

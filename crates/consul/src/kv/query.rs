@@ -35,7 +35,9 @@ struct Query<'a> {
 impl Consul {
     pub(crate) async fn query_store(&self, selection: Arc<Selection>, params: &Params, principal: &Principal) -> Reply {
         let handle = self.access.handle();
-        // A member that cannot catch up does not know whether a higher index is foreign or merely newer.
+        // Catch up with the leader, unless the client accepts stale data. Even then, try to if the client's index is
+        // ahead of this member: either the member lags, or the index is from another cluster. If catching up fails,
+        // `may_lag` is set, and the query blocks normally instead of for only `FOREIGN_INDEX_WAIT`.
         let mut may_lag = false;
         if !self.may_be_stale(params) {
             handle.linearizable().await?;
@@ -95,7 +97,8 @@ impl Query<'_> {
         Ok(answer)
     }
 
-    /// Blocks until the index exceeds the client's or the time is up. Returns the answer if a change supplied it.
+    /// Blocks until the index exceeds the client's or the time is up. If a change ends the wait, this returns the
+    /// answer that the woken queries share. After `None`, the caller must read the answer itself.
     async fn wait_for_change(&self, may_lag: bool) -> Result<Option<Answer>, Error> {
         let Self { consul, params, .. } = self;
         // The jitter spreads out the next requests of clients that woke up together.

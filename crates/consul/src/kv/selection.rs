@@ -2,6 +2,9 @@
 //!
 //! The *index* is the revision of the last change, including deletions. To record those, a deleted key leaves a tombstone
 //! in [`Table::DeletedKeys`], and a recursive deletion leaves one for its prefix in [`Table::DeletedTrees`].
+//!
+//! A [`ReadMeter`] limits the work and memory of a read. Once it refuses, scans stop early. The caller then discards
+//! the incomplete result, and repeats or fails the read.
 
 use bytes::Bytes;
 use conclave_api::ReadMeter;
@@ -46,6 +49,14 @@ impl Selection {
     }
 
     /// Returns the revision of the last change, and at least 1, because a query with index 0 does not block.
+    ///
+    /// For a key or session that exists, that is its own revision. For a missing key or a prefix, it is the latest of:
+    ///
+    /// - the deletions that are still in the store's history, which include those by etcd clients;
+    /// - the values and tombstones of the selected keys;
+    /// - the recursive deletions that enclose the selection, such as that of `a/` for `a/b/`.
+    ///
+    /// Sessions have no tombstones. Instead, the single row of [`Table::SessionEnded`] is written whenever one ends.
     pub(super) fn index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
         let revision_of = |table: Table, name: &str| table.get(view, name).map(|row| row.mod_revision);
         let last_deletion_in = |range: KeyRange| {
@@ -134,7 +145,8 @@ fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) ->
     browse(view, &[range], meter, |row, _| {
         let shared = row.key.iter().zip(longest.iter()).take_while(|(a, b)| a == b).count();
         if shared < row.key.len() {
-            // This row is no prefix of the key, nor is any other that differs from it in the same byte.
+            // This row is no prefix of the key. Skip all rows with the same mismatch: for the key `cat`, the row
+            // `cab/1` rules out every row that starts with `cab`.
             return Browse::SkipPrefix(shared + 1);
         }
         last = row.modified.0.max(last);

@@ -63,12 +63,14 @@ impl Reaper<'_> {
             && self.handle.has_level(REQUIRED_LEVEL).await
     }
 
+    /// Polls for sessions that have expired or fail a check. A pass is skipped if the previous one found none, and the
+    /// store has not changed since.
     async fn end_sessions(&self) {
         // The last revision at which no session had to end.
         let mut settled_revision = None;
         let mut pause = IDLE_TICK;
         // Whether the previous pass found equal counts and no expired session.
-        let mut counts_agreed = false;
+        let mut trusts_equal_counts = false;
         loop {
             sleep(pause).await;
             if !self.is_responsible().await {
@@ -86,12 +88,13 @@ impl Reaper<'_> {
             pause = IDLE_TICK;
             if sessions > 0 {
                 pause = TICK + PAUSE_PER_SESSION.mul_f64(sessions as f64);
-                // Equal counts mean that no session has expired, which saves the scan. But a stray row in `Alive` could
-                // offset an expired session, so they are trusted only if they also agreed in the previous pass.
+                // A valid session has a row in both tables, so equal counts normally show that none has expired. But a
+                // row in `Alive` without a session could hide an expired one. So when the counts become equal, scans
+                // continue until one finds nothing, and are then skipped for as long as the counts stay equal.
                 let counts_agree = sessions == count(Table::Alive);
-                let needs_scan = !counts_agree || !counts_agreed;
+                let needs_scan = !counts_agree || !trusts_equal_counts;
                 let found_expired = if needs_scan { self.end_expired(&view).await } else { false };
-                counts_agreed = counts_agree && !found_expired;
+                trusts_equal_counts = counts_agree && !found_expired;
 
                 let found_unhealthy = self.end_unhealthy(&view).await;
                 is_settled = !found_expired && !found_unhealthy;
