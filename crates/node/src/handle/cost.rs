@@ -33,6 +33,9 @@ const COUNTING_BUDGET_US: u64 = 256;
 const SCAN_WEIGHT: u32 = 256;
 
 /// Returns the demand of a command whose entry has `bytes`, or `None` if it never has to wait.
+///
+/// A *demand* names the client whose turn the command waits for, and gives the cost. That is a time if all keys could
+/// be counted. Otherwise it is a signature, which is equal for commands that do the same to the same ranges.
 pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Option<Demand> {
     let mut estimator =
         Estimator { published, counting_budget_us: Some(COUNTING_BUDGET_US), signature: DefaultHasher::new() };

@@ -1,4 +1,7 @@
 //! Builds log entries from commands.
+//!
+//! The *feature level* says which behaviour all members support. An entry's `required_level` also selects how apply
+//! treats it, so that all members make the same choice.
 
 use bytes::Bytes;
 use conclave_replica::raft::request::RequestToken;
@@ -31,12 +34,16 @@ pub(crate) fn fit_to_cluster(
     if let Some(entry::Command { kind: Some(entry::command::Kind::Txn(txn)) }) = &entry.command {
         state::check_nesting(txn, usize::MAX, state::MAX_TXN_DEPTH)?;
     }
+
+    // From this level on, apply remembers an idempotent request by SHA-256 instead of CRC32C.
     if let Some(header) = &mut entry.header
         && !header.idempotency_key.is_empty()
         && is_at_level(state::SHA256_LEVEL)
     {
         header.required_level = header.required_level.max(state::SHA256_LEVEL);
     }
+
+    // From this level on, apply stores a large value once, and its records refer to that copy.
     if let Some(header) = &mut entry.header
         && size >= LARGE_VALUE_BYTES
         && is_at_level(LARGE_VALUE_LEVEL)

@@ -1,4 +1,7 @@
 //! The member's interface for renewing and inspecting leases.
+//!
+//! A *query* renews, shortens or inspects a lease. Only the leader runs the lease timers, so a query normally takes a
+//! slot in the mailbox, and waits there for the leader's answer or for its deadline.
 
 use std::{
     pin::Pin,
@@ -117,11 +120,12 @@ impl Handle {
             let renews = op.renews();
             let found = shared.lessor.with_target(op, shared.term(), |expiry| {
                 op.execute(expiry, id, now_ms);
-                // A later leader would count from the lease's stored checkpoint, so a renewal is queued until that is
-                // cleared.
+                // A checkpoint stores the remaining time of a lease, and a later leader resumes from it. That would
+                // undo this renewal, so the answer must wait until the lease is settled: it has no checkpoint.
                 let may_answer = !renews || expiry.is_settled(id);
                 may_answer.then(|| pending_queries::lease_times(expiry, id, renews, now_ms))
             });
+            // The query is queued after all if the timers do not run in this term, or if the renewal must wait.
             if let Ok(Some(lease)) = found {
                 return Ok(Progress::Answered(Ok(lease)));
             }

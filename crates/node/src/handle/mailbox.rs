@@ -478,7 +478,10 @@ impl Drop for Waiting {
     }
 }
 
-/// The dispatch task of one runtime. See the module documentation.
+/// The dispatch task of one runtime. It never completes.
+///
+/// It is woken by a handler that queues a request, by [`Mailbox::deliver`] and by [`Mailbox::sweep`]. Its waker is
+/// stored in both the waiter table and the outcome queue, so that a delivery needs only the queue's lock.
 pub(crate) struct Dispatcher {
     mailbox: Arc<Mailbox>,
     raft: Arc<Queue<Event>>,

@@ -257,12 +257,12 @@ impl Handle {
         Err(Error::NoSpace)
     }
 
-    /// Returns the alarm to raise if the store has no space for `cost` more bytes.
+    /// Returns the alarm to raise if the store has no space for `cost` more bytes. Otherwise counts them against the
+    /// quota, so call this once per request.
     fn space_alarm(&self, cost: u64) -> Option<Alarm> {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
         let disks_full = shared.space.is_low() && shared.is_sole();
-        // A request that fits is also counted against the quota.
         let try_admit = || shared.quota.admits(cost, || self.engine.logical_bytes()) || self.reclaims_znodes_for(cost);
         if cost == 0 || (!disks_full && try_admit()) {
             return None;
@@ -335,13 +335,15 @@ impl Handle {
             size = entry.encoded_len();
         }
         encode::fit_to_cluster(&mut entry, size, |level| self.is_at_level(level))?;
-        // Earlier versions check the cluster's level only when they start. This stops one that joins later at the next
-        // write. Otherwise several could look healthy, and stop together at the first use of a new feature.
+        // Once an upgrade is finalized, every entry requires this version's level, so that a member of an earlier
+        // version stops at the next write. Such a member checks the cluster's level only when it starts. Several could
+        // otherwise join, look healthy, and then stop together at the first use of a new feature.
         if self.is_finalized() {
             entry.header.as_mut().expect("encode::entry makes a header").required_level = state::LEVEL;
         }
 
         let command = entry.command.as_ref().and_then(|command| command.kind.as_ref());
+        // An expensive write waits for its client's turn. The demand is its estimated time to apply.
         let demand = command.and_then(|command| cost::demand(command, size, &shared.published));
         self.mailbox.propose(size, urgency, demand, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");

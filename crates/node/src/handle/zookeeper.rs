@@ -128,7 +128,8 @@ impl Handle {
             return Err(Error::RequestTooManyRequests);
         }
 
-        // A write above the quota still goes to the log, where it consumes its sequence number.
+        // A session's writes are numbered (`order`), and none may be left out. So a write above the quota still goes to
+        // the log, with a mark that makes its operations fail if they add data.
         if let Some(alarm) = self.space_alarm(cost)
             && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
         {
@@ -140,8 +141,12 @@ impl Handle {
         self.submit(None, command, Bytes::new()).map(PendingWrite)
     }
 
-    /// Znodes have no history, so their overwritten versions must not raise NOSPACE. Just below the quota, writes wait
-    /// until a full compaction has shown how much of the store is live. This starts one if it may free enough.
+    /// Returns whether a znode write must be rejected for now, because a full compaction is running. Starts one if it
+    /// may free enough space for the write.
+    ///
+    /// An overwritten znode counts against the quota until the engine compacts its files. Znodes have no history that a
+    /// client could compact, so this garbage must not raise NOSPACE. Writes therefore pause just below the quota, until
+    /// the compaction has shown how much of the store is live.
     fn must_wait_for_reclaim(&self, cost: u64) -> bool {
         let shared = &self.shared;
         cost > 0

@@ -32,6 +32,7 @@ impl Shared {
     /// An alarm stops writes on all members, so only a voter may raise one.
     pub(crate) fn may_raise_alarms(&self) -> bool {
         let own = members::get(&self.published.load().view, self.identity.member);
+        // The mutant is a defect planted for tests, which lets any member raise one.
         own.is_some_and(|member| member.votes()) || mutants::is(Mutant::NonVoterRaisesAlarm)
     }
 }
@@ -51,6 +52,7 @@ impl<Io: LogIo> RaftStage<Io> {
     /// Proposes at most one change. Proposing it again before it is applied is harmless.
     pub(crate) fn update_alarms(&mut self, now_ms: u64) -> Option<Input> {
         self.driver.set_low_on_space(self.shared.space.is_low());
+        // Only a leader decides, and only once it has applied the entries of earlier terms.
         if !self.driver.has_applied_earlier_terms() {
             self.non_voter_alarm = None;
             return None;
@@ -62,6 +64,7 @@ impl<Io: LogIo> RaftStage<Io> {
         let (command, caller) = match (self.driver.quorum_has_space(now_ms), is_raised) {
             (Some(false), false) => (proposer::raise(Alarm::DISKS_FULL), None),
             (Some(true), true) => clear(Alarm::DISKS_FULL, &view),
+            // `DISKS_FULL` is up to date, or the voters' space is unknown. Clear another alarm if one is obsolete.
             _ => clear(self.obsolete_alarm(&alarms, &view, now_ms)?, &view),
         };
 
@@ -76,11 +79,15 @@ impl<Io: LogIo> RaftStage<Io> {
             return Some(*alarm);
         }
 
+        // Time the first alarm that names a member without a vote. The timer restarts when that is another alarm.
         let earlier = self.non_voter_alarm.take();
         let names_non_voter =
             |alarm: &&Alarm| members::get(&view.view, alarm.member).is_some_and(|named| named.learner);
         let alarm = *alarms.iter().find(names_non_voter)?;
-        let since_ms = earlier.filter(|(seen, _)| *seen == alarm).map_or(now_ms, |(_, since_ms)| since_ms);
+        let since_ms = match earlier {
+            Some((seen, since_ms)) if seen == alarm => since_ms,
+            _ => now_ms,
+        };
         self.non_voter_alarm = Some((alarm, since_ms));
         (now_ms >= since_ms + NON_VOTER_ALARM_MS).then_some(alarm)
     }

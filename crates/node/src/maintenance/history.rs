@@ -5,6 +5,12 @@
 //!
 //! Conclave deletes whole files at once and rewrites the rest in chunks that span many revisions. Between chunks it
 //! pauses as long as etcd would for those revisions. It pauses longer if the background rate requires it.
+//!
+//! So two waits follow each chunk, and run at the same time:
+//!
+//! - The *pause* comes from etcd's flags ([`ReclaimThrottle`]).
+//! - The chunk's bytes are *charged* to the [`Throttle`], which all background work shares. They are charged in small
+//!   parts, and each part returns a delay that must pass before the next.
 
 use std::time::{Duration, Instant};
 

@@ -62,7 +62,8 @@ impl<Io: LogIo> RaftStage<Io> {
     pub(crate) fn poll_integrity(&mut self, now_ms: u64) {
         let voters = self.transport.member_list().borrow().voters();
         match self.comparing.finish_round(now_ms, &voters) {
-            // Raising the alarm again would stop the healthy majority for nothing.
+            // This member already knows that it has diverged, so the result is ignored. Raising the alarm again would
+            // stop the healthy majority for nothing.
             _ if self.shared.readiness.has_diverged() => {
                 // The member still votes, but no longer leads.
                 self.driver.fence();
@@ -87,6 +88,12 @@ impl<Io: LogIo> RaftStage<Io> {
         }
     }
 
+    /// Reacts to a comparison in which other voters got different results for the entries from `first` to `last`.
+    ///
+    /// - A majority disagrees with this member, and repair is enabled: it exits to be repaired. If the others cannot
+    ///   repair it yet, it only stops serving.
+    /// - A majority disagrees, and repair is disabled: it stops serving, and raises CORRUPT for itself.
+    /// - No result has a majority: it raises CORRUPT without naming a member.
     fn handle_difference(&mut self, first: LogIndex, last: LogIndex, result: RoundResult, voters: &Voters) {
         let is_outvoted = result == RoundResult::Outvoted;
         let will_repair = is_outvoted && self.heals;

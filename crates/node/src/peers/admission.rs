@@ -57,6 +57,7 @@ struct GateState<Io: LogIo> {
     known: KnownPeers<Io>,
     /// The directories that accepted a hello of this process.
     accepted: BTreeMap<MemberId, u64>,
+    /// The first refused handshake with a peer that has data.
     objection: Option<Objection>,
     /// Members that answered the last attempt to connect, without showing whether they have data.
     unidentified: BTreeSet<MemberId>,
@@ -71,6 +72,7 @@ impl<Io: LogIo> GateState<Io> {
             // `Once` makes the reply say that the peer was removed.
             return if learners.contains(&local_id) { Belongs::Unknown } else { Belongs::Once };
         }
+        // A guest is an admitted peer that this member's table does not list yet.
         let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
         let known = members.contains_key(&member) || self.advertised.contains_key(&member);
         if known || (may_be_new && guests() < MAX_GUESTS) { Belongs::Now } else { Belongs::Unknown }
@@ -236,6 +238,7 @@ impl<Io: LogIo> Gate<Io> {
         let adopts_cohort = !conflicts && state.known.cohort().is_empty() && !theirs.cohort.is_empty();
         let cohort = if adopts_cohort { &theirs.cohort } else { state.known.cohort() };
         let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);
+        // A handshake without a cohort on either side may have to be repeated once one is chosen (`is_current`).
         let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
         let known = cohort.get(&member).copied().or(state.known.get(member));
         validate(&self.identity, other, state.belongs(self.identity.member, member, may_be_new), known)
@@ -245,9 +248,11 @@ impl<Io: LogIo> Gate<Io> {
             return Ok(admitted);
         }
 
-        // Even a peer with another history shows that a cluster exists.
+        // Record what the peer shows about the cluster. This precedes the rejection below, because even a peer with
+        // another history shows that a cluster exists.
         if adopts_cohort {
             state.known.set_cohort(theirs.cohort.clone()).map_err(AdmissionError::Disk)?;
+            // An acceptance no longer counts if the cohort lists another directory for that member.
             state.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
         } else if !theirs.undecided {
             self.record_cluster_seen(&mut state).map_err(AdmissionError::Disk)?;
@@ -265,7 +270,8 @@ impl<Io: LogIo> Gate<Io> {
         Ok(admitted)
     }
 
-    /// Keeps this directory from ever creating a cluster with a mere majority.
+    /// Durably records a sign that the cluster exists. From then on, this directory creates a cluster only if all
+    /// initial members accept it, and not just a majority.
     fn record_cluster_seen(&self, state: &mut GateState<Io>) -> io::Result<()> {
         if bootstrap::is_undecided(self.role, &state.known) { state.known.set_seen_cluster() } else { Ok(()) }
     }
@@ -358,6 +364,8 @@ impl<Io: LogIo> Gate<Io> {
         let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
         let rejected = |rejection| Err((peer.member, rejection));
         let may_be_new = !urls.is_empty();
+        // `known` is the incarnation that this member has recorded for the peer. The reply carries it, so that a wiped
+        // peer learns that it has lost its data.
         let (admission, known) = match purpose {
             Some(purpose) => match self.admit(&peer, &theirs, may_be_new) {
                 Ok(admitted) => (Ok((admitted, purpose, peer.last)), Some(peer.incarnation)),
@@ -381,8 +389,8 @@ impl<Io: LogIo> Gate<Io> {
 
         // A refused peer learns only whether this member is known to be empty.
         let ours = self.bootstrap();
-        let is_empty = ours.undecided && self.role == StartRole::Initial;
-        let bootstrap = (admission.is_ok() || is_empty).then(|| ours.encode());
+        let has_no_data = ours.undecided && self.role == StartRole::Initial;
+        let bootstrap = (admission.is_ok() || has_no_data).then(|| ours.encode());
         Ok(HelloDecision {
             reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.identity, last, decision, known) },
             admitted: admission,
@@ -400,6 +408,7 @@ impl<Io: LogIo> Gate<Io> {
         reply: &pb::HelloReply,
     ) -> Result<(Admitted, LogIndex), HandshakeFailure> {
         let outcome = self.admit_reply(target, reply);
+        // After a failed handshake, only a reply that says `undecided` shows that the peer has no data.
         let is_unidentified = outcome.is_err() && !Bootstrap::decode(reply.bootstrap.as_ref()).undecided;
         self.set_unidentified(target, is_unidentified);
         if let Err(HandshakeFailure::Rejected(rejection) | HandshakeFailure::RejectedByPeer(rejection)) = outcome {

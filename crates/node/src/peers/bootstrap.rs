@@ -62,6 +62,7 @@ impl Bootstrap {
 
     /// Returns whether the peer's cluster was created with a directory that this member's history excludes.
     pub(crate) fn conflicts(&self, local: &LocalIdentity, role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
+        // The incarnation that `member` has in this member's history, if it has one.
         let ours = |member: MemberId| match known.cohort() {
             _ if member == local.member => Some(local.incarnation),
             // A cluster of the first release has no cohort, but all its initial members have met.
@@ -82,8 +83,10 @@ pub(crate) fn is_late(local: &LocalIdentity, known: &KnownPeers<impl LogIo>) -> 
     !known.cohort().is_empty() && !known.cohort().contains_key(&local.member)
 }
 
-/// Adds a late member that completes a majority. No majority can vouch that this is its first directory, so any other
-/// directory that did the same must make the cohorts conflict.
+/// Adds a late member that had to count itself to reach a majority.
+///
+/// It has too few witnesses to rule out that an earlier directory ran under its ID. If one did, and was added in the
+/// same way, the two cohorts now list different incarnations, and a handshake detects the conflict.
 pub(crate) fn add_to_cohort(known: &mut KnownPeers<impl LogIo>, member: MemberId, incarnation: u64) -> io::Result<()> {
     let mut cohort = known.cohort().clone();
     cohort.insert(member, incarnation);
@@ -92,6 +95,17 @@ pub(crate) fn add_to_cohort(known: &mut KnownPeers<impl LogIo>, member: MemberId
 
 /// Returns whether Raft may start, once the decision is durable. `accepted` holds the other initial members that have
 /// recorded this directory, and `size` counts all initial members.
+///
+/// The member always starts once all the others have accepted it, and a `StrictInitial` one only then. Otherwise:
+///
+/// | Stored cohort | Earliest start | A majority must be formed by |
+/// |---|---|---|
+/// | None, and no sign of a cluster | [`GRACE_PERIOD`] | `accepted` and this member |
+/// | Lists this member | [`GRACE_PERIOD`] | `accepted` and this member |
+/// | Omits this member | [`GRACE_PERIOD`] | `accepted` alone |
+/// | Omits this member | [`LATE_GRACE_PERIOD`] | The cohort's members in `accepted`, and this member |
+///
+/// The last row applies only to the roles `Initial` and `Restored`.
 pub(crate) fn try_start(
     local: &LocalIdentity,
     role: StartRole,

@@ -3,8 +3,9 @@
 //! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
 //! [`STALL_MS`] without progress, or when this member loses leadership.
 //!
-//! A snapshot waits only for moving transfers of its own or a higher [`Priority`]. Those of a lower one keep their
-//! progress, but give up nearly all of their bandwidth.
+//! Voters have the highest [`Priority`], then learners, then read replicas. A follower's snapshot is not opened while
+//! [`SLOTS`] transfers of its own or a higher priority are making progress. A transfer of a lower priority never blocks
+//! it. That transfer stays open, but pauses after each chunk to free the bandwidth.
 //!
 //! An open snapshot pins its view's history, which the view alone does not protect. Within limits, it also pins the log
 //! after its index, or the follower would immediately need another snapshot. That log stays pinned until the follower
@@ -230,9 +231,11 @@ impl OpenSnapshots {
         let must_send = {
             let mut inner = self.lock();
             match inner.open.get(&recovery.to) {
+                // The open snapshot is recent enough. Send it, unless its transfer has begun.
                 Some(open) if open.meta.index >= recovery.min_index => open.unsent.is_some(),
                 // Keep any old snapshot until a recent enough state exists.
                 _ if published.load().applied < recovery.min_index => false,
+                // The open snapshot is too old, and the published view can replace it.
                 Some(_) => {
                     inner.open.remove(&recovery.to);
                     closed_older = true;

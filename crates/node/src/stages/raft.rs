@@ -181,6 +181,9 @@ impl<Io: LogIo> RaftStage<Io> {
     }
 
     /// Lets an idle member skip wake-ups (see `rest`). Returns how long the thread may sleep beyond its next tick.
+    ///
+    /// For example, if nothing is urgent until three and a half ticks after the next one, the thread sleeps three ticks
+    /// longer. `catch_up_on_rest` gives Raft those ticks afterwards.
     fn begin_rest(&mut self) -> Duration {
         let timers = &mut self.timers;
         timers.rests_until = None;

@@ -86,7 +86,7 @@ struct Rewrite {
     /// The number of the last completed request.
     done: u64,
     /// The store's smallest size since the last rewrite.
-    size_after: u64,
+    smallest_size: u64,
     /// Whether history was compacted since the last rewrite began.
     compacted: bool,
 }
@@ -165,6 +165,7 @@ impl<Io: LogIo> Reclaim<Io> {
         self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.drop_flushed_data();
+        // A running rewrite continues during a release, but a new one waits until the release ends.
         if !releasing || self.rewrite.in_progress.is_some() {
             self.step_rewrite();
         }
@@ -204,6 +205,9 @@ impl<Io: LogIo> Reclaim<Io> {
     }
 
     /// Runs the next chunk of a rewrite, or starts a rewrite if one is due.
+    ///
+    /// A rewrite is due on request. It is also due if the quota is *tight* (nearly used up), and the store may have new
+    /// garbage: since the last rewrite, history was compacted or the store has grown by `quota.step()` bytes.
     fn step_rewrite(&mut self) {
         if let Some(running) = &mut self.rewrite.in_progress
             && let Some(chunk) = running.remaining.pop()
@@ -214,7 +218,7 @@ impl<Io: LogIo> Reclaim<Io> {
         let quota = &self.shared.quota;
         // There is nothing to finish or start. Once the quota becomes tight, the whole size will count as growth.
         if self.rewrite.in_progress.is_none() && self.rewrite.requested == self.rewrite.done && !quota.is_tight() {
-            self.rewrite.size_after = 0;
+            self.rewrite.smallest_size = 0;
             return;
         }
 
@@ -222,7 +226,7 @@ impl<Io: LogIo> Reclaim<Io> {
         quota.set_measured(size);
         // A rewrite without remaining chunks has finished.
         if let Some(RunningRewrite { request, .. }) = self.rewrite.in_progress.take() {
-            self.rewrite.size_after = size;
+            self.rewrite.smallest_size = size;
             if let Some(request) = request {
                 self.rewrite.done = request;
                 quota.finish_full_compaction();
@@ -231,8 +235,8 @@ impl<Io: LogIo> Reclaim<Io> {
             }
         }
 
-        self.rewrite.size_after = self.rewrite.size_after.min(size);
-        let growth = size - self.rewrite.size_after;
+        self.rewrite.smallest_size = self.rewrite.smallest_size.min(size);
+        let growth = size - self.rewrite.smallest_size;
         let may_have_new_garbage = self.rewrite.compacted || growth >= quota.step();
         // A rewrite uses space before it frees any, so with low disk space it runs only on request.
         let is_automatic = quota.is_tight() && !self.was_low_on_space && may_have_new_garbage;
@@ -365,6 +369,9 @@ impl KeepLog {
     }
 
     /// Returns the index below which the log may be truncated. `bytes_from` gives the log's size from an index on.
+    ///
+    /// Three ranges of flushed entries are worth keeping: the last `entries`, those that a follower needs (at most
+    /// `follower_entries`), and those after a snapshot. The longest is kept, as far as it fits in `bytes`.
     #[must_use]
     pub fn first_kept(
         &self,

@@ -1,7 +1,14 @@
 //! Keeps a member that lost its data directory from creating its cluster a second time.
 //!
-//! The flags of a cluster that began with one member name no peer to ask. If that cluster has grown, its other members
-//! keep dialling this one, so a directory that never ran listens for them before it starts Raft.
+//! A wiped directory looks like a new one, so a directory that has never run looks for its cluster before it starts
+//! Raft:
+//!
+//! - One of several initial members dials the others, and waits until enough of them accept it (`peers::bootstrap`).
+//!   Its [`StartRole`] decides how many are enough.
+//! - The only initial member has no peer to dial. But if its cluster has grown since, the added members keep dialling
+//!   it. So the server waits for [`Prepared::bootstrap_delay`], and refuses to start if a [`Prepared::former_peer`] has
+//!   connected by then.
+//! - A member that was added later creates no cluster. It has asked to join, and holds the response, its *join grant*.
 
 use std::time::Duration;
 
@@ -12,7 +19,7 @@ use conclave_storage::{
 
 use super::{Mode, Prepared, volume::Volume};
 
-/// Members redial a lost peer at least once a second. The rest is for the handshake.
+/// The default time to listen for former peers. They redial at least once a second, and the rest is for the handshake.
 pub(crate) const BOOTSTRAP_DELAY: Duration = Duration::from_millis(1_500);
 
 /// A starting member's part in the creation of its cluster.
@@ -24,22 +31,36 @@ pub enum StartRole {
     Restored,
     /// Has never run, and waits for all initial members.
     StrictInitial,
-    /// Has no data from its cluster yet, and does not create one.
+    /// Has no data from its cluster yet, and does not create one with other members.
     Joining,
     /// Has run, and has data.
     Established,
 }
 
 impl<V: Volume> Prepared<V> {
+    /// Derives the role from the data directory and the flags.
     #[must_use]
     pub fn role(&self) -> StartRole {
-        let has_data = self.identity().initialised && self.opened_log().is_none_or(|log| log.last.0 > 0);
+        // `initialised` is set when the first start completes. There is no opened log if the member's data is damaged,
+        // and that still counts as having data.
+        let has_run = self.identity().initialised;
+        let has_data = has_run && self.opened_log().is_none_or(|log| log.last.0 > 0);
+        if has_data {
+            return StartRole::Established;
+        }
+
+        // Only the first start of one of several initial members needs a handshake. So this case covers a member that
+        // has run but has no entry yet, the only initial member, and any member that has asked to join.
+        if !self.needs_handshake() || self.config.join_grant.is_some() {
+            return StartRole::Joining;
+        }
+
+        let is_restored = self.identity().origin.is_some();
         match self.config.mode {
-            _ if has_data => StartRole::Established,
-            _ if !self.needs_handshake() || self.config.join_grant.is_some() => StartRole::Joining,
-            // A restored member is an initial member with either `--initial-cluster-state`.
-            Mode::New | Mode::Join if self.identity().origin.is_some() => StartRole::Restored,
+            // `--initial-cluster-state` is `new` or `existing`. A restored member is an initial member with either.
+            Mode::New | Mode::Join if is_restored => StartRole::Restored,
             Mode::New | Mode::Join => StartRole::Initial,
+            // `--bootstrap` or `--resume`.
             Mode::Bootstrap | Mode::Resume { .. } => StartRole::StrictInitial,
         }
     }
@@ -47,13 +68,18 @@ impl<V: Volume> Prepared<V> {
     /// How long to listen for former peers, if this start would create a cluster of one.
     #[must_use]
     pub fn bootstrap_delay(&self) -> Option<Duration> {
-        let creates = !self.identity().initialised && self.config.join_grant.is_none() && !self.needs_handshake();
-        (creates && !mutants::is(Mutant::BootstrapsAgain)).then_some(self.config.bootstrap_delay)
+        let is_first_start = !self.identity().initialised;
+        let is_only_initial_member = is_first_start && self.config.join_grant.is_none() && !self.needs_handshake();
+        // The mutant is a defect planted for tests, which skips the delay.
+        let must_listen = is_only_initial_member && !mutants::is(Mutant::BootstrapsAgain);
+        must_listen.then_some(self.config.bootstrap_delay)
     }
 
-    /// A member that connected during the delay. A cluster of one that never ran cannot have any.
+    /// Returns a member that connected during the delay. A new cluster of one has no other members, so this proves that
+    /// the cluster already exists.
     #[must_use]
     pub fn former_peer(&self) -> Option<MemberId> {
+        // A peer gets an entry in the traffic statistics when it connects, and keeps it after it disconnects.
         self.transport.stats().traffic().into_iter().map(|(member, _)| member).next()
     }
 }

@@ -195,6 +195,7 @@ impl<V: Volume> Opening<V> {
             DataCondition::Intact(consistent) => (consistent.recovered.last, consistent.initial_members.as_ref()),
             DataCondition::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
         };
+        // Before a first start or a recovery, the store may list no members, so the condition carries them.
         let member_list = match members_outside_store {
             Some(all) => MemberList::from(members::Members::from(all.clone())),
             None => MemberList::of(&view),
@@ -223,8 +224,11 @@ impl<V: Volume> Prepared<V> {
         }
     }
 
-    /// Returns whether a handshake with peers must precede Raft. This directory has never run, and an earlier one with
-    /// the same ID may have voted or acknowledged entries.
+    /// Returns whether a handshake with peers must precede Raft, which holds for the first start of one of several
+    /// initial members. An earlier directory with the same ID may have voted or acknowledged entries, and only the
+    /// peers know.
+    ///
+    /// A member that was added later needs none, because it has claimed its ID through the log (`join`).
     #[must_use]
     pub fn needs_handshake(&self) -> bool {
         let StoredIdentity { member, initialised, .. } = *self.dir.identity();

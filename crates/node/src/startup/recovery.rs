@@ -190,6 +190,10 @@ pub(crate) fn diagnose(
 
 /// Opens the store. If it is damaged and peers have a copy, replaces it with an empty one, which start-up then treats
 /// as a lost state.
+///
+/// 1. If the previous process reported corruption, quarantine the store without opening it.
+/// 2. Inspect the store read-only, and fail if opening it for writing would delete the only copy of some data.
+/// 3. Open it. If that finds corruption, quarantine the store and open an empty one.
 pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
     let open = || dir.open_store(&config.engine);
     if config.integrity.heals {
@@ -256,15 +260,20 @@ fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) ->
 
     let (applied, _) = State::persisted(engine);
     match log::inspect(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
+        // The store has reverted so far that it lists no members.
         _ if known.is_empty() => Err(Mismatch::StateLost),
-        // `base` is the index and term of the entry before the log's first.
+        // `base` is the index and term of the entry before the log's first. The entries between `applied` and it are
+        // gone from the log, so they cannot be applied again.
         Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),
         _ => Ok(()),
     }
 }
 
-/// Only a leader can repair a member, so peers without a vote are no help. The saved addresses may show a promotion
-/// that the store had not flushed.
+/// Whether a voter other than this member exists. Only a leader can repair a member, so peers without a vote are no
+/// help.
+///
+/// If `members` lists only such peers, the `members` file is checked too. It may show a promotion that the store had
+/// not flushed.
 fn knows_another_voter(config: &NodeConfig, dir: &impl Volume, members: &Members) -> bool {
     let own = dir.identity().member;
     members.voters().has_other_than(own)

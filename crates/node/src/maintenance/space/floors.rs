@@ -1,4 +1,6 @@
 //! Free-space thresholds, scaled to the size of the file system.
+//!
+//! The *ballast* is a file without data that reserves disk space. Deleting it lets a member recover from a full disk.
 
 /// Thresholds in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,16 +30,18 @@ impl Floors {
         Self { low, resume_at: low + low / 4, ballast: (total / 10).min(MAX_RESERVE_BYTES), last: low / 8 }
     }
 
-    /// Returns the size that the ballast should have, if it has `held` bytes now. A full ballast shrinks only at twice
-    /// the free space at which it grew.
-    pub(super) fn ballast_for(self, free: u64, held: u64) -> u64 {
-        let ample = if held == self.ballast { 2 * AMPLE_BYTES } else { AMPLE_BYTES };
+    /// Returns the size that the ballast should have, if it has `current_bytes` now.
+    ///
+    /// It grows to its full size when less than [`AMPLE_BYTES`] are free. It shrinks only when twice that much is free,
+    /// so that it does not change back and forth.
+    pub(super) fn ballast_for(self, free: u64, current_bytes: u64) -> u64 {
+        let ample = if current_bytes == self.ballast { 2 * AMPLE_BYTES } else { AMPLE_BYTES };
         if free >= ample { SMALL_BALLAST_BYTES } else { self.ballast }
     }
 
     /// Returns whether space is low. Uses hysteresis, or every compaction would toggle the result.
-    pub(super) fn is_low(self, free: u64, previous: bool) -> bool {
-        free < if previous { self.resume_at } else { self.low }
+    pub(super) fn is_low(self, free: u64, was_low: bool) -> bool {
+        free < if was_low { self.resume_at } else { self.low }
     }
 }
 
