@@ -22,6 +22,8 @@ impl Alias {
     /// The instances with the target's ID, or everything on the target node.
     #[must_use]
     pub fn find(&self, catalog: &Catalog) -> Vec<Arc<Instance>> {
+        // The first lookup finds only managed instances that were registered with exactly this node name. The second
+        // also finds plain records, and instances whose node is named after their host.
         let mut found = catalog.find_instances(&self.node, &self.instance_id);
         if found.is_empty() {
             found = catalog.on_node(&self.node);
@@ -32,6 +34,9 @@ impl Alias {
     }
 
     /// Returns the status and output for the check `own_id` of `owner`.
+    ///
+    /// The status is the worst among the checks of the target instance and of its node. If the target is a node, only
+    /// the node's own checks count. Maintenance counts as critical.
     pub(crate) fn evaluate(&self, catalog: &Catalog, owner: &InstanceKey, own_id: &str) -> (Health, &'static str) {
         let status_of = |target: &Instance| {
             // A check that counted itself could never recover.
@@ -40,10 +45,13 @@ impl Alias {
         };
 
         let found = self.find(catalog);
-        let instances = found.iter().map(Arc::as_ref).filter(|_| !self.instance_id.is_empty());
         let Some(first) = found.first() else {
             return (Health::Critical, "the aliased instance or node is not registered");
         };
+
+        let targets_node = self.instance_id.is_empty();
+        let instances: &[Arc<Instance>] = if targets_node { &[] } else { &found[..] };
+        let instances = instances.iter().map(Arc::as_ref);
         let node = catalog.node_record(&first.node_name());
         match instances.chain(node.as_deref()).filter_map(status_of).max() {
             None => (Health::Passing, "No checks found."),

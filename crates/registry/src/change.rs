@@ -171,8 +171,13 @@ fn is_set_externally(check: &Check) -> bool {
     matches!(check.kind, CheckKind::Reported { .. })
 }
 
-/// A check keeps its status while its target is unchanged. A restarted instance that registers its TTL check as
-/// healthy is believed, as its heartbeat would be.
+/// Returns `check`, which replaces `former`, with the status that it starts in.
+///
+/// It normally takes over the former status. It keeps the status from the request in three cases:
+///
+/// - Another program sets its status.
+/// - It probes another target, so the former status says nothing. Replacing an imported copy does not count as that.
+/// - It is a TTL check that is registered as healthy. That is believed, as a heartbeat would be.
 fn with_status_of(check: &Check, former: &Check) -> Check {
     if is_set_externally(check) {
         return check.clone();

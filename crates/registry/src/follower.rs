@@ -76,6 +76,7 @@ async fn follow(registry: &Registry, handle: &Handle) {
         if must_scan || has_space_for_ignored(registry) {
             sources = load(registry, &handle.read_view()).await;
         }
+        // The catalog's index changes only if an instance does. A request that waits for the catalog ends the pause.
         if catalog.index() == index_before {
             let _ = timeout(BATCH_PAUSE, registry.demand.notified()).await;
         }
@@ -196,6 +197,7 @@ async fn changed_instances(
             if change.kv.key.starts_with(EXPOSED) {
                 return None;
             }
+            // The previous value shows which instance a deleted or overwritten record described.
             let versions = change.prev.iter().chain([&change.kv]);
             let keys = versions.flat_map(|kv| sources.instances_of(&kv.key, &kv.value));
             changed.extend(keys.map(|key| (key, change.kv.mod_revision)));

@@ -25,11 +25,13 @@ pub const CUT_OFF_AFTER: Duration = Duration::from_secs(7);
 
 #[derive(Default)]
 pub(crate) struct Freshness {
+    /// When the last successful linearizable read began.
     current_at: Mutex<Option<Instant>>,
     serves_without_leader: AtomicBool,
 }
 
 impl Freshness {
+    /// Keeps `current_at` up to date. Never completes.
     pub(crate) async fn measure(&self, handle: &Handle) {
         loop {
             let started = Instant::now();
@@ -65,6 +67,7 @@ impl Registry {
         let mut remaining = Some(limit);
         while let Some(time) = remaining {
             sleep(time).await;
+            // Sleep until the staleness could reach the limit. This is `None` once it has exceeded it.
             remaining = limit.checked_sub(self.staleness());
         }
     }

@@ -1,10 +1,17 @@
 //! Keeps a TTL check alive while apply is too busy to give its heartbeat a current view.
 //!
-//! The leader knows its leases without waiting for apply, so the lease tells the check's status. A check that turns
-//! critical or is removed loses its lease. One that changes between passing and warning moves to the [`paired_lease`],
-//! which is granted before the change, while the former is revoked after it. So if exactly one lease of the pair exists,
-//! the check has that lease's status, however old this member's view is. That holds from feature level 4 on: older members
-//! change a status without changing its lease.
+//! A heartbeat that repeats the check's status only has to renew a lease. An outdated view cannot show that the status
+//! is the same, but the leader can: it answers renewals without waiting for apply, and the lease's ID shows the status.
+//!
+//! A check has a pair of lease IDs ([`paired_lease`]), one for passing and one for warning. A change between the two
+//! grants the new lease first, and revokes the old one last. So the heartbeat tries to renew both:
+//!
+//! - Only the lease of the reported status exists. The check has that status, and the heartbeat is complete.
+//! - Only the other lease exists. The status must change, which needs a write.
+//! - Both exist. A change is in progress.
+//! - Neither exists. The check may be critical or removed.
+//!
+//! This holds from feature level 4 ([`NODES_LEVEL`]) on. Older members change a status without changing its lease.
 
 use std::time::Duration;
 
@@ -28,10 +35,12 @@ pub(crate) fn paired_lease(lease: LeaseId) -> LeaseId {
 }
 
 impl Registry {
-    /// Renews the lease of a heartbeat's check for as long as the caller waits.
+    /// Renews the lease of a heartbeat's check for as long as the caller waits. The caller must run the ordinary write
+    /// at the same time, because this may never complete.
     ///
-    /// Returns a revision if the check already has the reported status, and `None` if this member's view cannot help. A new
-    /// note is then stored with a later heartbeat.
+    /// Returns a revision if the check already has the reported status. If the heartbeat has a new output, that is
+    /// stored with a later one (`notes`). Returns `None` if the write is no heartbeat, or this member's view cannot
+    /// help.
     pub(crate) async fn renew_while_waiting(
         &self,
         handle: &Handle,
@@ -42,24 +51,29 @@ impl Registry {
         sleep(HEARTBEAT_VIEW_TIMEOUT).await;
 
         loop {
+            // Find the check and its lease in the local view, which may be outdated.
             let view = handle.read_view();
             authorize(&view).ok()?;
             let current = store::registration(&view, key)?;
             let next = change.apply(key, Some(&current)).ok()??;
             let (id, ttl_ms) = running_ttls(Some(&next)).find(|(id, _)| change.renews(id))?;
             let check = current.check(id)?;
-            let known = LeaseId(mvcc::get(&view.view, &key.heartbeat(id))?.lease);
+            let stored_lease = LeaseId(mvcc::get(&view.view, &key.heartbeat(id))?.lease);
             let revision = view.position.revision;
             drop(view);
 
-            // The query of a lease waits for its grant or revocation, and must not hold up the renewal of the other.
+            // The leader delays a renewal while that lease is being granted or revoked. So the two renewals run
+            // concurrently, and end with the round.
             let next_round =
                 Instant::now() + Duration::from_millis(ttl_ms.unsigned_abs() / 3).max(HEARTBEAT_VIEW_TIMEOUT);
             let renew = |lease| timeout_at(next_round, handle.lease_renew(lease));
-            let reported = if check.status == *status { known } else { paired_lease(known) };
-            if let (Ok(Ok(Some(_))), Ok(Ok(None))) = tokio::join!(renew(reported), renew(paired_lease(reported)))
-                && handle.agreed_versions().level >= NODES_LEVEL
-            {
+            let reported_lease = if check.status == *status { stored_lease } else { paired_lease(stored_lease) };
+            let (reported, other) = tokio::join!(renew(reported_lease), renew(paired_lease(reported_lease)));
+
+            // A renewal that neither times out nor fails returns the TTL, or `None` if the lease does not exist.
+            let reported_exists = matches!(reported, Ok(Ok(Some(_))));
+            let other_is_absent = matches!(other, Ok(Ok(None)));
+            if reported_exists && other_is_absent && handle.agreed_versions().level >= NODES_LEVEL {
                 if check.status == *status {
                     self.notes.remember(&current, check, output, Instant::now().into_std());
                 }

@@ -2,6 +2,10 @@
 //!
 //! A *note* is the text that a heartbeat carries, which is stored as [`Check::output`]. It is unrelated to
 //! [`Check::notes`].
+//!
+//! While a check keeps its status, the first new note is stored, and after that one per [`STORE_AFTER`]. The notes in
+//! between stay in the memory of the member that received them, which shows them through
+//! [`Registry::with_latest_notes`].
 
 use std::{
     collections::HashMap,
@@ -38,10 +42,10 @@ impl Period {
 }
 
 struct Note {
-    /// The stored note that `latest` replaces.
+    /// The note that was in the store when `latest` arrived. Once the store has another, `latest` is no longer shown.
     stored: Box<str>,
     latest: Box<str>,
-    /// When this member last let a note of the check through.
+    /// When this member last let a note of the check be stored.
     stored_at: Option<Instant>,
 }
 
@@ -69,6 +73,8 @@ impl Table {
         }
 
         let period = Period::of(instance, check);
+        // An existing entry is always updated, or it would keep showing an older note. A new entry is added only for a
+        // note that differs from the stored one.
         let stored_at = match self.notes.get(&period) {
             Some(note) => note.stored_at,
             None if is_stored || self.notes.len() >= MAX_NOTES => return None,
@@ -96,6 +102,7 @@ impl Notes {
                 continue;
             }
             match lock(&self.0).update(current, check, &next.output, now) {
+                // Leave the new note in `next`, so that the caller stores it.
                 Some(note) if is_due(note.stored_at, now) => note.stored_at = Some(now),
                 // Keep the stored note.
                 _ => next.output.clone_from(&check.output),

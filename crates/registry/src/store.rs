@@ -55,10 +55,10 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
 
     // In a full store below feature level 4, a failed check can only delete the endpoint record. So a healthy
     // registration without its record means that a check has failed.
-    let was_published = keys::is_service_name(&key.service)
+    let should_have_record = keys::is_service_name(&key.service)
         && instance.health().is_healthy()
         && instance.published_node_health.is_none_or(Health::is_healthy);
-    if was_published && !instance.checks.is_empty() && mvcc::get(&view.view, &key.endpoint()).is_none() {
+    if should_have_record && !instance.checks.is_empty() && mvcc::get(&view.view, &key.endpoint()).is_none() {
         instance.withdrawn = true;
         for check in &mut instance.checks {
             check.set_status(Health::Critical, "the endpoint record was withdrawn");
@@ -159,7 +159,12 @@ impl Sources {
         exposed.chain(InstanceKey::from_endpoint(key)).collect()
     }
 
-    /// Reads an instance from the first source that has it.
+    /// Reads an instance from the first of these keys that describes it:
+    ///
+    /// 1. `conclave/registry/SERVICE/SUFFIX`, the registration of a managed instance.
+    /// 2. `SERVICE/SUFFIX`, a plain record, which a client wrote itself.
+    /// 3. `SUFFIX` under the service's exposed prefix, also a plain record.
+    /// 4. `conclave/checks/SERVICE/SUFFIX`, the definition of a check that contains a plain record.
     pub(crate) fn instance(&self, view: &ReadView, key: &InstanceKey) -> Option<Instance> {
         let record_at = |stored_key: &[u8]| {
             let kv = mvcc::get(&view.view, stored_key)?;

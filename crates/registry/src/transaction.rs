@@ -129,12 +129,16 @@ impl<'a> Transaction<'a> {
     }
 
     /// Gives each running TTL check a key on a lease, and deletes the keys of the others.
+    ///
+    /// A check that `change` renews keeps its lease if that is still alive, and neither its TTL nor its status changes.
+    /// Otherwise it gets a new lease.
     async fn set_heartbeats(
         &mut self,
         change: &Change,
         current: Option<&Instance>,
         next: Option<&Instance>,
     ) -> Result<(), Error> {
+        // These checks were removed or have turned critical, and need no more heartbeats.
         for (id, _) in running_ttls(current).filter(|(id, _)| running_ttls(next).all(|(kept, _)| kept != *id)) {
             let key = self.key.heartbeat(id);
             let stored = self.read_guarded(&key);
@@ -164,7 +168,9 @@ impl<'a> Transaction<'a> {
             let paired = if changes_status { former.map(heartbeat::paired_lease) } else { None };
             let lease = match self.grant(paired, ttl_ms).await {
                 Err(Error::LeaseExist) => {
-                    // An interrupted change left this lease behind. Alone, it would tell lagging members a status for its whole TTL.
+                    // An interrupted change left the paired lease behind, so use a random ID. Revoke the leftover too:
+                    // as the only lease of its pair, it would make lagging members assume a status that the check may
+                    // no longer have.
                     self.freed.extend(paired);
                     self.grant(None, ttl_ms).await?
                 }

@@ -139,6 +139,9 @@ impl Registry {
     }
 
     /// Whether a write keeps health current without adding to the registry, and so must not wait for space.
+    ///
+    /// Once the allowance is used up, only two kinds remain essential: a write that takes the instance out of service,
+    /// and one that applies the health of its node.
     fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
         let has_allowance = self.has_allowance();
         // The only essential new record is one that puts a node into maintenance.

@@ -1,4 +1,7 @@
 //! Finds instances and nodes without a service name, as Consul's agent and node routes must.
+//!
+//! Each instance is listed under several [`Term`]s, such as its node's name and its address. Only the hash of a term is
+//! stored, so a lookup must check that each candidate really matches.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +35,9 @@ pub(super) struct NodeIndex {
 }
 
 impl NodeIndex {
+    /// Returns the key in `entries` for each of the instance's terms.
     fn keys(&self, instance: &Arc<Instance>) -> Vec<(u64, usize)> {
+        // Only a managed instance, one that was registered through the registry, can be found by ID.
         let ids = instance.checks.iter().map(|check| &check.id).chain([&instance.id]).filter(|_| instance.managed);
         let address =
             if instance.is_node() { Term::NodeAddress(&instance.host) } else { Term::InstanceAddress(&instance.host) };
@@ -49,6 +54,7 @@ impl NodeIndex {
         }
     }
 
+    /// `instance` must be the same allocation that was added, because its address is part of the keys.
     pub(super) fn remove(&mut self, instance: &Arc<Instance>) {
         for key in self.keys(instance) {
             self.entries.remove(&key);

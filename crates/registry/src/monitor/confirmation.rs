@@ -1,4 +1,7 @@
 //! Combines the leader's result for one check with the opinions of the other voters.
+//!
+//! If the leader's probe gets no answer, the fault may be in the leader's own network. So the other voters repeat the
+//! probe, and the best of their results, their [`Opinion`], overrules the leader's.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +14,16 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Confirmation {
+    /// When the others last let a failure stand.
     confirmed_at: Option<Instant>,
+    /// Since when every question has ended without an answer.
     waiting_since: Option<Instant>,
 }
 
 impl Confirmation {
-    /// Records the leader's result, and returns whether to ask the others.
+    /// Records the leader's result, and returns whether to ask the others. `is_healthy` is the check's stored status.
     pub(crate) fn is_needed(&mut self, outcome: &Outcome, is_healthy: bool, now: Instant) -> bool {
+        // The others would get the same result, as when the target has answered.
         if !outcome.may_be_local() {
             *self = Self::default();
             return false;
@@ -27,13 +33,19 @@ impl Confirmation {
 
     /// Returns the result that counts, or `None` if this round has none.
     pub(crate) fn decide(&mut self, own: Outcome, others: Opinion, now: Instant) -> Option<Outcome> {
+        // No other voter answered in time.
         if others == Opinion::Unknown {
-            return (now - *self.waiting_since.get_or_insert(now) >= MAX_WAIT).then_some(own);
+            let waiting_since = *self.waiting_since.get_or_insert(now);
+            let has_waited_enough = now - waiting_since >= MAX_WAIT;
+            return has_waited_enough.then_some(own);
         }
 
-        *self = Self { confirmed_at: (others > Opinion::Warned).then_some(now), waiting_since: None };
+        // The failure stands if the others failed too, or if none of them can run the check.
+        let is_confirmed = matches!(others, Opinion::Failed | Opinion::Abstained);
+        *self = Self { confirmed_at: is_confirmed.then_some(now), waiting_since: None };
         Some(match others {
             Opinion::Passed => Outcome::Passed,
+            // The only cause of a warning is HTTP status 429.
             Opinion::Warned => Outcome::throttled(),
             _ => own,
         })

@@ -1,4 +1,11 @@
 //! Detects that the leader, and not the instances, may be cut off from the network.
+//!
+//! Such a leader would mark every instance critical. So a healthy check whose target is unreachable first becomes a
+//! *suspect*. It keeps its status, for at most [`MAX_HOLD`], while either of these is true:
+//!
+//! - The failure may be widespread: there are at least [`MIN_PROBES`] checks, and more than half of them are suspects
+//!   or still wait for their probe. A check's first failure is always assumed to be widespread among that many checks.
+//! - The status comes from an earlier leader, and this leader has not reached any target yet.
 
 use std::{
     cell::Cell,
@@ -13,6 +20,7 @@ const MAX_HOLD: Duration = Duration::from_secs(60);
 /// The reachability of all probe targets from this leader.
 #[derive(Default)]
 pub(crate) struct Isolation {
+    /// The number of tracked checks.
     probes: Cell<usize>,
     /// Checks that are stored as healthy, but whose target is unreachable.
     suspects: Cell<usize>,
@@ -42,7 +50,10 @@ pub(crate) struct Reachability<'a> {
 }
 
 impl Reachability<'_> {
-    /// Records that a probe is due. Services take turns, so a small one can fail twice before a large one has any result.
+    /// Records that a probe is due. `is_healthy` is the check's stored status.
+    ///
+    /// The check counts as undecided until it has a result. Services take turns to probe, so a small one can fail twice
+    /// before a large one has any result, and its failure would otherwise look like an isolated one.
     pub(crate) fn begin(&mut self, is_healthy: bool) {
         self.set_undecided(is_healthy && self.suspect_since.is_none());
     }
@@ -53,17 +64,19 @@ impl Reachability<'_> {
         let all = self.all;
         all.reached_any.update(|any| any || reached);
         if reached || !is_healthy {
-            self.clear();
+            self.clear_suspicion();
             return false;
         }
 
         // Probes are spread over the interval, so the extent of a failure is known only one round later.
-        let is_first = self.suspect_since.is_none();
-        all.suspects.update(|suspects| suspects + usize::from(is_first));
+        let is_first_failure = self.suspect_since.is_none();
+        all.suspects.update(|suspects| suspects + usize::from(is_first_failure));
         let silent = all.suspects.get() + all.undecided.get();
-        let is_widespread = all.probes.get() >= MIN_PROBES && (is_first || 2 * silent > all.probes.get());
-        let is_unproven = self.inherited && !all.reached_any.get();
-        now - *self.suspect_since.get_or_insert(now) < MAX_HOLD && (is_widespread || is_unproven)
+        let is_widespread = all.probes.get() >= MIN_PROBES && (is_first_failure || 2 * silent > all.probes.get());
+        let leader_is_untested = self.inherited && !all.reached_any.get();
+
+        let suspect_since = *self.suspect_since.get_or_insert(now);
+        now - suspect_since < MAX_HOLD && (is_widespread || leader_is_untested)
     }
 
     fn set_undecided(&mut self, is_undecided: bool) {
@@ -71,7 +84,7 @@ impl Reachability<'_> {
         self.all.undecided.update(|count| count + usize::from(is_undecided) - usize::from(was_undecided));
     }
 
-    fn clear(&mut self) {
+    fn clear_suspicion(&mut self) {
         if self.suspect_since.take().is_some() {
             self.all.suspects.update(|suspects| suspects - 1);
         }
@@ -81,7 +94,7 @@ impl Reachability<'_> {
 impl Drop for Reachability<'_> {
     fn drop(&mut self) {
         self.set_undecided(false);
-        self.clear();
+        self.clear_suspicion();
         self.all.probes.update(|probes| probes - 1);
     }
 }

@@ -7,9 +7,10 @@ use crate::{Question, probe::Outcome};
 
 pub(super) struct Prober<'a> {
     leader: &'a Leadership,
-    /// `None` for a check that must not wait.
+    /// Limits the probes in flight. `None` for a check that must not wait.
     slots: Option<&'a Slots>,
     time_limit: Duration,
+    /// Whether the last probe was slow. Slow probes have their own pool of slots.
     is_slow: bool,
     confirmation: Confirmation,
 }
@@ -20,6 +21,9 @@ impl<'a> Prober<'a> {
     }
 
     /// Returns the result that counts, or `None` if this round has none. `question` is `None` if the check is gone.
+    ///
+    /// If the target does not answer, the fault may be the leader's, so the other voters get `question` and repeat the
+    /// probe. While they do not answer either, a round may have no result. `is_healthy` is the check's stored status.
     pub(super) async fn round<F: Future<Output = Outcome>>(
         &mut self,
         is_healthy: bool,

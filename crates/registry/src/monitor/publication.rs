@@ -1,5 +1,8 @@
 //! Publishes and withdraws the service record of a health check.
 //!
+//! A client stores a check's *definition* at `conclave/checks/SERVICE/ADDRESS`, with the record inside it. While the
+//! check passes, the leader keeps a copy of that record at `SERVICE/ADDRESS`, on the definition's lease.
+//!
 //! Every write compares the revision of the check's definition, so a check that was changed or removed writes nothing.
 
 use std::time::Duration;
@@ -79,6 +82,7 @@ impl Publication {
     }
 
     pub(super) async fn publish(&self, registry: &Registry, handle: &Handle) -> Result<(), Error> {
+        // A record that is older than the definition may have the contents of a former definition.
         let is_up_to_date = self.stored(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision);
         if is_up_to_date {
             return Ok(());
@@ -95,9 +99,11 @@ impl Publication {
         };
         let command = self.guarded(None, Request::RequestPut(put));
         match propose(handle, command.clone()).await {
-            // Within the member's allowance (`writer`), the record may exceed the store's quota: a full store accepts
-            // no new definitions, which bounds such writes. A full prefix does accept them, so its quota gets no
-            // exemption.
+            // A recovered instance must return to service even in a full store, so retry as an essential write, which
+            // is exempt from the quota. Each member allows itself a limited number of such bytes (`writer`).
+            //
+            // A full store accepts no new definitions, which bounds these records. A full prefix does not stop new
+            // definitions, so its error gets no retry.
             Err(Error::NoSpace) if registry.has_allowance() => {
                 propose_essential(handle, &handle.read_view(), command).await?;
             }

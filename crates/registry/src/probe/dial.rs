@@ -14,6 +14,8 @@ use super::{Guard, Outcome};
 const HEAD_START: Duration = Duration::from_millis(250);
 const MAX_CONCURRENT_ATTEMPTS: usize = 4;
 
+/// Resolves `target` (`HOST:PORT`), and connects to one of the addresses that `guard` permits. If it permits none, the
+/// error gives its reason for the first.
 pub(super) async fn connect(target: &str, guard: &Guard<'_>) -> Result<TcpStream, Outcome> {
     let found = lookup_host(target).await.map_err(|error| Outcome::Unreachable(format!("{target}: {error}")))?;
     let mut permitted = Vec::new();
@@ -37,6 +39,9 @@ async fn connect_to(address: SocketAddr) -> Result<TcpStream, Outcome> {
 }
 
 /// Returns the first success or else the last failure, and `None` if there are no attempts.
+///
+/// The attempts start in order, and may overlap. The next one starts when one fails, or after [`HEAD_START`]. This has
+/// no time limit of its own.
 async fn first_success<T: Send + 'static>(
     mut attempts: impl ExactSizeIterator<Item: Future<Output = Result<T, Outcome>> + Send + 'static>,
 ) -> Option<Result<T, Outcome>> {
@@ -48,6 +53,7 @@ async fn first_success<T: Send + 'static>(
         let has_more = attempts.len() > 0;
         let may_add = has_more && running.len() < MAX_CONCURRENT_ATTEMPTS;
         let result = tokio::select! {
+            // The set is empty only if there were no attempts, and joining fails only if one panicked or was cancelled.
             ended = running.join_next() => ended?.ok()?,
             () = sleep(HEAD_START), if may_add => continue,
         };
