@@ -1,4 +1,7 @@
 //! Resolves the host names of instances with the system's resolver, for `--dns-resolve-hosts`.
+//!
+//! Answers are built without waiting. The first query for a host starts a task that resolves it, and gets a [`Lookup`].
+//! The caller waits for that, and builds its answer again, this time from the cache.
 
 use std::{
     cell::RefCell,
@@ -14,7 +17,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, watch},
 };
 
-/// The system's resolver does not report the TTL.
+/// How long a result is cached. The system's resolver does not report the TTL.
 const KEEP_FOR: Duration = Duration::from_secs(5);
 const MAX_NAMES: usize = 4_096;
 const MAX_WAITING_QUERIES: usize = 128;
@@ -26,7 +29,7 @@ struct Resolved {
     at: Instant,
 }
 
-/// Empty while the resolver is running.
+/// Holds `None` until the resolving task sends its result. A failure has no addresses.
 type Resolution = watch::Receiver<Option<Resolved>>;
 
 /// A host name that a query waits for.
@@ -68,7 +71,10 @@ impl ExternalHosts {
         Err(Lookup { resolution, _slot: slot })
     }
 
-    /// Starts a lookup unless there is a recent one, so that the targets of an SRV answer resolve concurrently.
+    /// Returns the running or recent resolution of a name, or else starts one. It runs in its own task, so the targets
+    /// of an SRV answer resolve concurrently.
+    ///
+    /// If too many are running, this returns the expired resolution, or `None` if the name has none.
     fn resolution(&self, name: &Name) -> Option<Resolution> {
         let mut names = self.names.borrow_mut();
         let is_recent =

@@ -108,6 +108,15 @@ impl Domain {
 }
 
 /// Interprets the labels before the domain and the optional name of the datacenter.
+///
+/// | Labels | Subject |
+/// |---|---|
+/// | `0a000001.addr` | The address 10.0.0.1 |
+/// | `db1.node` | The node `db1` |
+/// | `_web._v2.service`, `_web._v2` | The service `web` with the tag `v2` |
+/// | `_v2.service` | `Service("_v2")`, since a service's name may start with an underscore |
+/// | `_v2` | `Intermediate`, as the parent of `_web._v2` |
+/// | `v2.web.service` | `Service("v2.web")` |
 fn in_datacenter(labels: &[&str]) -> Subject {
     match labels {
         [] | ["service" | "addr" | "node"] => Subject::Intermediate,

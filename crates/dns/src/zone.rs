@@ -56,7 +56,12 @@ impl View<'_> {
         (self.may_read)(MEMBERS_SERVICE).then_some(members)
     }
 
-    /// Returns the record of a node, or an instance on it. A member also has the node name of its `--name`.
+    /// Finds an instance that gives the address of the node `name`. The first readable one of these is returned:
+    ///
+    /// 1. The node's own record, which the catalog keeps as an instance of [`NODES`].
+    /// 2. Any instance on that node.
+    /// 3. A voter of this cluster with that node name or `--name`.
+    /// 4. Anything on the node whose ID is `name`.
     fn node(&self, name: &str) -> Option<Arc<Instance>> {
         if let Some(record) = self.catalog.node_record(name)
             && (self.may_read)(NODES)
@@ -206,6 +211,7 @@ impl Zone {
         let name = view.at_address(&Host::Ip(address)).iter().find_map(|instance| {
             match domain.host_name(&instance.node_name(), "node", datacenter) {
                 Some(node) if has_address_of_node(instance) => Some(node),
+                // The node's name is not valid in DNS, and its record has no service to name instead.
                 _ if instance.is_node() => None,
                 _ => domain.host_name(&instance.service, "service", datacenter),
             }
@@ -255,6 +261,7 @@ impl Zone {
                 Some(selection) => self.answer_service(view, &selection, query, capacity),
                 // `_TAG.service` may have names of the form `_NAME._TAG.service` below it.
                 None if name.rsplit('.').next().is_some_and(|last| last.starts_with('_')) => Answer::default(),
+                // `v1.service` exists if there is a service `api.v1` below it.
                 None if self.suffixes.borrow_mut().contains(view, Parent::Service, name) => Answer::default(),
                 None => return None,
             },

@@ -81,8 +81,11 @@ fn socket_address(instance: &Instance) -> Option<SocketAddr> {
     (instance.port != 0).then_some(SocketAddr::new(ip, instance.port))
 }
 
-/// gRPC's round robin uses the weights of localities and ignores those of endpoints, so each weight gets a locality.
-/// By default, Envoy does the opposite.
+/// Groups the serving instances into localities, one for each combination of zone and weight.
+///
+/// gRPC's round robin uses only the weights of localities, and by default Envoy uses only those of endpoints. So both
+/// are set. For example, instances with the weights 1, 1 and 5 in one zone become a locality of weight 2 with two
+/// endpoints, and a locality of weight 5 with one.
 fn localities(instances: &[Arc<Instance>]) -> Vec<envoy::LocalityLbEndpoints> {
     // Clients also reject an address that occurs twice.
     let serving = instances.iter().filter(|instance| instance.effective_weight() > 0);

@@ -57,7 +57,7 @@ struct Sent {
 pub(crate) struct Subscriptions {
     listeners: Fixed,
     clusters: Fixed,
-    /// The clusters that the client has named, once it has named any. `*` stands for all services.
+    /// The names in the last request for clusters, without `*`. `None` until a request has had any name.
     named_clusters: Option<BTreeSet<String>>,
     wants_all_clusters: bool,
     /// The registration index from which the clusters of all services were listed.
@@ -107,7 +107,11 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// No names mean all clusters, until the client has named one.
+    /// Handles a request for clusters. xDS gives its list of names these meanings:
+    ///
+    /// - A list with `*` asks for the clusters of all services, besides the named ones.
+    /// - An empty list does too, if the client has never sent a name. Otherwise it unsubscribes from all.
+    /// - Any other list asks for exactly those clusters.
     fn request_clusters(&mut self, mut names: BTreeSet<String>) {
         let has_never_named = names.is_empty() && self.named_clusters.is_none();
         let has_wildcard = names.remove("*");
@@ -117,6 +121,7 @@ impl Subscriptions {
         self.clusters.is_due |= wants_all && !self.wants_all_clusters;
         self.wants_all_clusters = wants_all;
         self.named_clusters = (!has_never_named).then(|| names.clone());
+        // For a client that wants all clusters, `list_all_clusters` sets the names before each response.
         if !wants_all {
             self.clusters.request(names);
         }
