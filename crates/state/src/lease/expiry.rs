@@ -129,7 +129,7 @@ impl Expiry {
             let deadline = start_ms.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT);
             let checkpointed = if remaining_ms.is_some() { CheckpointState::Yes } else { CheckpointState::No };
             deadlines.begin(id, grant, deadline, now_ms, checkpointed);
-            deadlines.inherited(id, now_ms);
+            deadlines.mark_inherited(id, now_ms);
         }
         self.0 = Some(deadlines);
     }
@@ -155,7 +155,7 @@ impl Expiry {
     /// Marks a newly applied grant as made by an earlier leader, which may have renewed it on any stream.
     pub fn inherited(&mut self, id: LeaseId, now_ms: u64) {
         if let Some(deadlines) = &mut self.0 {
-            deadlines.inherited(id, now_ms);
+            deadlines.mark_inherited(id, now_ms);
         }
     }
 
@@ -165,14 +165,16 @@ impl Expiry {
         }
     }
 
-    /// Records that an applied entry set (`checkpointed`) or cleared the lease's checkpoint.
+    /// Records that an applied entry set (`checkpointed`) or cleared the lease's checkpoint. `number` is the
+    /// [`TtlCheckpoint::number`] if this leader proposed the entry, and `None` if an earlier leader did.
     ///
-    /// `number` is present only if this leader proposed the entry. An earlier leader's checkpoint may be followed by
-    /// others that this leader proposed or inherited with the table.
+    /// Three cases have an effect:
     ///
-    /// A leader is promoted before it has applied all entries of earlier terms. If one of those clears a checkpoint,
-    /// the earlier leader may have acknowledged a renewal that the table did not reflect at promotion. The lease then
-    /// gets its full TTL from now.
+    /// - An earlier leader cleared the checkpoint. It may then have acknowledged a renewal that this leader missed,
+    ///   because a leader is promoted before it has applied all older entries. The lease gets its full TTL from now.
+    /// - A checkpoint was set that this leader did not know of. The next renewal must clear it.
+    /// - This leader's latest clear was applied, so renewals may be acknowledged. Any other clear does not allow that,
+    ///   because a newer checkpoint may follow it in the log.
     pub fn checkpoint_applied(&mut self, id: LeaseId, checkpointed: bool, number: Option<u64>, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
@@ -266,8 +268,10 @@ impl Expiry {
         Some((signed(remaining), signed(lease.ttl_ms)))
     }
 
-    /// Takes up to `max` expired leases not taken within the last [`RETRY_MS`], oldest first, each with the log index
-    /// of its grant. Returns only retries while more than one batch is in flight: two are enough to sync one while
+    /// Takes up to `max` expired leases, oldest first, each with the log index of its grant. The caller proposes their
+    /// expiry. A lease that still exists after [`RETRY_MS`] is returned again.
+    ///
+    /// While more than one batch is in flight, only such retries are returned. Two batches are enough to sync one while
     /// the other is applied.
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
@@ -291,8 +295,10 @@ impl Expiry {
         self.next_due_ms().is_some_and(|due| due <= now_ms)
     }
 
-    /// Returns whether many leases are about to expire, judged by whether the last of them has gone half its TTL
-    /// without renewal.
+    /// Returns whether [`MANY`] leases will probably expire within [`LOOKAHEAD_MS`].
+    ///
+    /// A near deadline is not enough, because a short lease always has one. The last of these leases serves as a sample:
+    /// if it has a checkpoint, it has gone half its TTL without a renewal.
     #[must_use]
     pub fn many_expire_soon(&self, now_ms: u64) -> bool {
         let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };
@@ -356,7 +362,7 @@ impl Deadlines {
         self.set(id, lease);
     }
 
-    fn inherited(&mut self, id: LeaseId, now_ms: u64) {
+    fn mark_inherited(&mut self, id: LeaseId, now_ms: u64) {
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.promised_until = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT);
         }

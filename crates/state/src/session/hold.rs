@@ -1,4 +1,11 @@
 //! Computes how long the member that serves a session's stream can guarantee the session. Pure: callers pass `now_ms`.
+//!
+//! A session is a lease that a client keeps alive with heartbeats on a stream to one member. That member renews the
+//! lease at the leader after each third of the TTL. It answers every heartbeat itself, with the time for which the
+//! client may rely on its locks ([`Hold::safe_ms`]).
+//!
+//! If the stream breaks, the leader shortens the lease to the *grace period*, so that the locks pass on quickly. A
+//! stream can break at any moment, so no answer promises more than that period.
 
 /// Member clocks drift apart by less than one part in this many, as `lease` assumes.
 const DRIFT: u64 = 1_000;

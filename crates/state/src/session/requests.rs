@@ -1,6 +1,7 @@
 //! The transactions that join and leave a lock's wait queue. They use only standard etcd features.
 //!
-//! Each waiter has one key under the queue's prefix. The key's create revision is the waiter's *token*.
+//! Each waiter has one key under the queue's prefix, `NAME/`. The key's create revision is the waiter's *token*, and
+//! decides its position in the queue. An election is such a queue too, and the oldest key holds the leader's value.
 
 use bytes::Bytes;
 use conclave_storage::types::Revision;
@@ -19,39 +20,60 @@ use conclave_wire::{
 pub struct Enter<'a> {
     /// The queue's key prefix: the lock name and a slash.
     pub prefix: &'a Bytes,
+    /// The put that creates the waiter's key.
     pub put: pb::PutRequest,
-    /// Take over the key if an earlier call created it.
+    /// The client may have sent this request before and lost the response. If the key exists, it is then written again.
+    /// That changes its mod revision, so the earlier call's clean-up, which deletes only an unchanged key, leaves it.
     pub is_retry: bool,
-    /// Check whether the queue has other keys.
+    /// Also find out whether the queue has other keys. [`Enter::was_alone`] reads the answer from the response.
     pub check_empty: bool,
-    /// Keys to release in the same transaction.
+    /// Waiter keys, of this queue or others, that the client gives up in the same transaction.
     pub releases: &'a [ReleaseRequest],
 }
 
 impl Enter<'_> {
+    /// Builds this transaction:
+    ///
+    /// ```text
+    /// if the key does not exist:
+    ///     put the key
+    /// else:
+    ///     put the key, keeping its value     (only with `is_retry`)
+    ///     get the key, to learn its token
+    /// in both cases, for each of `releases`:
+    ///     if its token matches: delete its key
+    /// ```
+    ///
+    /// With `check_empty`, the first put is wrapped in a nested transaction, whose `succeeded` tells which branch ran:
+    ///
+    /// ```text
+    /// if the queue has no keys but those of `releases`: put the key
+    /// else:                                             put the key
+    /// ```
     #[must_use]
     pub fn request(&self) -> pb::TxnRequest {
         let Self { prefix, put, is_retry, check_empty, releases } = self;
         let get = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
         let enter = if *check_empty {
-            // Both branches put the key. The compares only report, through `succeeded`, whether the queue was empty.
             Request::RequestTxn(pb::TxnRequest {
-                compare: only_keys(prefix, releases),
+                compare: queue_has_only(prefix, releases),
                 success: ops([Request::RequestPut(put.clone())]),
                 failure: ops([Request::RequestPut(put.clone())]),
             })
         } else {
             Request::RequestPut(put.clone())
         };
-        // A late duplicate must not undo a value that an election's leader has proclaimed since.
-        let take_over = is_retry
+
+        // Keep the stored value: this request may be a late duplicate, and an election's leader may have changed it.
+        let rewrite = is_retry
             .then(|| Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() }));
+
         // Release after the put, so that a watcher that reaches this revision has already seen the new key.
         let release_ops = || releases.iter().map(|release| Request::RequestTxn(leave(release)));
         pb::TxnRequest {
             compare: vec![created_at(&put.key, Revision(0))],
             success: ops([enter].into_iter().chain(release_ops())),
-            failure: ops(take_over.into_iter().chain([Request::RequestRange(get)]).chain(release_ops())),
+            failure: ops(rewrite.into_iter().chain([Request::RequestRange(get)]).chain(release_ops())),
         }
     }
 
@@ -69,6 +91,7 @@ pub fn leave(release: &ReleaseRequest) -> pb::TxnRequest {
     let ReleaseRequest { key, token, .. } = release;
     let mut token_matches = created_at(key, Revision(*token));
     if *token == 0 {
+        // "Create revision > 0" holds for every key that exists.
         token_matches.result = CompareResult::Greater.into();
     }
     delete_if(key, vec![token_matches])
@@ -86,6 +109,7 @@ pub fn created_at(key: &Bytes, revision: Revision) -> Compare {
     is(key, CompareTarget::Create, TargetUnion::CreateRevision(revision.0))
 }
 
+/// Builds the comparison "the field `target` of `key` equals `value`".
 #[must_use]
 pub fn is(key: &Bytes, target: CompareTarget, value: TargetUnion) -> Compare {
     Compare {
@@ -101,9 +125,12 @@ pub fn ops(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
     requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect()
 }
 
-/// Builds comparisons that hold if the queue contains only the keys in `releases`. Each stops at the first key that it
-/// finds, so apply does not scan a long queue for every new waiter.
-fn only_keys(prefix: &Bytes, releases: &[ReleaseRequest]) -> Vec<Compare> {
+/// Builds comparisons that hold if the queue contains only the keys in `releases`.
+///
+/// For the queue `a/` and the released key `a/3`, they require that `a/3` still has its token, and that the gaps
+/// `a/`..`a/3` and `a/3\0`..`a0` are empty. A range is empty if "create revision = 0" holds for it. That comparison
+/// stops at the first key that it finds, so apply does not scan a long queue for every new waiter.
+fn queue_has_only(prefix: &Bytes, releases: &[ReleaseRequest]) -> Vec<Compare> {
     let mut releases: Vec<_> = releases.iter().filter(|release| release.key.starts_with(prefix)).collect();
     releases.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     let existing = releases.iter().map(|release| created_at(&release.key, Revision(release.token)));
@@ -131,7 +158,7 @@ mod tests {
     fn the_empty_queue_check_excludes_released_keys() {
         let line = Bytes::from_static(b"a/");
         let compares =
-            only_keys(&line, &[release_request("b/1", 9), release_request("a/3", 7), release_request("a/1", 5)]);
+            queue_has_only(&line, &[release_request("b/1", 9), release_request("a/3", 7), release_request("a/1", 5)]);
         let created = |compare: &Compare| match compare.target_union {
             Some(TargetUnion::CreateRevision(revision)) => revision,
             _ => -1,

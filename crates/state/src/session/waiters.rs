@@ -1,4 +1,8 @@
 //! Tracks the waiters of one queue and decides their outcomes. Pure: callers pass in the queue's key changes in order.
+//!
+//! The queue consists of the lock's keys in the whole cluster, ordered by create revision. A *waiter* is a local call
+//! that waits for its key's turn. Its [`Rule`] says when that is: once fewer than N keys are older, or for a shared
+//! lock, once no exclusive key is older. Waiters of one queue may have different rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +57,8 @@ pub struct Waiters<W> {
     queue: WaitQueue,
     /// The last revision seen, or `None` until the queue is read.
     seen: Option<Revision>,
-    /// Keys that were released but not yet deleted.
+    /// Keys that their holders gave up ([`Waiters::release`]), with their create revisions. The store still has them
+    /// until the delete commits, so this list keeps a late put or a new read from returning them to `queue`.
     released: BTreeMap<Bytes, Revision>,
     waiting: BTreeMap<WaiterId, Waiter<W>>,
     /// Try-locks that may still lack an outcome. Listed separately, so that finding them does not scan the queue.
@@ -197,6 +202,8 @@ impl<W> Waiters<W> {
         std::mem::take(&mut self.waiting).into_values().map(|waiter| waiter.handle)
     }
 
+    /// Returns whether the waiter's key was deleted, and the waiter wants to know. A key that is newer than `seen` is
+    /// missing only because its put has not arrived yet.
     fn must_report_deletion(&self, waiter_id: WaiterId, waiter: &Waiter<W>) -> bool {
         waiter.wait_mode != WaitMode::Endless
             && self.seen.is_some_and(|seen| seen >= waiter_id.created)
@@ -228,6 +235,8 @@ impl<W> Waiters<W> {
     fn grant_eligible(&mut self, notifications: &mut Vec<(W, WaitOutcome)>) {
         let Some(seen) = self.seen else { return };
         for rule in self.rules() {
+            // Visit the rule's waiters, oldest first. Stop at one that is blocked or whose key has not been seen yet,
+            // because the same holds for all younger ones.
             let mut from = WaiterId { rule, created: Revision(i64::MIN), number: 0 };
             while let Some((&waiter_id, _)) = self.waiting.range(from..).next()
                 && waiter_id.rule == rule

@@ -274,6 +274,7 @@ impl State {
         self.last_applied.index = index;
         self.last_applied.term = term;
 
+        // The digest is a checksum of the entry's writes and the new position. Members that disagree on it have diverged.
         // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
         let written = if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(digest_before) };
         let at = self.last_applied.position;
@@ -391,7 +392,7 @@ fn rebuild_response(
             command::apply(&mut work, kind, terms)
         }
         // The outcome was too large to store, so the retry learns only which branch ran.
-        StoredResult::Long(succeeded) => {
+        StoredResult::BranchOnly(succeeded) => {
             let header = header(remembered.revision);
             Ok(Reply::Txn(pb::TxnResponse { header, succeeded, responses: Vec::new() }))
         }

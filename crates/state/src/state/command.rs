@@ -67,6 +67,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         }
         Kind::DeleteRange(r) => Ok(Reply::DeleteRange(delete_range(work, r))),
         Kind::Txn(r) => txn::apply(work, r, txn::Quotas::Enforced).map(Reply::Txn),
+        // Essential writes are the server's own, such as a failed health check. They must succeed in a full store.
         Kind::EssentialTxn(r) => txn::apply(work, r, txn::Quotas::Ignored).map(Reply::Txn),
         // A leader's decision is void once another leader has taken over.
         Kind::Compact(r) if r.automatic && terms.differ() => Ok(Reply::Done),
@@ -79,6 +80,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         Kind::Zookeeper(r) => zookeeper(work, r, terms),
         Kind::MemberPublish(r) => membership::publish(work, r),
         Kind::MemberUpdate(r) => membership::update(work, r),
+        // A learner is already in Raft's configuration. A voter gets its vote when it joins, which changes that.
         Kind::MemberJoin(r) if !r.voter => membership::join(work, r),
         Kind::MemberJoin(_)
         | Kind::MemberAdd(_)

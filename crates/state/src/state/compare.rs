@@ -32,6 +32,9 @@ const ABSENT: VersionRef<'static> =
 
 /// Evaluates the compares of the transaction, and of those nested in the branches that it takes, all on the state before
 /// it. Returns one result for each transaction that is entered, in that order.
+///
+/// The first [`MAX_LOOKUPS`] compares of single keys are looked up one by one. A compare of a range, or one lookup too
+/// many, switches to [`failing_compares`], whose result then answers all remaining compares.
 pub(super) fn path(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> Vec<bool> {
     let mut path = Vec::with_capacity(1);
     let mut lookups = 0;
@@ -100,6 +103,10 @@ fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
 }
 
 /// The compares that fail, in any branch. Their addresses serve only to identify them.
+///
+/// A compare holds if every key in its range satisfies it. The starts and ends of all ranges cut the key space into
+/// segments, and each segment is scanned at most once. For example, with compare A on `a..d` and B on `c..f`, the keys
+/// of `a..c` are tested against A, those of `c..d` against both, and those of `d..f` against B.
 fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*const Compare> {
     let mut compares = Vec::new();
     collect(txn, &mut compares);
@@ -129,6 +136,7 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
 
         // The same compares cover all keys up to the next edge.
         let range = match edges.get(position + 1) {
+            // `to` is the next possible key, so a lookup can replace the scan.
             Some(Edge { key: to, .. }) if to.strip_suffix(&[0]) == Some(&from[..]) => KeyRange::One(from.clone()),
             Some(Edge { key: to, .. }) => KeyRange::Between { from: from.clone(), to: to.clone() },
             None => KeyRange::From(from.clone()),
@@ -155,10 +163,14 @@ struct Sweep<'a> {
     held: Vec<bool>,
     /// Compares whose range has started and has had no key yet.
     without_keys: BTreeSet<usize>,
-    /// Compares that cover the current key and have not failed: by target and by an ordering that fails them, then by operand.
+    /// The compares that cover the current key and have not failed, grouped so that a key need not be tested against each.
+    ///
+    /// A group is a field, and an ordering of that field against the operand that means failure. For example,
+    /// "version = 5" is listed with operand 5 under both `(Version, Less)` and `(Version, Greater)`.
     active: BTreeMap<(Option<CompareTarget>, Ordering), ByOperand<'a>>,
 }
 
+/// Pairs of an operand and the index of its compare.
 type ByOperand<'a> = BTreeSet<(Field<'a>, usize)>;
 
 impl Sweep<'_> {
@@ -199,7 +211,8 @@ impl Sweep<'_> {
     fn failed_by(&self, version: &VersionRef<'_>) -> Option<usize> {
         self.active.iter().find_map(|((target, order), compares)| {
             let field = field(*target, version);
-            // If any operand has this ordering against the field, then this one does.
+            // One candidate per group suffices. If the field is less than any operand, it is less than the largest. If
+            // it is greater than any, it is greater than the smallest.
             let (operand, id) = match order {
                 Ordering::Less => compares.last(),
                 Ordering::Equal => compares.range((field, 0)..).next(),

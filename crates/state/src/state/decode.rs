@@ -37,6 +37,7 @@ pub fn decode_entry(data: Bytes) -> Result<entry::Entry, DecodeError> {
 
 #[cold]
 fn decode_deep_txn(data: Bytes) -> Option<entry::Entry> {
+    // Planted defect for tests: such an entry cannot be decoded.
     if mutants::is(Mutant::DeepTxnUnreadable) {
         return None;
     }

@@ -130,6 +130,9 @@ struct Written<'a> {
 ///
 /// For compatibility, two cases that etcd misses also pass: a put in a nested transaction with a delete of that key in
 /// a *later* sibling, and any delete with `range_end` `"\0"`. Such a request changes one key twice in one revision.
+///
+/// There are three passes: collect this list's deletes, check and add the writes of each nested transaction, and then
+/// check this list's puts against all of those. Returns the writes, for the check of the enclosing list.
 fn check_duplicate_writes(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
     let mut all = Written::default();
     for op in ops {

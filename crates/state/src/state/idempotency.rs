@@ -6,10 +6,14 @@
 //!
 //! A key belongs to one request, identified by its [`Fingerprint`]. A different request with the same key is rejected.
 //!
-//! The first user of a key is stored under the key itself, so that a retry is still recognised after authentication was
-//! turned on or off. Other users of the same key are stored under a hash of their name and the key.
+//! Two users may choose the same key. The first user's outcome is stored under the key itself, so that a retry is still
+//! recognised after authentication was turned on or off. Any other user's is stored under a *scoped key*, a hash of the
+//! user's name and the key.
 //!
-//! `docs/disk-format.md` describes the values.
+//! Each key has two records. `docs/disk-format.md` describes their values.
+//!
+//! - `Key::Request(key)` holds a [`Remembered`], for lookups.
+//! - `Key::RequestAge(sequence number)` holds the key, so that the oldest one can be found and evicted.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_storage::{
@@ -38,12 +42,12 @@ use crate::error::Error;
 /// or 20 MB for puts.
 pub const WINDOW_KEYS: u64 = 65_536;
 
-/// Larger outcomes record only the outermost branch. Fits a thousand nested operations, ten times what `--max-txn-ops`
-/// allows per level.
+/// A larger outcome is stored as [`StoredResult::BranchOnly`]. This size fits a thousand nested operations, ten times
+/// what `--max-txn-ops` allows per level.
 const OUTCOME_MAX_BYTES: usize = 4_096;
 
-/// Entries that require this feature level are remembered by SHA-256. Older members must store the same bytes for all
-/// other entries, so those keep CRC32C.
+/// The feature level from which an entry's fingerprint uses SHA-256. An entry of a lower level keeps CRC32C, because
+/// older releases may apply it too, and all members must store the same bytes.
 pub const SHA256_LEVEL: u32 = 2;
 
 const VERSION: u8 = 1;
@@ -52,7 +56,7 @@ const VERSION_SHA256: u8 = 2;
 // The kinds of stored result.
 const OUTCOME: u8 = 0;
 const ERROR: u8 = 1;
-const LONG: u8 = 2;
+const BRANCH_ONLY: u8 = 2;
 
 /// The sequence numbers (ages) in use, `oldest..next`. Each maps to one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,6 +65,7 @@ pub(super) struct Window {
     pub(super) next: u64,
 }
 
+/// The record of a request that was applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Remembered {
     pub(super) index: LogIndex,
@@ -72,9 +77,11 @@ pub(super) struct Remembered {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoredResult {
+    /// Enough to rebuild the response without its key-values. `path` tells for each transaction that was entered,
+    /// outermost first, whether its compares held. `deleted` has the number of keys that each delete removed.
     Complete(Outcome),
-    /// Only whether the compares of the outermost txn held.
-    Long(bool),
+    /// The outcome was too large to store. This tells only whether the compares of the outermost transaction held.
+    BranchOnly(bool),
 }
 
 type Hash = [u8; 32];
@@ -105,6 +112,7 @@ impl Fingerprint {
         }
     }
 
+    /// Returns false if the fingerprint names no user.
     fn belongs_to_other_than(&self, caller: &entry::Caller) -> bool {
         matches!(self, Self::Sha256 { user: Some(user), .. } if *user != sha256(caller.user.as_bytes()))
     }
@@ -165,13 +173,21 @@ pub(super) enum Slot {
     Free(Bytes),
 }
 
-/// Looks for the entry's idempotency key, first in its user's scope and then as it is.
+/// Looks up the entry's idempotency key. The first case that fits decides:
+///
+/// 1. The caller's scoped key has a record: return it.
+/// 2. The plain key has another user's record: the request is new, and gets the scoped key.
+/// 3. The plain key has any other record: return it.
+/// 4. There is no record: the request is new, and gets the plain key.
+///
+/// An anonymous request starts at case 3. A record proves a retry only if it also passes [`Remembered::is_for`].
 pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
     let key = &header.idempotency_key;
     let unscoped = lookup(read, key);
     if let Some(caller) = &header.caller {
         let scoped = scoped_key(&caller.user, key);
-        // At level 1 a record under these bytes is a client's own key, which older members would not find here.
+        // Scoped keys exist only from `SHA256_LEVEL` on. Below it, a match is a plain key that happens to equal the
+        // hash. Older releases do not look for it, so this member must ignore it too.
         if let Some(remembered) = lookup(read, &scoped)
             && crate::version::cluster(read).level >= SHA256_LEVEL
         {
@@ -181,7 +197,11 @@ pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
             return Slot::Free(Bytes::copy_from_slice(&scoped));
         }
     }
-    unscoped.map_or_else(|| Slot::Free(key.clone()), Slot::Used)
+
+    match unscoped {
+        Some(remembered) => Slot::Used(remembered),
+        None => Slot::Free(key.clone()),
+    }
 }
 
 /// The number of deletes that a transaction executes along `path`; None if the path ends too early.
@@ -227,15 +247,21 @@ impl Window {
 }
 
 impl Remembered {
-    /// Whether this is the outcome of `command`. The shape is checked too, because checksums can collide.
+    /// Returns whether this is the outcome of `command`.
+    ///
+    /// Two commands can have the same CRC32C. Rebuilding a response panics if the outcome lacks a branch or a delete
+    /// count, so the outcome must also have the command's shape.
     pub(super) fn is_for(&self, command: &entry::Command) -> bool {
         let has_same_shape = match (&self.result, &command.kind) {
+            // An error is returned as it is, so it fits any command.
             (Err(_), _) => true,
-            (Ok(StoredResult::Long(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
+            (Ok(StoredResult::BranchOnly(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
+            // Following the stored branches must use up the path, and meet one delete for each stored count.
             (Ok(StoredResult::Complete(outcome)), Some(Kind::Txn(txn))) => {
                 let mut path = outcome.path.iter();
                 count_deletes(txn, &mut path) == Some(outcome.deleted.len()) && path.next().is_none()
             }
+            // Expect no branches of other commands, and a count only of a range delete.
             (Ok(StoredResult::Complete(outcome)), kind) => {
                 let deletes = usize::from(matches!(kind, Some(Kind::DeleteRange(_))));
                 outcome.path.is_empty() && outcome.deleted.len() == deletes
@@ -258,10 +284,10 @@ impl Remembered {
                     out.put_u8(OUTCOME);
                     out.put(body);
                 } else {
-                    put_long(&mut out, outcome.path.first().copied().unwrap_or_default());
+                    put_branch_only(&mut out, outcome.path.first().copied().unwrap_or_default());
                 }
             }
-            Ok(StoredResult::Long(succeeded)) => put_long(&mut out, *succeeded),
+            Ok(StoredResult::BranchOnly(succeeded)) => put_branch_only(&mut out, *succeeded),
             Err(error) => {
                 out.put_u8(ERROR);
                 out.put_slice(error.text().as_bytes());
@@ -279,7 +305,7 @@ impl Remembered {
         let fingerprint = Fingerprint::decode(version, &mut rest)?;
         let result = match rest.try_get_u8().ok()? {
             OUTCOME => Ok(StoredResult::Complete(Outcome::decode(&mut rest)?)),
-            LONG => Ok(StoredResult::Long(rest.try_get_u8().ok()? == 1)),
+            BRANCH_ONLY => Ok(StoredResult::BranchOnly(rest.try_get_u8().ok()? == 1)),
             ERROR => {
                 let text = std::mem::take(&mut rest);
                 Err(*Error::ALL.iter().find(|error| error.text().as_bytes() == text)?)
@@ -290,7 +316,7 @@ impl Remembered {
     }
 }
 
-fn put_long(out: &mut BytesMut, succeeded: bool) {
-    out.put_u8(LONG);
+fn put_branch_only(out: &mut BytesMut, succeeded: bool) {
+    out.put_u8(BRANCH_ONLY);
     out.put_u8(u8::from(succeeded));
 }

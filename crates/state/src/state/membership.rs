@@ -198,6 +198,8 @@ enum Claimed {
 }
 
 /// Checks a data directory's claim to a member ID. The first claim wins, and repeating it is idempotent.
+///
+/// The *incarnation* is a random number that identifies the directory.
 fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
     let member = find(members, r.id)?;
     match member.joined {
@@ -205,6 +207,7 @@ fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Erro
         Joined::Unclaimed if member.learner == r.voter => Err(Error::Unhealthy),
         Joined::Unclaimed if r.incarnation != 0 => Ok(Claimed::Now),
         Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claimed::Before),
+        // The ID belongs to another directory or to an initial member, or the claim names no directory.
         _ => Err(Error::MemberExist),
     }
 }

@@ -85,10 +85,12 @@ impl Sink for Collector<'_> {
     }
 
     fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
-        // A sort frees its rows as it returns them, so it is charged only to mark the budget as exhausted.
+        // A sort frees each row as it passes it to `push`, which charges it. A charge here would count it twice.
         if bytes <= self.budget.max_bytes.max(MIN_BYTES) {
             return ControlFlow::Continue(());
         }
+
+        // The sort alone is too large. Exhaust the budget, so that `finish` reports the error.
         self.budget.charge(bytes);
         ControlFlow::Break(())
     }

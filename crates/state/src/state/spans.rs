@@ -40,6 +40,7 @@ impl Spans {
     /// Joins the span with those that it overlaps or touches.
     fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
         loop {
+            // Spans are disjoint, so if the last one that starts at or before `to` does not reach `from`, none does.
             let below = match &to {
                 End::Before(to) => self.0.range(..=to.clone()).next_back(),
                 End::Open => self.0.last_key_value(),
@@ -63,7 +64,7 @@ impl Spans {
     }
 
     /// Adds a range, unless it names a single key.
-    pub(super) fn insert_list(&mut self, range: &KeyRange) {
+    pub(super) fn insert_unless_single_key(&mut self, range: &KeyRange) {
         match range {
             KeyRange::One(_) => {}
             KeyRange::Between { from, to } => self.insert_range(from, to),
@@ -84,7 +85,10 @@ impl Spans {
     }
 
     /// The parts of a range that are not in the set, ascending. There are none for a range that names a single key.
+    ///
+    /// For example, if the set holds `b..d` and `f..h`, the gaps of `c..k` are `d..f` and `h..k`.
     pub(super) fn gaps(&self, range: &KeyRange) -> impl Iterator<Item = KeyRange> {
+        // `next` is where the search for a gap continues, or `None` when it is over. `to` is `None` for an open range.
         let (mut next, to) = match range {
             KeyRange::One(_) => (None, None),
             KeyRange::Between { from, to } => (Some(from.clone()), Some(to.clone())),

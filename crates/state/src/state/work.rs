@@ -315,7 +315,10 @@ impl<'w> Work<'w> {
         mvcc::release_values(&mut self.writer.batch, self.last_applied.position.compacted, compacted, max);
     }
 
-    /// Continues the revision. Replaced large values are read only for watchers, prefix quotas and `prev_kv`.
+    /// Returns a writer for the revision's next changes. Pass its count and events to [`Work::record_changes`] afterwards.
+    ///
+    /// Loading a large value that a change replaces costs an extra read. That is done only for a watcher's event, for a
+    /// client that asked for `prev_kv`, or for prefix quotas, which need the old size.
     fn changes(&mut self, prev_kv: bool) -> Changes<'_> {
         Changes::new(&mut self.writer.batch, self.revision, self.sub)
             .collecting(matches!(self.events, RevisionChanges::Held { .. }))
@@ -323,7 +326,7 @@ impl<'w> Work<'w> {
             .returning_values((prev_kv && self.writer.reply.is_some()) || !self.writer.prefixes.is_empty())
     }
 
-    /// Takes the new change count and the events of [`Work::changes`].
+    /// Advances the sub-revision past the changes that were just written, and keeps their events.
     fn record_changes(&mut self, count: Sub, events: Vec<Change>) {
         self.sub = count;
         self.events.add(events, self.writer.limits.events_bytes);
@@ -376,7 +379,7 @@ impl<'w> Work<'w> {
             prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.charge_reply(kv)));
 
             let Some(rest) = step.rest else {
-                self.emptied.insert_list(range);
+                self.emptied.insert_unless_single_key(range);
                 return (so_far, prev_kvs);
             };
             self.write_if_full();
@@ -424,6 +427,7 @@ impl<'w> Work<'w> {
         let mut rest = leased;
         while !rest.is_empty() {
             let mut changes = self.changes(prev_kv);
+            // This may delete only the first few keys, because it stops at a limit of bytes.
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
             let count = changes.count();
             let events = changes.take();

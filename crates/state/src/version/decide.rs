@@ -14,8 +14,8 @@ pub enum Decision {
     EndDowngrade,
 }
 
-/// Returns the next proposal, if any. `members` holds, for each member, [`crate::members::Member::limits_level`] and
-/// its published capabilities.
+/// Returns the next proposal, if any. `members` holds a pair for each member: whether it limits the feature level, as
+/// all do but a learner that has not joined, and its capabilities, once it has published them.
 #[must_use]
 pub fn decide(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
     next_level(agreed, members).or_else(|| next_cluster_version(agreed, members))
@@ -30,6 +30,7 @@ fn next_level(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)])
         .filter(|(limits_level, capabilities)| *limits_level || capabilities.is_some())
         .map(|(_, capabilities)| capabilities.map_or(1, |capabilities| capabilities.level));
     let supported = levels.min().unwrap_or(1);
+    // An existing cluster goes higher only when an administrator finalizes the upgrade, because that rules out a rollback.
     let level = if is_new(agreed) { supported } else { supported.min(LAST_AUTOMATIC_LEVEL) };
     (level > agreed.level).then_some(Decision::Level(level))
 }
@@ -46,9 +47,12 @@ fn next_cluster_version(agreed: &AgreedVersions, members: &[(bool, Option<Capabi
 
     let all_serve = |target: Version| served_versions().all(|version| version.map(Version::minor) == Some(target));
     match agreed.downgrade {
+        // A downgrade first lowers the cluster version. It ends once every member serves the target.
         Some(target) if all_serve(target) => Some(Decision::EndDowngrade),
+        // The version is already lowered, or the target is not one minor version below the cluster and its members.
         Some(target) if target == cluster || !may_downgrade(cluster, target) || !may_downgrade(lowest, target) => None,
         Some(target) => Some(Decision::Cluster(target)),
+        // An upgrade: every member serves a newer minor version.
         None if cluster < lowest.minor() && cluster.major == lowest.major => Some(Decision::Cluster(lowest.minor())),
         None => None,
     }

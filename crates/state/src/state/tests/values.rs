@@ -76,7 +76,7 @@ fn remembered(result: Result<StoredResult, Error>) -> Remembered {
 fn remembered_request_encoding_is_stable() {
     for (result, golden) in [
         (Ok(StoredResult::Complete(outcome())), b"\x01\x09\x03\x80\x01\x00\x02\x01\x00\x02\x00\xc8\x01".as_slice()),
-        (Ok(StoredResult::Long(true)), b"\x01\x09\x03\x80\x01\x02\x01"),
+        (Ok(StoredResult::BranchOnly(true)), b"\x01\x09\x03\x80\x01\x02\x01"),
         (Err(Error::KeyNotFound), b"\x01\x09\x03\x80\x01\x01etcdserver: key not found"),
     ] {
         let bytes = remembered(result.clone()).encode();
@@ -92,7 +92,7 @@ fn a_long_outcome_is_truncated() {
     let long = Outcome { path: vec![true; 5_000], deleted: Vec::new() };
     let bytes = remembered(Ok(StoredResult::Complete(long))).encode();
     assert!(bytes.len() < 16);
-    assert_eq!(Remembered::decode(&bytes), Some(remembered(Ok(StoredResult::Long(true)))));
+    assert_eq!(Remembered::decode(&bytes), Some(remembered(Ok(StoredResult::BranchOnly(true)))));
 }
 
 /// Every recordable error must be decodable from its text.
@@ -141,7 +141,7 @@ fn evicted_requests_leave_no_records() {
 fn sha256_fingerprints_have_a_stable_encoding() {
     for (user, encoded) in [(None, vec![0]), (Some([1; 32]), vec![1; 33])] {
         let fingerprint = Fingerprint::Sha256 { command: [7; 32], user };
-        let value = Remembered { fingerprint, ..remembered(Ok(StoredResult::Long(true))) };
+        let value = Remembered { fingerprint, ..remembered(Ok(StoredResult::BranchOnly(true))) };
         let bytes = value.encode();
         assert_eq!(bytes, [&[2, 9, 3][..], &[7; 32], &encoded, &[2, 1]].concat());
         assert_eq!(Remembered::decode(&bytes), Some(value));
