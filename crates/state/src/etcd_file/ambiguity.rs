@@ -27,6 +27,11 @@ pub(super) fn find(view: &View, kind: &Kind, caller: &Caller, is_before_3_7: boo
     }
 }
 
+/// Looks for three cases:
+///
+/// 1. The user's permissions cover everything but perhaps the empty ranges, whose end is at or below their key.
+/// 2. Before 3.7: Conclave denies the transaction, but only for a part that some releases do not check.
+/// 3. Before 3.7: NOSPACE is active, and all puts are in nested transactions.
 fn in_txn(view: &View, txn: &pb::TxnRequest, caller: &Caller, is_before_3_7: bool) -> Option<&'static str> {
     let permits = |txn: &pb::TxnRequest| authorize(view, Some(caller), &Request::Txn(txn)).is_ok();
     let is_restricted =
@@ -60,7 +65,8 @@ fn in_grant(view: &View, grant: &pb::AuthRoleGrantPermissionRequest, is_before_3
     if (is_invalid_range && is_before_3_7) || is_unknown_type {
         return Some("an invalid grant, which etcd may have stored");
     }
-    // etcd looks for the range only in the first permission on the key.
+    // A grant should replace the role's permission for the same range. etcd examines only the first permission that
+    // starts at the key, so if there are several, it may miss the old one and keep both.
     let changes_type = on_same_key.iter().any(|old| old.range_end == new.range_end && old.perm_type != new.perm_type);
     (changes_type && on_same_key.len() > 1)
         .then_some("a grant that etcd may have added beside the one that it replaces")

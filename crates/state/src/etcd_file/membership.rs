@@ -37,6 +37,9 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// Starts with the database's members, corrects them with Raft's configuration at the same index, and then applies
+    /// the changes that only the WAL has.
+    ///
     /// # Errors
     /// If a member record or a membership change cannot be read.
     pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, InvalidFile> {

@@ -144,6 +144,8 @@ impl Budget {
 
     /// Checks that a charge may grow from `current` bytes, which `usage` includes, to `requested`. Counts a shortage if
     /// other charges prevent it.
+    ///
+    /// The charge must either be alone in its pool, or fit both the pool's limit and the total.
     fn admit(
         &self,
         usage: &mut Usage,
@@ -158,7 +160,8 @@ impl Budget {
             let usable = if may_use_reserve { limit } else { without_reserve(limit) };
             (used - current).saturating_add(requested) <= usable
         };
-        // A request has its own size limit, so it may also grow while it is alone.
+        // An empty pool admits a new charge of any size. A request that is the pool's only charge may also keep
+        // growing, because the request size limit bounds it.
         let is_alone = used == 0 || (pool == Pool::Requests && used == current);
         if is_alone || (fits(used, limit) && fits(usage.pools.iter().sum(), self.0.total)) {
             return Ok(());

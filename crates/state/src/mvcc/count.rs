@@ -1,8 +1,17 @@
 //! Maintains an index for counting keys without scanning them.
 //!
-//! The key space is split into contiguous buckets (`Bucket`), and `count` maps each bucket's end to its number of keys.
-//! The last bucket ends after all keys. Every other bucket ends just after a key that existed at the split (that key
-//! plus a zero byte), so its left neighbour has the greatest end at or below that key.
+//! The current keys (the family `cur`) are split into contiguous buckets. The family `count` maps each bucket's
+//! exclusive end to its number of keys. After splits at the keys `f` and `p`, it has three records:
+//!
+//! ```text
+//! key in `count`   the bucket holds
+//! 00 'f' 00        the keys up to and including `f`
+//! 00 'p' 00        the keys after `f`, up to and including `p`
+//! 01 00            all later keys
+//! ```
+//!
+//! The first byte makes the last bucket sort last. Every end has a final zero byte, and dropping it gives the highest
+//! possible key below that end. A backward seek from there finds the previous bucket.
 //!
 //! Buckets are keyed by their end because every create and delete looks one up, and they are overwritten constantly. A
 //! forward seek is direct, but a backward seek steps over every version in a memtable (10 µs per create instead of 3).

@@ -24,6 +24,12 @@ const INDEX_UNITS: usize = 1000;
 const SAMPLE_UNITS: u64 = 512;
 
 /// A count in progress.
+///
+/// The first step chooses the method:
+///
+/// - A single key is looked up, as a walk of one key.
+/// - A range at the current revision needs only the index.
+/// - A range at a past revision uses the index and then `Undo`. If that proves too costly, it starts again with `Walk`.
 #[derive(Clone, Debug)]
 pub(super) struct Counter {
     /// While walking, only the part that remains.
@@ -35,7 +41,7 @@ pub(super) struct Counter {
 enum Method {
     NotStarted,
     /// The count has paused once for lack of effort. The next step uses the index, however little effort it has.
-    Index,
+    Deferred,
     /// Subtracts from the current number what the range has gained since the revision.
     Undo {
         current_keys: u64,
@@ -64,10 +70,10 @@ impl Counter {
             self.method = match &mut self.method {
                 Method::NotStarted if matches!(self.range, KeyRange::One(_)) => Method::Walk { keys: 0 },
                 Method::NotStarted if !effort.covers(INDEX_UNITS) => {
-                    self.method = Method::Index;
+                    self.method = Method::Deferred;
                     return Ok(None);
                 }
-                Method::NotStarted | Method::Index => {
+                Method::NotStarted | Method::Deferred => {
                     effort.spend(INDEX_UNITS);
                     let current_keys = count::count(read, &self.range);
                     let ReadRevision::Past(past) = revision else { return Ok(Some(current_keys)) };
@@ -148,6 +154,7 @@ impl Growth {
             self.spent_units += units as u64;
             let change = Record::decode(encoded);
             if range.contains(change.key) {
+                // +1 for a creation, -1 for a deletion, and 0 for an overwrite.
                 self.gained += i64::from(change.new.is_some()) - i64::from(change.before.is_some());
             }
             ControlFlow::Continue(())

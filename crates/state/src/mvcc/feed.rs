@@ -87,6 +87,7 @@ pub fn feed_matching(
     walk(read, first, at.revision, &mut |revision, sub, encoded| {
         let starts_revision = chunk.next <= revision;
         if starts_revision {
+            // `bytes > 0` admits the first revision even if `max_bytes` is 0.
             if bytes >= max_bytes && bytes > 0 {
                 return ControlFlow::Break(());
             }
@@ -100,6 +101,7 @@ pub fn feed_matching(
         let loaded_bytes = encoded.len() + needs.loaded_bytes(&record);
         revision_bytes += size_of::<Change>() + loaded_bytes;
         if revision_bytes > max_revision_bytes {
+            // Take back the part of this revision that was already added.
             chunk.changes.pop();
             chunk.next = revision;
             return ControlFlow::Break(());

@@ -87,6 +87,10 @@ impl Backfill {
 }
 
 /// A cursor over the current keys of a range. If values are not needed, it reads heads where that is cheaper.
+///
+/// It starts in `cur`, the family of complete records. After a run of long values, it loads the heads of the rest of the
+/// current bucket, a range of at most 1,000 keys. It then goes on with heads, bucket by bucket, and returns to `cur` at
+/// the first bucket in which a key has none.
 pub(super) struct CurrentKeys<'r> {
     /// Its position is the cursor's, except while `heads` has entries.
     records: Cursor<'r>,
@@ -158,6 +162,7 @@ impl<'r> CurrentKeys<'r> {
             return;
         }
         let record = self.records.value();
+        // A short record starts no run of long values, so it need not be decoded.
         if self.skipped_bytes == 0 && record.len() < MIN_VALUE_BYTES {
             return;
         }
@@ -173,7 +178,8 @@ impl<'r> CurrentKeys<'r> {
         self.skipped_bytes = 0;
         let key = key.to_vec();
         let has_switched = self.load_bucket(view, &key);
-        // A bucket also lacks the heads of its short values. Only this key is known to need one.
+        // A failed switch does not prove that a head is missing, because the bucket may have short values, which get
+        // none. This key should have one, so its absence is what starts the backfill.
         if !has_switched && !has_head(view, &key) {
             view.report_missing_head();
         }

@@ -4,8 +4,9 @@
 //! change after the revision, usually lies near those of all other keys. One sequential pass finds them all, and leaves
 //! their positions as hints for the rest of this page and for later ones.
 //!
-//! The pass may also find nothing, in a log full of other keys. So it is paid for by the lookups that a hint would have
-//! saved: each allows it to read a little further. A list therefore costs at most about twice as much as without it.
+//! The pass may also find nothing, in a log full of other keys, so it runs on *credit*. Each lookup that a hint would
+//! have saved adds [`LOOKUP_BYTES`]. Once the credit reaches [`STEP_BYTES`], the pass reads that much more of the log. A
+//! list therefore costs at most about twice as much as without hints.
 
 use std::ops::ControlFlow;
 

@@ -1,9 +1,12 @@
 //! Reads keys at a past revision: the current version if it is old enough, or else the version replaced by the first
 //! later change.
 //!
-//! Each change stores the version it replaced, which identifies the previous change. A read follows this chain
-//! backwards from any later change in the same generation of the key: the first one in `idx`, or the current version.
-//! `idx` lists every deletion, so that ended generations are reachable, and one overwrite in [`STRIDE`], so that the
+//! Each change in `log` stores the version it replaced, which identifies the previous change. Suppose that a key was put
+//! at revisions 3, 6 and 9, and is read at 4. Change 9 replaced the version of 6, which is too new. Change 6 replaced the
+//! version of 3, which is the result.
+//!
+//! The read enters this chain at the key's first later change that the index `idx` lists, or else at the current version.
+//! `idx` lists every deletion, because no later change leads back to it, and one overwrite in [`STRIDE`], so that the
 //! chain is short. Indexing every overwrite would add a third memtable insertion, the main cost of a put
 //! (`docs/decisions/storage.md`). A long list skips most of these chains with `hints`.
 //!
@@ -76,6 +79,7 @@ fn candidates(
     let mut gone = read.scan(Family::Gone, from, to);
     loop {
         let gone_key = gone.valid().then(|| gone.key());
+        // Take the lower of the two cursors' keys.
         let (key, current) = match (existing.entry(), gone_key) {
             (Some((key, record)), _) if gone_key.is_none_or(|gone_key| key <= gone_key) => {
                 (key, Some(Stored::decode(record)))
@@ -217,7 +221,8 @@ impl<'r, R: Read> History<'r, R> {
         Self { read, span, revision, fields, indexed: None, hints }
     }
 
-    /// Whether a version that was still valid after the revision has the fields that the key had at the revision.
+    /// Returns whether `version` can answer the read. The caller knows that it was not replaced up to the revision, so
+    /// it only has to be old enough. A read of create revisions alone accepts any version of a key created by then.
     fn matches_revision(&self, version: &Stored<'_>) -> bool {
         let valid_since = if self.fields == Fields::Creation { version.create } else { version.modified };
         valid_since <= self.revision
@@ -241,6 +246,7 @@ impl<'r, R: Read> History<'r, R> {
             let (revision, sub) = position;
             let encoded = self.read.get(&Key::Log { revision, sub }).ok_or(MissingHistory)?;
             let change = Record::decode(&encoded);
+            // Go further back only if the key already existed at the revision, and the replaced version is still too new.
             let too_new =
                 change.before.filter(|before| before.create <= self.revision && !self.matches_revision(before));
             let earlier = too_new.map(|version| version.change_position());
@@ -267,7 +273,7 @@ impl<'r, R: Read> History<'r, R> {
             Span::Empty | Span::One(_) => read.scan(Family::Idx, &start, Some(&end)),
         });
         indexed.seek(&start);
-        (indexed.valid() && indexed.key() < end.as_slice()).then(|| superseded_by(indexed.key()))
+        (indexed.valid() && indexed.key() < end.as_slice()).then(|| decode_idx_position(indexed.key()))
     }
 }
 
@@ -275,7 +281,7 @@ fn idx_key(key: &[u8], (revision, sub): ChangePosition) -> Vec<u8> {
     Key::Idx { key: key.into(), revision, sub }.encode()
 }
 
-fn superseded_by(encoded: &[u8]) -> ChangePosition {
+fn decode_idx_position(encoded: &[u8]) -> ChangePosition {
     match Key::decode(Family::Idx, encoded) {
         Ok(Key::Idx { revision, sub, .. }) => (revision, sub),
         _ => corrupt("index key", encoded),

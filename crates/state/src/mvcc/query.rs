@@ -173,7 +173,9 @@ impl Query {
     pub(super) fn fields_for_sorting(&self, sort: Sort) -> Fields {
         match sort.target {
             SortTarget::Value => Fields::All,
+            // Every matching key is returned, so read all that the result needs at once.
             _ if self.limit == 0 => self.fields(),
+            // Neither the order nor a bound depends on the mod revision or the version.
             SortTarget::Key | SortTarget::Create if self.min_mod.0 == 0 && self.max_mod.0 == 0 => Fields::Creation,
             _ => Fields::Metadata,
         }

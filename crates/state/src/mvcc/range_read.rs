@@ -76,8 +76,9 @@ pub struct RangeRead {
     walked: u64,
     /// Keys within the revision bounds, including any that exceed the limit.
     matched: usize,
-    /// For a page of a list, the range from its first key. Clients derive a page's start from the previous page in
-    /// different ways, but this is the same.
+    /// For a page of a list, the query's range narrowed to start at the first key found. The previous page cached its
+    /// count of the remaining keys under this range. The query's own start would not find that count, because clients
+    /// derive it from the previous page in different ways.
     from_first_key: Option<KeyRange>,
     /// The rows of a sorted result so far.
     best: TopN,
@@ -253,7 +254,8 @@ impl RangeRead {
                 return ControlFlow::Continue(());
             }
 
-            // Keep a value that costs no further read. An empty one does not count, because the walk may have omitted it.
+            // Copy the value into the row if the walk was asked for values, or if the record holds it anyway. An empty
+            // value does not count as held, because a walk that needs no values may leave them empty.
             let is_inline = !stored.value.is_large() && !stored.value.encoded().is_empty();
             let has_value = query.reads_values() && (fields == Fields::All || is_inline);
             // With `Fields::Creation` the walk may yield a later version. `emit_row` reads an incomplete row again.
@@ -272,7 +274,10 @@ impl RangeRead {
         Ok(self.after_walk(source, next, interruption))
     }
 
-    /// Decides how to go on after a walk that ended before `next`.
+    /// Chooses what follows a walk. Returns `None` if the step goes on.
+    ///
+    /// If the walk stopped early, `next` is the key at which it stopped, and `interruption` says why. Otherwise it has
+    /// finished `rest`, and only a descending read can have keys left, in `earlier`.
     fn after_walk(
         &mut self,
         source: &Source<'_, impl Read>,
@@ -291,11 +296,12 @@ impl RangeRead {
 
         match self.earlier.take() {
             None => self.phase = Phase::Emit { keys: self.walked },
-            // No earlier key can be among the last ones.
+            // The descending read has enough rows, so the earlier keys only need counting.
             Some(earlier) if self.exceeds_limit() => {
                 self.rest = earlier;
                 self.start_count(source);
             }
+            // It needs more rows, so it walks the previous bucket next.
             Some(earlier) => (self.earlier, self.rest) = count::split_last_bucket(source.read, &earlier),
         }
         None

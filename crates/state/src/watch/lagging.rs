@@ -72,10 +72,11 @@ impl History {
     }
 }
 
-/// The changes that the watchers of one step need, from a first revision up to, but not with, `end`. That equals the
-/// first revision if it is too large to be read whole.
+/// The changes that the watchers of one step need.
 struct RevisionBatch {
+    /// The changes by revision. Revisions that concern none of the watchers may be missing.
     runs: Vec<RevisionChanges>,
+    /// The first revision after the batch. If the first revision is too large to be read whole, the batch ends there.
     end: Revision,
 }
 
@@ -95,6 +96,7 @@ impl Hub {
             // `end_compacted` has reached its limit. A later step cancels these watchers.
             return;
         }
+        // `from` may already be known as too large for memory. Then use its finished scan, or advance the running one.
         if self.serve_scanned(from, compacted) {
             return;
         }
@@ -208,7 +210,8 @@ impl Hub {
             if budget == 0 {
                 break;
             }
-            // A stream that filled up during this step takes nothing more, but its watchers may pass a batch without events.
+            // A stream is *held* once its outbox is full, which may have happened during this step. Do not encode events
+            // that no stream can take. Without events there is nothing to send, so even a held stream's watchers advance.
             let all_streams_held = !watchers.iter().any(|(stream, _)| self.streams[stream].is_free());
             if all_streams_held && !self.groups.group(id).hits.is_empty() {
                 continue;

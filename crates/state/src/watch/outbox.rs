@@ -2,6 +2,13 @@
 //!
 //! Two limits apply: the outbox's own `max_bytes`, and the member's memory budget. The first counts queued frames,
 //! including the events that they refer to in the store. The second counts only memory, until the frames are sent.
+//!
+//! The hub *offers* frames, and wakes the task once after a series of offers. The task takes all frames at once. When a
+//! frame does not fit:
+//!
+//! 1. The outbox becomes *held*, and rejects every offer.
+//! 2. The task's next take returns [`DrainState::AllSendDrained`], and the task tells the hub.
+//! 3. The hub calls [`Outbox::release`], and offers again what was rejected.
 
 use std::{
     sync::{
@@ -349,7 +356,10 @@ enum OverBudget {
 }
 
 impl Inner {
-    /// Counts frames that the caller then queues. An empty outbox admits anything, because only a take ends a hold.
+    /// Returns whether frames fit, and if so counts them: `cost` towards `max_bytes`, and `sizes` as memory. The caller
+    /// must then queue them. Frames that do not fit start a hold.
+    ///
+    /// An empty outbox admits any size. The task would have nothing to take from it, so a hold would never end.
     fn admit(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, over_budget: OverBudget) -> bool {
         if self.hold != Hold::Free || self.closed {
             return false;

@@ -32,6 +32,7 @@ impl Hub {
     /// Handles a progress request. As in etcd, it is dropped unless all the stream's watchers are synced; clients
     /// retry.
     pub(super) fn progress_all(&mut self, id: StreamId) {
+        // `ProgressAhead` is a planted defect for tests, which answers even if a watcher lags.
         if !self.streams.get(&id).is_some_and(Stream::all_synced) && !mutants::is(Mutant::ProgressAhead) {
             return;
         }
@@ -61,9 +62,10 @@ impl Hub {
             match stream.watchers.get_mut(watch_id) {
                 Some(Watcher::Synced { group }) => {
                     let member = self.groups.member_mut(*group, id, *watch_id);
-                    if !std::mem::replace(&mut member.had_events, false) {
+                    if !member.had_events {
                         quiet.push(*watch_id);
                     }
+                    member.had_events = false;
                 }
                 Some(Watcher::Lagging { had_events, .. }) => *had_events = false,
                 Some(Watcher::Future { .. } | Watcher::Ended) | None => {}

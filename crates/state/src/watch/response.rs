@@ -33,9 +33,11 @@ impl Hub {
 
         let bytes: usize = events.iter().map(|change| encode::field_len(change, options.shape)).sum();
         let memory = &self.options.memory;
-        let shared_charge =
-            if bytes >= SHARED_BYTES { memory.charge(Pool::Watches, bytes).map(Some) } else { Ok(None) };
-        let Ok(charge) = shared_charge else {
+        let charge = if bytes < SHARED_BYTES {
+            None
+        } else if let Ok(charge) = memory.charge(Pool::Watches, bytes) {
+            Some(charge)
+        } else {
             let mut stored = StoredEvents::new(options.clone(), self.options.max_fragment_bytes, memory);
             events.iter().for_each(|change| stored.push(change));
             return self.stored_response(Arc::new(stored));
@@ -51,6 +53,7 @@ impl Hub {
     }
 
     pub(super) fn stored_response(&self, stored: Arc<StoredEvents>) -> Response {
+        // A progress response consists of just the header.
         let header = self.encoder.progress(self.revision);
         Response { bodies: vec![header], events: stored.count(), stored: Some(stored), is_charged: false }
     }

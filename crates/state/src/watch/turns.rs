@@ -1,4 +1,7 @@
 //! Chooses which lagging watchers get the next batch of history.
+//!
+//! A lagging watcher's *position* is the next revision that it needs. A batch starts at one position, and serves the
+//! watchers whose positions it covers. Three rules for choosing that start take turns ([`Turn`]).
 
 use std::collections::BTreeSet;
 
@@ -21,12 +24,13 @@ enum Turn {
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     next: Turn,
-    /// The position of the last sweep turn. The sweep descends, so that it does not follow the watchers that it serves.
+    /// The position of the last sweep turn. The next one takes the nearest position below it, or else the highest.
+    /// Serving a watcher moves it up, so an ascending sweep would meet the same watcher again and again.
     swept: Option<Revision>,
 }
 
 impl Turns {
-    /// Returns the first revision of the next batch.
+    /// Returns the first revision of the next batch. `lagging` holds each watcher's position, stream and watch ID.
     pub(super) fn take(&mut self, lagging: &BTreeSet<(Revision, StreamId, i64)>) -> Option<Revision> {
         let (watcher, next) = match self.next {
             Turn::Oldest => (lagging.first()?, Turn::Newest),
@@ -34,11 +38,13 @@ impl Turns {
             Turn::Sweep => {
                 let below = self.swept.and_then(|swept| lagging.range(..(swept, StreamId(0), i64::MIN)).next_back());
                 let watcher = below.or(lagging.last())?;
-                self.swept = Some(watcher.0);
+                let (position, ..) = *watcher;
+                self.swept = Some(position);
                 (watcher, Turn::Oldest)
             }
         };
         self.next = next;
-        Some(watcher.0)
+        let (position, ..) = *watcher;
+        Some(position)
     }
 }

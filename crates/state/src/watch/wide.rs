@@ -2,6 +2,12 @@
 //!
 //! The hub scans the revision once, a slice in each step, and records where each lagging group's events are. The streams then read
 //! only their own events, so the cost is the size of the revision plus the bytes sent.
+//!
+//! Whenever it is the turn of a watcher that needs such a revision, `lagging` calls one of these:
+//!
+//! 1. [`Hub::request_scan`], when it finds the revision too large. Only one scan runs at a time.
+//! 2. [`Hub::continue_scan`], until the scan has produced an [`EventIndex`].
+//! 3. [`Hub::serve_scanned`], which gives the watchers the positions of their events and moves them past the revision.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,7 +26,8 @@ const MAX_INDEXES: usize = 16;
 pub(super) struct WideRevisions {
     /// The scan in progress, and its next change.
     scan: Option<(EventIndex<Box<StoredEvents>>, Sub)>,
-    /// The revision being scanned, and those that need a scan after it. Their watchers spend their turns on this one.
+    /// The revision being scanned, and others that were found too large meanwhile. A turn for any of them advances the
+    /// running scan. When that has finished, the others request their own again.
     waiting: BTreeSet<Revision>,
     finished: VecDeque<EventIndex<Arc<StoredEvents>>>,
 }
@@ -43,7 +50,8 @@ struct EventIndex<E> {
 }
 
 impl<E> EventIndex<E> {
-    /// A compaction at the revision itself removes the previous values, which changes the lengths.
+    /// Returns whether the index is usable now that the store is compacted at `compacted`. A new compaction above the
+    /// revision drops its events. One at the revision drops their previous values, so the recorded lengths are wrong.
     fn is_valid(&self, compacted: Revision) -> bool {
         compacted < self.revision || compacted == self.compacted
     }

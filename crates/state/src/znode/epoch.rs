@@ -1,8 +1,11 @@
 //! Keeps zxids rising when a tree is imported or restored.
 //!
-//! Clients use zxids as fencing tokens, and reject a server that is behind them. They may have seen later changes at the
-//! tree's source, or in an earlier restore of the same backup. Skipping an epoch covers the first case. The backup knows
-//! nothing about the second, so the first session after a restore also raises the zxid to the current time.
+//! A zxid numbers the changes to the tree, and its upper 32 bits are the *epoch*. Clients use zxids as fencing tokens, and
+//! reject a server that is behind them. They may have seen higher ones than the tree's in two places:
+//!
+//! - At the source, after the tree was copied. [`start_epoch`] skips a whole epoch to get past those.
+//! - In an earlier restore of the same backup, which skipped to the same epoch. The first session after a restore
+//!   therefore raises the zxid to the *clock's zxid*: the Unix time in microseconds, plus [`Summary::clock_lead`].
 //!
 //! Below [`CLOCK_LEVEL`] a restore only skips the epoch. Each member is restored by itself, perhaps by an older release,
 //! and all must get the same state.
@@ -26,6 +29,7 @@ const MAX_CLOCK_ZXID: Zxid = 1 << 53;
 /// Skips `bump` zxids and at least one whole epoch.
 pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
     let summary = Summary::read(batch);
+    // A store that never had a tree has no zxids to get past.
     if summary != Summary::default() {
         let epoch = summary.zxid.saturating_add_unsigned(bump) >> COUNTER_BITS;
         Summary { zxid: (epoch + 2) << COUNTER_BITS, ..summary }.write(batch);
@@ -41,12 +45,14 @@ pub fn mark_restored(batch: &mut Batch, bump: u64) {
     }
 
     let mut summary = Summary { restored: true, ..Summary::read(batch) };
-    // An import can put the zxid ahead of the clock. Clusters with different members then still start at different points.
+    // An imported zxid can be far ahead of the clock, which then cannot separate two restores. Add less than one epoch,
+    // derived from the member IDs, so that at least clusters with different members start at different zxids.
     if summary.zxid > 0 {
         let ids: Vec<u8> = members::initial_members(batch).iter().flat_map(|(id, _)| id.0.to_le_bytes()).collect();
         summary.zxid += Zxid::from(crc32c::crc32c(&ids));
     }
-    // The zxid has moved by up to three epochs. If it followed the clock, the clock must move too, or it would not count.
+    // An earlier restore may have set the zxid from the clock. The steps above have added `bump` and up to three epochs,
+    // which can put it ahead, where `advance_to_clock` would have no effect. Move the clock's zxid ahead by as much.
     if summary.zxid >= MIN_CLOCK_ZXID {
         summary.clock_lead = summary.clock_lead.saturating_add(3 << COUNTER_BITS).saturating_add_unsigned(bump);
     }

@@ -22,6 +22,9 @@ use crate::error::Error;
 pub(super) const MAX_ZXID: Zxid = 1 << 61;
 
 /// Applies one step of an import. A repetition of a step changes nothing.
+///
+/// An import is one `Begin`, which deletes the tree, then batches in the order of their offsets, then one `Finish`. All
+/// carry the same ID. A `Begin` with another ID supersedes an unfinished import.
 pub(super) fn apply(
     writer: &mut impl ChunkedWriter,
     request: &ImportZnodesRequest,
@@ -35,18 +38,21 @@ pub(super) fn apply(
     }
     let step = request.step.as_ref().ok_or(Error::ZnodeImportInvalid)?;
 
-    // `import` is the ID of the latest import. Until it finishes, `importing` is the number of znodes received.
+    // `summary.import` is the ID of the latest import. `summary.importing` is the number of znodes that it has received,
+    // or `None` if no import is running. The first matching arm decides.
     match (step, summary.importing) {
         // Only `staging` implements these steps.
         (Step::Abort(_) | Step::BeginSubtree(_), _) => return Err(Error::ZnodeImportInvalid),
         // A repeated step of the latest import.
         (Step::Begin(_), _) | (Step::Finish(_) | Step::FinishSubtree(_), None) if request.id == summary.import => {}
+        // A new import may delete existing znodes only if the client asked for that.
         (Step::Begin(begin), None) if !begin.replace && summary.holds_znodes() => {
             return Err(Error::ZnodesExist);
         }
-        // Nothing could replace the deleted tree. An unfinished import can still be aborted.
+        // A full store would reject the batches, so keep the tree. A half-imported one may still be deleted.
         (Step::Begin(_), None) if no_space => return Err(Error::NoSpace),
         (Step::Begin(_), _) => begin(writer, request.id, table::SUMMARY, changes),
+        // All other steps must belong to the latest import.
         _ if request.id != summary.import => return Err(Error::ZnodeImportSuperseded),
         // A repeated batch.
         (Step::Batch(batch), Some(received)) if batch.offset < received => {}
@@ -54,6 +60,7 @@ pub(super) fn apply(
             append(writer.batch(), nodes)?;
         }
         (Step::Finish(end), Some(received)) if end.total == received => finish(writer.batch(), end.zxid)?,
+        // The step is out of order, or the total is wrong.
         _ => return Err(Error::ZnodeImportInvalid),
     }
     Ok(())

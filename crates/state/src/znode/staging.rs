@@ -49,7 +49,13 @@ impl Staging {
     }
 }
 
-/// Applies one step of an import. Without a tree to protect, the import builds the new one in place.
+/// Applies one step of an import. Its first step decides between three ways:
+///
+/// - `Begin` that replaces a tree in use: the batches are staged, and `Finish` replaces the tree.
+/// - `BeginSubtree`: the batches are staged, and `FinishSubtree` adds them below a path of the tree, the *chroot*.
+/// - Any other `Begin`: nothing is staged. [`import::apply`] rejects the import, or builds the tree in place.
+///
+/// Only one import is staged at a time, so staging a new one discards the previous one.
 pub(super) fn apply(
     writer: &mut impl ChunkedWriter,
     request: &ImportZnodesRequest,
@@ -83,7 +89,9 @@ pub(super) fn apply(
         (Step::FinishSubtree(finish), Some(staged)) => add_subtree(writer, &staged, *finish, changes)?,
         (Step::Batch(znodes), Some(staged)) => stage(writer.batch(), staged, znodes)?,
         (Step::Finish(finish), Some(staged)) => replace_tree(writer, &staged, *finish, changes)?,
+        // An abort discards the staged import, whatever its ID.
         (Step::Abort(_), _) if staging.is_some() => discard(writer),
+        // This import is not staged: it runs in place, has finished, or must be rejected.
         _ => import::apply(writer, request, no_space, changes)?,
     }
     Ok(())

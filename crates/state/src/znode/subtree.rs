@@ -1,4 +1,7 @@
 //! Adds another ensemble's tree below a chroot, while clients use the rest. To them it is one write.
+//!
+//! The *chroot* is the path that the imported root gets. Within one log entry, `staging` calls [`check_vacant`], then
+//! [`begin`], and then [`add`] for each batch of znodes.
 
 use conclave_storage::engine::Batch;
 
@@ -62,9 +65,15 @@ pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes
             Some(limited) => [QUOTAS, chroot, limited].concat(),
             None => [chroot, stem(&record.path)].concat(),
         };
+        // The imported root and the quotas may get a parent that was not imported, whose Stat must count the new child.
         let may_have_old_parent = limited_path.is_some() || record.path == ROOT;
-        // Only a quota can meet an existing znode. The cluster's own quota stays.
-        if edit.node(&path).is_some() || !create_ancestors(&mut edit, &path) {
+
+        // The chroot was vacant, so only a quota's path can be taken. The cluster's own quota stays.
+        if edit.node(&path).is_some() {
+            continue;
+        }
+        let has_parent = create_ancestors(&mut edit, &path);
+        if !has_parent {
             continue;
         }
 
@@ -79,7 +88,8 @@ pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes
     edit.commit(changes);
 }
 
-/// Returns `false` if an ancestor is ephemeral.
+/// Creates the missing ancestors of `path`. Returns `false` at an ephemeral one (its owner is not 0), which can have no
+/// children.
 fn create_ancestors(edit: &mut Edit<'_>, path: &str) -> bool {
     let zxid = edit.zxid;
     for ancestor in ancestors(path) {

@@ -1,4 +1,19 @@
 //! The keys and values of the `zk` column family.
+//!
+//! | Table | Rest of the key | Value |
+//! |---|---|---|
+//! | `NODES` | The path, with a zero for its last slash: `/a/b` is `/a\0b` | The znode |
+//! | `DATA` | Path | Data that is too large for the znode's record |
+//! | `CHILD_LISTS` | Path | The names of the znode's children |
+//! | `SESSIONS` | Session ID | The session |
+//! | `EPHEMERALS` | Session ID, path | None |
+//! | `REAPABLE` | The time when a container or TTL node is due for deletion, path | None |
+//! | `STAGED_BATCHES` | Offset within an unfinished import | A batch of its znodes |
+//! | `STAGED_PATHS` | Path of such a znode | None |
+//! | `STAGING` | | That import's progress |
+//! | `SUMMARY` | | The [`Summary`] |
+//!
+//! A path's *stem* is what precedes the last slash in its children's paths: the path itself, or nothing for the root.
 
 use bytes::Bytes;
 use conclave_storage::engine::{self, Batch, Family, Key, Read};

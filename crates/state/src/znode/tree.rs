@@ -73,13 +73,15 @@ impl Tree {
     /// Returns the data of `node`, which this view has at `path`. `None` is ZooKeeper's null.
     #[must_use]
     pub fn data(&self, path: &str, node: &Node) -> Option<Bytes> {
-        // A version with external data has kept the data of its predecessor.
+        // In the overlay, a version that sets data holds it inline. One with `external_bytes` changed something else.
+        // So take the data of the newest inline version, or else the data in the store.
         let last_set = self.recent_versions(path).flatten().find(|version| version.fields.external_bytes == 0);
         table::data(&self.view, path, last_set.unwrap_or(node))
     }
 
     /// Visits the sorted names of the children of `node`, which this view has at `path`.
     pub fn children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
+        // Creating or deleting a child also changes its parent, so an unchanged parent has the stored children.
         if self.recent_versions(path).next().is_none() {
             return self.stored_children(path, node, visit);
         }

@@ -69,7 +69,7 @@ pub(in crate::etcd_file) struct Writer<W> {
     /// The current bucket's open leaf: the ranges of each key and value in `leaf_data`.
     leaf: Vec<[Range<usize>; 2]>,
     leaf_data: Vec<u8>,
-    /// The open branches above it.
+    /// For each level of the tree, the nodes that are written but have no parent yet. Index 0 lists leaves.
     branches: Vec<Vec<Child>>,
     /// The root page of each closed bucket.
     buckets: BTreeMap<&'static [u8], u64>,
@@ -178,6 +178,7 @@ impl<W: Write> Writer<W> {
             return Ok(());
         }
 
+        // Give only half of the nodes a parent, so that the level's last branch cannot be left with a single child.
         let full: Vec<_> = parent.drain(..CHILDREN).collect();
         self.write_branch(level + 1, &full)
     }
