@@ -66,6 +66,9 @@ impl Record<'_, '_> {
 
 impl Worker {
     /// Returns `None` while the user is over its rate. ZooKeeper's clients do not retry a rejection, so the request waits.
+    ///
+    /// The rate applies only to a verified user, and only while the cluster's authentication is on (`guarded`). Pings,
+    /// logins and closing the session are exempt.
     pub(crate) fn admit(&self, opcode: Opcode, credentials: &Credentials) -> Option<Permit> {
         // Anybody can claim a name, so an unverified one must not use up that user's allowance.
         let is_limited = credentials.is_verified()
@@ -75,7 +78,8 @@ impl Worker {
         self.frontend.services.admission.admit(user.map(|(_, name)| name))
     }
 
-    /// Starts measuring an admitted read again, because its wait for earlier requests is not work.
+    /// Returns a permit with the current time, so that a read's wait behind earlier requests is not measured as work.
+    /// It names no user, so the read is not charged to a rate a second time.
     pub(crate) fn reissue(&self, permit: Permit) -> Permit {
         self.frontend.services.admission.admit(None).unwrap_or(permit)
     }

@@ -1,7 +1,9 @@
-//! Makes large requests and replies wait for the member's memory budget, and shares equal replies.
+//! Makes large requests and replies wait for the member's memory budget ([`MemoryQueue`]), and lets connections that
+//! send the same reply share one copy of it ([`SharedBodies`]).
 //!
-//! The budget signals nothing when memory is freed, so a waiting connection polls again after a short pause. Each failed
-//! attempt counts as a shortage, which closes the stalled connections that hold the memory.
+//! The budget wakes no task when memory is freed. A connection that waits here must therefore poll again on a timer
+//! (`connection::RETRY_MS`). A client that stops reading cannot block others: the budget counts each failed charge as a
+//! shortage, and during a shortage the server closes the stalled connections that hold memory.
 
 use std::{
     collections::BTreeMap,
@@ -18,18 +20,20 @@ use conclave_state::{
 
 use crate::{codec::Projection, lock};
 
-/// The first in a queue goes to its end after so many attempts, because a smaller charge may fit.
+/// Only the waiter at the front of a queue may try to charge the budget. After this many failed attempts, it moves to
+/// the back. Otherwise a large charge that does not fit would keep blocking smaller ones that do.
 const ATTEMPTS_PER_TURN: u32 = 50;
 
 /// Grants one pool's memory in the order of arrival.
 pub(crate) struct MemoryQueue {
     budget: Budget,
     pool: Pool,
-    /// By ticket. A connection has at most one.
+    /// The waker of each waiter, by ticket number. The lowest number is the front of the queue. A connection has at
+    /// most one ticket.
     waiting: Mutex<BTreeMap<u64, Waker>>,
 }
 
-/// A place in a queue, until it is dropped.
+/// A place in a queue. Dropping it leaves the queue, and wakes the waiter that is then at the front.
 struct Ticket<'q> {
     queue: &'q MemoryQueue,
     number: u64,
@@ -44,21 +48,26 @@ impl MemoryQueue {
         lock(&self.waiting).len()
     }
 
+    /// Waits until `bytes` can be charged to the pool. There is no timeout, and the caller must poll on a timer.
     pub(crate) async fn reserve(&self, bytes: usize) -> Charge {
         let mut ticket: Option<Ticket<'_>> = None;
-        let mut attempts = 0_u32;
+        let mut failed_attempts = 0_u32;
         poll_fn(|cx| {
-            // It is this caller's turn if it has the first ticket, or if nobody waits.
-            let first = lock(&self.waiting).keys().next().copied();
-            if first == ticket.as_ref().map(|ticket| ticket.number) {
+            let front = lock(&self.waiting).keys().next().copied();
+            let has_turn = match &ticket {
+                Some(ticket) => front == Some(ticket.number),
+                // A new caller may try at once only if the queue is empty.
+                None => front.is_none(),
+            };
+            if has_turn {
                 if let Ok(charge) = self.budget.charge(self.pool, bytes) {
                     return Poll::Ready(charge);
                 }
-                attempts += 1;
+                failed_attempts += 1;
             }
-            if ticket.is_none() || attempts == ATTEMPTS_PER_TURN {
-                attempts = 0;
-                // This drops any earlier ticket, which wakes the next waiter.
+            if ticket.is_none() || failed_attempts == ATTEMPTS_PER_TURN {
+                failed_attempts = 0;
+                // Go to the back of the queue. This drops any earlier ticket, which wakes the next waiter.
                 ticket = Some(self.join(cx));
             }
             Poll::Pending
@@ -102,7 +111,7 @@ impl Body {
         self.0.bytes.get().is_some()
     }
 
-    /// Does nothing if another reader was first.
+    /// Fills the body by calling `write`, unless a connection that shares the body has already done so.
     pub(crate) fn encode(&self, write: impl FnOnce(&mut Vec<u8>)) {
         self.0.bytes.get_or_init(|| {
             let mut bytes = Vec::with_capacity(self.0.charge.bytes());
@@ -126,9 +135,11 @@ pub(crate) struct SharedBodies {
 
 #[derive(Default)]
 struct Index {
+    /// The latest body for each kind of read and path. The `Stat` identifies the version of the znode in the body. The
+    /// reference is weak, so a body is freed once every connection has sent it, and leaves a dead entry here.
     bodies: BTreeMap<(Projection, String), (Stat, Weak<Reserved>)>,
-    /// Entries of sent bodies are removed at this size, so they never outnumber the others for long.
-    sweep_at: usize,
+    /// The dead entries are removed when `bodies` reaches this length: twice its length after the previous removal.
+    prune_at_len: usize,
 }
 
 impl SharedBodies {
@@ -137,19 +148,22 @@ impl SharedBodies {
     }
 
     /// Returns the body for this version of a znode, or waits for the memory for a new one.
+    /// The body may still be empty, so the caller must call [`Body::encode`] before sending it.
     pub(crate) async fn get(&self, key: &(Projection, String), stat: Stat, bytes: usize) -> Body {
         let mut reserving = pin!(self.memory.reserve(bytes));
         poll_fn(|cx| {
+            // Look again at every poll, because another connection may have created the body during the wait.
             let mut index = lock(&self.index);
             let known = index.bodies.get(key).filter(|(version, _)| *version == stat);
             if let Some(body) = known.and_then(|(_, body)| body.upgrade()) {
                 return Poll::Ready(Body(body));
             }
 
-            let body = Body::new(std::task::ready!(reserving.as_mut().poll(cx)));
-            if index.bodies.len() >= index.sweep_at {
+            let charge = std::task::ready!(reserving.as_mut().poll(cx));
+            let body = Body::new(charge);
+            if index.bodies.len() >= index.prune_at_len {
                 index.bodies.retain(|_, (_, body)| body.strong_count() > 0);
-                index.sweep_at = 2 * index.bodies.len();
+                index.prune_at_len = 2 * index.bodies.len();
             }
             index.bodies.insert(key.clone(), (stat, Arc::downgrade(&body.0)));
             Poll::Ready(body)

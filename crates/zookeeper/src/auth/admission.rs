@@ -1,4 +1,6 @@
 //! Applies the cluster's authentication state and users to a connection. Both can change while it is open.
+//!
+//! The `guarded` flag of the member's published state means that the cluster's authentication is on.
 
 use conclave_state::auth;
 use conclave_storage::types::LogIndex;

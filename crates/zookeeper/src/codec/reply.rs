@@ -44,6 +44,8 @@ impl Writer<'_> {
         }
     }
 
+    /// Writes one result for each operation of a multi. If an operation failed, all results are error records: code 0
+    /// for the earlier operations, its own code for the failed one, and `RuntimeInconsistency` for the later ones.
     pub(crate) fn multi_results(&mut self, types: &[Opcode], results: &Result<Vec<OpResult>, Failed>) -> &mut Self {
         for (index, &opcode) in types.iter().enumerate() {
             match results {
@@ -59,10 +61,13 @@ impl Writer<'_> {
     }
 
     /// Starts an operation or a successful result in a multi.
+    ///
+    /// Each item of a multi has a header of three fields: an opcode, a flag that ends the list, and an error code.
     pub fn multi_item(&mut self, opcode: Opcode) -> &mut Self {
         self.i32(opcode.number()).bool(false).i32(0)
     }
 
+    /// Writes an error record, which has the code in its header and again as its body.
     pub(crate) fn multi_error(&mut self, result: Result<(), Code>) -> &mut Self {
         self.i32(Opcode::Error.number()).bool(false).i32(number(result)).i32(number(result))
     }

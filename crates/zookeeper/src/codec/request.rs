@@ -243,6 +243,11 @@ fn multi<T>(
 }
 
 /// Returns an operation and the type of its result. Inside a multi, ZooKeeper lets a create's flags override its opcode.
+/// For a create, that means:
+///
+/// - Without a TTL field, the flags must name a mode that needs no TTL.
+/// - A TTL field is ignored unless the flags name a TTL mode.
+/// - The result is a `Create2`, which includes a Stat, for a container or TTL mode, or if the opcode asks for it.
 fn multi_operation(opcode: Opcode, record: &mut Reader<'_>) -> Result<(Op, Opcode), Malformed> {
     let mut op = operation(opcode, record)?;
     let result_type = match &mut op {

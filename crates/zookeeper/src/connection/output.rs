@@ -1,4 +1,7 @@
 //! A connection's unsent bytes. Large bodies are not copied, because other connections may be sending them too.
+//!
+//! The bytes are sent in this order: the first buffer of `bodies`, its body, the next buffer, its body, and so on, and
+//! finally `tail`. New bytes always go to `tail`.
 
 use std::collections::VecDeque;
 
@@ -9,7 +12,8 @@ use crate::codec::Writer;
 
 #[derive(Default)]
 pub(super) struct Output {
-    /// Each body after the bytes that precede it. There are few, because they fill the output.
+    /// Each large body, paired with a buffer of the bytes to send before it. The list stays short, because a connection
+    /// starts no request while its output is full.
     bodies: VecDeque<(Buffer, Bytes)>,
     tail: Buffer,
 }

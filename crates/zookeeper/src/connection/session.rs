@@ -215,6 +215,8 @@ impl Session {
         result
     }
 
+    /// Takes, starts and answers requests until none can advance or the poll's budget is spent. A provisional session
+    /// also stops once its client has logged in, so that the connection can resume the real session.
     fn run(&mut self, cx: &mut Context<'_>, input: &mut Buffer, output: &mut Output) -> Result<(), Close> {
         // A session that ends at its own request still gets the reply, and needs no renewal for it.
         if !self.writes.is_closing()
@@ -254,7 +256,8 @@ impl Session {
             budget = if is_multi && has_answered { 0 } else { budget - 1 };
         }
 
-        // A request that has taken effect may precede the queued events.
+        // The reply to a pending write or large read may have an earlier zxid than the queued events, and must then be
+        // sent before them. So events are sent here only if no such reply is pending.
         if !self.queue.has_write() && self.large_read.is_none() {
             self.send_events(output)?;
         }
@@ -391,6 +394,15 @@ impl Session {
     }
 
     /// Advances the oldest started request, unless it has to wait. Returns whether it did.
+    ///
+    /// What the request waits for depends on its kind:
+    ///
+    /// - A large read waits for its body.
+    /// - A write waits for its result.
+    /// - A read with a write behind it waits for that write's result too, because the read point comes with it.
+    /// - A `sync` with no write behind it waits until this member has caught up with the leader.
+    ///
+    /// Every read in the queue also waits for space in the output.
     fn answer_oldest(&mut self, cx: &mut Context<'_>, output: &mut Output) -> Result<bool, Close> {
         // The oldest write brings the state for the reads before it, so it is collected even if it is not first.
         if self.completed_write.is_none()

@@ -34,6 +34,7 @@ pub(super) struct Completed {
 pub(super) struct Pipeline {
     /// The unanswered writes: first the `rejected` ones, then those in `proposals`, then those not yet proposed.
     queue: VecDeque<(Call, Write)>,
+    /// The number of writes at the front of `queue` that were rejected and must be proposed again.
     rejected: usize,
     proposals: VecDeque<PendingWrite>,
     /// The position of the first write of `queue` in its session.
@@ -129,6 +130,8 @@ impl Pipeline {
                 }
                 // The write has overtaken its predecessor.
                 WriteOutcome::Early => self.rejected += 1,
+                // A write is applied only after its predecessor. So in both cases a write has taken effect without this
+                // connection receiving its result: the rejected predecessor, or an earlier copy of this write.
                 WriteOutcome::Applied { .. } | WriteOutcome::Duplicate => return Err(Close::ResultLost),
                 WriteOutcome::Moved => return Err(Close::SessionMoved),
                 WriteOutcome::Expired => return Err(Close::SessionEnded),

@@ -35,7 +35,8 @@ pub(crate) use table::Modes;
 
 type ClientId = u64;
 
-/// One part in so many of the memory for watches is kept for connections that use less than that.
+/// The memory for watches is divided into this many equal shares. A connection that holds more than one share cannot
+/// use the last free one, which stays available to smaller connections.
 const MEMORY_SHARES: usize = 4;
 /// A connection may hold this much even when the memory for watches is exhausted.
 const GUARANTEED_BYTES: usize = 16 << 10;
@@ -181,7 +182,8 @@ impl Registry {
 
     /// Checks a connection's limits after it has added a watch, and charges the table to the memory budget.
     ///
-    /// Only watches count against the limit, because a burst of requests or replies passes.
+    /// This compares the table's size with a fixed limit, instead of asking the budget for free memory. Otherwise a
+    /// brief burst of requests or replies could close a connection that sets a watch.
     fn check_limits(&self, state: &mut State, client: ClientId) -> Result<(), Close> {
         let (watches, bytes) = state.table.usage(client);
         if watches > self.max_client_watches {
@@ -234,6 +236,10 @@ impl State {
 
 impl Subscriber for Registry {
     /// Runs on the apply thread after each batch: queues its events, and then publishes `tree`.
+    ///
+    /// A connection that has pipelined reads before a write requests a *read point*: the tree just before that write,
+    /// which may be in the middle of the batch. For each such write, this fires the earlier events, rebuilds that tree
+    /// from the batch's node versions, and sets the reads' watches. Only then does it fire the write's own events.
     fn applied(&self, tree: Arc<Tree>, changes: Changes) {
         let mut guard = lock(&self.state);
         let state = &mut *guard;
