@@ -83,6 +83,11 @@ impl Identities {
     }
 
     /// Returns the current permissions of a caller that has been waiting.
+    ///
+    /// - If authentication is off now, the caller is unrestricted. But if only some certificates are served in that
+    ///   state (`pre_auth`), a former user is rejected, because its certificate is not available here to check.
+    /// - If authentication was enabled during the wait, the caller has no user, and is rejected.
+    /// - Otherwise its fixed token must still be valid or, without one, its password must be unchanged.
     pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
         if !self.api.is_guarded() {
             if principal.caller().is_some() && !self.api.limits.pre_auth.admits_all() {
@@ -149,13 +154,14 @@ impl Identities {
         let stored = auth::user(&view.view, user).filter(|user| !user.no_password);
         drop(view);
 
-        let is_correct = self.api.passwords.fits(stored, password.to_owned()).await?;
+        let is_correct = self.api.passwords.verify(stored, password.to_owned()).await?;
         match self.principal(user, Some(revision)) {
             Some(principal) if is_correct => Ok(Some((principal, revision))),
             _ => Ok(None),
         }
     }
 
+    /// Checks a password. bcrypt is slow, so an accepted password is remembered until the user changes it.
     async fn by_password(
         &self,
         user: &str,

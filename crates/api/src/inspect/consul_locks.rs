@@ -1,4 +1,8 @@
 //! The part of ListLocks that lists the keys held by Consul sessions.
+//!
+//! Each `Table` is a key prefix in the store. A Consul key has its value in `Values` and, while it is locked, a record
+//! under the same name in `Holders`. Permissions refer to `Values`, so the caller's readable ranges are translated to
+//! `Holders`, where a scan meets only locked keys.
 
 use bytes::Bytes;
 use conclave_registry::consul_records::{Entry, Session, Table};
@@ -18,6 +22,7 @@ pub(super) fn page(scope: &Scope, from: &[u8]) -> (Vec<ConsulLock>, Bytes) {
     let end = prefix_end(Table::Values.prefix());
     let holder_key = |value_key: &[u8]| match value_key.strip_prefix(Table::Values.prefix()) {
         Some(key) => Table::Holders.key(key),
+        // The only bound without the prefix is the end of the table.
         None => prefix_end(Table::Holders.prefix()),
     };
     let readable = scope.readable.within(&first, Some(&end[..]));
@@ -36,7 +41,10 @@ pub(super) fn page(scope: &Scope, from: &[u8]) -> (Vec<ConsulLock>, Bytes) {
             return Browse::Stop;
         }
         examined += 1;
-        locks.extend(read_lock(scope, key).inspect(|lock| bytes += key.len() + lock.name.len()));
+        if let Some(lock) = read_lock(scope, key) {
+            bytes += key.len() + lock.name.len();
+            locks.push(lock);
+        }
         Browse::Next
     });
     (locks, next)

@@ -118,7 +118,8 @@ pub(super) fn walk(
     leases.next().map(|(next, _)| cursor_between(last.0, next.0))
 }
 
-/// Returns a number in `last + 1..=next` that ends in as many zero bits as possible, so that it does not reveal a random ID.
+/// Returns a cursor in `last + 1..=next`. Using `next` itself would reveal the ID of a lease that the caller may not
+/// see, so this clears as many of its low bits as possible. For `0b1001` and `0b1111`, the result is `0b1100`.
 fn cursor_between(last: i64, next: i64) -> i64 {
     let highest_differing_bit = (last ^ next).cast_unsigned().ilog2();
     next & (-1 << highest_differing_bit)

@@ -74,7 +74,8 @@ impl Acquisition {
             // `start` chooses the number.
             kind: AcquireKind::WaiterKey { number: 0, rule, wait_mode },
             releases: Vec::new(),
-            // With etcd's key comes etcd's promise that a holder's key is the oldest.
+            // With this set, the lock can be granted before the previous holder's key is deleted. etcd's clients expect
+            // the holder's key to be the oldest, so a key in their format must wait for that deletion.
             client_cleans_up: !request.etcd_key,
         };
         Self {
@@ -268,7 +269,11 @@ impl Acquisition {
         self.delete(waiter, release.writes_completed).await
     }
 
-    /// Returns whether an acquisition that arrived together with the release has committed it.
+    /// Tries to save a log entry for a client that releases a lock and at once acquires it again.
+    ///
+    /// This leaves the release in the stream's context, and yields. If the task of the new acquisition runs meanwhile,
+    /// its `enter` deletes the old key in the transaction that writes the new one. Returns whether that has committed.
+    /// If not, the caller must delete the key.
     async fn offer_release(&self, request: ReleaseRequest) -> bool {
         let token = request.token;
         let (committed, outcome) = oneshot::channel();

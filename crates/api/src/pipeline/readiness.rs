@@ -1,5 +1,9 @@
 //! Holds calls back while the member must not answer from its state. This comes before authorization, because
 //! permissions are part of that state.
+//!
+//! A member is not ready while its state is wrong or too old, or during the replay after a start. In the replay, it
+//! first applies its own log (`Running`), and may then need entries from a leader (`NeedsLeader`). The node's readiness
+//! *gate* publishes this state, and is open while there is no obstacle.
 
 use std::time::Duration;
 
@@ -30,6 +34,8 @@ fn unavailable(reason: &str) -> Status {
 
 impl Api {
     /// Fails at once if the member must not answer from its state.
+    ///
+    /// As an exception, the registry can allow lookups on a member that only waits for a leader after a crash.
     pub(crate) fn check_ready(&self) -> Result<(), Status> {
         let gate = self.handle.readiness();
         let obstacle = if gate.is_open() || self.registry.serves_without_leader(&self.handle) {
@@ -53,6 +59,8 @@ impl Api {
         unavailable(gate.get().obstacle().unwrap_or("the member was not ready"))
     }
 
+    /// Waits up to [`MAX_WAIT`] until `method` can be served. Fails sooner if the member stops, or if its state is
+    /// wrong or too old, so that the client tries another member.
     pub(crate) async fn wait_until_ready(&self, method: Method) -> Result<(), Status> {
         let gate = self.handle.readiness();
         let mut stopping = self.signals.stopping.clone();

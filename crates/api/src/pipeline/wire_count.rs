@@ -23,6 +23,7 @@ pub(crate) fn check_txn(message: &[u8], max_ops: usize) -> Result<(), Error> {
     let mut txns = vec![message];
     let mut remaining = max_ops;
     while let Some(txn) = txns.pop() {
+        // Fields 1 to 3 are `compare`, `success` and `failure`. Each element of these lists is a field of its own.
         for (number, op) in delimited_fields(txn).filter(|(number, _)| *number <= TXN_FAILURE) {
             remaining = remaining.checked_sub(1).ok_or(Error::TooManyOps)?;
             if number != TXN_COMPARE {
@@ -33,6 +34,7 @@ pub(crate) fn check_txn(message: &[u8], max_ops: usize) -> Result<(), Error> {
     Ok(())
 }
 
+/// Yields the number and content of each length-delimited protobuf field, and stops at malformed bytes.
 fn delimited_fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !message.is_empty() {

@@ -1,9 +1,13 @@
-//! The permissions on all services and on the nodes, which reach beyond their own keys.
+//! The *wide grants*: the permission on all services, and the permission on the registry's nodes.
 //!
-//! A service is governed by the permissions on its key prefix. The registry's methods also accept a permission on the
-//! prefix `*/`, which no service can have. It is stored like any other, so every etcd client can grant it.
+//! A service is normally governed by the permissions on its key prefix, `NAME/`. The registry's methods add two rules:
 //!
-//! A role must name exactly that prefix, or that of the nodes. A range such as `!` to `a` contains both by accident.
+//! - A permission on the prefix `*/`, which no service can have, covers all services. It is stored like any other, so
+//!   every etcd client can grant it.
+//! - The nodes are the instances of the hidden service `_nodes`. They need a permission on `_nodes/`, on `*/`, or on
+//!   all keys that any service could have.
+//!
+//! A role must name exactly `*/` or `_nodes/`, because a range such as `!` to `a` contains both by accident.
 
 use conclave_registry::{NODES, service_prefix};
 use conclave_state::{
@@ -29,7 +33,7 @@ impl WideGrants {
     /// `ranges` are the user's keys for `access`.
     pub(crate) fn of(view: &ReadView, user: &User, access: Access, ranges: &PermittedRanges) -> Self {
         let kind = if access == Access::Read { Type::Read } else { Type::Write };
-        let is_named = |prefix: &[u8]| {
+        let is_granted_exactly = |prefix: &[u8]| {
             let end = prefix_end(prefix);
             let permissions = user.roles.iter().filter_map(|name| auth::role(&view.view, name)).flatten();
             let mut exact =
@@ -39,8 +43,9 @@ impl WideGrants {
                 && exact.any(|permission| [kind, Type::Readwrite].map(i32::from).contains(&permission.perm_type))
         };
 
-        let all_services = is_named(PREFIX);
-        let nodes = all_services || ranges.cover(FIRST_SERVICE, &[0]) || is_named(&service_prefix(NODES));
+        let all_services = is_granted_exactly(PREFIX);
+        // A range end of `\0` means that there is no upper bound.
+        let nodes = all_services || ranges.cover(FIRST_SERVICE, &[0]) || is_granted_exactly(&service_prefix(NODES));
         Self { all_services, nodes }
     }
 

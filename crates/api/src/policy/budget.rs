@@ -116,6 +116,8 @@ impl Api {
             let check = move |memory: &Budget| if needed == 0 { Ok(()) } else { memory.check(Pool::Replies, needed) };
             let build = Arc::clone(&build);
             let memory = self.memory.clone();
+            // The nested results are, from the outside in: the pool's, the second check's and `build`'s. An arm that
+            // does not return leads to a retry, and yields the error to report if the wait has lasted too long.
             let failure: Status = match check(&memory) {
                 Err(exhausted) => exhausted.into(),
                 // The reader checks again, because the job may wait in the pool's queue.

@@ -20,6 +20,7 @@ const MAX_HEAD_START: Duration = Duration::from_millis(200);
 
 pub(super) struct FairQueue<C, J> {
     accounts: HashMap<C, Account<J>>,
+    /// The virtual time with which charges are compared. Each job adds its cost divided by the number of busy clients.
     clock: Duration,
     /// The most jobs that may wait.
     capacity: usize,
@@ -34,6 +35,8 @@ struct Account<J> {
     /// The waiting jobs, with their arrival numbers.
     jobs: VecDeque<(u64, J)>,
     running: usize,
+    /// The clock's value when the account was opened, plus the cost of the client's jobs since. A client that is ahead
+    /// of the clock has had more than its share, and is *in debt*.
     charged: Duration,
     last_cost: Duration,
 }
@@ -92,7 +95,8 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
 
     /// Takes the next job. The caller must report its end with [`FairQueue::finish`].
     pub(super) fn pop(&mut self) -> Option<(C, J)> {
-        // The clock falls behind while light clients leave their shares unused.
+        // Light clients leave part of their shares unused, so the charges of heavy ones run ahead of the clock. Move
+        // the clock up, or a new client, which starts from it, would go first for too long.
         let least_charged = self.waiting_accounts().map(|(_, account)| account.charged).min()?;
         self.clock = self.clock.max(least_charged.saturating_sub(MAX_HEAD_START));
 
@@ -111,7 +115,8 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
         self.accounts.iter().filter(|(_, account)| !account.jobs.is_empty())
     }
 
-    /// An unknown client counts as the cheapest.
+    /// Returns the client whose last job was cheapest, among those with no running job and no debt. A client without a
+    /// known cost comes first.
     fn cheapest_client(&self) -> Option<C> {
         self.waiting_accounts()
             .filter(|(_, account)| account.running == 0 && account.charged <= self.clock)
@@ -119,7 +124,8 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
             .map(|(client, _)| *client)
     }
 
-    /// Running jobs are not charged yet, so their number comes first.
+    /// Returns the client with the lowest expected charge, among those with the fewest running jobs. That number is
+    /// compared first, because running jobs are not charged yet.
     fn least_charged_client(&self) -> Option<C> {
         self.waiting_accounts()
             .min_by_key(|(_, account)| (account.running, account.expected_charge(), account.first_arrival()))
@@ -140,7 +146,8 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
             self.known_costs.retain(|client, _| self.accounts.contains_key(client));
         }
 
-        // A client that sends one job at a time stays in debt between them, while others wait.
+        // A client that sends one job at a time is idle between them, and removing its account would cancel its debt.
+        // So such accounts stay while other jobs wait, unless there are too many.
         let keeps_debts = self.waiting > 0 && self.accounts.len() <= 2 * self.capacity;
         self.accounts.retain(|_, account| account.is_busy() || (keeps_debts && account.expected_charge() > self.clock));
     }

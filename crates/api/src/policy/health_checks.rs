@@ -1,7 +1,8 @@
-//! The permission that a health check needs to publish a service record.
+//! The extra permissions that a put needs if it makes the leader write other keys.
 //!
-//! The leader writes the record on behalf of the user that defined the check, so that user must be allowed to write it.
-//! For the same reason, only the root role may write the registry's own keys directly.
+//! The key `conclave/checks/KEY` defines a health check. If its value has a `record`, the leader publishes that service
+//! record at `KEY` on the user's behalf. So the user must be allowed to write `KEY` too. For the same reason, only the
+//! root role may write the registry's own keys directly.
 
 use conclave_registry::{CHECKS_PREFIX, checked_record, is_reserved};
 use conclave_state::{
@@ -13,13 +14,14 @@ use conclave_wire::{
     etcdserverpb::{self as pb, request_op},
 };
 
+/// Checks every put in `request`. The caller checks the ordinary permissions on the keys themselves.
 pub(crate) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
     match *request {
         Request::Put(put) | Request::PutBelow(put)
             if put.key.starts_with(CHECKS_PREFIX) && checked_record(&put.value).is_some() =>
         {
             let record = pb::PutRequest { key: put.key.slice(CHECKS_PREFIX.len()..), ..Default::default() };
-            // The key of a numbered put is not known yet.
+            // `PutBelow` appends its revision to the key. The record's key is thus unknown, and only root may write it.
             let needed = if matches!(request, Request::Put(_)) { Request::Put(&record) } else { Request::Root };
             state::authorize(&view.view, caller, &needed)
         }

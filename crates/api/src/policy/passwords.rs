@@ -55,7 +55,7 @@ impl Passwords {
     }
 
     /// Whether the password is the user's.
-    pub(crate) async fn fits(&self, user: Option<User>, password: String) -> Result<bool, Error> {
+    pub(crate) async fn verify(&self, user: Option<User>, password: String) -> Result<bool, Error> {
         let cost = self.cost;
         let cached_dummy = Arc::clone(&self.dummy_hash);
         let work = move || {

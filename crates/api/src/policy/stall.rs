@@ -10,12 +10,17 @@ use conclave_state::memory::{Backlog, Budget};
 const TICK: Duration = Duration::from_secs(1);
 const STALLED_TICKS: u32 = 3;
 
-/// A client makes progress when it transfers one part in so many of its backlog.
+/// A client has made progress once it has transferred 1/32 of its backlog.
 const PROGRESS_DIVISOR: usize = 32;
 
-/// Completes when the connection should be closed.
+/// Completes when the connection should be closed. For a healthy connection, it never completes.
+///
+/// The *backlog* is the memory that only this client can free, by reading responses or finishing requests. The
+/// connection is closed if the backlog has stayed large for three ticks without progress, and the budget has refused
+/// memory to any client during the latest tick.
 pub async fn stalled(backlog: Backlog, memory: Budget, origin: Option<SocketAddr>) {
     loop {
+        // The backlog wakes this task when it becomes large. Bytes transferred before that do not count.
         poll_fn(|cx| backlog.poll_large(cx)).await;
         backlog.take_transferred();
         let mut transferred = 0;

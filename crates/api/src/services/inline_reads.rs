@@ -10,7 +10,7 @@ use std::{
 
 use conclave_state::mvcc::{Effort, KeyRange, Query, ReadView};
 
-/// The most that one read does on the runtime.
+/// The most that one read does on the connection's thread, in the units of work that [`Effort`] counts.
 const MAX_UNITS: usize = 2048;
 /// What every read may do there, since most ranges are small.
 const TRIAL_UNITS: usize = 128;
@@ -51,11 +51,18 @@ impl ReadCost {
 /// The reads of one runtime.
 #[derive(Default)]
 pub(crate) struct InlineReads {
+    /// The end of the *rest* that follows a heavy scan.
     resting_until: Cell<Option<Instant>>,
 }
 
 impl InlineReads {
     /// Calls `read` with the effort that it may spend now. Returns `None` as [`with_bounded_scans`] does.
+    ///
+    /// - A lookup always gets [`MAX_UNITS`].
+    /// - A scan gets the same, and starts a rest if it turns out heavy. During a rest, it gets only [`TRIAL_UNITS`].
+    /// - An unbounded read always gets only [`TRIAL_UNITS`].
+    ///
+    /// If the effort does not suffice, the caller moves the read to the pool.
     pub(crate) fn attempt<T>(
         &self,
         cost: ReadCost,
@@ -74,7 +81,9 @@ impl InlineReads {
 
         let result = with_bounded_scans(view, |view| read(view, &mut effort));
         let elapsed = started.elapsed();
-        if elapsed > HEAVY_TIME && !effort.covers(MAX_UNITS - HEAVY_UNITS) {
+        // `effort` holds the units that are left, so the second test means that more than `HEAVY_UNITS` were spent.
+        let is_heavy = elapsed > HEAVY_TIME && !effort.covers(MAX_UNITS - HEAVY_UNITS);
+        if is_heavy {
             self.resting_until.set(Some(started + elapsed * (1 + REST_FACTOR)));
         }
         result

@@ -183,6 +183,7 @@ impl LongTxn {
                 self.charge.set(self.read.held_bytes());
                 Ok(Slice::Paused { held_bytes: self.charge.bytes(), state: self })
             }
+            // Start again with four times the allowance, unless that would exceed what a read may ask for.
             Err(Error::TxnReplyTooLarge) if (1..=largest_guess(memory) / 4).contains(&self.allowance) => {
                 Ok(Slice::Paused { held_bytes: 0, state: Self::start(memory, view, request, 4 * self.allowance)? })
             }

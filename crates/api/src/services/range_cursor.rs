@@ -29,6 +29,7 @@ pub(crate) struct ViewGuard {
 #[derive(Clone)]
 pub(crate) struct RangeCursor {
     published: Published,
+    /// The first view. It is weak, so that the [`ViewGuard`] can release it while the client is not reading.
     view: Weak<ReadView>,
     revision: Revision,
     read: RangeRead,
@@ -56,10 +57,12 @@ impl RangeCursor {
         (cursor, ViewGuard { _task: task })
     }
 
-    /// Visits versions for one slice, or until `visit` declines one.
+    /// Visits key-values for one slice of a few milliseconds, or until `visit` declines one. Returns a new cursor and
+    /// leaves this one unchanged, so that a chunk which ran out of memory can be read again.
     pub(crate) fn advance(&self, visit: impl FnMut(VersionRef<'_>) -> ControlFlow<()>) -> Result<Next, Error> {
         let mut next = self.clone();
         let view = self.view.upgrade().unwrap_or_else(|| {
+            // The first view has been released. Read the same revision from the history in the current view.
             next.read.pin(self.revision);
             self.published.load_full()
         });

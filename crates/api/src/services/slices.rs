@@ -22,6 +22,7 @@ pub(super) enum Slice<S, T> {
     Done(T),
 }
 
+/// The state of a read between its *turns*. A turn is one job on the pool, and runs one or more slices.
 enum Saved<S> {
     /// `None` before the first slice.
     Paused(Option<S>),
@@ -30,9 +31,11 @@ enum Saved<S> {
 }
 
 /// Calls `step` with the state of its previous call until it is done. Given `None`, it must start from the beginning.
+/// `started` is the state of a read that has already begun on the connection's thread.
 ///
-/// Reads that take turns all hold their partial results at once, and could each fail just before their end. So a read
-/// keeps its thread while memory is short, or once it has had to start again.
+/// A read normally gives up its thread after each slice. But paused reads keep their partial results, so together they
+/// could exhaust the memory before any of them finishes. A read therefore continues without a pause while memory is
+/// short, or if it has already run out of memory once.
 pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
     api: &Api,
     started: Option<S>,
@@ -41,6 +44,7 @@ pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
     let saved = Mutex::new(Saved::Paused(started));
     let turn = Arc::new(move |memory: &Budget| -> Result<Option<T>, BuildError> {
         let mut saved = lock(&saved);
+        // `Lost` stays in place if `step` fails. After a lack of memory, `Api::build` waits and runs another turn.
         let (mut previous, may_pause) = match std::mem::replace(&mut *saved, Saved::Lost) {
             Saved::Paused(state) => (state, true),
             Saved::Lost => (None, false),
@@ -58,6 +62,7 @@ pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
     });
 
     loop {
+        // A turn that returns `None` has paused, and the read queues for another.
         let turn = Arc::clone(&turn);
         if let Some(result) = api.build(0, move |memory| turn(memory)).await? {
             return Ok(result);

@@ -280,7 +280,8 @@ async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoin
     Ok(())
 }
 
-/// Reads a response's events from the store and sends them, one chunk at a time.
+/// Sends a response whose frame only refers to its events. They are read from the store, one chunk at a time, and each
+/// read waits until the transport has taken the previous chunk.
 async fn send_stored(
     api: &Api,
     outbox: &Outbox,

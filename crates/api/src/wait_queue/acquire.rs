@@ -128,7 +128,11 @@ pub(crate) async fn enter_and_wait(
     response_rx.await.unwrap_or(Err(Error::Stopped.into()))
 }
 
-/// Runs an acquisition. A failure to deliver the result matters only on success, when the key must be cleaned up.
+/// Runs one attempt: enters the queue, claims the key if it already existed, and waits for the grant. It starts again
+/// if another attempt changes or removes the key meanwhile.
+///
+/// `response` closes when the call is cancelled. If the wait fails, or the client is no longer there to receive the
+/// grant, the key is cleaned up so that it does not block the queue.
 async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: AcquireOptions, mut response: ResultSender) {
     let started = Instant::now();
     let lease = match lease_or_new(api, metadata, options.lease).await {
@@ -187,9 +191,12 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
     }
 }
 
-/// Takes over a key that a call of etcd's services found in the queue. Returns `false` if it has changed in between.
+/// Protects a key that an earlier attempt created, by writing it again. That attempt's clean-up deletes the key only if
+/// it is unchanged. An election's candidate writes its new value, and a lock keeps the value that it found.
+///
+/// Returns `false` if the key has changed since it was found. The caller must then enter the queue again.
 async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered: &mut Entered) -> Result<bool, Error> {
-    // There is nothing to take over if this attempt has written the key itself.
+    // Entering has already written the key, unless a call of etcd's Lock or Election service found an existing one.
     if entered.waiter.written.is_some() {
         return Ok(true);
     }
@@ -200,7 +207,7 @@ async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered
     if value == found && api.followers.grants.contains(entered.waiter.revision) {
         return Ok(true);
     }
-    entered.waiter.take_over(api, metadata, found.clone(), value.clone()).await
+    entered.waiter.rewrite(api, metadata, found.clone(), value.clone()).await
 }
 
 /// Completes when this member stops or drains, so that waiters can move to another member.
@@ -256,10 +263,11 @@ async fn wait_for_grant(
         WaitOutcome::NotYet => return Err(Error::LockHeld.into()),
         // `LockOfTheDead` is a defect planted for tests: it grants the lock although the key is gone.
         WaitOutcome::Now if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
-        // In the remaining cases the key is gone. As in etcd, a candidate whose lease has ended still succeeds.
+        // In the remaining cases the key is gone. A candidate whose lease still exists has lost the election.
         WaitOutcome::Now if options.kind == AcquireKind::Proclaim && has_lease() => {
             return Err(etcd_status(Error::ElectionNotLeader));
         }
+        // As in etcd, a candidate whose lease has ended succeeds here, and finds out when it proclaims.
         WaitOutcome::Now if options.kind == AcquireKind::Proclaim => {}
         WaitOutcome::Now if options.kind == AcquireKind::Lock => return Err(Error::SessionExpired.into()),
         WaitOutcome::Now | WaitOutcome::Never => return Err(Error::PlaceLost.into()),

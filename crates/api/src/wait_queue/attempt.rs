@@ -1,7 +1,8 @@
 //! Keeps repeated attempts to acquire one lock key from undoing each other.
 //!
 //! A client may send the same acquisition to several members. The attempts and their cancellations arrive in any order, so
-//! the order proves nothing about which attempt the client still waits for.
+//! the order proves nothing about which attempt the client still waits for. An attempt that fails or is cancelled
+//! *cleans up*: it deletes the key, which would otherwise block the queue.
 //!
 //! *Invariant*: once any attempt was granted the lock, no clean-up deletes its key (`tests::attempts`). Three rules ensure it:
 //!
@@ -76,7 +77,7 @@ impl RecentGrants {
 impl WaiterKey {
     /// Writes a key that another attempt created (rule 1). Returns `false` if the key is gone, or no longer has the
     /// value `found`: the write may outlive its call, and must not undo a later proclamation.
-    pub(crate) async fn take_over(
+    pub(crate) async fn rewrite(
         &mut self,
         api: &Api,
         metadata: &Metadata,
@@ -118,10 +119,12 @@ impl WaiterKey {
 
         // Rule 3. A round is repeated only if an older key was deleted, and no older key can be added.
         loop {
+            // Stop if the key is gone, as after a successful round, or if another attempt has written it.
             let current = mvcc::get(&api.handle.read_view().view, &self.key);
             let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
             let older =
                 waiter_key::older_keys(api, &self.prefix, Revision(current.create_revision), Revision(0)).await?;
+            // If no older keys block this one, an earlier attempt may hold the lock, so the key must stay.
             let Some(blockers) = options.kind.rule().blockers(&older) else { return Ok(()) };
             let blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
             propose(api, metadata, delete_if(&self.key, blocked.chain([unchanged.clone()]).collect()), Bytes::new())
@@ -129,17 +132,20 @@ impl WaiterKey {
         }
     }
 
-    /// Whether this deleted key was taken over by another attempt and removed while it was blocked, as rule 3 does.
+    /// Returns whether this key, which the caller has found deleted, was removed by another attempt under rule 3.
+    ///
+    /// It replays the key's history since this attempt's write. Such a clean-up appears as at least one put (rule 1),
+    /// followed by a deletion at a revision at which older keys still blocked this one.
     pub(crate) async fn was_cleaned_up(&self, api: &Api, rule: Rule) -> Result<bool, Error> {
         let Some(written) = self.written else { return Ok(false) };
         let mut history = InternalWatcher::open(api, KeyRange::One(self.key.clone()), written, EventFilter::Both)?;
-        let mut taken_over = false;
+        let mut was_rewritten = false;
         while let Some((_, event)) = history.next().await? {
             if event.r#type() == EventType::Put {
-                taken_over = true;
+                was_rewritten = true;
                 continue;
             }
-            if !taken_over {
+            if !was_rewritten {
                 break;
             }
 

@@ -113,6 +113,9 @@ fn notify(notifications: Vec<(Notifier, WaitOutcome)>) {
 impl WaitQueues {
     /// Waits until the queue's rule admits `waiter`.
     ///
+    /// There is no timeout. The task that watches the queue sends the outcome: `Now` at the waiter's turn, `NotYet` if
+    /// a try-lock is blocked, or `Never` if the waiter's key is gone.
+    ///
     /// # Errors
     /// Returns `RequestTooManyRequests` if the key or watcher limit is reached.
     pub(crate) async fn wait(
@@ -134,8 +137,10 @@ impl WaitQueues {
         let _guard = WaiterGuard { followed: &followed, waiter_id };
         let outcome = receiver.await.unwrap_or(Err(Error::Stopped))?;
         if outcome == WaitOutcome::Now && !options.client_cleans_up {
-            // A holder's release is announced before its key is deleted. While such keys exist, another attempt's clean-up
-            // takes this waiter for blocked and may delete its key.
+            // The turn may have come from a release that was only announced, so the old holder's key may still be
+            // stored. If the client sent this acquisition twice and cancelled one call, that call's clean-up would see
+            // the old key, conclude that the lock was never granted, and delete the waiter's key. So wait for the
+            // deletions.
             let released = followed.0.borrow().released_before(waiter.revision);
             for (key, created) in released {
                 attempt::deleted(api, &key, created).await?;

@@ -2,6 +2,9 @@
 //!
 //! The layout is that of etcd's `client/v3/concurrency`: one key per lease under `name/`, oldest first. Callers of the
 //! services therefore share a queue with users of that library.
+//!
+//! The key is `NAME/LEASE`. Conclave's own lock services append a *suffix* with a number, so that one session can have
+//! several keys in a queue. A client may send the same acquisition more than once, and these *attempts* share one key.
 
 use std::{slice, sync::Arc, time::Duration};
 
@@ -84,8 +87,16 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Builds the request for the lease's key. With a suffix, the key is one of several, and a client may take it over
-    /// from its own lost call. `check_empty` also checks for other waiters.
+    /// Builds this transaction:
+    ///
+    /// ```text
+    /// if the key does not exist:
+    ///     create it; with `check_empty`, also report whether the queue had no other key
+    /// else:
+    ///     if it has a suffix, write it again, so that an earlier attempt's clean-up spares it
+    ///     read it
+    /// delete the keys in `options.releases`
+    /// ```
     pub(crate) fn new(options: &AcquireOptions, lease: i64, check_empty: bool) -> Self {
         let prefix = queue_prefix(&options.name);
         let key = options.key(lease);
@@ -108,7 +119,7 @@ impl Entry {
         api: &Api,
         metadata: &Metadata,
     ) -> Result<Entered, Error> {
-        let caller = authorize_txn(api, metadata, &self.txn, &self.releases).await?;
+        let caller = authorize_and_announce(api, metadata, &self.txn, &self.releases).await?;
         // `answered` means that all writes under the lock have completed, so the next waiter need not wait for this request.
         let rejoins_queue = !self.releases.is_empty()
             && self.releases.iter().all(|release| release.answered && release.key.starts_with(&self.prefix));
@@ -135,7 +146,8 @@ impl Entry {
         Ok(Entered { waiter, header, queue_was_empty, found: found.map(|kv| kv.value) })
     }
 
-    /// Resolves an attempt with an unknown outcome, and releases any key that it created.
+    /// Removes the key that a request with an unknown outcome may have written. It first repeats the request under the
+    /// same idempotency key, to learn the revision of that write.
     pub(crate) async fn take_back(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) {
         // A permanent error means that nothing was written. A deduplicated response contains no read results.
         if let Ok(Entered { waiter, .. }) = retry_transient(async || self.try_enter(api, metadata).await).await {
@@ -286,14 +298,16 @@ async fn commit(
     txn: pb::TxnRequest,
     releases: &[ReleaseRequest],
 ) -> Result<pb::TxnResponse, Error> {
-    let caller = authorize_txn(api, metadata, &txn, releases).await?;
+    let caller = authorize_and_announce(api, metadata, &txn, releases).await?;
     let response = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
     Ok(response_with_header!(api, response, Txn))
 }
 
-/// Validates and authorizes `txn`, and returns the caller. If all of a releasing holder's writes got a response, this
-/// member's waiters may proceed before the release commits.
-async fn authorize_txn(
+/// Validates and authorizes `txn`, announces its releases to this member's waiters, and returns the caller.
+///
+/// The announcement lets the next waiter proceed before the release commits. That is safe only if the release is
+/// `answered`: the holder has a response to every write that it made under the lock.
+async fn authorize_and_announce(
     api: &Api,
     metadata: &Metadata,
     txn: &pb::TxnRequest,

@@ -68,6 +68,7 @@ impl<'a> InternalWatcher<'a> {
             }
             match drain_state {
                 DrainState::All => {}
+                // The hub has held frames back, and waits to hear that the outbox has space.
                 DrainState::AllSendDrained => self.stream.send(Input::Drained { stream: self.stream.id })?,
                 DrainState::Closed => return Err(Error::RequestTooManyRequests),
             }
@@ -81,6 +82,8 @@ impl<'a> InternalWatcher<'a> {
         if response.canceled && response.created {
             return Err(Error::RequestTooManyRequests);
         }
+        // Report a gap if a compaction has cancelled the watcher, or if the hub has left the events in the store
+        // instead of putting them in the frame.
         if response.canceled || frame.stored.is_some() {
             self.events.push_back(None);
         }
