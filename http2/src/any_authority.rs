@@ -19,7 +19,8 @@ pub struct AnyAuthority<S> {
     stream: S,
     /// Received and not yet delivered: at most one frame and one read.
     input: BytesMut,
-    /// How many of the next bytes need no further inspection.
+    /// The remaining bytes of the preface or of the current frame, which can be delivered as they are. They may not all
+    /// have arrived yet. At 0, `input` starts with a frame that has not been inspected.
     inspected: usize,
 }
 
@@ -46,6 +47,7 @@ impl<S> AnyAuthority<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
+    /// Delivers the inspected bytes of `input`, frame by frame. Reads from `stream` only if there are none.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = out.filled().len();
         loop {

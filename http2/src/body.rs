@@ -25,8 +25,11 @@ pub(crate) struct Feed(Rc<RefCell<Inbox>>);
 struct Inbox {
     /// One contiguous buffer, so that tiny frames add no memory overhead.
     unread: Vec<u8>,
+    /// How the body ended, or `None` while more data may arrive.
     end: Option<Result<(), Cancelled>>,
+    /// Wakes the handler when data or the end arrives.
     reader: Option<Waker>,
+    /// Makes the connection poll this stream, which returns the consumed bytes to the flow-control windows.
     stream: Waker,
 }
 
@@ -37,9 +40,12 @@ pub(crate) fn open(stream: Waker) -> (Feed, Incoming) {
 }
 
 impl Feed {
+    /// Adds data, and ends the body if `end` is set. Only the first end counts, so dropping the feed of a complete body
+    /// does not cancel it.
     pub(crate) fn push(&self, data: &[u8], end: Option<Result<(), Cancelled>>) {
         let mut inbox = self.0.borrow_mut();
-        if Rc::strong_count(&self.0) > 1 {
+        let handler_holds_body = Rc::strong_count(&self.0) > 1;
+        if handler_holds_body {
             inbox.unread.extend_from_slice(data);
         }
         inbox.end = inbox.end.or(end);

@@ -5,6 +5,7 @@ pub(crate) const INITIAL: u32 = 65_535;
 
 /// The receive window of a stream or connection.
 pub(crate) struct Window {
+    /// Bytes that the client may still send.
     open: usize,
     /// Bytes consumed but not yet returned to the client.
     freed: usize,
@@ -17,7 +18,9 @@ impl Window {
 
     /// Deducts received bytes. Returns false if they exceed the window.
     pub(crate) fn admit(&mut self, bytes: usize) -> bool {
-        self.open.checked_sub(bytes).map(|remaining| self.open = remaining).is_some()
+        let Some(remaining) = self.open.checked_sub(bytes) else { return false };
+        self.open = remaining;
+        true
     }
 
     pub(crate) fn free(&mut self, bytes: usize) {

@@ -40,7 +40,7 @@ impl Decoder {
                 }
                 // A table size update is allowed only at the start (section 4.2).
                 0x20..0x40 => return None,
-                // A literal that does not.
+                // A literal that does not enter the table.
                 ..0x20 => each(&self.literal(&mut block, 4)?)?,
             }
         }
@@ -54,6 +54,7 @@ impl Decoder {
         }
     }
 
+    /// Decodes a name and a value. The name is a table index with a `bits`-bit prefix, or a string if that index is 0.
     fn literal(&self, block: &mut &[u8], bits: u32) -> Option<Field> {
         let name = match integer(block, bits)? {
             0 => string(block)?,

@@ -1,4 +1,7 @@
 //! Encodes header blocks. Only the two fields in every gRPC response are indexed; others are rare and sent as literals.
+//!
+//! An *indexed* field is sent in full once, which adds it to the client's dynamic table. Later blocks send only its
+//! position in that table. Section numbers refer to RFC 7541.
 
 use http::{HeaderMap, StatusCode};
 
@@ -13,6 +16,7 @@ pub(crate) enum Encoder {
     Indexing(Vec<usize>),
     /// The client requested a smaller table. The next block must set the size to 0.
     Shrinking,
+    /// The table's size is 0, so no field is added to it any more.
     Plain,
 }
 
@@ -31,6 +35,7 @@ impl Encoder {
     /// Appends one block. Trailers have no status.
     pub(crate) fn encode(&mut self, status: Option<StatusCode>, fields: &HeaderMap, out: &mut Vec<u8>) {
         if matches!(self, Self::Shrinking) {
+            // A table size update to 0 (section 6.3).
             integer(0x20, 5, 0, out);
             *self = Self::Plain;
         }
@@ -48,11 +53,14 @@ impl Encoder {
         match (self, COMMON.iter().position(|common| *common == (name, value))) {
             (Self::Indexing(table), Some(common)) => {
                 if let Some(age) = table.iter().position(|entry| *entry == common) {
+                    // The client's table has the field, so its index is enough (section 6.1).
                     return integer(0x80, 7, FIRST_DYNAMIC + age, out);
                 }
+                // A literal that the client adds to its table (section 6.2.1).
                 table.insert(0, common);
                 out.push(0x40);
             }
+            // A literal that leaves the table unchanged (section 6.2.2).
             _ => out.push(0),
         }
         for string in [name.as_bytes(), value] {

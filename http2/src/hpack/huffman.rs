@@ -1,5 +1,8 @@
 //! The Huffman code of RFC 7541, appendix B. It is canonical (ordered by length, then symbol), so the code lengths
 //! define it.
+//!
+//! The codes of one length are consecutive numbers. To get the first code of the next length, add 1 to the last code
+//! and append a zero bit. For example, the 5-bit codes are `00000` to `01001`, so the 6-bit codes start at `010100`.
 
 use std::sync::LazyLock;
 
@@ -20,6 +23,7 @@ const LENGTHS: [u8; 257] = [
 struct Rank {
     bits: u32,
     first_code: u32,
+    /// `symbols[i]` has the code `first_code + i`. A symbol is a byte, or 256 for EOS (end of string).
     symbols: Vec<usize>,
 }
 
@@ -49,11 +53,13 @@ pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
             buffered_bits += 8;
         }
 
+        // Try each length, shortest first, until the leading bits of the buffer are one of that length's codes.
         let found = RANKS.iter().take_while(|rank| rank.bits <= buffered_bits).find_map(|rank| {
             let code = (buffer >> (64 - rank.bits)) as u32;
             Some((rank.bits, *rank.symbols.get((code - rank.first_code) as usize)?))
         });
         let Some((bits, symbol)) = found else {
+            // No whole code is left, so the remaining bits must be padding.
             return (buffered_bits < 8 && buffer.leading_ones() == buffered_bits).then_some(out);
         };
         out.push(u8::try_from(symbol).ok()?);

@@ -13,6 +13,8 @@ const AUTHORITY: usize = 1;
 pub(crate) fn mask_authority(block: &[u8]) -> Option<Vec<u8>> {
     let mut rest = block;
     loop {
+        // The first bits give the kind of entry (RFC 7541, 6). In the order of the arms: an indexed field, a literal
+        // that enters the table, a table size update, and any other literal.
         let (prefix_bits, is_literal) = match rest.first()? {
             0x80.. => (7, false),
             0x40..0x80 => (6, true),
@@ -24,6 +26,7 @@ pub(crate) fn mask_authority(block: &[u8]) -> Option<Vec<u8>> {
             continue;
         }
 
+        // A literal's name is a table index, or a string if that index is 0. Its value follows.
         let is_authority = match index {
             0 => decode::string(&mut rest)? == ":authority",
             index => index == AUTHORITY,

@@ -29,6 +29,15 @@ impl<'a> Leaf<'a> {
         Self::rewrite(certificate).ok_or(CertificateError::BadEncoding.into())
     }
 
+    /// Copies the certificate as version 3, without the unique identifiers and [`DROPPED_EXTENSIONS`]. Returns `None`
+    /// if it is malformed. The layout is this (RFC 5280, 4.1), where `?` marks an optional field:
+    ///
+    /// ```text
+    /// certificate = SEQUENCE { body, signature algorithm, signature }
+    /// body        = SEQUENCE { version?, six required fields, issuer's ID?, subject's ID?, extensions? }
+    /// ```
+    ///
+    /// Versions 1 to 3 are encoded as 0 to 2. A body without a version has version 1.
     fn rewrite(mut certificate: &'a [u8]) -> Option<Self> {
         // Each `take` consumes its input, so only the signature remains after the body.
         let mut signature = der::take(&mut certificate, SEQUENCE)?;
@@ -74,8 +83,9 @@ pub(super) struct OverOriginal<'a>(pub(super) &'a Leaf<'a>, pub(super) &'a dyn S
 
 impl SignatureVerificationAlgorithm for OverOriginal<'_> {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        let message = if message == self.0.rewritten_body { self.0.signed_body } else { message };
-        self.1.verify_signature(key, message, signature)
+        let Self(leaf, algorithm) = self;
+        let message = if message == leaf.rewritten_body { leaf.signed_body } else { message };
+        algorithm.verify_signature(key, message, signature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
