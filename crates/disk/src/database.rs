@@ -53,7 +53,8 @@ const REWRITE_DIVISOR: i64 = 4;
 /// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
 const CHUNK_BYTES: u64 = 128 << 20;
 
-/// The usual size of the *stamp*: a copy of the applied position, which shows that [`Family::Heads`] is current ([`heads`]).
+/// The usual size of the *stamp*, a copy of the applied position that is kept in [`Family::Heads`]. That family indexes
+/// keys without their values. Older versions update neither it nor the stamp, so an old stamp reveals an outdated index.
 const STAMP_BYTES: usize = 256;
 
 type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, Db>;
@@ -322,8 +323,10 @@ impl Rocks {
         ranges
     }
 
-    /// Returns the ranges of `val` below `floor` once a quarter of its values or bytes are deleted. The count of values
-    /// survives a restart, and the bytes account for values of different sizes.
+    /// Returns the ranges of `val` below `floor` once a quarter of its values, or of its bytes, are deleted.
+    ///
+    /// Neither measure suffices alone. The count overlooks a few deleted values that are much larger than the rest, and
+    /// `released_bytes` starts at 0 after each restart.
     fn stale_values(&self, floor: Revision, files: &[LiveFile]) -> Vec<CompactionRange> {
         let mut entries = 0_u64;
         let mut deletes = 0_u64;
@@ -344,6 +347,8 @@ impl Rocks {
             return Vec::new();
         }
 
+        // The keys of `val` start with the revision that wrote the value. Keep the ranges that start below the floor
+        // (an unbounded start is `None`, which sorts first), and end the unbounded last one there.
         let end = Some(Key::Val(ValueId { revision: floor, sub: Sub(0), bytes: 0 }).encode());
         let below = compaction_ranges_of(Family::Val, files).into_iter().filter(|range| range.from < end);
         below.map(|range| CompactionRange { to: range.to.or_else(|| end.clone()), ..range }).collect()
@@ -356,8 +361,8 @@ impl Rocks {
         properties.split(';').find_map(|property| property.trim().strip_prefix("raw value size=")?.parse().ok())
     }
 
-    /// Returns whether at least one in [`REWRITE_DIVISOR`] of the revisions that the last rewrite kept, or that were
-    /// written since, is below `floor`.
+    /// Returns whether at least one in [`REWRITE_DIVISOR`] of the stored revisions is below `floor`. The stored
+    /// revisions run from the floor of the last rewrite to the newest change.
     fn worth_rewriting(&self, floor: Revision) -> bool {
         let mut log = self.db().raw_iterator_cf(self.required(Family::Log));
         log.seek_to_last();
@@ -366,8 +371,9 @@ impl Rocks {
             Some(Ok(Key::Log { revision, .. })) => revision.max(floor),
             _ => floor,
         };
-        let since = self.rewritten_floor.load(Ordering::Relaxed);
-        floor.0 > since && (floor.0 - since).saturating_mul(REWRITE_DIVISOR) >= newest.0 - since
+
+        let oldest = self.rewritten_floor.load(Ordering::Relaxed);
+        floor.0 > oldest && (floor.0 - oldest).saturating_mul(REWRITE_DIVISOR) >= newest.0 - oldest
     }
 
     pub(crate) fn compaction_ranges(&self) -> Vec<CompactionRange> {
@@ -377,7 +383,8 @@ impl Rocks {
         Family::STORED.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
     }
 
-    /// Returns the ranges of each family whose estimated garbage exceeds `threshold` of the bytes to rewrite.
+    /// Returns the ranges of each family that has enough garbage. `threshold` takes the bytes that would be rewritten,
+    /// and returns the bytes that the estimated garbage must exceed.
     pub(crate) fn ranges_with_garbage(&self, threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
         let files = self.live_files();
         let floor = Revision(self.floor.load(Ordering::Relaxed));
@@ -386,6 +393,7 @@ impl Rocks {
             let mut family_files: Vec<_> =
                 files.iter().filter(|file| file.column_family_name == family.name()).collect();
             let garbage = match family {
+                // Only the files that start below the floor have garbage, so only they are measured and rewritten.
                 Family::Log => {
                     let to = last_droppable(floor).map(|last| last.encode());
                     family_files.retain(|file| file.start_key <= to);

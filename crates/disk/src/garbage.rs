@@ -10,7 +10,10 @@ pub(crate) fn bytes_of(files: &[&LiveFile]) -> u64 {
     files.iter().map(|file| file.size as u64).sum()
 }
 
-/// For `log`: the revisions below `floor`, assuming that those of one file have equal sizes.
+/// Estimates the bytes of `log`, the history of changes, that belong to revisions below `floor`.
+///
+/// The revisions of one file are assumed to have equal sizes. With a floor of 125, a file of revisions 100 to 199 is a
+/// quarter garbage.
 pub(crate) fn below_floor(files: &[&LiveFile], floor: Revision) -> u64 {
     let revision = |key: &Option<Vec<u8>>| match Key::decode(Family::Log, key.as_ref()?) {
         Ok(Key::Log { revision, .. }) => Some(revision.0 as f64),
@@ -24,20 +27,26 @@ pub(crate) fn below_floor(files: &[&LiveFile], floor: Revision) -> u64 {
     files.iter().filter_map(stale).sum()
 }
 
-/// For a family whose keys are written once: an entry of the mean size for each deletion.
+/// Estimates the bytes of deleted entries, assuming that each deletion frees one entry of the mean size. This is all
+/// the garbage of a family whose keys are never overwritten.
 pub(crate) fn deleted(files: &[&LiveFile]) -> u64 {
     files.iter().map(|file| file.num_deletions).sum::<u64>() * mean_entry_bytes(files)
 }
 
-/// For other families: each entry above the deepest level may hide an older one.
+/// Estimates the garbage of a family whose keys can be overwritten.
+///
+/// RocksDB keeps the oldest data in the deepest level, here called the *base*. Each entry in a newer file is assumed to
+/// replace one in the base. Entries for new keys replace none, so the estimate can be too high.
 pub(crate) fn overwritten(files: &[&LiveFile]) -> u64 {
-    let Some(base) = files.iter().max_by_key(|file| (file.level, file.size)) else { return 0 };
-    // The files of level 0 overlap each other.
-    let is_base = |file: &&LiveFile| if base.level == 0 { file.name == base.name } else { file.level == base.level };
-    let (lower, upper): (Vec<_>, Vec<_>) = files.iter().copied().partition(is_base);
+    let Some(deepest) = files.iter().max_by_key(|file| (file.level, file.size)) else { return 0 };
+    // The files of level 0 overlap each other. If there is no other level, the largest file alone is the base.
+    let is_base =
+        |file: &&LiveFile| if deepest.level == 0 { file.name == deepest.name } else { file.level == deepest.level };
+    let (base, newer): (Vec<_>, Vec<_>) = files.iter().copied().partition(is_base);
 
-    let hidden = upper.iter().map(|file| file.num_entries).sum::<u64>() * mean_entry_bytes(&lower);
-    hidden.max(bytes_of(&upper)) + deleted(&lower)
+    // A replaced entry is taken to be as large as the base's mean or as its replacement, whichever gives more.
+    let replaced_bytes = newer.iter().map(|file| file.num_entries).sum::<u64>() * mean_entry_bytes(&base);
+    replaced_bytes.max(bytes_of(&newer)) + deleted(&base)
 }
 
 fn mean_entry_bytes(files: &[&LiveFile]) -> u64 {

@@ -29,8 +29,10 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     }
     let Ok(mut file) = File::open(&path) else { return Ok(()) };
 
+    // The file offset of the first record that looks like an interrupted write. Such a record is acceptable only at the
+    // end of the manifest, so the blocks after it are still read.
     let mut first_torn_offset = None;
-    for number in 0.. {
+    for block_number in 0.. {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         let read = file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block);
         read.map_err(|error| OpenError::Io(format!("{}: {error}", path.display())))?;
@@ -46,11 +48,11 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
             _ => None,
         };
         if let Some(at) = corrupt {
-            let at = if first_torn_offset.is_some() { at } else { number * BLOCK_BYTES + at };
+            let at = if first_torn_offset.is_some() { at } else { block_number * BLOCK_BYTES + at };
             return Err(OpenError::corrupt(&path, format!("the record at byte {at} is damaged")));
         }
         if let (BlockState::Torn(at), None) = (state, first_torn_offset) {
-            first_torn_offset = Some(number * BLOCK_BYTES + at);
+            first_torn_offset = Some(block_number * BLOCK_BYTES + at);
         }
     }
     Ok(())
@@ -59,22 +61,22 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
 #[derive(Clone, Copy)]
 enum BlockState {
     Intact,
-    /// Unreadable from this offset, possibly because of an interrupted write.
+    /// Unreadable from this offset in the block, possibly because of an interrupted write.
     Torn(usize),
+    /// Unreadable from this offset in the block, in a way that no interrupted write explains.
     Corrupt(usize),
 }
 
 fn inspect(block: &[u8]) -> BlockState {
     let mut at = 0;
     while block.len() - at >= HEADER_BYTES {
-        match valid_record_len(block, at) {
-            Some(length) => at += length,
-            None if block[at + 6] > LAST_TYPE => return BlockState::Corrupt(at),
-            None if (at + 1..block.len()).any(|later| valid_record_len(block, later).is_some()) => {
-                return BlockState::Corrupt(at);
-            }
-            None => return BlockState::Torn(at),
-        }
+        let Some(length) = valid_record_len(block, at) else {
+            let has_unknown_type = block[at + 6] > LAST_TYPE;
+            // The record's length cannot be trusted, so look for a later record at every byte.
+            let has_later_record = || (at + 1..block.len()).any(|later| valid_record_len(block, later).is_some());
+            return if has_unknown_type || has_later_record() { BlockState::Corrupt(at) } else { BlockState::Torn(at) };
+        };
+        at += length;
     }
     // The remainder is padding or, in the last block, an incomplete header.
     BlockState::Intact

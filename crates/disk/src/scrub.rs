@@ -33,6 +33,8 @@ impl Scrub for RocksScrub {
         self.family_index == Family::STORED.len()
     }
 
+    /// Fails only for apparent corruption, and the next step then reads the same data again. After any other error, the
+    /// rest of the family is skipped.
     fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
         let problem = match stores::current_dir(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
             Err(OpenError::Corrupt(damage)) => return Err(damage),
@@ -105,7 +107,10 @@ impl RocksScrub {
     }
 }
 
-/// While opening a store, RocksDB reports any unreadable table as corruption, regardless of the OS error.
+/// Returns whether a file is missing, unreadable on the device, or has invalid contents.
+///
+/// While opening a store, RocksDB reports any table that it cannot open as corruption, even for a harmless cause such
+/// as too many open files. Those messages contain "IO error".
 fn is_damage(error: &rocksdb::Error) -> bool {
     let contains = |words| error.as_ref().contains(words);
     contains("No such file")

@@ -66,7 +66,10 @@ impl Batch {
         self.families[Family::Heads as usize].insert(key.to_vec(), head);
     }
 
-    /// Reads a key of `cur` that this batch has not written.
+    /// Reads the current record of a user key that this batch has not written.
+    ///
+    /// It tries the cache of recent writes, the last record read, the records that other threads have prefetched, and
+    /// finally the store. A record from the last two counts as a *cold read*. Many of those turn prefetching on.
     fn get_current(&self, key: &[u8]) -> Option<Bytes> {
         let view = self.base.borrow_owner();
         if let Some(record) = view.caches.recent.get(Family::Cur, key, view.batches) {
@@ -78,6 +81,7 @@ impl Batch {
         }
 
         let record = match view.caches.prefetched.get(key, view.batches) {
+            // The prefetch may have found that the key does not exist.
             Some(prefetched) => prefetched?,
             None => view.raw.get(Family::Cur, key)?,
         };
@@ -137,6 +141,7 @@ impl Batch {
         let mut writes = self.families[family as usize].range(at, Unbounded).peekable();
         let mut in_base = self.first_in_base(family, at);
         loop {
+            // The lower key wins. If both have the same key, the batch's write hides the base's entry.
             match (writes.peek(), in_base) {
                 (Some((key, _)), Some((base_key, value))) if base_key < **key => return Some((base_key, value)),
                 (Some((key, Some(value))), _) => return Some(((*key).clone(), value.clone())),
@@ -238,6 +243,7 @@ impl Read for Batch {
         loop {
             let in_base = self.base.borrow_owner().last(family, &at, bound_is_open);
             let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
+            // The higher key wins. If both have the same key, the batch's write hides the base's entry.
             match (writes.range(&[], upper).next_back(), in_base) {
                 (None, in_base) => return in_base,
                 (Some((key, _)), Some((base_key, value))) if *key < base_key => return Some((base_key, value)),

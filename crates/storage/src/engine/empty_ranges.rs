@@ -8,6 +8,9 @@
 //! 1. *Watched*: the writer removes each key from the range before it puts that key.
 //! 2. *Confirmed*: a reader found the range empty in a view that includes all batches from before it was watched.
 //!
+//! For example, a scan of the view after batch 5 finds `a..m` empty when the writer is at batch 7. Batch 6 or 7 may have
+//! put a key there, so the range is only watched, since 7. A scan of view 7 or later that finds it empty confirms it.
+//!
 //! Scans use only confirmed ranges, and only in views at least as new as the confirmation. Forgetting a range is always
 //! safe.
 
@@ -119,6 +122,8 @@ impl EmptyRanges {
     }
 
     /// Returns the first part of `from..end` that may have entries in a view with at least `view_batches` batches.
+    ///
+    /// If `a..d` and `k..p` are confirmed, the result is `d..k` for `b..z`, and `None` for `b..c`.
     pub(super) fn first_unknown(
         &self,
         family: Family,
@@ -189,24 +194,26 @@ impl Ranges {
         }
 
         // Walk the gap from left to right. Each part is a known range, or the space before the next one.
-        let is_settled = |range: &Range| range.is_confirmed && range.since + MERGE_AFTER_BATCHES <= latest_batch;
+        let may_merge = |range: &Range| range.is_confirmed && range.since + MERGE_AFTER_BATCHES <= latest_batch;
         let mut parts = Vec::<(Vec<u8>, Range)>::new();
         let mut next = Some(gap.from.clone());
         while let Some(start) = next.filter(|start| gap.end.is_after(start)) {
             let mut range = self.0.remove(&start).unwrap_or_else(|| {
+                // No range starts here. Watch the keys up to the next range or the end of the gap.
                 let following = self.0.range::<[u8], _>((Included(start.as_slice()), Unbounded)).next();
                 let end = following.map_or(End::Unbounded, |(key, _)| End::Before(key.clone())).min(gap.end.clone());
                 Range { end, is_confirmed: false, since: latest_batch, tombstones: gap.tombstones }
             });
             if !range.is_confirmed && range.since <= view_batches {
-                // The view may include deletes after `view_batches`, but none after `latest_batch`.
+                // `view_batches` is only a lower bound, so the range may be empty because of later deletes. Only views
+                // from `latest_batch` on are sure to include those.
                 range.is_confirmed = true;
                 range.since = latest_batch;
             }
 
             next = range.end.key().map(<[u8]>::to_vec);
             match parts.last_mut() {
-                Some((_, last)) if is_settled(last) && is_settled(&range) => {
+                Some((_, last)) if may_merge(last) && may_merge(&range) => {
                     let tombstones = last.tombstones.saturating_add(range.tombstones);
                     *last = Range { since: last.since.max(range.since), tombstones, ..range };
                 }

@@ -1,5 +1,8 @@
 //! Remembers which change replaced the version that a key had at a past revision.
 //!
+//! A change in the history also holds the version that it replaced. To read a key at revision 100, `mvcc` therefore
+//! needs the key's first change after 100. A *hint* gives that change's position, and so saves a search for it.
+//!
 //! The table has a fixed size and identifies keys by a hash, so a hint may be missing or wrong. `mvcc` fills it, and
 //! checks each hint against the change itself. Nothing here ever needs to be invalidated.
 

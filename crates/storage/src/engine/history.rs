@@ -20,6 +20,7 @@ const GONE_V1: u8 = 1;
 pub fn droppable(family: Family, key: &[u8], value: &[u8], floor: Revision) -> bool {
     match family {
         Family::Log => {
+            // Planted defect for tests: drop the changes at the floor too.
             let floor = if mutants::is(Mutant::DeleteLost) { floor.next() } else { floor };
             matches!(Key::decode(family, key), Ok(Key::Log { revision, .. }) if revision < floor)
         }

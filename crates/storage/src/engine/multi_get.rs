@@ -44,15 +44,18 @@ impl ValuesRead {
 }
 
 impl View {
-    /// See [`super::Batch::get_each`].
+    /// Returns the values of `keys`, which must be of one family, in order. May stop early once they total `enough_bytes`.
     pub(super) fn get_each(&self, keys: &[&Key<'_>], enough_bytes: usize) -> Vec<Option<Bytes>> {
         let Some(family) = keys.first().map(|key| key.family()) else { return Vec::new() };
         let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
 
         let may_be_neighbours = keys.len() >= MIN_CURSOR_KEYS && encoded.is_sorted();
-        let walked =
-            may_be_neighbours.then(|| self.with_bounded_scans(|view| view.neighbours(family, &encoded, enough_bytes)));
-        let mut found = walked.flatten().unwrap_or_default();
+        let mut found = if may_be_neighbours {
+            // A bounded scan gives up at a long run of tombstones. Its results are then discarded.
+            self.with_bounded_scans(|view| view.read_neighbours(family, &encoded, enough_bytes)).unwrap_or_default()
+        } else {
+            ValuesRead::default()
+        };
 
         // Look up the keys that the cursor did not reach.
         while found.values.len() < keys.len() && found.bytes < enough_bytes {
@@ -69,7 +72,7 @@ impl View {
     }
 
     /// Reads ascending `keys` with a cursor while they stay close together.
-    fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough_bytes: usize) -> ValuesRead {
+    fn read_neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough_bytes: usize) -> ValuesRead {
         let after_last = [&keys[keys.len() - 1][..], &[0]].concat();
         let mut cursor = self.scan(family, &keys[0], Some(&after_last));
         let mut found = ValuesRead { values: Vec::with_capacity(keys.len()), ..ValuesRead::default() };

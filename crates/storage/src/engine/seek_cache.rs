@@ -15,6 +15,8 @@ use bytes::Bytes;
 const OVERHEAD: usize = 128;
 
 /// Cached entries of one family, each with a preceding range known to be empty. The ranges do not overlap.
+///
+/// If a seek to `c` landed on `m`, the entry for `m` has `from = c`, and answers every seek from `c` to `m`.
 pub(super) struct SeekCache {
     entries: BTreeMap<Vec<u8>, SeekEntry>,
     bytes: usize,
@@ -50,7 +52,7 @@ impl SeekCache {
     }
 
     /// Records that `key` is the first entry at or above `from`.
-    pub(super) fn found(&mut self, from: Vec<u8>, key: Vec<u8>, value: Bytes) {
+    pub(super) fn record_seek(&mut self, from: Vec<u8>, key: Vec<u8>, value: Bytes) {
         self.forget(&key);
         let entry = SeekEntry { from, value };
         self.bytes += entry.bytes(&key);
@@ -59,7 +61,7 @@ impl SeekCache {
     }
 
     /// Updates the cache for a put or delete.
-    pub(super) fn written(&mut self, key: &[u8], value: Option<&Bytes>) {
+    pub(super) fn record_write(&mut self, key: &[u8], value: Option<&Bytes>) {
         let Some(value) = value else { return self.forget(key) };
         let Some((next, entry)) = self.entries.range_mut::<[u8], _>((Included(key), Unbounded)).next() else { return };
         if next == key {
@@ -67,10 +69,11 @@ impl SeekCache {
             entry.value = value.clone();
             self.clear_if_full();
         } else if entry.from.as_slice() <= key {
-            // The new key splits the empty range.
+            // The new key splits the empty range. Seeks up to `key` now land on it, and only later ones on `next`.
+            // Appending a zero byte gives the first key after it.
             let from = std::mem::replace(&mut entry.from, [key, &[0]].concat());
             self.bytes = self.bytes + entry.from.len() - from.len();
-            self.found(from, key.to_vec(), value.clone());
+            self.record_seek(from, key.to_vec(), value.clone());
         }
     }
 

@@ -1,7 +1,8 @@
 //! A cursor that jumps over the ranges known to be empty, and reports new ones (see `empty_ranges`).
 //!
-//! A backend's cursor cannot be stopped among tombstones. Each part between two empty ranges therefore gets its own
-//! cursor, bounded by the next range.
+//! A backend's cursor steps over tombstones until it finds an entry or reaches its upper bound. The only way to keep it
+//! out of an empty range is therefore to end it there. If `d..k` is known to be empty, a scan of `a..z` has two *parts*,
+//! `a..d` and `k..z`, and opens a backend cursor for each.
 
 use super::{
     Family, View,
@@ -32,25 +33,30 @@ impl<'a> SkippingCursor<'a> {
     }
 
     /// Opens the first part at or above `from`.
-    fn open(&self, from: &[u8]) -> Option<(BoxedCursor<'a>, End)> {
+    fn open_part(&self, from: &[u8]) -> Option<(BoxedCursor<'a>, End)> {
         let view = self.view;
         let (from, end) = view.caches.empty.first_unknown(self.family, from, &self.end, view.batches)?;
         Some((view.raw.scan(self.family, &from, end.key(), view.gave_up.as_deref()), end))
     }
 
-    /// Completes a move that began when the backend had skipped `skipped_before` tombstones.
-    fn settle(&mut self, skipped_before: u64) {
+    /// Completes a `seek` or `next`. `skipped_before` is the backend's running count of tombstones before that move.
+    fn finish_move(&mut self, skipped_before: u64) {
         let view = self.view;
+
+        // While the current part is exhausted, drop it and open the next one, if any.
         let mut reopened = 0;
         while let Some((_, end)) = self.part.take_if(|(cursor, _)| !cursor.valid()) {
+            // A bounded scan has stopped at too many tombstones. Entries may follow, so no gap may be reported.
             if view.has_given_up() {
                 return;
             }
             if end < self.end {
-                self.part = end.key().and_then(|from| self.open(from));
+                self.part = end.key().and_then(|from| self.open_part(from));
                 reopened += 1;
             }
         }
+
+        // No entry lies between `target` and the new position. Report that gap if it was expensive to cross.
         let tombstones = view.raw.tombstones_skipped() - skipped_before + reopened * OPEN_COST;
         if tombstones >= view.caches.empty.min_tombstones {
             let end = if self.valid() { End::Before(self.key().to_vec()) } else { self.end.clone() };
@@ -79,10 +85,11 @@ impl RawCursor for SkippingCursor<'_> {
     fn next(&mut self) {
         let Some((cursor, _)) = &mut self.part else { return };
         let skipped = self.view.raw.tombstones_skipped();
+        // Appending a zero byte gives the next possible key.
         cursor.key().clone_into(&mut self.target);
         self.target.push(0);
         cursor.next();
-        self.settle(skipped);
+        self.finish_move(skipped);
     }
 
     fn seek(&mut self, key: &[u8]) {
@@ -90,8 +97,8 @@ impl RawCursor for SkippingCursor<'_> {
         key.clone_into(&mut self.target);
         match &mut self.part {
             Some((cursor, end)) if end.is_after(key) => cursor.seek(key),
-            _ => self.part = self.open(key),
+            _ => self.part = self.open_part(key),
         }
-        self.settle(skipped);
+        self.finish_move(skipped);
     }
 }

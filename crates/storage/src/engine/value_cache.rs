@@ -115,7 +115,7 @@ impl ValueCache {
         }
 
         let (key, value) = seek()?;
-        seek_cache.found(at.to_vec(), key.clone(), value.clone());
+        seek_cache.record_seek(at.to_vec(), key.clone(), value.clone());
         Some((key, value))
     }
 
@@ -131,7 +131,7 @@ impl ValueCache {
         for (family, seek_cache) in
             Family::STORED.into_iter().zip(&mut seeks.families).filter(|(_, cache)| !cache.is_empty())
         {
-            batch.written(family).for_each(|(key, value)| seek_cache.written(key, value));
+            batch.written(family).for_each(|(key, value)| seek_cache.record_write(key, value));
         }
         drop(seeks);
 
