@@ -1,6 +1,8 @@
 //! Checks a conversion from etcd beforehand, undoes it, and deletes etcd's files afterwards.
 //!
-//! The server converts (`server::conversion`), using [`EtcdDir`](crate::restore::EtcdDir).
+//! A *conversion* creates Conclave's files next to those of a stopped etcd, in the same data directory. The server does
+//! that (`server::conversion`), using [`EtcdDir`](crate::restore::EtcdDir). It also *blocks* etcd, by creating a file
+//! with which etcd refuses to start.
 //!
 //! # Invariants
 //!
@@ -162,6 +164,9 @@ impl EtcdPaths {
         format!("--data-dir={}{}", quote(&self.data_dir), wal_flag.unwrap_or_default())
     }
 
+    /// Derives the phase from three things in the directory: etcd's files, Conclave's identity file (`has_member`), and
+    /// the [`Conversion`] record, which holds a fingerprint of etcd's database at the time of the conversion.
+    ///
     /// # Errors
     /// If etcd's database or the record of its conversion cannot be read.
     pub fn phase(&self) -> Result<Phase, ConversionError> {
@@ -171,6 +176,8 @@ impl EtcdPaths {
             return Ok(Phase::Undoing);
         }
 
+        // etcd's files never existed, or a clean-up has deleted them. An interrupted clean-up may leave the WAL, because
+        // it deletes the database first.
         let lacks_database = || matches!(self.database().try_exists(), Ok(false));
         if !etcd::has_data(dir) || (has_member(dir) && lacks_database()) {
             // Without etcd's data, even a damaged record is no reason to fail.
@@ -178,6 +185,7 @@ impl EtcdPaths {
             return Ok(if was_converted { Phase::Converted } else { Phase::Unrelated });
         }
 
+        // From here on, etcd's files exist. `current` has the fingerprint of its database as it is now.
         let current = Conversion::new(dir)?;
         // An interrupted conversion may have written the identity already. `may_begin` accepts such a directory.
         if !has_member(dir) || RestoreDir::may_begin(dir).is_ok() {
@@ -187,7 +195,9 @@ impl EtcdPaths {
         if recorded?.is_none_or(|recorded| recorded.fingerprint != current.fingerprint) {
             return Ok(Phase::Forked);
         }
-        // The usual start reports an unreadable identity.
+
+        // A member that joins has an identity, but no log and state yet (`initialised`) and no data that it converted
+        // itself (`origin`). An unreadable identity counts as converted, so that the usual start reports it.
         Ok(match read_identity(&RealIo::read_only(dir)) {
             Ok(Some(identity)) if !identity.initialised && identity.origin.is_none() => Phase::Joining,
             _ => Phase::Converted,

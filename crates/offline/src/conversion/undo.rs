@@ -53,6 +53,7 @@ impl EtcdPaths {
             return Ok(Discarded::Nothing);
         }
 
+        // Only a member that has run Raft and appended an entry can hold writes that etcd lacks.
         let discarded = if matches!(phase, Phase::Converted | Phase::Forked) && self.has_appended()? {
             // Conclave's copy is deleted only if etcd's is intact.
             let etcd = EtcdDir::open(self, &mut |_, _| {})?;
@@ -103,16 +104,22 @@ impl EtcdPaths {
         let (last_index, _) = member.log().ok()?.last;
         let point = member.state(Path::new("")).ok()?.point()?;
 
-        // Version 0.1.0 recorded the revision of the conversion only on the elected member.
+        // The revision of the conversion comes from the first of these that exists:
+        // 1. The conversion record's `source`, which describes the converted data. Version 0.1.0 did not write it.
+        // 2. The member's origin, if it was the one elected to convert its data.
+        // 3. etcd's database in this directory.
         let source = Conversion::read(&self.data_dir).ok()?.and_then(|conversion| conversion.source);
         let origin = member.identity().origin.as_ref().filter(|origin| origin.cluster == member.identity().cluster);
-        // The store of a killed follower may predate the converted data, whose entries etcd has too.
-        let applied = point.index.0.max(source.as_ref().map_or(0, |source| source.index));
+        let converted_index = source.as_ref().map_or(0, |source| source.index);
         let after = match (source, origin) {
             (Some(source), _) => source.revision,
             (None, Some(origin)) => origin.revision.0,
             (None, None) => etcd_revision,
         };
+
+        // A follower may have been killed before its store held the converted data. The entries up to `converted_index`
+        // came from etcd, so they do not count as lost.
+        let applied = point.index.0.max(converted_index);
         Some(Discarded::Writes {
             revisions: (point.revision.0 - after).max(0),
             after,

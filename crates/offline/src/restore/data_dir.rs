@@ -1,4 +1,11 @@
 //! Restores a backup into a data directory for a member of a new cluster.
+//!
+//! All three entry points take the same steps, and differ in what the caller has done already:
+//!
+//! 1. [`Source::check`] validates the file, and leaves a summary of it in `Source::held`.
+//! 2. [`RestoreDir::begin`] locks the directory and marks it as unfinished, so that no member starts in it.
+//! 3. `fill` loads the file, replays any increments, replaces the old members by the new ones, and creates an empty log.
+//! 4. `complete` writes the member's identity and removes the mark.
 
 use std::{
     path::{Path, PathBuf},
@@ -186,7 +193,9 @@ impl Restore {
         })
     }
 
-    /// Derives the new cluster from the file's state, advanced to `point`.
+    /// Returns the new cluster's origin and members. `point` is the position of the restored state, after any increments.
+    ///
+    /// The member and cluster IDs are derived from the origin, so only members that restored the same data form a cluster.
     fn derive_cluster(
         &self,
         summary: &SnapshotSummary,
@@ -196,7 +205,9 @@ impl Restore {
         let bumped =
             BootstrapParams { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
         let bumped = bumped.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
-        // Include the index, because entries can change the state without creating a revision.
+
+        // If increments were replayed, the file's digest no longer identifies the data. Add the index and not the
+        // revision, because an entry can change the state without creating a revision.
         let snapshot =
             if index == summary.point.index { summary.digest.clone() } else { format!("{}+{index}", summary.digest) };
         let origin = Origin {

@@ -140,6 +140,7 @@ impl Increments {
         state.set_recipients(Recipients::None);
         let revision = |state: &State| state.read_view().position.revision;
         self.read(snapshot, &mut |mut entries, final_revision| {
+            // For `Until::Revision`, the count is only a lower bound, so apply that many entries and count again.
             while !entries.is_empty() {
                 let count = self.count_before_target(&entries, revision(state));
                 if count == 0 {
@@ -147,12 +148,15 @@ impl Increments {
                 }
                 state.apply(entries.drain(..count).collect()).map_err(|_| BadIncrement::Newer)?;
             }
+
+            // Replay is deterministic, so a different revision means that the entries belong to another history.
             match final_revision {
                 Some(expected) if expected != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
                 _ => Ok(ControlFlow::Continue(())),
             }
         })?;
 
+        // The increments may have ended before the target.
         let (applied, _) = state.applied();
         match self.until {
             Until::Revision(wanted) if wanted != revision(state) => Err(BadIncrement::Short(revision(state))),
