@@ -74,6 +74,7 @@ impl Compactor {
             }
         };
 
+        // A compaction counts as done only once the state shows it. The next period starts at the time of its proposal.
         if let Some((proposed_ms, revision)) = self.proposed
             && position.compacted >= revision
         {

@@ -8,9 +8,16 @@
 //! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread looks for garbage
 //! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
 //!
-//! Znodes have no history, so no operator can prevent their garbage. Recent znode writes therefore raise no alarm until a
-//! full compaction has shown that they are live ([`Quota::admits_while_reclaiming`]).
-//! A *full compaction* rewrites the store's files without their garbage. It is unrelated to etcd's `Compact` request.
+//! # Znodes
+//!
+//! Znodes have no history, so an overwritten one is garbage that no operator can prevent. It must therefore not raise
+//! the alarm. But only a *full compaction*, which rewrites the store's files without their garbage, shows how much is
+//! live. (It is unrelated to etcd's `Compact` request.) Until one has run, every znode write may be an overwrite:
+//!
+//! - Just below the quota ([`Quota::is_nearly_exhausted_by`]), the member starts a full compaction if that may help
+//!   ([`Quota::may_gain_room_for`]). Its own znode writes wait for it.
+//! - Znode writes through other members can still take the store over the quota. The member then admits a bounded
+//!   amount of requests while the compaction runs ([`Quota::admits_while_reclaiming`]).
 
 use std::{
     num::NonZeroI64,
@@ -112,16 +119,18 @@ impl Quota {
 
     /// Returns whether a full compaction may free enough for this request and a [`Quota::step`] of further ones.
     pub fn may_gain_room_for(&self, cost: u64) -> bool {
+        // There are two estimates of the size after a compaction. Use the more optimistic one.
         let without_recent_znodes = self.used().saturating_sub(self.recent_znodes.load(Relaxed));
         self.leaves_room(self.smallest.load(Relaxed).min(without_recent_znodes), cost)
     }
 
     /// Returns whether a request would fit if all recent znode writes were overwrites, and counts it if so.
     ///
-    /// The bound is on these requests and not on the store, because a member that catches up can apply any number of
-    /// overwrites before it reclaims them.
+    /// Requests that are admitted this way may total a quarter of the quota per full compaction. The store's size
+    /// cannot be the limit: a member that catches up may apply any number of overwrites before it reclaims them.
     pub fn admits_while_reclaiming(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
-        // During the measurement, a compaction may end or more writes may be applied.
+        // A compaction that ends during the measurement lowers `recent_znodes`, and applied writes raise it. The size
+        // may be from before or after either, so use the larger value.
         let garbage_before = self.recent_znodes.load(Relaxed);
         let size = measure();
         let garbage = garbage_before.max(self.recent_znodes.load(Relaxed));
@@ -172,8 +181,8 @@ impl Quota {
         used != UNMEASURED && used >= limit - limit / TIGHT_DIVISOR
     }
 
-    /// Returns the growth that justifies another search for garbage: a fraction of the headroom left when the quota
-    /// becomes tight.
+    /// Returns 1/64 of the quota. That much growth justifies another search for garbage, and it is also the unit of the
+    /// margins that are kept below the quota.
     pub fn step(&self) -> u64 {
         self.limit().map_or(u64::MAX, |limit| limit / TIGHT_DIVISOR / TIGHT_DIVISOR)
     }

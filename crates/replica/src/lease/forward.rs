@@ -30,7 +30,8 @@ pub(crate) fn fresh_ms(election_ms: u64) -> u64 {
 
 /// A token on the wire is `boot << 48 | query number << 8 | attempt`.
 const ATTEMPT_MASK: u64 = 0xff;
-/// This many attempts of a renewal count only if their response is fresh.
+/// A late response to one of the first attempts of a renewal is discarded, since a retry may still get the full TTL.
+/// After this many attempts, a late response is accepted with a shorter TTL.
 const STRICT_ATTEMPTS: usize = 2;
 
 #[derive(Debug)]
@@ -114,6 +115,10 @@ impl LeaseQueries {
     }
 
     /// Passes the leader's responses to the handlers that are still waiting.
+    ///
+    /// A response that took longer than `fresh_ms` is *late*, and the excess is deducted from the remaining time. For
+    /// the renewal of an etcd lease, it is also deducted from the TTL. With a `fresh_ms` of 500, a TTL of 3,000 ms that
+    /// arrives after 700 ms becomes 2,800 ms.
     pub(crate) fn handle_responses(
         &mut self,
         now_ms: u64,
@@ -132,11 +137,15 @@ impl LeaseQueries {
             {
                 // Deduct the delay, down to 0. A time that is already negative stays as it is.
                 lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(lease.remaining_ms.min(0));
-                // Stream 0 is a plain lease. A session counts its TTL from its request, so a delay cannot mislead it.
+
+                // Stream 0 marks an etcd lease. The holder of a Conclave session counts its TTL from when it sent the
+                // request, so a delay cannot mislead it.
                 if matches!(waiting.query.op, LeaseOp::Renew { stream: 0 }) {
                     lease.granted_ms = lease.granted_ms.saturating_sub_unsigned(late_ms);
-                    // Wait for a retry instead. A TTL that rounds to 0 seconds would mean that the lease does not exist.
-                    if attempt < STRICT_ATTEMPTS || lease.granted_ms < 1_000 {
+                    // etcd's clients get whole seconds, and take a TTL of 0 to mean that the lease does not exist.
+                    let rounds_to_zero = lease.granted_ms < 1_000;
+                    if attempt < STRICT_ATTEMPTS || rounds_to_zero {
+                        // The query stays in `waiting`, so `due` sends it again.
                         continue;
                     }
                 }

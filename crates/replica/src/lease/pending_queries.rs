@@ -1,18 +1,19 @@
 //! Holds the leader's pending lease queries, from local handlers and from peers.
 //!
-//! A renewal takes these steps, in order:
+//! The [`Lessor`] holds the deadlines, and knows of a grant or revocation only once it is applied. A renewal takes
+//! these steps, in order:
 //!
-//! 1. [`PendingLeaseQueries::take`] extends the deadline, if the lessor is active for this term.
+//! 1. [`PendingLeaseQueries::start`] extends the deadline, if the lessor is active for this term.
 //! 2. A ReadIndex round *started afterwards* confirms leadership. If an unapplied entry concerns the lease, the round's
-//!    index must also be applied. The round's tokens belong to no mailbox, so they are routed back here.
+//!    index must also be applied.
 //! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
 //!    then responds.
 //! 4. If the lease has a checkpoint (its remaining time, recorded in the log), the renewal is *unsettled*: the response
 //!    waits until an entry that clears the checkpoint commits. Otherwise the next leader would count from before the renewal.
 //!
-//! A member that applies sooner than the leader may grant and renew a session before the leader tracks it. Step 1 then
-//! finds no lease, so step 3 repeats it. Otherwise the leader would not know the current stream, and would end the
-//! session when an older one breaks.
+//! A *session* is a lease that its client renews on a numbered stream, and that is shortened when its latest stream
+//! breaks. A follower may apply the grant and forward the first renewal before the leader has applied it. Step 1 then
+//! finds no lease, so step 3 repeats it. Otherwise the leader could take an older stream for the latest one.
 //!
 //! # Safety argument
 //!
@@ -79,7 +80,8 @@ impl Inner {
     /// Returns whether the lessor can answer a query although apply has only reached `applied`.
     fn is_independent(&self, lessor: &Lessor, op: LeaseOp, id: LeaseId, applied: LogIndex) -> bool {
         let Some(unapplied) = &self.unapplied else { return false };
-        // The entry that opens a ZooKeeper session does not name it.
+        // The entry that opens a ZooKeeper session does not contain its ID, so `concern` cannot see it. A session that
+        // the lessor does not track may thus be about to open, and its renewal must wait for apply.
         let is_tracked =
             || lessor.with_target(op, unapplied.term, |expiry| expiry.remaining(id, 0).is_some()) == Ok(true);
         !unapplied.concern(op, id, applied) && (op != LeaseOp::RenewZooKeeper || is_tracked())
@@ -97,8 +99,10 @@ impl PendingLeaseQueries {
         lock(&self.inner)
     }
 
-    /// Follows the log through one Raft step, and responds to the queries that need not wait for apply. Takes their
-    /// tokens out of the step's confirmed reads. Must run before the step's entries are sent or persisted.
+    /// Processes the effects of one Raft step. Must run before the step's entries are sent or persisted.
+    ///
+    /// A confirmed query normally waits like a read, until its round's index is applied. If no unapplied entry concerns
+    /// its lease, this removes its token from `effects.reads` and responds at once.
     pub fn step(
         &self,
         lessor: &Lessor,
@@ -107,7 +111,7 @@ impl PendingLeaseQueries {
         effects: &mut Effects,
     ) -> Vec<AddressedResponse> {
         let status = effects.raft_status;
-        self.take(lessor, status.term, now_ms, std::mem::take(&mut effects.lease_queries));
+        self.start(lessor, status.term, now_ms, std::mem::take(&mut effects.lease_queries));
 
         // Track the entries that this member logs as the leader of the current term.
         let mut inner = self.lock();
@@ -122,7 +126,7 @@ impl PendingLeaseQueries {
         }
         // Only a leader has queries to answer.
         let Some(unapplied) = &mut inner.unapplied else { return Vec::new() };
-        let clears = unapplied.advance(status.commit, applied);
+        let committed_clears = unapplied.advance(status.commit, applied);
 
         // Take the confirmed renewals that no unapplied entry concerns. A query for the remaining time always waits.
         let skips_apply = |token: &mut RequestToken| {
@@ -135,10 +139,11 @@ impl PendingLeaseQueries {
             effects.reads.as_mut().map_or_else(Vec::new, |reads| reads.tokens.extract_if(.., skips_apply).collect());
         drop(inner);
 
-        // A later leader applies a committed clear before it expires any lease.
+        // An entry that clears a checkpoint need only be committed for step 4, because any later leader applies it
+        // before it expires a lease. So tell the lessor now, and respond to the renewals that waited for it.
         let mut responses = Vec::new();
-        if !clears.is_empty() {
-            lessor.follow(clears.into_iter(), now_ms);
+        if !committed_clears.is_empty() {
+            lessor.follow(committed_clears.into_iter(), now_ms);
             responses = self.settled(lessor, now_ms);
         }
         responses.extend(self.confirmed(lessor, now_ms, tokens));
@@ -151,7 +156,7 @@ impl PendingLeaseQueries {
     }
 
     /// Updates deadlines and queues the queries. Drops them if the lessor is not yet active for `term`.
-    pub(crate) fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, queries: Vec<(RequestToken, ReceivedQuery)>) {
+    pub(crate) fn start(&self, lessor: &Lessor, term: Term, now_ms: u64, queries: Vec<(RequestToken, ReceivedQuery)>) {
         let mut inner = self.lock();
         for (token, received) in queries {
             let LeaseQuery { id, op, .. } = received.query;

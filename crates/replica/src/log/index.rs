@@ -3,6 +3,9 @@
 //! The log is append-only: entries that replace a conflicting tail are written after it. An *extent* is a run of
 //! records in one segment with consecutive indexes. The index lists only live extents, in order. A lookup uses the last
 //! extent that starts at or below the index. Its entries at or above the next extent's start have been replaced.
+//!
+//! For example, one extent holds entries 1 to 10, and a new leader replaces those from 8 on. That adds an extent which
+//! starts at 8. The first extent stays as it is, but is now used only for entries 1 to 7.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -136,7 +139,8 @@ impl<F> Index<F> {
 
         let replaces = record.first <= self.last;
         if record.first <= self.base_index() {
-            // The preceding entry was truncated with an older segment. Only its term survives, in this record.
+            // This occurs only while the log is read at start-up. The record replaced entries from a segment that has
+            // since been dropped, so it replaces all that was indexed so far, and the log now starts with it.
             self.base = (LogIndex(record.first.0 - 1), record.prev_term);
             self.extents.clear();
             self.terms.clear();
@@ -211,6 +215,7 @@ impl<F> Index<F> {
         let after = self.extents.partition_point(|extent| extent.first <= index);
         match self.extents.get(after.saturating_sub(1)) {
             Some(extent) if index <= self.last => extent.generation,
+            // The log is empty or ends before `index`, so no extent is needed.
             _ => newest,
         }
     }

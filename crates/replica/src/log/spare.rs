@@ -44,8 +44,9 @@ pub(super) struct Spares<I: LogIo> {
     /// The file being zero-filled, and its length so far.
     partial: Option<(SegmentFile<I::File>, u64)>,
     next_file_number: u64,
-    /// Bytes appended to the log that are not yet matched by zeros.
-    unzeroed_bytes: u64,
+    /// How many more bytes of the next file should exist by now. Each appended byte adds `growth`, so that the file is
+    /// complete when the active segment is full.
+    due_bytes: u64,
 }
 
 impl<I: LogIo> Spares<I> {
@@ -59,7 +60,7 @@ impl<I: LogIo> Spares<I> {
             ready: VecDeque::new(),
             partial: None,
             next_file_number,
-            unzeroed_bytes: 0,
+            due_bytes: 0,
         }
     }
 
@@ -96,19 +97,19 @@ impl<I: LogIo> Spares<I> {
     pub(super) fn record_appended(&mut self, bytes: u64) {
         self.batch_bytes = (7 * self.batch_bytes + bytes) / 8;
         if self.ready.is_empty() {
-            self.unzeroed_bytes += bytes * self.growth;
+            self.due_bytes += bytes * self.growth;
         }
     }
 
     /// Writes one chunk of zeros if it is due. Ignores a full disk, since nothing needs the spare yet.
     pub(super) fn prepare(&mut self) -> Result<(), LogFailed> {
         if !self.ready.is_empty() {
-            self.unzeroed_bytes = 0;
+            self.due_bytes = 0;
             return Ok(());
         }
-        if self.unzeroed_bytes >= CHUNK_BYTES.min(self.size) {
-            self.unzeroed_bytes -= CHUNK_BYTES.min(self.size);
-            match self.fill() {
+        if self.due_bytes >= CHUNK_BYTES.min(self.size) {
+            self.due_bytes -= CHUNK_BYTES.min(self.size);
+            match self.add_chunk() {
                 Err(failed) if failed.is_full() => {}
                 filled => filled?,
             }
@@ -119,13 +120,13 @@ impl<I: LogIo> Spares<I> {
     /// Returns a full-size file, zero-filling it now if necessary.
     pub(super) fn take(&mut self) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
         while self.ready.is_empty() {
-            match self.fill() {
+            match self.add_chunk() {
                 // Releasing the ballast has freed space for another attempt.
                 Err(failed) if failed.is_full() && self.io.free_space() => {}
                 filled => filled?,
             }
         }
-        self.unzeroed_bytes = 0;
+        self.due_bytes = 0;
         Ok(self.ready.pop_front().expect("the loop above ended"))
     }
 
@@ -151,7 +152,7 @@ impl<I: LogIo> Spares<I> {
     }
 
     /// Adds one chunk to the next file, which is ready after its last chunk.
-    fn fill(&mut self) -> Result<(), LogFailed> {
+    fn add_chunk(&mut self) -> Result<(), LogFailed> {
         let (file, filled) = match self.partial.take() {
             Some(partial) => partial,
             None => (self.create()?, 0),

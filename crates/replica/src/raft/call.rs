@@ -23,7 +23,10 @@ pub enum Interest {
     Waiting,
 }
 
-/// The [`Interest`] of the latest call in one mailbox slot. Calls reuse it, so that a write allocates none.
+/// The [`Interest`] of the latest call in one slot of the node's table of waiting requests.
+///
+/// Successive calls share a slot and this value, so that a write need not allocate one. Each call's token has a new
+/// *generation*, which is stored with the interest as `generation << 2 | interest`.
 #[derive(Clone, Debug, Default)]
 pub struct CallState(Arc<AtomicU64>);
 
@@ -32,6 +35,7 @@ impl CallState {
         self.0.store(Self::encode(token, interest), Relaxed);
     }
 
+    /// Returns `Ended` also if the stored generation is not the token's, since a later call has then taken the slot.
     fn get(&self, token: RequestToken) -> Interest {
         let stored = self.0.load(Relaxed);
         let is_stored = |interest: &Interest| stored == Self::encode(token, *interest);
@@ -48,7 +52,7 @@ impl CallState {
 pub struct Proposal {
     pub token: RequestToken,
     pub data: Bytes,
-    /// Set if it may have to wait for a turn.
+    /// Its client and expected cost. Set if it may have to wait for a *turn* behind other expensive writes (`turns`).
     pub demand: Option<Demand>,
     call: Option<CallState>,
     /// When it began to wait for a turn.
@@ -73,6 +77,7 @@ impl Proposal {
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         match self.call.as_ref().map_or(Interest::Waiting, |call| call.get(self.token)) {
+            // False, except with a planted defect for tests.
             Interest::Ended => mutants::is(Mutant::EndedCallIsProposed),
             Interest::OneAttempt => self.delayed_since_ms.is_none(),
             Interest::Waiting => true,

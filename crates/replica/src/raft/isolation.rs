@@ -1,9 +1,12 @@
 //! Decides whether the cluster may have made progress without this member while it held a proposal.
 //!
-//! A member that is cut off from its peers may be cut off from its clients too. It then never sees a client hang up and
-//! write through another member. So it fails the proposals that it held in that time, although their calls seem open.
+//! For example, a client sends `x = 1` to this member, which a partition then cuts off from its peers and the client.
+//! The client gives up and writes `x = 2` through another member: that write *overtakes* the first. This member never
+//! saw the client hang up. If it submitted `x = 1` after the partition, it would undo the later write. So it fails the
+//! proposals that it held while it was cut off, although their calls seem open.
 //!
-//! An election is no such time for a member that takes part in it, because no member can commit a write meanwhile.
+//! A member that takes part in an election has no leader either. Its proposals may keep waiting, because no member can
+//! commit a write meanwhile.
 //!
 //! The driver reports each step, message and refused connection. `proposals` then asks two questions:
 //!
@@ -25,7 +28,7 @@ use super::{
 
 #[derive(Debug)]
 pub(crate) struct Isolation {
-    /// A shorter delay is no worse than that of a message on a network that can elect leaders.
+    /// A silence or pause up to this long is ignored. A working network could delay a proposal just as much.
     tolerance_ms: u64,
     /// When this member last led, heard from a leader or took part in an election.
     contact_ms: Option<u64>,
@@ -52,8 +55,10 @@ impl Isolation {
         }
     }
 
-    /// Called in every step. A process that was suspended may not have seen its clients hang up yet.
+    /// Called in every step.
     pub(crate) fn step(&mut self, now_ms: u64, status: RaftStatus) {
+        // Steps run at every tick, so a long gap means that the process was suspended. It may not have noticed yet that
+        // clients hung up meanwhile.
         if now_ms > self.last_step_ms + self.tolerance_ms {
             self.overtaken_before_ms = now_ms - self.tolerance_ms;
         }
@@ -74,6 +79,7 @@ impl Isolation {
     ) {
         match message.kind {
             MessageKind::Append | MessageKind::Heartbeat => {
+                // If this message ends a silence, the leader may have committed other writes meanwhile.
                 if self.is_out_of_contact(now_ms) {
                     self.overtaken_before_ms = now_ms - self.tolerance_ms;
                 }
@@ -81,7 +87,8 @@ impl Isolation {
             }
             MessageKind::RequestVote if !self.has_missed_writes(now_ms, message, log_end()) => {
                 self.contact_ms = Some(now_ms);
-                // TCP can deliver an old request when a partition ends, but a partition refuses no connections.
+                // The request alone does not prove that the election is happening now: TCP may deliver an old one when
+                // a partition ends. A refused connection shows that the old leader exited and its host was reachable.
                 if self.leader_has_exited {
                     self.witnessed_term = message.term;
                 }
@@ -90,8 +97,8 @@ impl Isolation {
         }
     }
 
-    /// Returns whether a candidate's log shows that the cluster went on without this member. One that was in contact
-    /// until just now lacks only entries that were in flight.
+    /// Returns whether a candidate's log shows that the cluster went on without this member. An entry of a later term
+    /// always does. A longer log does only after a silence, since the extra entries may otherwise have been in flight.
     fn has_missed_writes(&self, now_ms: u64, vote_request: &Message, (term, index): (Term, LogIndex)) -> bool {
         vote_request.log_term > term || (vote_request.index > index && self.is_out_of_contact(now_ms))
     }

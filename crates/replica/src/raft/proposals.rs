@@ -102,7 +102,12 @@ impl Proposals {
     }
 
     /// Returns the parked proposals followed by `fresh`, or parks `fresh` if none can be proposed now. Every proposal
-    /// passes through here before each attempt.
+    /// passes through here before each attempt. There are three cases:
+    ///
+    /// - No leader can take proposals, or the leader has just returned some (`backoff`). All stay parked and are marked
+    ///   as *delayed*. The mark later decides whether a proposal has waited too long to be submitted safely.
+    /// - The next batch is not due yet. All stay parked, but this short wait does not mark them.
+    /// - Otherwise all are returned, except those that must fail, which go to `rejected`.
     pub(crate) fn take_ready(
         &mut self,
         now_ms: u64,
@@ -111,7 +116,8 @@ impl Proposals {
         mut fresh: Vec<Proposal>,
         rejected: &mut Rejected,
     ) -> Vec<Proposal> {
-        // A silent leader gets no retry: only its next message shows whether this member was cut off.
+        // A backoff ends with its term or at its deadline. It goes on while the leader is silent, because `isolation`
+        // finds the proposals that must fail only when the leader's next message arrives.
         let has_contact = !self.isolation.is_out_of_contact(now_ms);
         if let Some((rejected_in, until_ms)) = self.backoff {
             let may_retry = now_ms >= until_ms && has_contact;
@@ -173,6 +179,9 @@ impl Proposals {
     pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry], rejected: &mut Rejected) -> bool {
         let lost = self.outstanding.committed(now_ms, entries);
         self.outstanding.expire(now_ms, rejected);
+
+        // If this member did not witness the election, a client may have written through the new leader already.
+        // Submitting its lost proposal again could undo that write.
         if entries.last().is_some_and(|last| !self.isolation.may_resubmit_in(last.term)) {
             rejected.extend(lost.iter().map(|proposal| (proposal.token, Error::LeaderChanged)));
             return false;

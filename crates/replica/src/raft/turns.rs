@@ -4,7 +4,15 @@
 //! member therefore proposes only a *window* of expensive work at a time, measured in apply time. The rest waits here,
 //! where cheap writes pass it, and the client that has used the least time goes next.
 //!
-//! Each client also has a small *allowance* of work in flight that needs no turn. Only turns are *charged* to its account.
+//! A write takes one of three paths:
+//!
+//! - A *trivial* write is proposed at once, and is not tracked.
+//! - A write that fits its client's small *allowance* is proposed at once, and occupies that allowance until it ends.
+//! - Any other waits for a *turn*, and then occupies part of the window. When it ends, its apply time is *charged* to
+//!   the client's account.
+//!
+//! The Raft stage passes new proposals to [`Turns::hold_expensive`], proposes those that [`Turns::release`] returns, and
+//! reports each write's end to [`Turns::finish`].
 //!
 //! For example, a client sends 60 transactions that each sort the same large range. Their cost is unknown, so the first
 //! is proposed alone. If it takes 30 ms, the others follow one at a time. If it takes 1 ms, they follow ten at a time.
@@ -94,7 +102,8 @@ pub struct Turns {
     scans: BTreeMap<u64, ScanTimes>,
     window_used_us: u64,
     round_trip_us: u64,
-    /// The charge of a client that always got an equal share. New clients start here, so they cannot starve an old one.
+    /// The virtual time of fair queueing: each finished turn advances it by its cost divided by the number of clients.
+    /// A new client's charge starts here. If it started at 0, new clients could starve one that has long been active.
     clock_us: u64,
     /// Apply's total busy time when the window last opened or a turn ended.
     attributed_us: u64,
@@ -156,6 +165,7 @@ impl Turns {
 
     /// Returns the proposals whose turn has come. `apply_busy_us` is the total time that this member has spent applying.
     pub fn release(&mut self, apply_busy_us: u64) -> Vec<Proposal> {
+        // If no turn is running, none of the apply time so far may be charged to the next one.
         if self.window_used_us == 0 {
             self.attributed_us = apply_busy_us;
         }
@@ -163,7 +173,8 @@ impl Turns {
         let window_us = WINDOW_US + self.round_trip_us;
         let mut released = Vec::new();
         while let Some(&(charged_us, _, client)) = self.order.first() {
-            // The clock falls behind while light clients leave their shares unused.
+            // If some clients use less than an equal share, the others' charges grow faster than the clock. Keep it
+            // close to them, or a new client would get every turn until its charge had caught up.
             self.clock_us = self.clock_us.max(charged_us.saturating_sub(MAX_HEAD_START_US));
 
             let &(ref proposal, demand) = &self.accounts[&client].waiting[0];
@@ -178,7 +189,7 @@ impl Turns {
                 self.window_used_us += cost_us;
                 self.running.insert(token, Running { demand, window_us: Some(cost_us) });
             } else {
-                self.release_scan_times(demand.cost);
+                self.forget_scan(demand.cost);
             }
 
             self.update(client, |account| {
@@ -208,7 +219,7 @@ impl Turns {
                     measured_us.max(MIN_SCAN_US)
                 }
             };
-            self.release_scan_times(demand.cost);
+            self.forget_scan(demand.cost);
 
             if let Some(window_us) = window_us {
                 self.window_used_us -= window_us;
@@ -237,7 +248,7 @@ impl Turns {
             });
         }
 
-        expired.iter().for_each(|(_, demand)| self.release_scan_times(demand.cost));
+        expired.iter().for_each(|(_, demand)| self.forget_scan(demand.cost));
         expired.into_iter().map(|(proposal, _)| proposal).collect()
     }
 
@@ -252,7 +263,7 @@ impl Turns {
     }
 
     /// Records that a write has ended. If it was the last scan with its signature, drops the measurements.
-    fn release_scan_times(&mut self, cost: Cost) {
+    fn forget_scan(&mut self, cost: Cost) {
         if let Cost::Scan { signature } = cost
             && let Some(times) = self.scans.get_mut(&signature)
         {

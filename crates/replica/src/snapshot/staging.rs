@@ -246,18 +246,20 @@ impl<I: LogIo> Staging<I> {
         }
 
         let response = match &mut self.slot {
+            // Raft or an install is using the staged snapshot.
             Slot::Staged { claim: Claim::Held, .. } => return Ok(self.reject(Rejection::Busy)),
             // An earlier boot staged this same snapshot, so only its store remains to be built.
             Slot::Staged { meta: staged, .. } if staged == meta => self.finish(None)?,
-            // The latest leader wins, since an older one may have died mid-transfer. Within a term, the index of its
-            // snapshots never falls.
+            // The offer is older than the transfer in progress: it has an earlier term, or a lower index in the same term.
             Slot::Partial { receiver, term: current, .. } if (term, meta.index) < (*current, receiver.meta().index) => {
                 return Ok(self.reject(Rejection::Busy));
             }
+            // The same snapshot is partly here, so resume it.
             Slot::Partial { receiver, term: current, .. } if receiver.meta() == meta => {
                 *current = term;
                 ToSender::Have(receiver.have())
             }
+            // The offer replaces anything else, including an older transfer, whose leader may have died.
             Slot::Empty | Slot::Leftover(_) | Slot::Partial { .. } | Slot::Staged { .. } => {
                 ToSender::Have(self.start_partial(meta, term)?)
             }
@@ -307,6 +309,8 @@ impl<I: LogIo> Staging<I> {
             let bytes = self.read(file, PARTIAL, number * self.chunk_bytes, self.chunk_bytes)?;
             Ok(Chunk { number, bytes: bytes.into(), last: false })
         };
+
+        // First pass: count the chunks that a receiver accepts.
         let mut receiver = self.receiver(meta);
         for number in 0..valid_chunks {
             if receiver.chunk(&chunk(number)?, &mut drop).is_err() {
@@ -315,8 +319,8 @@ impl<I: LogIo> Staging<I> {
             }
         }
 
-        // Refetch the last accepted chunk. It ends inside a block that is not verified yet, or it is the snapshot's
-        // final one, which only the sender knows.
+        // Second pass: rewrite all but the last of them, with a new receiver. The leader must send that one again. It
+        // ends inside a block that is not verified yet, or it is the snapshot's final one, which only the leader knows.
         let mut receiver = self.receiver(meta);
         for number in 0..valid_chunks.saturating_sub(1) {
             let chunk = chunk(number)?;

@@ -320,7 +320,7 @@ impl Group {
         let now_ms = self.now_ms;
         if !effects.lease_queries.is_empty() {
             let Running { pending_queries, lessor, .. } = self.running(id);
-            pending_queries.take(lessor, effects.raft_status.term, now_ms, effects.lease_queries);
+            pending_queries.start(lessor, effects.raft_status.term, now_ms, effects.lease_queries);
         }
         self.lease_responses
             .extend(effects.lease_responses.into_iter().map(|(token, lease)| (MemberId(id), token, lease)));

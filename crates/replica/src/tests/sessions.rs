@@ -46,7 +46,7 @@ impl Leader {
 
     fn handle_query(&self, token: RequestToken, op: LeaseOp) {
         let request = ReceivedQuery { by: MemberId(4), query: LeaseQuery { token, id: SESSION, op } };
-        self.pending_queries.take(&self.lessor, OWN, 0, vec![(token, request)]);
+        self.pending_queries.start(&self.lessor, OWN, 0, vec![(token, request)]);
     }
 
     fn stream_broke(&self, stream: u64) {

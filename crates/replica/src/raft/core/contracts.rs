@@ -35,12 +35,18 @@ impl<Io: LogIo> Core<Io> {
     pub(super) fn may_campaign(&self) -> bool {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
-        // raft-rs would read the whole unapplied log on this thread at every timeout, and panics if it was compacted.
+
+        // Before it campaigns, raft-rs searches all unapplied entries for configuration changes. If some are not in
+        // memory, it would read them from disk on this thread at every timeout, or panic if they were compacted.
         let readable_from = log.first_index().max(raft.store().in_memory_from());
         let replaying = log.applied < log.committed && log.applied + 1 < readable_from;
-        // A sole voter wins without sending a vote request, which is what otherwise waits for the sync.
-        let unsynced = raft.prs().is_singleton() && log.persisted < log.last_index();
         let up_to_date = self.last_conf_change <= log.applied && !replaying;
+
+        // A new leader must have synced its log. Other candidates have, because their vote requests wait for the sync.
+        // A sole voter wins without sending any.
+        let unsynced = raft.prs().is_singleton() && log.persisted < log.last_index();
+
+        // A fenced member's state differs from the majority's. The mutant is a planted defect for tests.
         (up_to_date || mutants::is(Mutant::StaleCampaign)) && !unsynced && !self.fenced
     }
 
@@ -54,6 +60,7 @@ impl<Io: LogIo> Core<Io> {
         assert_eq!(self.raw.store().last_index(), Ok(self.last_index().0), "storage holds all entries of a Ready");
     }
 
+    /// Advances `emitted`, the index of the last committed entry that was handed out for apply.
     pub(super) fn track_committed(&mut self, output: &StepOutput) {
         if let Some(snapshot) = &output.snapshot {
             self.emitted = snapshot.index.0;

@@ -7,6 +7,9 @@
 //! Fetched entries cannot be stale: only persisted, applied entries leave memory, and those are never overwritten. A
 //! batch is used only in the term that requested it.
 //!
+//! raft-rs keeps a [`Progress`] for each follower: `matched` is the last entry that it acknowledged, and `next_idx` the
+//! next to send. Raft *probes* a follower whose position is uncertain, and otherwise *replicates* without waiting.
+//!
 //! # Flow control
 //!
 //! The next batch is read once the follower has acknowledged all but the last one sent. Two batches in flight cover a
@@ -94,10 +97,15 @@ impl Feed {
 
     /// Returns whether another batch may be sent.
     fn has_capacity(&self, id: u64, progress: &Progress) -> bool {
-        // A batch at or above `next_idx` no longer counts as sent: Raft has gone back to resend it.
-        let last = self.last_sent.get(&id).copied().filter(|last| *last < progress.next_idx);
         // While probing, Raft itself sends one message at a time.
-        progress.state != ProgressState::Replicate || last.is_none_or(|last| progress.matched + 1 >= last)
+        if progress.state != ProgressState::Replicate {
+            return true;
+        }
+        let Some(&last_batch_from) = self.last_sent.get(&id) else { return true };
+
+        let will_resend_last_batch = last_batch_from >= progress.next_idx;
+        let only_last_batch_in_flight = progress.matched + 1 >= last_batch_from;
+        will_resend_last_batch || only_last_batch_in_flight
     }
 
     /// Counts a tick. Returns whether the follower's window has been full for `timeout` ticks without an
@@ -132,7 +140,8 @@ impl<Io: LogIo> Core<Io> {
             return Vec::new();
         }
 
-        // Start a read for each requested index at which a follower has room for another batch.
+        // Start a read for each requested index at which a follower has room for another batch. If the followers there
+        // have no room, keep the request for the next call. If no follower is there any more, drop it.
         let term = Term(raft.term);
         let followers: Vec<_> = raft.prs().iter().filter(|(id, _)| **id != raft.id).collect();
         let followers_at = |from: u64| followers.iter().filter(move |(_, progress)| progress.next_idx == from);

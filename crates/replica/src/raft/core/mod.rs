@@ -9,7 +9,9 @@
 //! No peer message may crash raft-rs: `admit` rejects those that would violate its assertions.
 //!
 //! In raft-rs, `prs()` is the configuration with each member's replication progress, and `promotable()` means that this
-//! member is a voter.
+//! member is a voter. A follower's `election_elapsed` counts the ticks since it heard from its leader. Below the *base*
+//! timeout, `election_timeout()`, it refuses to vote for others. At the *randomized* timeout, which is between one and
+//! two base timeouts, it campaigns. This file brings elections forward by changing the count and the randomized timeout.
 
 mod admit;
 mod contracts;
@@ -357,6 +359,7 @@ impl<Io: LogIo> Core<Io> {
             return;
         }
 
+        // Resume with the entry after `hint`, or with the missing one if that is earlier. A snapshot in progress goes on.
         progress.matched = 0;
         if progress.state != raft::ProgressState::Snapshot {
             progress.become_probe();

@@ -58,8 +58,12 @@ impl<Io: LogIo> Driver<Io> {
         self.space.low = low;
     }
 
-    /// Whether a quorum of live voters has free space. `None` if this member does not lead, is still waiting for
-    /// reports, or lacks a quorum for another reason.
+    /// Returns whether a quorum of live voters has free space:
+    ///
+    /// - `Some(true)` if enough voters are in contact and report space.
+    /// - `Some(false)` if too few do, and at least one reports that it is low. A new leader first waits until every voter
+    ///   has reported, or for an election timeout.
+    /// - `None` if this member does not lead, is still waiting, or lacks a quorum although no voter is low.
     pub fn quorum_has_space(&mut self, now_ms: u64) -> Option<bool> {
         if !self.raft_status.leading {
             return None;
@@ -67,15 +71,20 @@ impl<Io: LogIo> Driver<Io> {
 
         // The wait for reports begins with the first call as leader.
         let reports_due_ms = *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
-        let reports: Vec<_> =
+        let is_low_by_voter: Vec<_> =
             self.other_voters().map(|voter| self.space.is_low(voter)).chain([Some(self.space.low)]).collect();
-        let needed = if mutants::is(Mutant::OneFullDiskStopsAll) { reports.len() } else { reports.len() / 2 + 1 };
+        // A majority is needed. The mutant is a planted defect for tests.
+        let needed = if mutants::is(Mutant::OneFullDiskStopsAll) {
+            is_low_by_voter.len()
+        } else {
+            is_low_by_voter.len() / 2 + 1
+        };
         if usize::from(!self.space.low) + self.other_voters_with_space(now_ms) >= needed {
             return Some(true);
         }
 
-        let any_is_low = reports.contains(&Some(true));
-        let all_have_reported = !reports.contains(&None);
+        let any_is_low = is_low_by_voter.contains(&Some(true));
+        let all_have_reported = !is_low_by_voter.contains(&None);
         (any_is_low && (now_ms >= reports_due_ms || all_have_reported)).then_some(false)
     }
 

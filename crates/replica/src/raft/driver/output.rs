@@ -95,6 +95,12 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     /// Moves the step's messages to `send_now`, except those that must wait for its sync. Returns those.
+    ///
+    /// | Messages | Sent now if |
+    /// |---|---|
+    /// | A leader's (`ready.send`) | Its term is durable |
+    /// | Votes and acknowledgements in `ready.held` | This step needs no sync, and all earlier steps are durable |
+    /// | Others in `ready.held` | This step needs no sync |
     fn route_messages(&mut self, ready: &mut StepOutput, send_now: &mut Vec<Message>) -> Vec<Message> {
         // A leader's messages need only its term to be durable.
         self.term_barrier.observe(ready);

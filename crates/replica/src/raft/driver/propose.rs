@@ -1,4 +1,16 @@
 //! Appends proposals to the log, or forwards them to the leader.
+//!
+//! *Local* proposals come from this member, and *forwarded* ones from a member that takes it for the leader. A local
+//! proposal that cannot proceed is *parked* in `Driver::proposals`, and is tried again in each later step.
+//!
+//! | This member | Local proposals | Forwarded proposals |
+//! |---|---|---|
+//! | Leads | Appended | Appended |
+//! | Leads, and waits for the next batch | Parked | Kept in `Driver::batcher` |
+//! | Transfers its leadership, or knows no leader | Parked | Returned to the sender |
+//! | Follows | Sent to the leader, or parked until the next batch | Returned to the sender |
+//!
+//! A forwarded message of which a copy may have been appended already is dropped instead (`raft::forward`).
 
 use conclave_state::error::Error;
 use conclave_storage::fs::LogIo;
@@ -37,7 +49,10 @@ impl<Io: LogIo> Driver<Io> {
         for message in due {
             match self.proposals.decide_forwarded(&message, leading.then_some(term)) {
                 ForwardAction::Take if !transferring => forwarded.push(message),
-                ForwardAction::Take | ForwardAction::Reject => effects.send.push(rejection(message, false)),
+                ForwardAction::Take | ForwardAction::Reject => {
+                    let overloaded = false;
+                    effects.send.push(rejection(message, overloaded));
+                }
                 ForwardAction::Drop => {}
             }
         }
@@ -50,7 +65,9 @@ impl<Io: LogIo> Driver<Io> {
             Some(leader) => Route::To(leader, term),
         };
         let local = self.proposals.take_ready(now_ms, route, term, proposals.local, &mut effects.rejected);
-        effects.next_step_ms = batch_deadline.filter(|_| self.proposals.are_parked() || !self.batcher.is_empty());
+        let any_are_waiting = self.proposals.are_parked() || !self.batcher.is_empty();
+        effects.next_step_ms = if any_are_waiting { batch_deadline } else { None };
+
         match route {
             Route::Local => self.append(now_ms, forwarded, local, effects),
             Route::To(leader, term) => self.proposals.forward(now_ms, leader, term, local, &mut effects.send),
@@ -83,9 +100,11 @@ impl<Io: LogIo> Driver<Io> {
         if !self.core.propose(forwarded_commands.chain(local_commands)) {
             // Too much is uncommitted. Nothing was appended, so a definite rejection is safe.
             effects.rejected.extend(local.iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
-            effects.send.extend(forwarded.into_iter().map(|message| rejection(message, true)));
+            let overloaded = true;
+            effects.send.extend(forwarded.into_iter().map(|message| rejection(message, overloaded)));
         } else if !self.raft_status.sole {
-            // No other leader can overwrite the entries of a sole voter.
+            // Remember the proposals until they commit, because a later leader may overwrite their entries. That cannot
+            // happen to a sole voter.
             let term = self.core.raft_status().term;
             local.into_iter().for_each(|proposal| self.proposals.outstanding.add(now_ms, term, proposal));
         }

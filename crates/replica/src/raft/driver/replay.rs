@@ -1,9 +1,12 @@
 //! Decides when a member that has just started may answer clients.
 //!
-//! A crash takes the store back to its last flush, and the commit index on disk may be older still. But a member applies
-//! only entries that it has synced, so the log that it starts with covers everything that it has ever exposed. It is
-//! safe to serve once the last of those entries is applied, or an entry of a later term, after which the rest can never
-//! commit. A member that had applied its whole log before a clean stop therefore needs no leader.
+//! A crash takes the store back to its last flush, so clients may have seen a newer state than the member starts with.
+//! The commit index on disk does not show how much newer, because it may be older still. But a member applies only
+//! entries that it has synced, so clients have seen nothing beyond the end of its log.
+//!
+//! The member may therefore serve once it has applied the last entry that its log had at the start. After a clean stop
+//! with the whole log applied, that needs no leader. It may also serve once it has applied an entry of a later term,
+//! because any old entries after that one can never commit.
 //!
 //! A new member also waits for the entry that added it. Until then it passes through the cluster's past, including the
 //! time before authentication was enabled.
@@ -47,6 +50,7 @@ impl<Io: LogIo> Driver<Io> {
     pub(super) fn replay(&mut self, now_ms: u64) -> Replay {
         let Some(target) = &mut self.replay_target else { return Replay::Done };
         let (last, last_term) = target.last;
+        // The mutant is a planted defect for tests.
         let replayed = self.applied >= last
             || self.core.term_at(self.applied) > last_term
             || mutants::is(Mutant::ServesBeforeReplay);
@@ -56,6 +60,9 @@ impl<Io: LogIo> Driver<Io> {
             return Replay::Done;
         }
 
+        // The member cannot serve yet. Replay is expected to advance if a leader may still make its first contact, the
+        // member can elect itself, or committed entries remain. One that has `replayed` waits for a snapshot to be
+        // installed, or for the entry that adds it.
         let started_ms = *target.started_ms.get_or_insert(now_ms);
         let just_started = now_ms < started_ms + target.election_ms;
         let advancing = just_started || self.raft_status.sole || self.applied < self.raft_status.commit;

@@ -34,7 +34,7 @@ struct TimedWrite {
     at_start: LogProgress,
     started_ms: u64,
     /// How long the followers took to commit.
-    commit_ms: Option<u64>,
+    commit_took_ms: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -42,14 +42,14 @@ pub(super) struct SlowDisk {
     heartbeat_ms: u64,
     election_ms: u64,
     timed_write: Option<TimedWrite>,
-    /// Total duration of consecutive late writes.
-    late_ms: u64,
+    /// Total duration of the consecutive late writes before `timed_write`. A write that is not late resets it.
+    finished_late_ms: u64,
     next_attempt_ms: u64,
 }
 
 impl SlowDisk {
     pub(super) fn new(heartbeat_ms: u64, election_ms: u64) -> Self {
-        Self { heartbeat_ms, election_ms, timed_write: None, late_ms: 0, next_attempt_ms: 0 }
+        Self { heartbeat_ms, election_ms, timed_write: None, finished_late_ms: 0, next_attempt_ms: 0 }
     }
 
     /// Returns whether leadership should be transferred. Call after each step, with `None` if this member is not the
@@ -57,7 +57,7 @@ impl SlowDisk {
     fn should_transfer(&mut self, now_ms: u64, writes: Option<LogProgress>) -> bool {
         let Some(progress) = writes else {
             self.timed_write = None;
-            self.late_ms = 0;
+            self.finished_late_ms = 0;
             return false;
         };
 
@@ -65,23 +65,25 @@ impl SlowDisk {
         let mut late_ms = 0;
         if let Some(timed_write) = &mut self.timed_write {
             let elapsed_ms = now_ms - timed_write.started_ms;
-            if timed_write.commit_ms.is_none() && progress.commit >= timed_write.at_start.last {
-                timed_write.commit_ms = Some(elapsed_ms);
+            if timed_write.commit_took_ms.is_none() && progress.commit >= timed_write.at_start.last {
+                timed_write.commit_took_ms = Some(elapsed_ms);
             }
 
             let is_late = timed_write
-                .commit_ms
-                .is_some_and(|commit_ms| elapsed_ms > self.heartbeat_ms.max(LATE_FACTOR * commit_ms));
-            late_ms = if is_late { self.late_ms + elapsed_ms } else { 0 };
-            if progress.durable >= timed_write.at_start.submitted {
+                .commit_took_ms
+                .is_some_and(|commit_took_ms| elapsed_ms > self.heartbeat_ms.max(LATE_FACTOR * commit_took_ms));
+            late_ms = if is_late { self.finished_late_ms + elapsed_ms } else { 0 };
+
+            let is_synced = progress.durable >= timed_write.at_start.submitted;
+            if is_synced {
                 self.timed_write = None;
-                self.late_ms = late_ms;
+                self.finished_late_ms = late_ms;
             }
         }
 
         // One write is timed at a time.
         if self.timed_write.is_none() && progress.durable < progress.submitted {
-            self.timed_write = Some(TimedWrite { at_start: progress, started_ms: now_ms, commit_ms: None });
+            self.timed_write = Some(TimedWrite { at_start: progress, started_ms: now_ms, commit_took_ms: None });
         }
 
         let is_due = late_ms >= TOLERATED_ELECTIONS * self.election_ms && now_ms >= self.next_attempt_ms;

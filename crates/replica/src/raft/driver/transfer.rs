@@ -29,6 +29,7 @@ impl Transfer {
         Self { heartbeat_ms, election_ms, tried: Vec::new(), deadline_ms: 0, next_resign_ms: 0 }
     }
 
+    /// Stops trying further targets. This does not abort a transfer that Raft has started.
     pub(super) fn cancel(&mut self) {
         self.tried.clear();
     }
@@ -37,6 +38,7 @@ impl Transfer {
 impl<Io: LogIo> Driver<Io> {
     /// This member's state differs from the majority's. It still votes, but resigns and never campaigns again.
     pub fn fence(&mut self) {
+        // True, except with a planted defect for tests.
         self.core.fenced = !mutants::is(Mutant::DivergedMemberLeads);
     }
 
@@ -46,19 +48,21 @@ impl<Io: LogIo> Driver<Io> {
         self.try_next_successor(now_ms)
     }
 
-    /// Called on every tick.
+    /// Replaces a target that fails to take over, or starts a transfer if this leader should resign. Called on every tick.
     pub(super) fn supervise_transfer(&mut self, now_ms: u64) {
         if self.core.transferring() {
             let failed =
                 |target: &MemberId| now_ms >= self.transfer.deadline_ms || !self.links.is_alive(*target, now_ms);
+            // `tried` is empty if the caller named the target (`Input::TransferLeader`). That one is never replaced.
             if self.transfer.tried.last().is_some_and(failed) {
                 self.try_next_successor(now_ms);
             }
-        } else if self.raft_status.leading
-            && now_ms >= self.transfer.next_resign_ms
-            && self.should_resign(now_ms)
-            && self.transfer_leadership(now_ms)
-        {
+            return;
+        }
+
+        let must_resign =
+            self.raft_status.leading && now_ms >= self.transfer.next_resign_ms && self.should_resign(now_ms);
+        if must_resign && self.transfer_leadership(now_ms) {
             self.transfer.next_resign_ms = now_ms + RESIGN_BACKOFF_ELECTIONS * self.transfer.election_ms;
         }
     }
@@ -67,6 +71,8 @@ impl<Io: LogIo> Driver<Io> {
         self.core.fenced || (self.space.low && self.other_voters_with_space(now_ms) > 0)
     }
 
+    /// Starts a transfer to the most up-to-date live voter that was not tried yet. One that is low on disk space is chosen
+    /// only if there is no other. Returns false if no voter is left.
     fn try_next_successor(&mut self, now_ms: u64) -> bool {
         let eligible = |member| self.links.is_alive(member, now_ms) && !self.transfer.tried.contains(&member);
         let with_space = self.core.best_successor(|member| eligible(member) && self.space.is_low(member) != Some(true));
