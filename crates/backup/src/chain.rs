@@ -76,14 +76,17 @@ impl Increment {
         format!("{:016x}", self.chain)
     }
 
-    /// Names the increment for a response requested at `requested_at`, starting a chain if `before` is `None`. Returns `None`
-    /// if it does not continue `before`.
+    /// Names the increment that will hold the log entries of `response`. `before` is the last increment of the chain,
+    /// or `None` to start a new chain.
+    ///
+    /// Returns `None` if the response is empty, or does not start with the last entry of `before`.
     pub fn after(before: Option<Self>, requested_at: DateTime<Utc>, response: &LogResponse) -> Option<Self> {
         let (first, last) = response.entries.first().zip(response.entries.last())?;
         let (time, revision) = match before {
             Some(before) if before.last_entry_hash != entry_hash(first) => return None,
             // The member has more entries, so the time and revision of this response are not covered yet.
             Some(before) if last.index < response.applied_index => (before.time, before.revision),
+            // The response reaches the member's applied index, or is the first of a chain.
             _ => (requested_at, response.header?.revision),
         };
         let chain = before.map_or_else(rand::random, |before| before.chain);
@@ -162,7 +165,8 @@ impl Chains {
         &from[..from.partition_point(|increment| Some(increment.chain) == chain)]
     }
 
-    /// Returns the increments from `backup` to `until`, which must not precede it.
+    /// Returns the increments that lead from `backup` to `until`. The last one may also hold entries after `until`.
+    /// The caller must choose a backup that is not later than `until` ([`Manifest::is_before`]).
     ///
     /// # Errors
     /// Fails if the chain ends earlier.

@@ -104,10 +104,13 @@ impl Segments {
         Self { key: LessSafeKey::new(object_key.into()), number: 0 }
     }
 
-    /// Splits `pending` into segments. Keeps one back until `is_last`, because it may be the last.
+    /// Removes segments of `size` bytes from `pending`, and returns each with its nonce.
+    ///
+    /// The nonce says whether a segment is the object's last, which is known only in the call with `is_last`. Earlier
+    /// calls therefore leave the final segment in `pending`, even if it is full.
     fn split(&mut self, pending: &mut BytesMut, size: usize, is_last: bool) -> Vec<(Nonce, BytesMut)> {
-        // Subtracting one byte keeps a full last segment back too. So `pending` becomes empty only at the end.
-        let count = pending.len().saturating_sub(1) / size + usize::from(is_last);
+        let segments_followed_by_data = pending.len().saturating_sub(1) / size;
+        let count = segments_followed_by_data + usize::from(is_last);
         let segment = |_| {
             let segment = pending.split_to(size.min(pending.len()));
             let mut nonce = [0; 12];

@@ -17,8 +17,10 @@ use super::{
 /// Bytes per request. The next chunk is prefetched during verification.
 pub(super) const CHUNK_BYTES: u64 = 8 << 20;
 
-/// Streams a backup to `consume`, verifies it against the manifest and counts its data. The bytes are valid only if this
-/// succeeds.
+/// Streams a backup to `consume`, verifies it against the manifest and counts its data.
+///
+/// `consume` receives each decrypted chunk and the number of bytes left to download. The hash is checked only at the
+/// end, so the caller must discard the chunks if this function fails.
 ///
 /// # Errors
 /// Fails if the backup is missing, corrupt or differs from its manifest, or if `consume` fails.

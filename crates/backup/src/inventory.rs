@@ -4,6 +4,10 @@
 //! can reach further through its increments. Backups are therefore grouped into histories, and Raft indexes are compared
 //! only within a history. When in doubt a backup starts a new history, which costs storage but never data.
 //!
+//! A backup continues a history if it has the same cluster ID and lineage, and the cluster has not gone back to an
+//! earlier state. For example, successive backups at the indexes 100, 200, 150 and 300 form two histories: 100 and 200,
+//! then 150 and 300. A backup may also name a *chain* of increments, which hold the log entries written after it.
+//!
 //! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
 use std::{
@@ -32,7 +36,8 @@ pub struct Inventory {
 pub struct History {
     /// Never empty, and ordered by Raft index.
     pub bases: Vec<Base>,
-    /// The backup whose lower index is the only evidence that this history does not continue an earlier one.
+    /// If this history began because the cluster went back to an earlier state, the name of its first backup (150 in
+    /// the module's example). Pruning keeps it, because the later backups could seem to continue the earlier history.
     pub(super) boundary: Option<String>,
     /// Whether its latest point holds znodes or users, whose writes create no revision. Only
     /// [`Inventory::read_for_restore`] looks beyond the manifest.
@@ -104,12 +109,14 @@ impl History {
         self.bases.iter().map(|base| base.backup.created.timestamp()).min().expect("a history is never empty")
     }
 
-    /// Whether `backup` lacks writes that were stored before it was taken, although it should contain them.
+    /// Whether `backup` shows that the cluster went back to an earlier state. It was taken after all backups of this
+    /// history, so it should contain their writes, and those of the increments that were stored before it.
     fn is_rolled_back_in(&self, backup: &Manifest, chains: &Chains) -> bool {
         let newest = self.newest();
         let is_related = self.shares_lineage(backup);
         let shares_chain = backup.chain.is_some() && backup.chain == newest.chain;
-        // A serializable backup may come from a lagging member, and a shared chain proves one log.
+        // In two cases, missing writes are no sign of a rollback. A serializable backup may come from a lagging member.
+        // And two backups that name the same chain are known to come from one Raft log.
         if is_related && (backup.serializable || shares_chain) {
             return false;
         }
@@ -121,11 +128,11 @@ impl History {
                 && time_of_first_missing(chains.of(&base.backup), backup).is_some_and(|time| time < cutoff)
         });
 
-        backup.index < newest.index
+        let is_behind_newest = backup.index < newest.index
             || backup.revision < newest.revision
             || backup.term < newest.term
-            || backup.counts.zip(newest.counts).is_some_and(|(now, earlier)| now.zxid < earlier.zxid)
-            || lacks_increments
+            || backup.counts.zip(newest.counts).is_some_and(|(now, earlier)| now.zxid < earlier.zxid);
+        is_behind_newest || lacks_increments
     }
 }
 
@@ -133,7 +140,8 @@ impl History {
 fn time_of_first_missing(chain: &[Increment], backup: &Manifest) -> Option<DateTime<Utc>> {
     let is_included = |increment: &Increment| increment.last <= backup.index && increment.revision <= backup.revision;
     let (included, missing) = chain.split_at(chain.partition_point(is_included));
-    // An increment that repeats its predecessor's time may have been written much later.
+    // An increment that holds only part of a backlog repeats its predecessor's time. Its writes may be much later than
+    // that, so use the first missing increment that has a new time.
     missing.iter().map(|increment| increment.time).find(|time| included.last().is_none_or(|last| last.time != *time))
 }
 
@@ -193,7 +201,8 @@ impl Inventory {
         let (latest, others) = self.histories.split_last()?;
         let started = latest.started();
         let ended_before = |other: &History| {
-            // Within a second, only indexes give an order, and a second bootstrap of a cluster repeats them.
+            // Times have whole seconds, and a second bootstrap of a cluster repeats its indexes. So if two histories of
+            // one cluster started in the same second, it is unknown which came first.
             let is_unordered = other.started() == started && other.newest().cluster == latest.newest().cluster;
             !is_unordered && other.bases.iter().all(|base| base.end().time.timestamp() <= started)
         };

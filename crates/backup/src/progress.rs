@@ -49,9 +49,11 @@ impl Progress {
 
     fn json(&self) -> Value {
         let format = |time: DateTime<Utc>| time.to_rfc3339_opts(SecondsFormat::Secs, true);
+        // Increments can be restored only on top of a backup that names their chain. The backup may be newer than the
+        // last increment, and the span then ends at the backup.
         let span = self.base.as_ref().zip(self.end).filter(|(base, end)| base.chain == Some(end.chain()));
         let restorable = span.map(|(base, end)| {
-            // `created` is truncated to seconds.
+            // `created` is truncated to seconds, so the next second is the first that is surely after the backup.
             let from = base.created + TimeDelta::seconds(1);
             json!({
                 "fromRevision": base.revision, "toRevision": end.revision.max(base.revision),

@@ -1,7 +1,8 @@
 //! Decides which backups and increments to delete, and deletes them.
 //!
-//! The rules apply to each history (the backups of one Raft log) separately. A chain of increments can be restored only
-//! on top of a full backup, so the newest backup that names a live chain always stays: it is the *base* of that chain.
+//! The rules apply to each history (the backups of one Raft log) separately. A chain of increments is *live* if a
+//! schedule may still be extending it. It can be restored only on top of a full backup, so the newest backup that names
+//! a live chain always stays: it is the *base* of that chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +93,12 @@ pub struct Plan {
 }
 
 /// Decides from names and manifests alone. A backup dated in the future counts as young.
+///
+/// It first chooses the backups to keep. Then it shortens each chain of increments from the front:
+///
+/// - If kept backups name the chain, the increments that end before the oldest of them are deleted.
+/// - If no kept backup names it, the whole chain is deleted once it has not grown for a day.
+/// - A chain of a history outside `scope` stays whole.
 pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
     // For each chain, identified by its last increment, the lowest Raft index that must stay.
@@ -102,7 +109,7 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
         // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
         let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
 
-        // Newest first: the first backup seen of a chain is its base, and the oldest kept one sets its lowest index.
+        // Visit the newest backup first.
         for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_newest_of_chain = seen_chains.insert(&backup.chain);
             let is_chain_base = is_newest_of_chain && chain_end.is_some_and(is_live);
@@ -125,7 +132,8 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
             };
             plan.keep.push((backup.parsed_name(), reason));
             if let Some(end) = chain_end {
-                // The schedule resumes from the last increment, so that one always stays.
+                // Each older backup of the chain overwrites this entry, so the oldest kept one decides. The index is
+                // capped, because a schedule resumes from the last increment and needs it to stay.
                 first_needed_by_chain.insert(*end, if is_in_scope { backup.index.min(end.last) } else { KEEP_ALL });
             }
         }
@@ -136,7 +144,7 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
     // Delete no increment while a backup is damaged: it may be repaired, and its chain is unknown.
     if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
         for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
-            // A new chain starts before its first backup is stored.
+            // A recent chain without a backup stays, because a chain starts before its first backup is stored.
             let without_backup = if now - end.time >= ABANDONED_AFTER { KEEP_NONE } else { KEEP_ALL };
             let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(without_backup);
             plan.increments.extend(chain.iter().take_while(|increment| increment.last < first_needed));

@@ -58,13 +58,14 @@ impl Inventory {
             self.histories_of(cluster).filter_map(|history| Some((history, self.base_for(history, until)?)));
         let Some((history, base)) = candidates.next() else { return Err(self.explain_unreachable(cluster, until)) };
 
-        // Another history is an omission if it has the same cluster ID and could be the one that the user means.
         let mut omissions = if until == Until::End { self.unusable_after(history) } else { Vec::new() };
+
+        // Every other history is reported. It is an omission if it has the same cluster ID and the user may have meant
+        // it: it also contains the requested point or, in a restore to the end, it may hold more data.
         let mut warnings = Vec::new();
         for other in self.histories.iter().filter(|other| !std::ptr::eq(*other, history)) {
             let rival = self.base_for(other, until).filter(|rival| {
                 let is_same_cluster = rival.backup.cluster == base.backup.cluster;
-                // If both histories contain a specific point, either may be meant.
                 let is_specific_point = until != Until::End;
                 is_same_cluster && (is_specific_point || may_hold_more(other, history))
             });
@@ -94,14 +95,15 @@ impl Inventory {
             let early_enough = history.bases.iter().filter(|base| base.backup.is_before(until));
             Some((history, early_enough.max_by_key(|base| base.end().index)?))
         });
-        // The error of `leading` says where the chain of the most recent of these ends.
+        // Each of these ends before `until`, so `Chains::leading` fails with an error that says how far it reaches.
+        // Report that error for the most recent history.
         let Some(failure) = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err()) else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };
             return BackupError::new(format!("the location holds no backup that {which}")).hint(LIST_HINT);
         };
 
-        // The advice names a backup, and a restore by name does not look at other histories.
+        // That error advises a restore by name, which does not warn about other histories. So list them here.
         closest.fold(failure, |failure, (history, base)| {
             failure.hint(format!("That leaves out {}.", describe(history, base, Until::End)))
         })
@@ -116,9 +118,11 @@ impl Inventory {
     fn unusable_after(&self, history: &History) -> Vec<String> {
         let start = history.bases[0].backup.created;
         let end = history.furthest().end();
-        // Their history is unknown, so a position from before this history's backups says nothing.
+        // Unusable data may belong to any history. It counts if it was written after this history's end, or if it has a
+        // higher revision or index. The latter means nothing for data from before this history's first backup.
         let is_later = |index: Option<u64>, revision: i64, time: DateTime<Utc>| {
-            time > end.time || (time >= start && (revision > end.revision || index > Some(end.index)))
+            let is_further = revision > end.revision || index.is_some_and(|index| index > end.index);
+            time > end.time || (time >= start && is_further)
         };
 
         let damaged = self.catalog.backups.iter().filter_map(|entry| {
@@ -157,7 +161,8 @@ fn may_hold_more(earlier: &History, later: &History) -> bool {
 
 /// Describes a history, and how to restore it up to `until`.
 fn describe(history: &History, base: &Base, until: Until) -> String {
-    // An index stays the same point for all members, even if the chain grows meanwhile.
+    // Advise an index instead of `--to-end`. Members are restored one by one, and must reach the same point even if
+    // the chain grows meanwhile.
     let until = if until == Until::End { Until::Index(base.end().index) } else { until };
     format!(
         "a separate history of cluster {} that {}ends at {}; restore it with {}",

@@ -1,7 +1,8 @@
-//! Finds out whether a history holds data whose writes create no revision.
+//! Finds out whether a history (the backups of one Raft log) holds znodes or users, whose writes create no revision.
 //!
-//! A cluster with only such data stays at revision 1, like an empty one, and the indexes of two histories are unrelated.
-//! A restore therefore has to look at the data before it passes over a history.
+//! If a cluster ID has several histories, a restore chooses the latest, and checks whether an earlier one may hold more
+//! data (`selection`). Revisions are not enough for that: a cluster with only znodes stays at revision 1, like an empty
+//! one. The Raft indexes of two histories cannot be compared either, so this module looks at the data itself.
 
 use conclave_offline::{
     census::Counts,
@@ -48,8 +49,9 @@ impl Inventory {
             let is_displaced =
                 inventory.histories[position + 1..].iter().any(|later| later.newest().cluster == backup.cluster);
 
+            // Known znodes already make a restore report this history, so reading its data would change nothing.
             if is_displaced && !history.unversioned.znodes {
-                // Unreadable data may still be repaired, or decrypted with another key.
+                // Assume that unreadable data holds both kinds: it may be repaired, or decrypted with another key.
                 let found =
                     inventory.examine(location, backup).await.unwrap_or(Unversioned { znodes: true, users: true });
                 inventory.histories[position].unversioned = found;
@@ -58,9 +60,11 @@ impl Inventory {
         Ok(inventory)
     }
 
+    /// Looks for znodes and users in `backup` and in all increments after it.
     async fn examine(&self, location: &Location, backup: &Manifest) -> Result<Unversioned, BackupError> {
         let mut found = Unversioned::of_counts(match backup.counts {
             Some(counts) => counts,
+            // Manifests of release 0.1.0 have no counts, so download the snapshot and count its records.
             None => read(location, backup, |_, _| Ok::<_, BackupError>(())).await?,
         });
 

@@ -42,6 +42,7 @@ pub fn shell_word(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && bytes.iter().all(is_plain) => text.to_owned(),
         Ok(text) if text.chars().all(|c| printable(c) && !matches!(c, '\'' | '`')) => format!("'{text}'"),
+        // Inside `$'…'`, the shell decodes octal escapes.
         _ => {
             let escape =
                 |byte: &u8| if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\{byte:03o}") };
@@ -76,9 +77,10 @@ pub fn escaped_json(json: &str) -> String {
     out
 }
 
-/// Go's `unicode.IsPrint`. Rust's `escape_debug` agrees, except on a string's first character.
+/// Go's `unicode.IsPrint`, except that `"` and `\` count as not printable.
 fn printable(c: char) -> bool {
-    // Two characters come out if `c` needs no escape. Rust escapes the apostrophe, but Go does not.
+    // `escape_debug` leaves printable characters alone, but is stricter with a string's first one. So put `c` after a
+    // letter, and check that two characters come out. Rust also escapes the apostrophe, which Go does not.
     let mut text = String::from("a");
     text.push(c);
     text.escape_debug().count() == 2 || c == '\''
