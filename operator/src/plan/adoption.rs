@@ -40,7 +40,8 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
     }
 
     let Some(&cluster) = ids.first() else {
-        // These Pods refuse an empty disk and another member's disk, so starting them is safe.
+        // Older operators did not label disks with the cluster ID. Start the members, so that a later observation gets
+        // the ID from them. That is safe, because their Pods refuse an empty disk and another member's disk.
         let wait = || Plan::wait("the members on the existing disks to report their cluster ID");
         return maintenance::ensure_pods(observed, None).unwrap_or_else(wait);
     };

@@ -67,6 +67,9 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
 
 /// Labels the disk with its member, then records the ID of the cluster in which `serial` is the sole voter (a delayed
 /// call may have added a learner). After this, the cluster is never bootstrapped again.
+///
+/// A quorum recovery also ends here, and passes the UID of its request as `recovered`. Returns `None` while there is no
+/// leader.
 pub(super) fn record_cluster(observed: &Observed, serial: Serial, recovered: Option<u128>) -> Option<Plan> {
     let member_list = observed.member_list()?;
     let is_sole_voter = member_list.voters().all(|(_, voter)| voter.serial == Some(serial));

@@ -17,7 +17,8 @@ pub(super) fn ensure_pods(observed: &Observed, member_list: Option<&MemberList>)
         None => !disk.read_replica,
     });
 
-    // The API server may reject Pods of a new revision, which must not keep those of the working one from being created.
+    // During a rollout, some members get new Pod settings, and the others the last revision that worked. The API server
+    // may keep rejecting the new settings, and a pass takes only one step. So handle the other members first.
     let steps = voters.filter_map(|(serial, _)| Some((*serial, ensure_pod(observed, *serial)?)));
     let gets_new_revision =
         |(serial, _): &(Serial, Plan)| Some(observed.revision_for(*serial)) != observed.status.working;

@@ -76,8 +76,8 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
         return plan;
     }
 
-    // A learner's Pod is never ready, but one with a failing container would not become ready as a voter either.
-    // Replacing a serving voter with it would cost the client Service an endpoint.
+    // Do not replace a voter that serves clients with a Pod that cannot. Readiness does not tell, because a learner's
+    // Pod is never ready. But a Pod with a failing container would not become ready as a voter either.
     let old = replaces.and_then(|old| context.member_list.members.get(&old));
     let loses_endpoint =
         old.is_some_and(|old| context.is_serving(old)) && context.pod_of(member).is_some_and(|pod| pod.failing);
@@ -144,7 +144,8 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
             .end_operation(format!("the Pod of {serial} changed after its restart was planned; planning again"));
     }
 
-    // The API server may keep rejecting the new Pod, which must not hold up a repair.
+    // The old Pod is deleted only if a dry run of its successor passes, and the API server may keep rejecting that.
+    // Give up then if another voter is unreachable, because its repair cannot start during this operation.
     if overdue && context.member_list.voters().any(|(other, voter)| other != id && !voter.is_reachable()) {
         return abandon(context, "another member is unreachable");
     }

@@ -2,6 +2,9 @@
 //!
 //! The quorum never depends on a replica, so these rules come after those for voters. Adding one records no operation:
 //! a replica that is rejected or cannot start must not hold up a repair or an upgrade.
+//!
+//! Instead, separate rules each take one step: [`grow`] adds the replica to the membership, [`ensure_disks`] reserves
+//! its serial and creates its disk, and [`ensure_pods`] starts it.
 
 use super::{
     adoption, maintenance,
@@ -40,12 +43,15 @@ pub(super) fn remove_lost(context: &Context<'_>) -> Option<Plan> {
         let is_foreign =
             |disk: &Disk| !disk.read_replica || disk.retained || disk.member.is_some_and(|owner| owner != id);
         let reason = match context.observed.disks.get(&serial) {
+            // The replica is new, and `ensure_disks` has yet to create its disk.
             None if !member.started => return None,
+            // The replica can never start on this disk, so it is removed even if repairs are disabled.
             Some(disk) if is_foreign(disk) => format!("the disk of {serial} belongs to a former member"),
             _ if !context.observed.desired.repair => return None,
             _ => match repair::loss(context, member)? {
                 Loss::Proven(reason) => reason,
-                // If it never started, its successor would not start either.
+                // The replica is only unreachable. If it never started, or the Pod settings work for no voter, its
+                // successor might not start either.
                 Loss::Suspected(_) if !member.started || !repair::template_works(context) => return None,
                 Loss::Suspected(reason) => reason,
             },

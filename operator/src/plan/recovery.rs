@@ -3,6 +3,13 @@
 //! The other members are stopped first, or they could regain a quorum and cause a split brain. Their disks are labelled
 //! as retained before the new cluster is recorded, because they would then count as leftovers and could be deleted.
 //!
+//! The steps are:
+//!
+//! 1. Delete all Pods of the old cluster.
+//! 2. Run a Pod in [`Mode::Recover`] on the survivor's disk. It converts the data and exits.
+//! 3. Record that as `recreated`, and replace the Pod with a server in [`Mode::Resume`].
+//! 4. Once that server leads, label the other disks and record the new cluster.
+//!
 //! Throughout, `lost` is the ID of the old cluster.
 
 use super::{
@@ -72,7 +79,8 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
     }
 
     let Some(pod) = observed.pods.get(&survivor) else {
-        // An operator that saw a leader may have sent a cancellation, which must not arrive during the conversion.
+        // If a leader was seen recently, an operator may have sent the status write that cancels this recovery. It must
+        // not arrive during the conversion. No call is in flight for longer than `lost_after_s`, so wait that long.
         if !recreated && !is_quorum_lost(observed) {
             return Plan::wait("the cluster to have had no leader for `repair.silentSeconds`");
         }

@@ -1,4 +1,7 @@
-//! Chooses the next Pod of a rolling restart.
+//! Chooses the next Pod of a rolling restart, and records the operation that replaces it.
+//!
+//! A *revision* is a set of Pod settings. The new Pod gets the last *working* revision, unless the status says that its
+//! member has *moved* to the desired one (`rollout`).
 
 use std::cmp::Reverse;
 
@@ -25,10 +28,12 @@ pub(super) fn begin(context: &Context<'_>) -> Option<Plan> {
     let due = context.member_list.members.iter().filter_map(|(id, member)| due_restart(context, *id, member));
     let DueRestart { id, serial, pod, reason, status, .. } = due.min_by_key(|&DueRestart { id, member, .. }| {
         let is_leader = id == context.member_list.leader;
+        // The smallest key wins, and `false` sorts first.
         (member.read_replica, context.is_serving(member), is_leader, member.is_reachable(), Reverse(member.lag), id)
     })?;
 
-    // Scale up a sole member first to avoid downtime. A seed must not have peers.
+    // Restarting a sole voter causes an outage, so wait if more voters are about to be added. The bootstrap Pod cannot
+    // wait for them, because no member is added until it has been replaced.
     if pod.mode != Mode::Bootstrap && context.is_sole_voter(id) && context.desired_voters() > 1 {
         return None;
     }
@@ -42,11 +47,16 @@ pub(super) fn begin(context: &Context<'_>) -> Option<Plan> {
     ))
 }
 
+/// Returns why the member's running Pod should be replaced, or `None` if it can stay for now.
 fn due_restart<'a>(context: &'a Context<'_>, id: MemberId, member: &'a ListedMember) -> Option<DueRestart<'a>> {
     let observed = context.observed;
     let serial = member.serial?;
     let pod = context.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
+
+    // This is set if the Pod is outdated and the rollout allows its member to be updated now.
     let updated_status = if context.needs_new_pod(pod) { observed.status_after_moving(serial) } else { None };
+    // The Pod has neither the working nor the desired revision, because the spec changed again after it was updated.
+    // A restart would return it to the working one.
     let has_abandoned_revision = observed.status.working == Some(observed.revision_for(serial))
         && observed.is_off_revision(serial)
         && !pod.has(observed.desired.revision());

@@ -6,6 +6,7 @@
 //!
 //! For example, three members run A, and the spec changes to a broken B. One member moves and fails, so the others stay
 //! on A, even if they are evicted. When the spec changes again, the move no longer applies and that member returns to A.
+//! B is then *abandoned*: it is neither the working revision nor the desired one.
 
 use std::collections::BTreeSet;
 
@@ -44,12 +45,14 @@ impl Observed {
         self.status.working.is_some_and(|working| working != self.desired.revision())
     }
 
-    /// A moved member whose old Pod still runs is not on trial yet, so another member can take its turn.
+    /// Returns whether the member is trying out the desired revision during a rollout.
     fn is_on_trial(&self, serial: Serial) -> bool {
         self.is_rolling_out()
             && match self.pods.get(&serial) {
                 Some(pod) if pod.has(self.desired.revision()) => true,
+                // Its old Pod still runs. Even if the member has moved, another one can still go first instead.
                 Some(pod) if pod.state == PodState::Running => false,
+                // Its old Pod is gone or has stopped, so the revision of its next Pod counts.
                 _ => self.is_moved(serial),
             }
     }
@@ -69,7 +72,8 @@ impl Observed {
         self.disks.iter().filter(|(_, disk)| !disk.retained && !disk.read_replica).map(|(serial, _)| *serial)
     }
 
-    /// Returns whether a majority runs without electing a leader, and one of its members is on trial.
+    /// Returns whether a majority runs without electing a leader, and one of its members is on trial. The desired
+    /// revision may then be what prevents the election, so it should not spread to another member.
     fn trial_may_block_election(&self) -> bool {
         let runs = |serial: &Serial| self.pods.get(serial).is_some_and(|pod| pod.state == PodState::Running);
         let running: Vec<_> = self.voters_by_disk().filter(runs).collect();
@@ -112,16 +116,20 @@ impl Observed {
     }
 }
 
-/// Replaces a Pod whose server is not running, if another revision may help. This needs no leader; otherwise a wrong
-/// image could never be corrected. If the Pod starts meanwhile, its resource version changes and the deletion fails.
+/// Replaces a Pod whose server is not running, if another revision may help. There are two cases:
+///
+/// - A new Pod of this member would get another revision. The Pod is deleted.
+/// - The Pod fails on the working revision, for example because its image was deleted, and the spec has a newer one.
+///   The member is moved, so that the first case applies in the next pass.
+///
+/// This needs no leader; otherwise a wrong image could never be corrected. If the Pod starts meanwhile, its resource
+/// version changes and the deletion fails.
 pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Plan> {
     let pod = observed.pods.get(&serial).filter(|pod| matches!(pod.state, PodState::Waiting | PodState::Rejected))?;
     if observed.is_off_revision(serial) {
         return observed.delete_pod(serial, format!("the Pod of {serial} is outdated and not running"));
     }
 
-    // The working revision can stop working, for example when its image is deleted. Move the member then, so that the
-    // next pass deletes its Pod above.
     let is_failing =
         pod.state == PodState::Waiting && (pod.failing || observed.has_passed(pod.since_s, START_TIMEOUT_S));
     if !is_failing || pod.has(observed.desired.revision()) || observed.trial_may_block_election() {
@@ -141,7 +149,8 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
     observed.voters_by_disk().find_map(|serial| {
         let pod = observed.pods.get(&serial)?;
         let is_abandoned = observed.is_off_revision(serial) && !pod.has(observed.desired.revision());
-        // A Pod that is ready, or only lacks a sidecar, may be part of a quorum that the operator cannot reach.
+        // The members may have a quorum that only the operator cannot reach. A ready Pod may be part of it, and so may
+        // a Pod that is unready because of a failing sidecar. Delete only one that is unready for no visible reason.
         let is_cut_off = pod.state == PodState::Running && pod.ready_since_s.is_none() && !pod.failing;
         let reason = format!("the Pod of {serial} is outdated and does not respond");
         if is_abandoned && (is_sole_voter || is_cut_off) { observed.delete_pod(serial, reason) } else { None }

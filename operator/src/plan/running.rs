@@ -154,12 +154,14 @@ impl Context<'_> {
         self.is_steadily_running(member) && self.pod_of(member).is_none_or(|pod| self.observed.has_been_ready(pod))
     }
 
-    /// Returns whether the other members can do this member's work while it restarts. They need not be ready if it serves
-    /// no clients itself; otherwise two Pods that are not ready could never be corrected.
+    /// Returns whether the other members can do this member's work while it restarts.
+    ///
+    /// If it serves clients, the others must be ready to take them over. If it does not, they only have to run.
+    /// Otherwise two unready Pods would wait for each other, and neither could be corrected.
     pub(super) fn others_can_cover(&self, id: MemberId) -> bool {
         let Some(stopping) = self.member_list.members.get(&id) else { return true };
         let is_healthy = if self.is_serving(stopping) { Self::is_steadily_ready } else { Self::is_steadily_running };
-        // Only replicas wait for other replicas, and not for one that is down.
+        // All other voters must be healthy. A read replica also waits for the other replicas that are reachable.
         self.member_list.members.iter().all(|(other, member)| {
             let both_replicas = stopping.read_replica && member.read_replica;
             let matters = member.voter || (both_replicas && member.is_reachable());
