@@ -1,7 +1,10 @@
 //! Computes a cluster's users and roles from `ConclaveUser`s. Performs no I/O.
 //!
-//! Each user has one role, whose name marks it as operator-managed. Such a user is deleted when its resource is gone;
-//! other users and roles are left alone. So is a user from a backup, until a resource declares it for the new cluster.
+//! The permissions of user `NAME` are in a role of its own, `conclave.dev/NAME`, which also marks the user as managed by
+//! the operator. A managed user is deleted when its resource is gone. Other users and roles are left alone.
+//!
+//! A restored backup may contain managed users that have no resource for the new cluster. They get [`RESTORED_ROLE`],
+//! which protects them from deletion, and lose it once a resource declares them.
 //!
 //! # Invariants
 //!
@@ -149,7 +152,8 @@ fn range(permission: &Permission) -> Range {
     if let Some(key) = &permission.key {
         return (key.clone().into_bytes(), Vec::new());
     }
-    // UTF-8 never contains 0xff, so incrementing the last byte cannot overflow.
+    // The range of a prefix ends at the prefix with its last byte incremented: `app` covers `app..apq`. UTF-8 never
+    // contains 0xff, so this cannot overflow.
     let mut end = permission.prefix.clone().unwrap_or_default().into_bytes();
     match end.pop() {
         Some(last) => {

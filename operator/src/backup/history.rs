@@ -24,6 +24,7 @@ pub fn failure(backups: &[ConclaveBackup]) -> Option<String> {
 /// Returns whether the backup has a problem, and its schedule now has settings that may solve it.
 #[must_use]
 pub fn is_superseded(backup: &ConclaveBackup, schedule: &ConclaveBackupSchedule) -> bool {
+    // `scheduled` builds the backup that the schedule would create now. Its time, 0 here, affects only the name.
     !is_stored(backup) && problem(backup).is_some() && backup.spec != scheduled(schedule, 0).spec
 }
 

@@ -147,6 +147,7 @@ impl RotationInputs<'_> {
                 Some(client) if client.trusted == members.trusted => continue,
                 // Only the bundle is outdated.
                 Some(client) => client.pair,
+                // The certificate is missing, unusable or due to be reissued.
                 None => self.stored_cas.sign(Subject::client(&name), Some(&members.info), self.now_s)?,
             };
             return Ok(Some(self.write_identity(
@@ -159,7 +160,8 @@ impl RotationInputs<'_> {
         Ok(None)
     }
 
-    /// Takes the next step of a CA rotation.
+    /// Takes the next step of a CA rotation. [`plan::rotate`] chooses it by comparing the desired CA, the certificates
+    /// *provided* in the members' Secret, and those that each member has *loaded* from it so far.
     fn rotate(
         self,
         members: &TlsIdentity,

@@ -1,4 +1,7 @@
-//! Handles requests for CA rotation.
+//! Handles requests for CA rotation, which are `ConclaveOperation`s with the task `rotateAuthority`.
+//!
+//! When a requested rotation starts, the CA Secret records the operation's UID. The functions here receive it as `last`.
+//! The Secret also holds the former CA until the rotation ends.
 
 use kube::ResourceExt;
 
@@ -9,7 +12,7 @@ use crate::{
     resource::{ConclaveOperation, OperationStatus, Phase, RotateAuthority, Task, TlsMode},
 };
 
-/// Default grace period for clients.
+/// The clients' grace period in a rotation without an open request, such as that of an expiring CA.
 const DEFAULT_GRACE_S: u64 = 24 * 60 * 60;
 
 /// Returns the unfinished requests with their UIDs.
@@ -26,7 +29,8 @@ fn unfinished(
     })
 }
 
-/// Returns the UID of the next request, or `None` until `last` is marked as finished.
+/// Returns the UID of the oldest unfinished request. Returns `None` until `last` is marked as finished: the next
+/// rotation overwrites its UID in the Secret, after which it would seem never to have run.
 pub(super) fn next(operations: &[ConclaveOperation], last: Option<&str>) -> Option<String> {
     if unfinished(operations).any(|(uid, ..)| Some(uid.as_str()) == last) {
         return None;

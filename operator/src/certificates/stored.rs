@@ -64,7 +64,8 @@ impl StoredCas {
         self.former.as_ref().is_some_and(|former| former.info.name == cert.issuer)
     }
 
-    /// Issues a certificate, from the same CA as `same_issuer_as` if that is given.
+    /// Issues a certificate. The former CA signs it if that CA also issued `same_issuer_as`. Otherwise the desired CA
+    /// signs it, and during a rotation is cross-signed by the former one, for peers that do not trust it yet.
     pub(super) fn sign(
         &self,
         subject: Subject<'_>,

@@ -30,8 +30,11 @@ where
     }
 }
 
-/// Turns `AlreadyExists` into a name conflict, unless the existing object has the same value of `label` and the view was only
-/// out of date.
+/// Examines `created`, the result of creating `desired`. If the name was taken, the existing object's `label` decides:
+///
+/// - With the same value, the object is ours and the cache had not shown it yet. `AlreadyExists` is passed on, and the
+///   caller retries it like any other stale view.
+/// - With another value or none, the object is not ours, and the error becomes [`ReconcileError::NameConflict`].
 pub(super) async fn check_name_conflict<K, T>(
     client: &Client,
     desired: &K,

@@ -12,7 +12,8 @@ use crate::{
     resource::{SecretKey, declared_users},
 };
 
-/// The declared password of each managed user, or why it cannot be read. Never printed.
+/// The declared password of each managed user, or why it cannot be read. `Ok(None)` means that the user declares none.
+/// The type has no `Debug`, so that it is never printed.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Passwords(BTreeMap<String, Result<Option<String>, SecretError>>);
 
@@ -36,8 +37,10 @@ impl Passwords {
         Self(passwords)
     }
 
-    /// Applies the passwords that differ from `applied`, and returns the failures by user. An unreadable Secret leaves the
-    /// password as it is.
+    /// Sets or revokes passwords through the leader at `url`, and returns the failures by user. An unreadable Secret
+    /// leaves the password as it is.
+    ///
+    /// `applied` holds the entries that earlier calls have applied. They are skipped, and each success is added.
     pub(super) async fn apply(
         &self,
         applied: &mut Self,
@@ -55,7 +58,7 @@ impl Passwords {
 
             let result = match password {
                 Err(error) => Err(error.to_string()),
-                // A password that the operator did not set is not revoked.
+                // No password is declared. The operator revokes only one that it has set, which `PASSWORD_ROLE` marks.
                 Ok(None) if !current.users.get(user).is_some_and(|roles| roles.contains(PASSWORD_ROLE)) => Ok(()),
                 Ok(password) => set_password(url, tls, user, password.as_deref())
                     .await

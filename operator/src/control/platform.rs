@@ -30,8 +30,11 @@ impl Platform {
         Ok(Self { assigns_ids, may_list_nodes })
     }
 
-    /// Creates a Pod of this cluster. `default_resources`: the operator chose its resources. A `LimitRange` may reject those, so
-    /// the Pod is then tried once more with exactly `pod.resources`.
+    /// Creates a Pod of this cluster.
+    ///
+    /// `default_resources` says that the operator chose the Pod's CPU and memory, because the user set none. The
+    /// namespace's `LimitRange` may reject that choice. The Pod is then tried once more with the cluster's
+    /// `spec.pod.resources`. If that is unset too, the namespace's defaults apply.
     pub(super) async fn create_pod(
         self,
         client: &Client,
@@ -47,6 +50,7 @@ impl Platform {
         match pods.create(params, &pod).await {
             Err(kube::Error::Api(status)) if default_resources && [FORBIDDEN, UNPROCESSABLE].contains(&status.code) => {
                 let spec = pod.spec.get_or_insert_default();
+                // The containers after the first are the user's sidecars, which keep their resources.
                 for container in spec.init_containers.iter_mut().flatten().chain(spec.containers.first_mut()) {
                     container.resources.clone_from(&cluster.spec.pod.resources);
                 }

@@ -88,6 +88,7 @@ impl Operator {
         let declared = declared_users(&objects.users);
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
             let name = user.user_name();
+            // If several resources declare the same user, the oldest applies and the others are rejected.
             if let Some(first) = declared.get(&name).filter(|first| first.metadata.name != user.metadata.name) {
                 let state = UserState::Rejected(format!("ConclaveUser {} already declares {name}", first.name_any()));
                 write_status(&self.client, user, &state, None).await?;
@@ -120,7 +121,8 @@ impl Operator {
         let desired = DesiredAccess::declared(auth, &observation.objects.users);
         let declared_passwords = Passwords::declared(&observation.objects);
 
-        // Send no request while the last result is recent and nothing was declared since.
+        // Send no request while the last result is recent and nothing was declared since. Passwords are set only while
+        // authentication is on, so a changed password counts only then.
         let is_outdated =
             applied.as_ref().is_some_and(|last| last.cluster != leader_view.cluster || now_s >= last.recheck_at_s);
         if is_outdated {

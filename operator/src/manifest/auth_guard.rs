@@ -1,8 +1,15 @@
-//! Keeps a Pod's data closed from its start until the operator has enabled authentication.
+//! Keeps clients away from a member until the operator has enabled authentication.
 //!
-//! From version 0.2.0 the server does that itself. An older server instead starts without the flags that admit clients
-//! who have no certificate, and is replaced once authentication is on. Neither guard is part of the template, so
-//! enabling authentication or upgrading the operator restarts no member.
+//! With `auth: Enabled`, a new cluster still starts with authentication off, because the operator can enable it only
+//! through a running member. One of two *guards* covers that time:
+//!
+//! - [`BY_SERVER`], from version 0.2.0: while authentication is off, the server admits only the users in
+//!   `CONCLAVE_PRE_AUTH_USERS`.
+//! - [`FLAGS_WITHHELD`], for older servers: the Pod lacks the flags that admit clients without a certificate, and is
+//!   replaced once authentication is on.
+//!
+//! Neither guard is part of the Pod's template hash. So a member that runs without one is not restarted when the user
+//! sets `auth: Enabled` or upgrades the operator.
 
 use k8s_openapi::api::core::v1::{EnvVar, Pod};
 use kube::ResourceExt;
@@ -33,7 +40,7 @@ pub(super) fn apply(cluster: &ConclaveCluster, pod: &mut Pod) {
     let Some(server) = pod.spec.as_mut().and_then(|spec| spec.containers.first_mut()) else { return };
     let arguments = server.args.get_or_insert_default();
     let mut set = |name: &str, value: String| {
-        // The last variable of a name wins, and that should be the user's.
+        // Insert at the front, because the last variable of a name wins, and that should be the user's.
         server
             .env
             .get_or_insert_default()
@@ -76,7 +83,11 @@ pub fn has_needless_auth_guard(cluster: &ConclaveCluster, pod: &Pod) -> bool {
     }
 }
 
-/// Returns whether disabling authentication would make a present or recreated Pod serve every client, or none.
+/// Returns whether authentication must stay on, because without it:
+///
+/// - a Pod with the guard `BY_SERVER` would reject all ordinary clients;
+/// - a Pod with optional client certificates would serve any client;
+/// - so would a Pod that is recreated from the last working settings, if those make certificates optional.
 #[must_use]
 pub fn pods_rely_on_auth(cluster: &ConclaveCluster, pods: &[Pod]) -> bool {
     let containers = pods.iter().filter_map(|pod| pod.spec.as_ref()).flat_map(|spec| &spec.containers);

@@ -19,6 +19,7 @@ pub(super) fn resources(cluster: &ConclaveCluster, overrides: &BackupPod) -> Res
     overrides.resources.clone().unwrap_or_else(|| ResourceRequirements { limits, ..requests("50m", "64Mi") })
 }
 
+/// Completes a backup Pod with the members' labels, annotations and node affinity. `overrides` take precedence.
 pub(super) fn pod(
     cluster: &ConclaveCluster,
     overrides: &BackupPod,
@@ -28,7 +29,8 @@ pub(super) fn pod(
     let members = &cluster.spec.pod;
     let affinity = members.affinity.clone().unwrap_or_default();
 
-    // A label that keeps members apart would keep this Pod off every node that has a member.
+    // Leave out the labels that the members' required anti-affinity selects. With such a label, the scheduler would
+    // keep this Pod off every node that has a member.
     let mut labels = members.labels.clone();
     let terms = affinity.pod_anti_affinity.and_then(|anti| anti.required_during_scheduling_ignored_during_execution);
     for selector in terms.into_iter().flatten().filter_map(|term| term.label_selector) {

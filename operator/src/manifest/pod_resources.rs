@@ -50,6 +50,7 @@ pub fn pod_resources_hash(pod: &Pod) -> Option<u64> {
     if is_rejected {
         return None;
     }
+    // `NOT_RESIZABLE` is not a number, so it gives `None` too.
     u64::from_str_radix(pod.annotations().get(RESOURCES_ANNOTATION)?, 16).ok()
 }
 

@@ -42,6 +42,8 @@ pub async fn loaded(
 
 /// Returns `None` unless all ports have loaded the same files without an error.
 fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
+    // The response has one entry for each port (`door`) and certificate. Group them into the certificate that each
+    // port presents and the CAs that it trusts. `trouble` is set if the member could not load its current files.
     let mut listeners: BTreeMap<&str, (Option<[u8; 32]>, BTreeSet<CaFingerprint>)> = BTreeMap::new();
     for certificate in certificates {
         if !certificate.trouble.is_empty() {

@@ -13,21 +13,27 @@ use crate::plan::MemberId;
 pub struct UnreachableSince {
     /// The time since which there has been no leader.
     leaderless_since_s: Option<u64>,
+    /// The time of the previous observation.
     observed_s: u64,
+    /// For each member that the leader cannot reach, when that was first observed.
     silent_s: BTreeMap<MemberId, u64>,
 }
 
 impl UnreachableSince {
     /// Records an observation. Only the leader reports reachability, so without one no member's outage starts or ends.
     pub fn record(&mut self, now_s: u64, responses: &MemberResponses) {
-        let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.observed_s, now_s));
+        let elapsed_s = now_s.saturating_sub(self.observed_s);
+        self.observed_s = now_s;
+
         let Some(leader_view) = &responses.leader_view else {
-            // A replay is not a lost quorum. The clock pauses instead of restarting, so that a member which keeps crashing
-            // during its replay cannot prevent a recovery.
+            // A restarted member rejects calls while it replays its log, and may be the leader. That time does not count
+            // as leaderless, so the start of the outage moves forward by it. Resetting the start instead would let a
+            // member that keeps crashing during its replay prevent a quorum recovery for ever.
             let paused_s = if responses.replaying { elapsed_s } else { 0 };
             self.leaderless_since_s = Some(self.leaderless_since_s.map_or(now_s, |since_s| since_s + paused_s));
             return;
         };
+
         self.leaderless_since_s = None;
         let silent = leader_view.progress.values().filter(|member| !member.alive).map(|member| MemberId(member.id));
         self.silent_s = silent.map(|id| (id, self.silent_s.get(&id).copied().unwrap_or(now_s))).collect();

@@ -27,10 +27,11 @@ impl Backoff {
         self.0.retain(|_, last| now_s.abs_diff(last.seen_s) < RESET_AFTER_S);
         for (serial, pod) in &mut observed.pods {
             let PodState::Ended { backing_off } = &mut pod.state else { continue };
-            let first = Termination { pod_uid: pod.stamp.uid, seen_s: now_s, delay_s: 0 };
-            let last = self.0.entry(*serial).or_insert(first);
-            if last.pod_uid != first.pod_uid {
-                *last = Termination { delay_s: (last.delay_s * 2).clamp(FIRST_DELAY_S, MAX_DELAY_S), ..first };
+            let current = Termination { pod_uid: pod.stamp.uid, seen_s: now_s, delay_s: 0 };
+            let last = self.0.entry(*serial).or_insert(current);
+            // Another UID means that the Pod was recreated and has ended again. The delays are 0, 2, 4, 8 s and so on.
+            if last.pod_uid != current.pod_uid {
+                *last = Termination { delay_s: (last.delay_s * 2).clamp(FIRST_DELAY_S, MAX_DELAY_S), ..current };
             }
             *backing_off = now_s.abs_diff(last.seen_s) < last.delay_s;
         }

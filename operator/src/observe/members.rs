@@ -26,7 +26,8 @@ pub fn members(
     let members = leader_view.members.iter().map(|member| {
         let id = MemberId(member.id);
         let mut listed = listed(leader_view, id, unreachable);
-        // A replaying member votes but serves no clients, so a rolling restart waits for it.
+        // A member that is replaying its log votes but serves no clients, so no other member may be stopped meanwhile.
+        // It rejects the operator's queries too, so every member in `infos` is one of the others.
         if responses.replaying && responses.infos.contains_key(&id) {
             listed.stop = Err(QuorumRisk("another member is replaying its log".to_owned()));
         }

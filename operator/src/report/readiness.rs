@@ -125,7 +125,8 @@ pub fn add_readiness(
         (Readiness::Ready, "Serving", "all members serve clients".to_owned())
     };
 
-    // The planner does not see the alarm, so these two conditions may still report a healthy cluster.
+    // `Degraded` and `StorageReady` were built without regard to the NOSPACE alarm. Overwrite each one that reports a
+    // healthy cluster. One that already reports another problem keeps its reason.
     if let Some(problem) = problems.iter().find(|problem| problem.reason == NO_SPACE) {
         for (kind, holds) in [("Degraded", true), ("StorageReady", false)] {
             let new = condition(kind, ConditionState::new(holds, NO_SPACE, &problem.message), old, generation, now);

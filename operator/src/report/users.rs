@@ -14,7 +14,11 @@ const MAX_NAMES: usize = 20;
 /// Builds the cluster's condition for restored users that no resource declares, if there are any.
 #[must_use]
 pub fn undeclared_users(cluster: &ConclaveCluster, users: &[String], now: &Time) -> Option<Condition> {
-    let names = users.chunks(MAX_NAMES).next()?.join(", ");
+    if users.is_empty() {
+        return None;
+    }
+
+    let names = users[..users.len().min(MAX_NAMES)].join(", ");
     let message =
         format!("restored users keep their access, but have no ConclaveUser ({} in all): {names}", users.len());
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();

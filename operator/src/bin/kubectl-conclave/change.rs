@@ -36,6 +36,8 @@ pub(crate) async fn settled(target: &TargetCluster, generation: Option<i64>) -> 
         ticker.tick().await;
         let cluster = clusters.get_opt(&target.name).await?.ok_or_else(|| target.missing())?;
         let status = cluster.status.unwrap_or_default();
+        // `Progressing` is true while the operator works. It is false with the reason `Settled` when the members match
+        // the spec, and false with another reason when the operator cannot proceed.
         let Some(progress) = status.conditions.iter().find(|condition| condition.type_ == "Progressing") else {
             continue;
         };
