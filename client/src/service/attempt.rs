@@ -21,6 +21,8 @@ pub(super) struct Outgoing {
     data: Vec<Bytes>,
     /// The part of the body that is not buffered, until `request` takes it.
     rest: Option<Body>,
+    /// Whether `data` is the whole body.
+    is_complete: bool,
 }
 
 impl Outgoing {
@@ -31,12 +33,12 @@ impl Outgoing {
         let mut bytes = 0;
         loop {
             if bytes > MAX_BUFFERED_BYTES {
-                return Ok(Self { parts, data, rest: Some(body) });
+                return Ok(Self { parts, data, rest: Some(body), is_complete: false });
             }
             // Poll exactly once: the outer `Ready` keeps the `await` from waiting for a frame.
             match poll_fn(|context| Poll::Ready(Pin::new(&mut body).poll_frame(context))).await {
-                Poll::Ready(None) => return Ok(Self { parts, data, rest: None }),
-                Poll::Pending => return Ok(Self { parts, data, rest: Some(body) }),
+                Poll::Ready(None) => return Ok(Self { parts, data, rest: None, is_complete: true }),
+                Poll::Pending => return Ok(Self { parts, data, rest: Some(body), is_complete: false }),
                 Poll::Ready(Some(frame)) => {
                     // A gRPC request has no trailers.
                     if let Ok(frame) = frame?.into_data() {
@@ -53,7 +55,7 @@ impl Outgoing {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.rest.is_none()
+        self.is_complete
     }
 
     /// Builds the request. For a stream, call it only once: the unbuffered part cannot be replayed.
@@ -122,4 +124,20 @@ impl<F: FnOnce(Code) + Unpin> http_body::Body for ReportingBody<F> {
 /// Returns the `grpc-status` code, if present.
 pub(super) fn code_of(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_fully_buffered_request_can_be_sent_again() -> Result<(), Status> {
+        for (first_bytes, is_complete) in [(1, true), (MAX_BUFFERED_BYTES + 1, false)] {
+            let body = Resumed { data: [vec![0; first_bytes].into(), "end".into()].into(), rest: None };
+            let mut call = Outgoing::buffer(Request::new(Body::new(body))).await?;
+            drop(call.request());
+            assert_eq!(call.is_complete(), is_complete);
+        }
+        Ok(())
+    }
 }
