@@ -200,7 +200,10 @@ impl WatchSession<'_> {
             let watch = &mut self.watches[index];
             watch.next_revision = watch.next_revision.max(last_revision.map_or(0, |last_revision| last_revision + 1));
             if is_progress {
-                watch.next_revision = watch.next_revision.max(header.revision + 1);
+                // The server's progress says nothing about a watch that it has yet to create.
+                if watch.id.is_some() {
+                    watch.next_revision = watch.next_revision.max(header.revision + 1);
+                }
                 emit(format!("progress notify: {}\n", header.revision).as_bytes())?;
             }
 
