@@ -42,13 +42,12 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
 
         let state = inspect(&block);
         let corrupt = match state {
-            BlockState::Corrupt(at) => Some(at),
+            BlockState::Corrupt(at) => Some(block_number * BLOCK_BYTES + at),
             // A later valid record proves that the invalid one was once complete.
             _ if first_torn_offset.is_some() && valid_record_len(&block, 0).is_some() => first_torn_offset,
             _ => None,
         };
         if let Some(at) = corrupt {
-            let at = if first_torn_offset.is_some() { at } else { block_number * BLOCK_BYTES + at };
             return Err(OpenError::corrupt(&path, format!("the record at byte {at} is damaged")));
         }
         if let (BlockState::Torn(at), None) = (state, first_torn_offset) {
