@@ -323,7 +323,10 @@ fn options(flags: &ProxyFlags) -> Options {
 fn settings(flags: &ProxyFlags) -> Settings {
     Settings {
         http2: flags.http2,
-        max_concurrent_streams: flags.max_concurrent_streams.min(MAX_STREAMS),
+        max_concurrent_streams: match flags.max_concurrent_streams {
+            0 => MAX_STREAMS,
+            limit => limit.min(MAX_STREAMS),
+        },
         min_ping_time: flags.pings.grpc_keepalive_min_time,
         keepalive_interval: Some(flags.pings.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
         keepalive_timeout: flags.pings.grpc_keepalive_timeout,
