@@ -38,7 +38,8 @@ impl Latch {
     /// # Errors
     /// Fails if the request fails. Retrying is safe.
     pub async fn count_down(&self, part: &str) -> Result<usize, Error> {
-        // Only waiters look for recipes under the name, which takes a scan of all parts.
+        // `Layout::Key` checks only that the name does not collide with a recipe above it, such as a queue `a` for the
+        // latch `a/job`. Finding recipes below the name takes a scan of all parts, so only `wait` does that.
         self.client.check_recipe_name(&self.name, Layout::Key).await?;
         let success = vec![txn::put(format!("{}/{part}", self.name), format!("{PART}{part}")), txn::count(self.keys())];
         let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;

@@ -1,4 +1,17 @@
-//! RocksDB settings and their rationale. Figures come from `docs/decisions/storage.md` unless another source is given.
+//! RocksDB settings and their rationale. `docs/decisions/storage.md` explains the design that they serve.
+//!
+//! | Column family | Contents |
+//! |---|---|
+//! | `cur` | The current version of each key |
+//! | `heads` | Records of `cur` without their long values |
+//! | `count` | The number of keys in each of a series of key ranges |
+//! | `log` | Every change, by revision, with the version that it replaced. This is not the Raft log |
+//! | `idx`, `gone` | For reads at past revisions: an index into `log` by key; the deleted keys |
+//! | `val`, `superseded` | Large values, by revision; the list of those that compacting history may delete |
+//! | `leases`, `lease_keys` | Leases; the keys attached to them |
+//! | `requests` | The outcomes of requests that had an idempotency key |
+//! | `auth`, `members`, `meta` | Users and roles; the membership; the applied index, alarms and quotas |
+//! | `zk` | The ZooKeeper tree |
 
 use std::{
     ffi::{CStr, CString},
@@ -69,7 +82,8 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store.set_max_open_files(options.max_open_files);
     // Throttle background writes, which would delay Raft log syncs on the same disk.
     store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
-    store.set_auto_tuned_ratelimiter(MAX_WRITE_RATE, REFILL_PERIOD_US, 10);
+    let fairness = 10;
+    store.set_auto_tuned_ratelimiter(MAX_WRITE_RATE, REFILL_PERIOD_US, fairness);
     // Unlink large files on a RocksDB thread, not in the reader that releases them.
     store.set_avoid_unnecessary_blocking_io(true);
     // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.
@@ -89,10 +103,12 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     let named = match family {
         // In a multi-get, such as for expiring leases, each search starts at the previous key's position.
         Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
-        // Few keys, overwritten all the time: a version goes in beside the last one without a search (`docs/decisions/storage.md`).
+        // `count` has few keys, which are overwritten constantly. The memtable remembers where it last inserted each
+        // key, so it can insert the next version there without a search.
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
         // RocksDB rewrites a file with nothing below it as soon as older views are gone, to zero its sequence numbers.
         // That is every new file of these families, and most of their data is deleted within the day.
+        // So delay that rewrite by a day, given in seconds.
         Family::Log | Family::Val => "bottommost_file_compaction_delay=86400",
         _ => "",
     };
@@ -107,14 +123,16 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings.set_arena_block_size(MEMTABLE_BLOCK);
     settings.set_block_based_table_factory(&table(family, cache));
     if matches!(family, Family::Cur | Family::Zk) {
-        // Lists step over every uncompacted overwrite: 960 instead of 560 µs per 500 keys.
+        // A list steps over each overwritten version until a compaction removes it. With such versions, listing 500
+        // keys took 960 µs instead of 560. So compact as soon as two flushed files exist.
         settings.set_level_zero_file_num_compaction_trigger(2);
         // A flushed file spans most keys, so every second flush rewrites the whole first level, changed or not, and
-        // evicts it from the cache. The default size of that level is 256 MB.
+        // evicts it from the cache. So keep that level far below its default size of 256 MB.
         settings.set_max_bytes_for_level_base(16 << 20);
         settings.set_target_file_size_base(8 << 20);
         settings.set_target_file_size_multiplier(2);
-        // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (`docs/decisions/storage.md`).
+        // A Bloom filter lets a lookup skip the memtable if its key was not written recently. The filter takes 3% of
+        // the memtable's size, which is ten bits per key when the memtable is full of the smallest entries.
         settings.set_memtable_whole_key_filtering(true);
         settings.set_memtable_prefix_bloom_ratio(0.03);
     }
@@ -139,9 +157,13 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings
 }
 
-/// Returns a family's memtable size; the store bounds the total. A 1 KiB overwrite fills `log` (both values) twice as
-/// fast as `cur`. One full memtable flushes all families, so those that lease expiry fills must not be small: with
-/// small ones, 100,000 leases take five flushes.
+/// Returns a family's memtable size, as a fraction of the limit for all memtables. The fractions add up to more than
+/// one, and the write buffer manager in [`store`] bounds the total.
+///
+/// One full memtable flushes all families, so a family that fills quickly needs a large share:
+///
+/// - A 1 KiB overwrite fills `log` twice as fast as `cur`, because `log` stores both the old and the new value.
+/// - Lease expiry writes to many families. With small memtables for those, expiring 100,000 leases took five flushes.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let divisor = match family {
         Family::Val => 3,
@@ -181,7 +203,8 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
         _ => 4 << 10,
     });
     if family == Family::Cur {
-        // A block has hundreds of small keys, and each step of a search among them waits for memory (`docs/decisions/storage.md`).
+        // A block can hold hundreds of small keys, and each step of a binary search among them misses the CPU cache.
+        // A hash index in the block takes a lookup directly to the run of eight keys that it must scan.
         table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
         table.set_block_restart_interval(8);
     }

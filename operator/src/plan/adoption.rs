@@ -1,6 +1,10 @@
 //! Resumes a cluster from its disks after the resource was recreated or lost its status.
 //!
 //! An empty cluster is never started beside existing disks, and `bootstrap` is ignored: the disks hold the newer data.
+//!
+//! - A *disk* is a member's `PersistentVolumeClaim`. Messages for users call it a *claim*.
+//! - A *retained* disk has the label `conclave.dev/kept`. No member runs on it, and it is not adopted.
+//! - A *serial* is the sequence number that names a member's Pod, disk and host. It is never reused.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +29,9 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
         );
     }
 
-    // The disks' labels and the responding members must agree on one cluster.
+    // The disks' labels and the responding members must agree on one cluster. If all responses name the same
+    // cluster, `observe` has already copied its ID to each responding member's disk that lacks the label. If they name
+    // several, `Split` lists them.
     let mut ids: BTreeSet<_> = member_disks().filter_map(|disk| disk.cluster).collect();
     if let Cluster::Split(responding) = &observed.cluster {
         ids.extend(responding);
@@ -43,7 +49,9 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
         // Older operators did not label disks with the cluster ID. Start the members, so that a later observation gets
         // the ID from them. That is safe, because their Pods refuse an empty disk and another member's disk.
         let wait = || Plan::wait("the members on the existing disks to report their cluster ID");
-        return maintenance::ensure_pods(observed, None).unwrap_or_else(wait);
+        // Without a member list, every usable disk gets a Pod, except those of read replicas.
+        let member_list = None;
+        return maintenance::ensure_pods(observed, member_list).unwrap_or_else(wait);
     };
 
     let stage = Stage::Running { cluster, operation: None };
@@ -51,7 +59,9 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
     Plan::act(Step::WriteStatus(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
 }
 
-/// The next serial. After an adoption the cluster may list a member whose disk is gone, so the status alone is not enough.
+/// Returns the serial for a new member, which is above that of every disk, Pod and listed member.
+///
+/// After an adoption the cluster may list a member whose disk is gone, so the status alone is not enough.
 pub(super) fn unused_serial(observed: &Observed) -> Serial {
     let listed = observed
         .member_list()
@@ -62,7 +72,11 @@ pub(super) fn unused_serial(observed: &Observed) -> Serial {
     used.map(|serial| Serial(serial.0.saturating_add(1))).fold(observed.status.next_serial, Serial::max)
 }
 
-/// Blocks if a disk's member is listed under another address. Its Pod and disk would otherwise be deleted as leftovers.
+/// Blocks if the cluster lists a disk's member under an unexpected peer URL. Returns `None` if there is no such disk.
+///
+/// A listed member's `serial` is derived from its peer URL, so comparing serials compares addresses. They differ if,
+/// for example, the resource was recreated with another namespace or TLS mode. The member's Pod and disk would then
+/// seem to belong to no member, and be deleted as leftovers.
 pub(super) fn check_addresses(observed: &Observed, member_list: &MemberList) -> Option<Plan> {
     let (serial, _) = observed.disks.iter().find(|(serial, disk)| {
         let listed = disk.member.and_then(|id| member_list.members.get(&id));

@@ -1,4 +1,7 @@
 //! Serves one connection as HTTP/2 or HTTP/1, chosen by its first bytes, until it closes or the member stops.
+//!
+//! [`Wire::serve`] completes the TLS handshake, if any. [`serve`] then detects the protocol and runs its server, which
+//! passes each request to a *handler*. A *call* is one request with its response.
 
 use std::{
     convert::Infallible,
@@ -85,21 +88,23 @@ impl Service {
         api_memory.or(self.gateway.as_ref().map(Gateway::memory)).or(self.console.as_ref().map(Console::memory))
     }
 
-    /// Routes a request to gRPC, the JSON gateway or a page. `in_flight_writes` is the connection's state. It includes
-    /// the client's address and the *backlog*: the bytes that only this client can free, by reading or sending.
+    /// Routes a request to gRPC, the JSON gateway or a page.
+    ///
+    /// All requests of a connection share `connection_state`. Besides the writes in flight, it holds the client's
+    /// address and the *backlog*: the bytes that only this client can free, by reading or sending.
     pub(super) async fn call(
         self: Rc<Self>,
         mut request: Request<Incoming>,
-        in_flight_writes: conclave_api::InFlightWrites,
+        connection_state: conclave_api::InFlightWrites,
     ) -> Response<Body> {
         if let Some(api) = &self.api
             && for_grpc(&request)
         {
-            return transport::serve(Rc::clone(api), request, in_flight_writes).await;
+            return transport::serve(Rc::clone(api), request, connection_state).await;
         }
 
-        request.extensions_mut().insert(in_flight_writes.backlog().clone());
-        if let Some(origin) = in_flight_writes.origin() {
+        request.extensions_mut().insert(connection_state.backlog().clone());
+        if let Some(origin) = connection_state.origin() {
             request.extensions_mut().insert(Origin(origin));
         }
         // Box the rare cases to keep the common future small.
@@ -110,7 +115,7 @@ impl Service {
             }
             _ => Box::pin(self.serve_page(request))
                 .await
-                .map(|body| body.with_progress(in_flight_writes.backlog().clone())),
+                .map(|body| body.with_progress(connection_state.backlog().clone())),
         }
     }
 
@@ -176,17 +181,17 @@ impl Wire {
         Ok(if is_tls { Self::Tls(stream, tls) } else { Self::Plain(stream) })
     }
 
-    /// Serves the connection until it closes. `call` handles each request, which has a [`tls::PresentedCertificate`] extension if TLS
-    /// is used.
-    pub(super) async fn serve<F, R>(self, call: F, settings: &Settings, shutdown: ShutdownSignal) -> Ended
+    /// Serves the connection until it closes. `handler` gets each request, which has a [`tls::PresentedCertificate`]
+    /// extension if TLS is used.
+    pub(super) async fn serve<F, R>(self, handler: F, settings: &Settings, shutdown: ShutdownSignal) -> Ended
     where
         F: Fn(Request<Incoming>) -> R + Unpin,
         R: Future<Output = Response<Body>> + 'static,
     {
-        let call: Handler<'_> = &move |request| Box::pin(call(request));
+        let boxing_handler: Handler<'_> = &move |request| Box::pin(handler(request));
         // Boxed, so that the memory of a TLS handshake is freed after it.
         let (stream, presented) = Box::pin(self.accept(settings.header_timeout)).await?;
-        serve(stream, presented, call, settings, shutdown).await
+        serve(stream, presented, boxing_handler, settings, shutdown).await
     }
 
     /// Completes the TLS handshake, if there is one. Every TLS connection gets a `PresentedCertificate`, which is empty
@@ -214,7 +219,7 @@ impl Wire {
 async fn serve(
     mut stream: Box<dyn Duplex>,
     presented: Option<tls::PresentedCertificate>,
-    call: Handler<'_>,
+    handler: Handler<'_>,
     settings: &Settings,
     shutdown: ShutdownSignal,
 ) -> Ended {
@@ -222,7 +227,7 @@ async fn serve(
     let stream = Resumed { first, stream };
     // All streams share this count, for the limit on watchers per connection.
     let watcher_count = WatcherCount::default();
-    let call = move |mut request: Request<Incoming>| {
+    let handler_with_extensions = move |mut request: Request<Incoming>| {
         if let Some(presented) = &presented {
             request.extensions_mut().insert(presented.clone());
         }
@@ -230,26 +235,28 @@ async fn serve(
         if conclave_api::is_watch(&request) || gateway::is_path(request.uri().path()) {
             request.extensions_mut().insert(watcher_count.clone());
         }
-        call(request)
+        handler(request)
     };
 
     // Box the futures, or every connection would be as large as the largest of the three.
     if !is_http2 {
-        return Box::pin(serve_http1(stream, &call, settings, shutdown)).await;
+        return Box::pin(serve_http1(stream, &handler_with_extensions, settings, shutdown)).await;
     }
     let calls = ActiveCalls::default();
     // This enforces the ping policy and the header timeout for both implementations.
     let stream = Monitored::new(stream, settings.min_ping_time, settings.header_timeout, calls.clone());
     match settings.http2 {
-        Http2::Own => Box::pin(serve_http2(stream, calls, call, *settings, shutdown)).await,
-        Http2::Hyper => Box::pin(serve_http2_with_hyper(stream, calls, call, *settings, shutdown)).await,
+        Http2::Own => Box::pin(serve_http2(stream, calls, handler_with_extensions, *settings, shutdown)).await,
+        Http2::Hyper => {
+            Box::pin(serve_http2_with_hyper(stream, calls, handler_with_extensions, *settings, shutdown)).await
+        }
     }
 }
 
 async fn serve_http2<S, R>(
     stream: Monitored<Resumed<S>>,
     calls: ActiveCalls,
-    call: impl Fn(Request<Incoming>) -> R,
+    handler: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
     shutdown: ShutdownSignal,
 ) -> Ended
@@ -267,14 +274,14 @@ where
         keepalive_interval: settings.keepalive_interval,
         keepalive_timeout: settings.keepalive_timeout,
     };
-    let call = |request: Request<_>| call(request.map(Incoming::Own));
-    Ok(conclave_http2::serve(stream, limits, call, calls.count(), shutdown.wait_in_task()).await?)
+    let respond = |request: Request<_>| handler(request.map(Incoming::Own));
+    Ok(conclave_http2::serve(stream, limits, respond, calls.count(), shutdown.wait_in_task()).await?)
 }
 
 async fn serve_http2_with_hyper<S, R>(
     stream: Monitored<Resumed<S>>,
     calls: ActiveCalls,
-    call: impl Fn(Request<Incoming>) -> R,
+    handler: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
     shutdown: ShutdownSignal,
 ) -> Ended
@@ -298,49 +305,64 @@ where
         .keep_alive_timeout(settings.keepalive_timeout)
         .auto_date_header(false);
 
-    let respond = service_fn(move |request: Request<_>| call(request.map(Incoming::Hyper)).map(Ok::<_, Infallible>));
+    let respond = service_fn(move |request: Request<_>| handler(request.map(Incoming::Hyper)).map(Ok::<_, Infallible>));
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream.clone()), respond));
-    let step =
+    let poll_http2 =
         |connection: &mut Pin<&mut http2::Connection<_, _, _>>, cx: &mut Context<'_>| connection.as_mut().poll(cx);
-    poll_until_closed(&mut connection, step, |connection| connection.as_mut().graceful_shutdown(), &stream, shutdown)
-        .await?;
+    poll_until_closed(
+        &mut connection,
+        poll_http2,
+        |connection| connection.as_mut().graceful_shutdown(),
+        &stream,
+        shutdown,
+    )
+    .await?;
     Ok(())
 }
 
-async fn serve_http1<S>(stream: Resumed<S>, call: Handler<'_>, settings: &Settings, shutdown: ShutdownSignal) -> Ended
+/// Serves HTTP/1 requests. Then closes the connection, unless the last request upgraded it to a WebSocket.
+async fn serve_http1<S>(
+    stream: Resumed<S>,
+    handler: Handler<'_>,
+    settings: &Settings,
+    shutdown: ShutdownSignal,
+) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
+    // If the gateway accepts a WebSocket, it leaves the pipe to its WebSocket task here.
     let upgrade = Upgrade::default();
     let respond = |mut request: Request<Incoming>| {
         if gateway::is_path(request.uri().path()) {
             request.extensions_mut().insert(upgrade.clone());
         }
-        call(request)
+        handler(request)
     };
     let stream = BufferedConnection::new(stream);
     let mut connection = http1::Connection::new(stream.clone(), &respond, settings);
 
-    // After the last request the connection is closed, unless that request upgraded it to a WebSocket.
-    let mut writer = stream.clone();
+    // `serve_then_close` is polled many times, and keeps its state in these three variables.
+    let mut stream_to_close = stream.clone();
     // Set after the last request. Closing the stream may take further polls, which must not poll hyper again.
-    let mut is_finished = false;
+    let mut requests_done = false;
+    // The pipe from `upgrade`, if the last request left one. The stream then stays open for the relay.
     let mut upgraded = None;
-    let step = |connection: &mut http1::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
-        if !is_finished {
+    let serve_then_close = |connection: &mut http1::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
+        if !requests_done {
             ready!(connection.poll_requests(cx))?;
-            is_finished = true;
+            requests_done = true;
             upgraded = upgrade.take();
         }
         if upgraded.is_some() {
             Poll::Ready(Ok(()))
         } else {
-            Pin::new(&mut writer).poll_shutdown(cx).map_err(Into::into)
+            Pin::new(&mut stream_to_close).poll_shutdown(cx).map_err(Into::into)
         }
     };
-    poll_until_closed(&mut connection, step, http1::Connection::finish, &stream, shutdown.clone()).await?;
+    poll_until_closed(&mut connection, serve_then_close, http1::Connection::finish, &stream, shutdown.clone()).await?;
 
     if let Some(upgraded) = upgraded {
+        // `stop_hyper` returns the bytes that were read beyond the last request. They belong to the WebSocket.
         Box::pin(relay(&stream, &connection.stop_hyper(), upgraded, shutdown)).await?;
     }
     Ok(())
@@ -418,30 +440,30 @@ impl ShutdownSignal {
 
 /// Polls a connection until it closes. On shutdown, it finishes active calls and accepts no new ones.
 ///
-/// `poll` advances the connection, and `finish` starts its graceful shutdown. Buffered output is sent after each poll.
+/// `advance` polls the connection, and `finish` starts its graceful shutdown. Buffered output is sent after each poll.
 ///
 /// After a shutdown, remaining input is discarded, because closing a socket with unread bytes resets the connection
 /// (RFC 1122, 4.2.2.13) and the client could lose responses in flight.
 async fn poll_until_closed<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut C,
-    mut poll: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
+    mut advance: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
     finish: impl FnOnce(&mut C),
     stream: &BufferedConnection<S>,
     shutdown: ShutdownSignal,
 ) -> T {
-    let mut step = |connection: &mut C, cx: &mut Context<'_>| {
-        let outcome = poll(connection, cx);
+    let mut advance_and_send = |connection: &mut C, cx: &mut Context<'_>| {
+        let outcome = advance(connection, cx);
         stream.send(cx);
         outcome
     };
     tokio::select! {
         biased;
-        outcome = poll_fn(|cx| step(connection, cx)) => return outcome,
+        outcome = poll_fn(|cx| advance_and_send(connection, cx)) => return outcome,
         () = shutdown.wait_in_task() => {}
     }
 
     finish(connection);
-    let outcome = poll_fn(|cx| step(connection, cx)).await;
+    let outcome = poll_fn(|cx| advance_and_send(connection, cx)).await;
     _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;
     outcome
 }

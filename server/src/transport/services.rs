@@ -75,6 +75,8 @@ impl<'a> ServerStreamingService<Bytes> for UnaryMethod<'a> {
 }
 
 struct StreamingMethod<'a> {
+    /// An `Option` as in [`UnaryMethod`]. tonic requires a streaming service to be `Send`, which a `Call` is not.
+    /// `SendWrapper` meets that bound, and panics if it is used on another thread.
     call: Option<SendWrapper<(Call, &'a Bypass)>>,
     codec: &'a Codec,
     metadata: MetadataMap,
@@ -87,7 +89,8 @@ impl StreamingService<Bytes> for StreamingMethod<'_> {
     type Future = Ready<Outcome>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let (call, bypass) = self.call.take().expect("tonic calls a service once per request").take();
+        let send_wrapper = self.call.take().expect("tonic calls a service once per request");
+        let (call, bypass) = send_wrapper.take();
         let requests = Messages::from_tonic(request.into_inner(), self.codec.clone());
         let mut response = Response::new(bypass.split(call.stream(Box::pin(requests), self.deadline)));
         *response.metadata_mut() = std::mem::take(&mut self.metadata);

@@ -1,4 +1,10 @@
 //! Runs a long read on the reader pool in slices, so that other reads get their turn in between.
+//!
+//! A *turn* is one job on the pool. Three nested loops drive a read, from the outside in:
+//!
+//! 1. The loop at the end of [`run`] queues a new turn after each pause, until the read is done.
+//! 2. The loop in [`Api::build`] waits and retries a turn that ran out of memory or found the pool's queue full.
+//! 3. The loop in a turn runs slices until the read is done or may give up its thread.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,15 +24,19 @@ const SMALL_BYTES: usize = 64 << 10;
 
 /// The outcome of one slice.
 pub(super) enum Slice<S, T> {
-    Paused { state: S, held_bytes: usize },
+    /// Work remains, and the partial result in `state` takes `held_bytes`. The next slice may run in the same turn.
+    Paused {
+        state: S,
+        held_bytes: usize,
+    },
     Done(T),
 }
 
-/// The state of a read between its *turns*. A turn is one job on the pool, and runs one or more slices.
+/// The state of a read between its turns.
 enum Saved<S> {
-    /// `None` before the first slice.
-    Paused(Option<S>),
-    /// A slice ran out of memory, and its state was dropped.
+    /// The next turn continues from this state, which is `None` before the first slice.
+    Resumable(Option<S>),
+    /// A slice ran out of memory, and its state was dropped. The next turn starts the read again, and never pauses.
     Lost,
 }
 
@@ -41,19 +51,19 @@ pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
     started: Option<S>,
     step: impl Fn(&Budget, Option<S>) -> Result<Slice<S, T>, BuildError> + Send + Sync + 'static,
 ) -> Result<T, Status> {
-    let saved = Mutex::new(Saved::Paused(started));
+    let saved = Mutex::new(Saved::Resumable(started));
     let turn = Arc::new(move |memory: &Budget| -> Result<Option<T>, BuildError> {
         let mut saved = lock(&saved);
-        // `Lost` stays in place if `step` fails. After a lack of memory, `Api::build` waits and runs another turn.
+        // `step` consumes the state. Store `Lost` first, so that a retry finds it if `step` fails.
         let (mut previous, may_pause) = match std::mem::replace(&mut *saved, Saved::Lost) {
-            Saved::Paused(state) => (state, true),
+            Saved::Resumable(state) => (state, true),
             Saved::Lost => (None, false),
         };
         loop {
             match step(memory, previous)? {
                 Slice::Done(result) => return Ok(Some(result)),
                 Slice::Paused { state, held_bytes } if may_pause && can_spare(memory, held_bytes) => {
-                    *saved = Saved::Paused(Some(state));
+                    *saved = Saved::Resumable(Some(state));
                     return Ok(None);
                 }
                 Slice::Paused { state, .. } => previous = Some(state),
@@ -61,15 +71,19 @@ pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
         }
     });
 
+    // The result's size is unknown, so a turn's first attempt does not wait for free memory.
+    let needed_bytes = 0;
     loop {
         // A turn that returns `None` has paused, and the read queues for another.
         let turn = Arc::clone(&turn);
-        if let Some(result) = api.build(0, move |memory| turn(memory)).await? {
+        if let Some(result) = api.build(needed_bytes, move |memory| turn(memory)).await? {
             return Ok(result);
         }
     }
 }
 
+/// Returns whether a read may keep `held_bytes` during a pause. A large read may do so only while at most half of the
+/// memory for responses is in use. `largest` is the limit of that memory, without the reserve for small responses.
 fn can_spare(memory: &Budget, held_bytes: usize) -> bool {
     held_bytes <= SMALL_BYTES || memory.used_in(Pool::Replies) <= memory.largest(Pool::Replies) / 2
 }

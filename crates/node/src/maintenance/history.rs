@@ -20,7 +20,7 @@ use conclave_storage::{
     types::Revision,
 };
 
-/// Throttle settings for reclaiming history.
+/// The two etcd flags that set the pause between chunks. They are independent of the shared [`Throttle`].
 #[derive(Clone, Copy, Debug)]
 pub struct ReclaimThrottle {
     /// Revisions between pauses. At least 1.
@@ -44,7 +44,7 @@ impl ReclaimThrottle {
 /// The remaining reclaim work.
 #[derive(Debug)]
 pub(crate) struct ReclaimWork {
-    throttle: ReclaimThrottle,
+    pause_settings: ReclaimThrottle,
     /// History from here on may still take space.
     from: Revision,
     ranges: Vec<CompactionRange>,
@@ -58,7 +58,7 @@ pub(crate) struct ReclaimWork {
 }
 
 impl ReclaimWork {
-    pub(crate) fn new(engine: &Engine, throttle: ReclaimThrottle) -> Self {
+    pub(crate) fn new(engine: &Engine, pause_settings: ReclaimThrottle) -> Self {
         let view = engine.view();
         let oldest = view.scan(Family::Log, b"", None);
         let from = match oldest.valid().then(|| Key::decode(Family::Log, oldest.key())) {
@@ -66,7 +66,7 @@ impl ReclaimWork {
             _ => Revision(0),
         };
         Self {
-            throttle,
+            pause_settings,
             from,
             ranges: Vec::new(),
             pause: Duration::ZERO,
@@ -86,7 +86,7 @@ impl ReclaimWork {
 
     fn begin(&mut self, chunks: Vec<CompactionRange>, floor: Revision) {
         let revisions = u64::try_from(floor.0.saturating_sub(self.from.0)).unwrap_or(0);
-        self.pause = self.throttle.pause(revisions, chunks.len());
+        self.pause = self.pause_settings.pause(revisions, chunks.len());
         self.ranges = chunks;
         self.from = floor;
     }

@@ -1,4 +1,12 @@
-//! Runs the checks of managed instances (`job`) and of plain records (`plain`) while this member leads.
+//! Runs health checks while this member leads.
+//!
+//! etcd clients learn a service instance's address from a key, its *record*. Checks have two sources:
+//!
+//! - A *managed instance* was registered through the registry, which writes its record. Its checks come from the
+//!   catalog (`job`).
+//! - A *plain record* was defined by a client directly. The client stores its check as another key (`plain`).
+//!
+//! A *job* is one task, such as probing an address or removing an instance that has been critical for too long.
 //!
 //! # Invariants
 //!
@@ -68,6 +76,11 @@ impl Leadership {
         leading_term(&self.handle) == Some(self.term) && self.last_tick.get().elapsed() < MAX_TICK_GAP
     }
 
+    /// Asks the other voters to run the probe that `question` names, and returns their best result. They may reach an
+    /// instance that the leader cannot.
+    ///
+    /// `time_limit` is the probe's timeout. `is_healthy` is the check's stored status: questions about critical checks
+    /// may take only a share of the permits for concurrent questions.
     async fn ask_others(&self, question: &Question, time_limit: Duration, is_healthy: bool) -> Opinion {
         // Boxed, because most checks never ask.
         Box::pin(self.registry.ask_others(&self.handle, question, time_limit, is_healthy)).await
@@ -77,8 +90,9 @@ impl Leadership {
     async fn write(self: &Rc<Self>, write: Write) {
         let leader = Rc::clone(self);
         let _slot = self.write_slots.acquire().await;
-        // A write can abort its own job. It runs in a separate task, so that it still revokes the leases that it has
-        // freed.
+        // The write may make the calling job unnecessary, for example by removing its instance. `reconcile` aborts the
+        // job once the catalog shows that change, but the write must still revoke the leases that it left without a
+        // key. So it runs in a separate task, which outlives the job.
         let _ = tokio::task::spawn_local(async move { leader.commit(&write).await }).await;
     }
 
@@ -183,6 +197,8 @@ async fn lead(leader: &Rc<Leadership>) {
         plain_jobs.reconcile(leader);
         if catalog.index() != index {
             index = catalog.index();
+            // Nodes, the hosts of instances, have checks too. They are stored as the instances of the hidden service
+            // `NODES`, which `service` and `services` omit and `node_records` returns.
             jobs.retain(|name, _| {
                 catalog.service(name).is_some() || (**name == *NODES && catalog.node_records().is_some())
             });

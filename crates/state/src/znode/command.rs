@@ -44,7 +44,8 @@ pub(crate) fn apply(
         }),
         Action::Close(order) => Reply::Write(session::close(writer, *order, changes)),
         Action::Expire(expire) => {
-            // A later leader has restarted the timeouts, and may have confirmed a renewal.
+            // Ignore an expiry that committed in a later term than it was proposed in. The new leader has restarted
+            // the session timeouts, and may already have told a client that its session was renewed.
             if context.in_own_term {
                 session::expire(writer, expire, changes);
             }
