@@ -286,7 +286,8 @@ func keepalive(ctx context.Context, clients []*clientv3.Client, o options) (resu
 func listChurn(ctx context.Context, clients []*clientv3.Client, o options) (result, error) {
 	ctx, stop := context.WithCancel(ctx)
 	var group sync.WaitGroup
-	const writers = 8
+	// Each writer waits for its put. With few of them, a server that delays puts behind lists would get fewer to do.
+	const writers = 256
 	for w := range writers {
 		group.Go(func() {
 			v := string(value(o.value))
