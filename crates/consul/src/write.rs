@@ -43,6 +43,7 @@ impl<'a> Writer<'a> {
     /// Serves a write. `id` is the service ID or check ID in the path, if the route has one.
     pub(crate) async fn run(mut self, route: WriteRoute, id: &str, params: &Params, body: &[u8]) -> Reply {
         let catalog = self.catalog_for(route, id).await?;
+        self.consul.access.check_not_overtaken()?;
         // The caller's node was first looked up in a catalog that may have been stale.
         self.caller = self.caller.identify(Some(catalog));
 

@@ -3,7 +3,7 @@
 //! A healthy TTL check has a heartbeat key on a lease. A transaction cannot grant or revoke leases, so new ones are
 //! granted before it, and those left without a key are revoked after it.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
 use bytes::Bytes;
 use conclave_node::{ProposalResult, handle::Handle};
@@ -38,6 +38,8 @@ pub(crate) struct Transaction<'a> {
     max_leases: u64,
     request: pb::TxnRequest,
     is_essential: bool,
+    /// When the write began to wait for its first view.
+    started: Instant,
     /// Leases that gain their key if the transaction commits.
     granted: Vec<LeaseId>,
     /// Leases that lose their key if it commits.
@@ -52,9 +54,10 @@ impl<'a> Transaction<'a> {
         key: &'a InstanceKey,
         max_leases: u64,
         is_essential: bool,
+        started: Instant,
     ) -> Self {
         let request = pb::TxnRequest::default();
-        Self { handle, view, key, max_leases, request, is_essential, granted: Vec::new(), freed: Vec::new() }
+        Self { handle, view, key, max_leases, request, is_essential, started, granted: Vec::new(), freed: Vec::new() }
     }
 
     /// Replaces `current` with `next`.
@@ -190,6 +193,10 @@ impl<'a> Transaction<'a> {
     }
 
     async fn propose(&self, command: Kind) -> Result<ProposalResult, Error> {
+        // A late deregistration would remove an instance that has since registered through another member.
+        if self.handle.may_be_overtaken(self.started.elapsed()) {
+            return Err(Error::NoLeader);
+        }
         if self.is_essential {
             return propose_essential(self.handle, self.view, command).await;
         }

@@ -64,10 +64,11 @@ impl Registry {
         write: &Write,
         authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
     ) -> Result<Revision, RegistryError> {
+        let started = Instant::now();
         for _ in 0..MAX_ATTEMPTS {
             let view = handle.linearizable().await?;
             authorize(&view)?;
-            match self.attempt(handle, &view, write).await {
+            match self.attempt(handle, &view, write, started).await {
                 // A key, the authentication settings or a lease changed after `view`, so try again.
                 Err(
                     RegistryError::Conflict
@@ -110,7 +111,13 @@ impl Registry {
         Ok([current, Some(next)])
     }
 
-    async fn attempt(&self, handle: &Handle, view: &ReadView, write: &Write) -> Result<Revision, RegistryError> {
+    async fn attempt(
+        &self,
+        handle: &Handle,
+        view: &ReadView,
+        write: &Write,
+        started: Instant,
+    ) -> Result<Revision, RegistryError> {
         let Write { key, change } = write;
         let [current, mut next] = self.plan(handle, view, write).await?;
         let current = current.as_ref();
@@ -120,7 +127,7 @@ impl Registry {
         let next = next.as_ref();
 
         let is_essential = next.is_some_and(|next| self.is_essential(change, current, next));
-        let new_transaction = || Transaction::new(handle, view, key, self.options.max_leases, is_essential);
+        let new_transaction = || Transaction::new(handle, view, key, self.options.max_leases, is_essential, started);
         let outcome = new_transaction().store(change, current, next).await;
         let Some(next) = next else { return outcome };
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use conclave_net::tls::PresentedCertificate;
-use conclave_state::error::Code;
+use conclave_state::error::{Code, Error};
 
 use super::{
     credentials::Credentials,
@@ -124,6 +124,15 @@ impl Admitted {
     #[must_use]
     pub fn principal(&self) -> &Principal {
         &self.principal
+    }
+
+    /// Call this before a write that may have waited for the leader. Authentication can wait for it too.
+    ///
+    /// # Errors
+    /// `NoLeader` if this member was cut off during the request. The client may have continued at another member, and
+    /// the write could undo its later ones, for example release a lock that it has taken again.
+    pub fn check_not_overtaken(&self) -> Result<(), Error> {
+        if self.api.handle.may_be_overtaken(self.started.elapsed()) { Err(Error::NoLeader) } else { Ok(()) }
     }
 
     /// Runs the request's handler, and adds its work to the request's cost.

@@ -4,7 +4,7 @@
 //! changes, a *batch*: an etcd transaction whose compares fail if the data that the outcome relied on has changed. If
 //! they fail, the next attempt starts from a newer view.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use conclave_api::{Principal, ReadMeter};
 use conclave_registry::consul_records::Table;
@@ -60,7 +60,6 @@ impl Consul {
     /// - Attempt 1 waits for a linearizable view. From then on, an outcome without a batch counts too.
     /// - Later attempts use this member's view again, which is now at least that recent.
     pub(super) async fn commit(&self, txn: Transaction, principal: &Principal) -> Result<(Outcome, Charge), Error> {
-        let started = Instant::now();
         self.require_level().await?;
         let handle = self.access.handle();
         let txn = Arc::new(txn);
@@ -75,11 +74,7 @@ impl Consul {
                 None => return Ok((outcome, charge)),
             };
 
-            // If this member was cut off during the request, the client may have given up and continued at another
-            // member. A retry could then undo its later writes, for example release a lock that it has taken again.
-            if attempt > 0 && handle.may_be_overtaken(started.elapsed()) {
-                return Err(StoreError::NoLeader.into());
-            }
+            self.access.check_not_overtaken()?;
             if !is_rate_charged {
                 is_rate_charged = true;
                 let writes = txn.operations.iter().filter(|operation| operation.verb.access() == Access::Write);

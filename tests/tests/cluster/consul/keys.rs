@@ -186,3 +186,29 @@ async fn a_write_that_waited_on_a_cut_off_member_does_not_replace_a_later_one() 
     assert_eq!(retry_until_ok(|| clients[leader].call("GET", "kv/key?raw", "")?.ok())?.body, "new", "{reply:?}");
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "long: waits for a member to lose its leader"]
+async fn a_registry_write_that_waited_on_a_cut_off_member_does_not_undo_a_later_one() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    let clients = (0..3).map(|n| KeyClient::plan(&mut cluster, n)).collect::<Result<Vec<_>>>()?;
+    cluster.start_members(&[0, 1, 2])?;
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    let service = r#"{"Name":"web","Port":80,"Check":{"TTL":"10m","Status":"passing"}}"#;
+    retry_until_ok(|| clients[follower].call("PUT", "agent/service/register", service)?.ok())?;
+    let index = clients[follower].call("GET", "kv/key?stale", "")?.index;
+
+    // The deregistration waits in the Consul front end, and the heartbeat in the registry.
+    cluster.members[follower].proxy.faults.black_hole.store(true, SeqCst);
+    let mut deregistration = clients[follower].send("PUT", "agent/service/deregister/web", "")?;
+    let mut heartbeat = clients[follower].send("PUT", "agent/check/fail/service:web", "")?;
+    clients[follower].call("GET", &format!("kv/key?stale&index={index}&wait=2s"), "")?;
+    retry_until_ok(|| clients[leader].call("PUT", "agent/service/register", service)?.ok())?;
+    cluster.members[follower].proxy.faults.heal();
+
+    let replies = [deregistration.receive()?, heartbeat.receive()?];
+    let healthy = retry_until_ok(|| clients[leader].json("GET", "health/service/web?passing", ""))?;
+    assert_eq!(healthy[0]["Service"]["ID"], "web", "{replies:?}");
+    Ok(())
+}
