@@ -131,8 +131,13 @@ impl Api {
         if self.handle.status().leader.is_none() {
             return Err(rejection);
         }
+        let started = Instant::now();
         let view = self.handle.linearizable().await.map_err(|_| rejection)?;
         let caller = self.authorize_in_view(&view, metadata, request)?;
+        // A write that waited out a partition here could undo a later one. Reads are harmless.
+        if !matches!(request, Request::Range { .. }) && self.handle.may_be_overtaken(started.elapsed()) {
+            return Err(Error::NoLeader);
+        }
         self.charge_user_rate(metadata, caller, request)
     }
 

@@ -364,8 +364,8 @@ impl Handle {
     /// through another member, so the request must not propose again. As in Raft's queues, a short delay does not count.
     #[must_use]
     pub fn may_be_overtaken(&self, age: Duration) -> bool {
-        let age_ms = age.as_millis() as u64;
-        age_ms > self.limits.election_ms / 2 && !self.shared.has_been_connected_for(age_ms)
+        let started_ms = self.shared.now_ms().saturating_sub(age.as_millis() as u64);
+        started_ms < self.shared.calls_overtaken_before_ms.load(Relaxed)
     }
 
     /// Returns a view that includes every write acknowledged before the call. See the module documentation.

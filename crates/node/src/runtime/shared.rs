@@ -110,6 +110,8 @@ pub(crate) struct Shared {
     elected_ms: AtomicU64,
     lost_ms: AtomicU64,
     connected_since_ms: AtomicU64,
+    /// See `Handle::may_be_overtaken`. Stored before the reads that such calls wait for are confirmed.
+    pub(crate) calls_overtaken_before_ms: AtomicU64,
     /// On the leader, a recent copy of each member's progress.
     progress: Mutex<Option<Survey>>,
 
@@ -206,6 +208,7 @@ impl Shared {
             elected_ms: AtomicU64::new(NEVER),
             lost_ms: AtomicU64::new(0),
             connected_since_ms: AtomicU64::new(NEVER),
+            calls_overtaken_before_ms: AtomicU64::new(0),
             committed: AtomicU64::new(applied.0),
             applied: AtomicU64::new(applied.0),
             applied_more: Notify::new(),
@@ -331,12 +334,6 @@ impl Shared {
 
     pub(crate) fn set_connected_since(&self, since_ms: Option<u64>) {
         self.connected_since_ms.store(since_ms.unwrap_or(NEVER), Relaxed);
-    }
-
-    /// Whether the leader, or as leader a quorum, has been connected without a break for this long.
-    pub(crate) fn has_been_connected_for(&self, duration_ms: u64) -> bool {
-        let since_ms = self.connected_since_ms.load(Relaxed);
-        since_ms != NEVER && since_ms <= self.now_ms().saturating_sub(duration_ms)
     }
 
     /// Returns the error for a proposal that began at `started_ms` and timed out.

@@ -9,7 +9,7 @@
 //! An idle member *rests*: its thread sleeps through several ticks, and the next step gives them to Raft late (`rest`).
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -439,6 +439,7 @@ impl<Io: LogIo> RaftStage<Io> {
         let status = effects.raft_status;
         self.shared.publish_raft_status(status, effects.local_reads_from);
         self.shared.set_connected_since(effects.connected_since_ms);
+        self.shared.calls_overtaken_before_ms.store(effects.calls_overtaken_before_ms, Relaxed);
         self.shared.readiness.set_replay(effects.replay);
 
         if status.leader != self.last_leader {

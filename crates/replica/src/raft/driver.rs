@@ -237,6 +237,8 @@ pub struct Effects {
     /// Since when this member has been continuously connected to its leader or, as leader, to a quorum. `None` if it is
     /// not.
     pub connected_since_ms: Option<u64>,
+    /// A call that began earlier waited while this member was cut off, and must not propose (`raft::isolation`).
+    pub calls_overtaken_before_ms: u64,
     /// This leader has started a leadership transfer because its disk is slow.
     pub too_slow: bool,
     /// There is more to do: call again at once, even without input.

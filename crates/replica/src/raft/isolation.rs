@@ -14,6 +14,9 @@
 //! - [`Isolation::may_resubmit_in`]: did this member *witness* the start of a term? It did if it won the election, or
 //!   was asked for its vote after the old leader had exited.
 //!
+//! A call can also wait before it has a proposal, for example for a linearizable view. Its handler then checks
+//! [`Isolation::calls_overtaken_before_ms`].
+//!
 //! `Mutant::EndedCallIsProposed` is a planted defect for tests, which disables both checks.
 
 use conclave_storage::{
@@ -35,6 +38,9 @@ pub(crate) struct Isolation {
     last_step_ms: u64,
     /// Proposals that have been delayed since before this time must fail.
     overtaken_before_ms: u64,
+    /// When this member, as the last leader, first heard from its successor.
+    deposed_ms: u64,
+    is_last_leader: bool,
     last_leader: Option<MemberId>,
     /// That leader has refused a connection since its last message.
     leader_has_exited: bool,
@@ -49,6 +55,8 @@ impl Isolation {
             contact_ms: None,
             last_step_ms: 0,
             overtaken_before_ms: 0,
+            deposed_ms: 0,
+            is_last_leader: false,
             last_leader: None,
             leader_has_exited: false,
             witnessed_term: Term(0),
@@ -66,6 +74,7 @@ impl Isolation {
 
         if status.leading {
             self.record_leader(now_ms, status.leader);
+            self.is_last_leader = true;
             self.witnessed_term = status.term;
         }
     }
@@ -82,6 +91,10 @@ impl Isolation {
                 // If this message ends a silence, the leader may have committed other writes meanwhile.
                 if self.is_out_of_contact(now_ms) {
                     self.overtaken_before_ms = now_ms - self.tolerance_ms;
+                }
+                if self.is_last_leader {
+                    self.is_last_leader = false;
+                    self.deposed_ms = now_ms;
                 }
                 self.record_leader(now_ms, Some(message.from));
             }
@@ -124,8 +137,47 @@ impl Isolation {
         delayed_since_ms < self.overtaken_before_ms && !mutants::is(Mutant::EndedCallIsProposed)
     }
 
+    /// Calls that began before the returned time must not propose anything.
+    pub(crate) fn calls_overtaken_before_ms(&self, now_ms: u64) -> u64 {
+        // A leader counts as in contact, so it learns of a partition only from its successor.
+        let cut_off_until_ms = if self.is_out_of_contact(now_ms) { now_ms } else { self.deposed_ms };
+        self.overtaken_before_ms.max(cut_off_until_ms.saturating_sub(self.tolerance_ms))
+    }
+
     /// Returns whether proposals that were lost with an earlier leader may go to the leader of `term`.
     pub(crate) fn may_resubmit_in(&self, term: Term) -> bool {
         self.witnessed_term == term || mutants::is(Mutant::EndedCallIsProposed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether a call that began at 1 s is overtaken at 1.7 s. The member was in contact until 1 s, and
+    /// receives `messages` at 1.7 s.
+    fn is_call_overtaken(leading: bool, messages: &[MessageKind]) -> bool {
+        let mut isolation = Isolation::new(1_000);
+        isolation.record_leader(1_000, None);
+        for now_ms in (0..1_700).step_by(100) {
+            isolation.step(now_ms, RaftStatus { leading, ..RaftStatus::default() });
+        }
+
+        for kind in messages {
+            let message = Message::new(*kind, MemberId(2), MemberId(1), Term(2));
+            isolation.record_message(1_700, &message, || (Term(0), LogIndex(0)));
+        }
+        1_000 < isolation.calls_overtaken_before_ms(1_700)
+    }
+
+    #[test]
+    fn a_partition_overtakes_a_call_but_an_election_does_not() {
+        use MessageKind::{Heartbeat, RequestVote};
+
+        assert!(is_call_overtaken(false, &[]), "still cut off");
+        assert!(is_call_overtaken(false, &[Heartbeat]), "a partition shorter than the election timeout");
+        assert!(is_call_overtaken(true, &[Heartbeat]), "a deposed leader");
+        assert!(!is_call_overtaken(true, &[]));
+        assert!(!is_call_overtaken(false, &[RequestVote, Heartbeat]));
     }
 }

@@ -1,9 +1,9 @@
 //! Keys, transactions and blocking queries.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Context, Result};
-use conclave_tests::{cluster::Cluster, consul_keys::KeyClient, drop_in::retry_until_ok, process::Kind};
+use conclave_tests::{cluster::Cluster, consul_keys::KeyClient, delay::delay, drop_in::retry_until_ok, process::Kind};
 use serde_json::{Value, json};
 
 use super::Member;
@@ -210,5 +210,31 @@ async fn a_registry_write_that_waited_on_a_cut_off_member_does_not_undo_a_later_
     let replies = [deregistration.receive()?, heartbeat.receive()?];
     let healthy = retry_until_ok(|| clients[leader].json("GET", "health/service/web?passing", ""))?;
     assert_eq!(healthy[0]["Service"]["ID"], "web", "{replies:?}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: waits for a member to lose its leader"]
+async fn a_write_that_waited_for_its_login_on_a_cut_off_member_does_not_replace_a_later_one() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    let clients =
+        (0..3).map(|n| Ok(KeyClient::plan(&mut cluster, n)?.with_token("root:pw"))).collect::<Result<Vec<_>>>()?;
+    cluster.start_members(&[0, 1, 2])?;
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    retry_until_ok(|| clients[follower].with_token("").put("key", "first"))?;
+    let admin = cluster.root(follower).await?.admin();
+    admin.add_user("root", Some("pw")).await?;
+    admin.grant_role("root", "root").await?;
+    admin.enable_auth().await?;
+
+    cluster.members[follower].proxy.faults.black_hole.store(true, SeqCst);
+    let mut abandoned = clients[follower].send("PUT", "kv/key", "old")?;
+    delay(Duration::from_secs(2), "the partition must outlast an election timeout").await;
+    retry_until_ok(|| clients[leader].put("key", "new"))?;
+    cluster.members[follower].proxy.faults.heal();
+
+    let reply = abandoned.receive()?;
+    assert_eq!(retry_until_ok(|| clients[leader].call("GET", "kv/key?raw", "")?.ok())?.body, "new", "{reply:?}");
     Ok(())
 }

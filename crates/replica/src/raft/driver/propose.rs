@@ -32,6 +32,9 @@ impl<Io: LogIo> Driver<Io> {
         let status = self.core.raft_status();
         let RaftStatus { term, leader, leading, sole, .. } = status;
         self.proposals.isolation.step(now_ms, status);
+        if !sole {
+            effects.calls_overtaken_before_ms = self.proposals.isolation.calls_overtaken_before_ms(now_ms);
+        }
         if leading {
             self.proposals.lead(term);
         }
