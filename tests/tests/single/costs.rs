@@ -14,11 +14,11 @@ use conclave_wire::etcdserverpb::{self as pb, compare, request_op::Request, watc
 use tokio_stream::StreamExt;
 
 /// Allocations and bytes of one call, with values of 1 KiB.
-const PUT: [u64; 2] = [53, 20_200];
-const UPDATE: [u64; 2] = [65, 23_700];
-const GET: [u64; 2] = [15, 7_250];
-const LIST_OF_500: [u64; 2] = [64, 1_327_000];
-const PUT_FOR_100_WATCHERS: [u64; 2] = [66, 153_700];
+const PUT: [u64; 2] = [52, 19_600];
+const UPDATE: [u64; 2] = [63, 22_900];
+const GET: [u64; 2] = [16, 7_400];
+const LIST_OF_500: [u64; 2] = [54, 64_000];
+const PUT_FOR_100_WATCHERS: [u64; 2] = [61, 30_200];
 
 /// Allowed relative deviation, since compiler and library versions differ slightly.
 const LEEWAY: f64 = 0.1;
