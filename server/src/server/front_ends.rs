@@ -71,8 +71,6 @@ fn registry_options(config: &Config) -> Result<Options, String> {
         .clone()
         .map(|path| tls::File { flag: "--health-checks-ca-file".to_owned(), path });
     let trust = ca_file.map(|file| tls::client_config(&tls::TlsFlags::default(), &tls::TrustPolicy::File(file), None));
-    let own_listeners =
-        [&config.listen_client, &config.listen_client_http, &config.listen_peer, &config.listen_metrics];
     Ok(Options {
         methods: config.registry.probe_methods.clone(),
         trust: trust.transpose()?,
@@ -83,15 +81,22 @@ fn registry_options(config: &Config) -> Result<Options, String> {
         max_watchers: config.registry.max_watchers,
         max_leases: config.limits.leases as u64,
         targets: config.health_checks.clone(),
-        own_ports: own_listeners
-            .into_iter()
-            .flatten()
-            .chain(urls(config))
-            .filter_map(Endpoint::network)
-            .chain(&config.front_ends.listen_dns)
-            .map(|url| url.port)
-            .collect(),
+        own_ports: own_ports(config),
     })
+}
+
+/// Returns the ports of all this member's listeners. The registry uses them to keep health checks, whose targets
+/// clients choose, from connecting to the cluster itself.
+fn own_ports(config: &Config) -> Vec<u16> {
+    let listeners = [
+        &config.listen_client,
+        &config.listen_client_http,
+        &config.listen_peer,
+        &config.listen_metrics,
+        &config.zookeeper.listen,
+    ];
+    let endpoints = listeners.into_iter().flatten().chain(urls(config));
+    endpoints.filter_map(Endpoint::network).chain(&config.front_ends.listen_dns).map(|url| url.port).collect()
 }
 
 /// The bound sockets of the front ends.
@@ -269,5 +274,28 @@ impl Threads<'_> {
             }
             accepting.join_all().await;
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Invocation, read};
+
+    #[test]
+    fn the_registry_knows_the_port_of_every_listener() {
+        let arguments = [
+            "--listen-zookeeper-urls=zk://127.0.0.1:2181",
+            "--listen-metrics-urls=http://127.0.0.1:2381",
+            "--listen-client-http-urls=http://127.0.0.1:2382",
+            "--listen-consul-urls=http://127.0.0.1:8500",
+            "--listen-xds-urls=http://127.0.0.1:8502",
+            "--listen-dns=127.0.0.1:8600",
+        ];
+        let Ok(Invocation::Serve(config)) = read(arguments.map(str::to_owned), []) else { panic!("invalid flags") };
+
+        let mut ports = registry_options(&config).expect("no CA file is read").own_ports;
+        ports.sort_unstable();
+        assert_eq!(ports, [2181, 2379, 2380, 2381, 2382, 8500, 8502, 8600]);
     }
 }
