@@ -117,6 +117,8 @@ pub(super) struct Feeds {
     /// A feed holds a permit from its start until it becomes a main feed or ends.
     catch_up_permits: Semaphore,
     watcher_count: Cell<usize>,
+    /// The highest revision that a member has reported to any feed.
+    cluster_revision: Cell<i64>,
     /// The number of upstream responses saved by coalescing.
     pub(super) shared_events: Cell<u64>,
 }
@@ -125,7 +127,15 @@ impl Feeds {
     pub(super) fn new(upstream: Rc<Upstream>, namespace: Namespace) -> Self {
         let main = RefCell::default();
         let catch_up_permits = Semaphore::new(MAX_CATCH_UP_FEEDS);
-        Self { upstream, namespace, main, catch_up_permits, watcher_count: Cell::new(0), shared_events: Cell::new(0) }
+        Self {
+            upstream,
+            namespace,
+            main,
+            catch_up_permits,
+            watcher_count: Cell::new(0),
+            cluster_revision: Cell::new(0),
+            shared_events: Cell::new(0),
+        }
     }
 
     /// Returns the number of watchers served by another watcher's feed.
@@ -167,6 +177,14 @@ impl Feeds {
         let stopped = Error::Stopped.into();
         let feeds: Vec<_> = self.main.borrow().values().cloned().collect();
         feeds.iter().flat_map(Feed::active_watchers).for_each(|watcher| watcher.stream.fail(&stopped));
+    }
+
+    /// Returns the revision up to which the watcher has been given its events, or 0 if that is not known yet.
+    pub(super) fn revision_reached(&self, watcher: &Watcher) -> i64 {
+        let feed_position = watcher.feed.borrow().upgrade().map_or(0, |feed| feed.next_revision.get());
+        let next_revision = watcher.next_revision.get().max(feed_position);
+        // The client chose the start revision, which may be negative or in the future.
+        next_revision.saturating_sub(1).clamp(0, self.cluster_revision.get())
     }
 
     /// Cancels a watcher.
@@ -323,9 +341,10 @@ impl Feeds {
     }
 
     /// Handles one of the three kinds of response: creation, progress or events.
-    fn deliver(&self, feed: &Rc<Feed>, mut response: pb::WatchResponse) {
+    pub(super) fn deliver(&self, feed: &Rc<Feed>, mut response: pb::WatchResponse) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         feed.member_revision.set(revision);
+        self.cluster_revision.set(self.cluster_revision.get().max(revision));
         if response.created {
             // A watch that starts now or in the future has no history to catch up on. One that starts in the past is
             // synced at its first progress notification.

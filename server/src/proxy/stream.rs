@@ -205,9 +205,9 @@ impl WatchBody {
             Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
                 let canceled = self.stream.watchers.borrow_mut().remove(&watch_id);
                 if let Some(watcher) = canceled {
+                    let revision = self.feeds.revision_reached(&watcher);
                     self.feeds.cancel_watcher(&watcher);
-                    let header =
-                        Some(pb::ResponseHeader { revision: watcher.next_revision.get() - 1, ..Default::default() });
+                    let header = Some(pb::ResponseHeader { revision, ..Default::default() });
                     self.stream
                         .queue_response(watch_id, &pb::WatchResponse { header, canceled: true, ..Default::default() });
                 }
@@ -348,7 +348,68 @@ impl Drop for WatchBody {
 mod tests {
     use std::task::Waker;
 
+    use conclave_wire::mvccpb::{Event, KeyValue};
+    use tokio::task::LocalSet;
+
     use super::*;
+    use crate::proxy::{Endpoints, Upstream, feeds::Feed};
+
+    /// The feeds have no member, and their tasks never run. A test passes a member's responses to `deliver` itself.
+    fn feeds_without_members() -> Rc<Feeds> {
+        let upstream = Upstream::new(Endpoints::new([], Duration::ZERO), None, None);
+        Rc::new(Feeds::new(Rc::new(upstream), Namespace::default()))
+    }
+
+    fn open_stream(feeds: &Rc<Feeds>) -> WatchBody {
+        let requests = Incoming::from(transport::Body::empty());
+        WatchBody::new(Rc::clone(feeds), Namespace::default(), CallerKey::default(), requests, None)
+    }
+
+    /// Creates the watcher with ID 1, and returns its feed.
+    fn watch_from(body: &mut WatchBody, start_revision: i64) -> Rc<Feed> {
+        body.create(pb::WatchCreateRequest { watch_id: 1, start_revision, ..Default::default() });
+        let watcher = Rc::clone(&body.stream.watchers.borrow()[&1]);
+        watcher.feed.borrow().upgrade().expect("a new watcher has a feed")
+    }
+
+    /// Cancels the watcher with ID 1, and returns the revision in the reply.
+    fn cancel(body: &mut WatchBody) -> i64 {
+        let request_union = Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }));
+        assert!(body.handle_request(pb::WatchRequest { request_union }.encode_to_vec().into()).is_ok());
+
+        let mut frames = Vec::new();
+        let _ = body.stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut frames);
+        let reply = pb::WatchResponse::decode(frames.last().expect("a reply").body.clone()).expect("a valid reply");
+        assert!(reply.canceled);
+        reply.header.expect("a header").revision
+    }
+
+    fn response_at(revision: i64) -> pb::WatchResponse {
+        pb::WatchResponse { header: Some(pb::ResponseHeader { revision, ..Default::default() }), ..Default::default() }
+    }
+
+    fn event_at(revision: i64) -> pb::WatchResponse {
+        let kv = Some(KeyValue { mod_revision: revision, ..Default::default() });
+        pb::WatchResponse { events: vec![Event { kv, ..Default::default() }], ..response_at(revision) }
+    }
+
+    #[test]
+    fn a_cancel_reply_has_the_revision_that_the_watcher_reached() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let feeds = feeds_without_members();
+        let mut body = open_stream(&feeds);
+
+        let feed = watch_from(&mut body, 0);
+        feeds.deliver(&feed, pb::WatchResponse { created: true, ..response_at(5) });
+        feeds.deliver(&feed, event_at(9));
+        assert_eq!(cancel(&mut body), 9);
+
+        for (start_revision, expected) in [(0, 0), (i64::MIN, 0), (3, 2), (100, 9)] {
+            watch_from(&mut body, start_revision);
+            assert_eq!(cancel(&mut body), expected, "from revision {start_revision}");
+        }
+    }
 
     #[tokio::test]
     async fn a_progress_request_ends_unanswered_while_a_watcher_is_paused() {
