@@ -15,7 +15,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
     rc::{Rc, Weak},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -103,8 +103,8 @@ pub(super) struct Feed {
 
 /// How an upstream watch ended.
 enum Ended {
-    /// The watchers have moved to another feed or ended.
-    Merged,
+    /// All watchers have moved to the main feed or were paused.
+    Unused,
     Canceled(pb::WatchResponse),
     /// The stream failed or closed, with its error if there was one.
     Broken(Option<Status>),
@@ -119,6 +119,10 @@ pub(super) struct Feeds {
     watcher_count: Cell<usize>,
     /// The highest revision that a member has reported to any feed.
     cluster_revision: Cell<i64>,
+    /// All open client streams, by their address in memory. A shutdown cannot find them through the feeds, because a
+    /// stream may have no watcher, or only watchers that are paused or still catching up.
+    streams: RefCell<HashMap<usize, Rc<Stream>>>,
+    is_stopped: Cell<bool>,
     /// The number of upstream responses saved by coalescing.
     pub(super) shared_events: Cell<u64>,
 }
@@ -134,6 +138,8 @@ impl Feeds {
             catch_up_permits,
             watcher_count: Cell::new(0),
             cluster_revision: Cell::new(0),
+            streams: RefCell::default(),
+            is_stopped: Cell::new(false),
             shared_events: Cell::new(0),
         }
     }
@@ -174,9 +180,23 @@ impl Feeds {
 
     /// Fails client streams on shutdown, so that clients move to another proxy.
     pub(super) fn stop(&self) {
-        let stopped = Error::Stopped.into();
-        let feeds: Vec<_> = self.main.borrow().values().cloned().collect();
-        feeds.iter().flat_map(Feed::active_watchers).for_each(|watcher| watcher.stream.fail(&stopped));
+        self.is_stopped.set(true);
+        for stream in self.streams.borrow().values() {
+            stream.fail(&Error::Stopped.into());
+        }
+    }
+
+    /// Registers a new client stream for [`Self::stop`], or fails it if the proxy is already stopping.
+    pub(super) fn add_stream(&self, stream: &Rc<Stream>) {
+        if self.is_stopped.get() {
+            stream.fail(&Error::Stopped.into());
+        } else {
+            self.streams.borrow_mut().insert(Rc::as_ptr(stream).addr(), Rc::clone(stream));
+        }
+    }
+
+    pub(super) fn remove_stream(&self, stream: &Rc<Stream>) {
+        self.streams.borrow_mut().remove(&Rc::as_ptr(stream).addr());
     }
 
     /// Returns the revision up to which the watcher has been given its events, or 0 if that is not known yet.
@@ -221,14 +241,16 @@ impl Feeds {
 
     /// Keeps the feed open on some member for as long as it has watchers. It uses the first one's credentials.
     async fn run(self: Rc<Self>, feed: Rc<Feed>) {
-        let mut backoff = *BACKOFF.start();
+        let mut backoff = Duration::ZERO;
         let mut permit = self.catch_up_permits.acquire().await.ok();
         while let Some(first) = feed.first_watcher() {
+            let started = Instant::now();
             // Boxed to keep tasks small while they wait for a permit.
             match Box::pin(self.watch_upstream(&feed, &first.caller, &mut permit)).await {
-                Ended::Merged => return,
+                Ended::Unused => return,
                 // The member may still count watchers that the proxy has just canceled.
                 Ended::Canceled(response) if response.cancel_reason == Error::RequestTooManyRequests.text() => {
+                    backoff = next_backoff(backoff, started.elapsed());
                     sleep(backoff).await;
                 }
                 Ended::Canceled(response) => self.handle_cancellation(&feed, &first, &response),
@@ -243,8 +265,8 @@ impl Feeds {
                     break;
                 }
                 Ended::Broken(_) => {
+                    backoff = next_backoff(backoff, started.elapsed());
                     sleep(backoff).await;
-                    backoff = (backoff * 2).min(*BACKOFF.end());
                 }
             }
         }
@@ -334,8 +356,10 @@ impl Feeds {
                 return Ended::Canceled(response);
             }
             self.deliver(feed, response);
-            if self.try_merge(feed) {
-                return Ended::Merged;
+            // Delivery may have paused the last watcher. That aborts this task, but only once it has to wait, so it
+            // would first go on to handle all the responses that have already arrived.
+            if feed.active_count.get() == 0 || self.try_merge(feed) {
+                return Ended::Unused;
             }
         }
     }
@@ -383,7 +407,7 @@ impl Feeds {
         let first = response.events.first().map_or(0, revision);
         let shared_body = Bytes::from(response.encode_to_vec());
         let watchers = feed.active_watchers();
-        self.shared_events.set(self.shared_events.get() + watchers.len() as u64 - 1);
+        self.shared_events.set(self.shared_events.get() + watchers.len().saturating_sub(1) as u64);
         let served_before = feed.active_count.get();
 
         for watcher in watchers {
@@ -446,6 +470,15 @@ impl Feeds {
     }
 }
 
+/// Returns how long a feed waits after a failed attempt.
+///
+/// The wait doubles while attempts fail quickly. It starts over after an attempt that outlasted the longest wait, so
+/// that an outage long ago does not slow the feed's next move to another member.
+fn next_backoff(previous: Duration, attempt_lasted: Duration) -> Duration {
+    let (shortest, longest) = BACKOFF.into_inner();
+    if attempt_lasted > longest { shortest } else { (previous * 2).clamp(shortest, longest) }
+}
+
 /// Returns whether the error concerns the caller, so that any member would return it.
 fn is_caller_error(status: &Status) -> bool {
     matches!(status.code, Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument)
@@ -489,5 +522,20 @@ impl Feed {
         let _ = progress.changed().await;
         let (_, revision) = *progress.borrow();
         revision
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_grows_and_starts_over_after_a_lasting_watch() {
+        let mut backoff = Duration::ZERO;
+        for expected_ms in [50, 100, 200, 400, 800, 1_000, 1_000] {
+            backoff = next_backoff(backoff, Duration::ZERO);
+            assert_eq!(backoff, Duration::from_millis(expected_ms));
+        }
+        assert_eq!(next_backoff(backoff, Duration::from_secs(30)), Duration::from_millis(50));
     }
 }

@@ -185,6 +185,7 @@ impl WatchBody {
         encoding: Option<String>,
     ) -> Self {
         let stream = Rc::new(Stream::new());
+        feeds.add_stream(&stream);
         let messages = Messages::new(body, MAX_BYTES, encoding, Shape::BidiStream);
         Self {
             feeds,
@@ -338,6 +339,7 @@ impl http_body::Body for WatchBody {
 
 impl Drop for WatchBody {
     fn drop(&mut self) {
+        self.feeds.remove_stream(&self.stream);
         // The stream and its watchers refer to each other, so both lists must be emptied to free them.
         self.stream.paused.take();
         self.stream.watchers.take().values().for_each(|watcher| self.feeds.cancel_watcher(watcher));
@@ -409,6 +411,36 @@ mod tests {
             watch_from(&mut body, start_revision);
             assert_eq!(cancel(&mut body), expected, "from revision {start_revision}");
         }
+    }
+
+    #[test]
+    fn a_shutdown_ends_streams_that_have_no_main_feed() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let feeds = feeds_without_members();
+        let without_watchers = open_stream(&feeds);
+        let mut catching_up = open_stream(&feeds);
+        watch_from(&mut catching_up, 1);
+
+        feeds.stop();
+        let opened_late = open_stream(&feeds);
+        for mut body in [without_watchers, catching_up, opened_late] {
+            let polled = http_body::Body::poll_frame(Pin::new(&mut body), &mut Context::from_waker(Waker::noop()));
+            assert!(matches!(polled, Poll::Ready(Some(Ok(frame))) if frame.is_trailers()));
+        }
+    }
+
+    #[test]
+    fn a_feed_without_watchers_ignores_events() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let feeds = feeds_without_members();
+        let mut body = open_stream(&feeds);
+        let feed = watch_from(&mut body, 1);
+        cancel(&mut body);
+
+        feeds.deliver(&feed, event_at(2));
+        assert_eq!(feeds.shared_events.get(), 0);
     }
 
     #[tokio::test]
