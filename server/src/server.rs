@@ -23,7 +23,7 @@
 //! # The path of a connection
 //!
 //! [`listen`] accepts it on the main thread and passes it to the least loaded [`worker`]. [`connection`] detects its
-//! protocol and serves it with that worker's services.
+//! protocol, [`http1`] or [`http2`] reads its requests, and [`routing`] passes them to that worker's services.
 //!
 //! The services themselves are in `api` and `http`; `node` runs its own threads.
 
@@ -38,14 +38,19 @@ mod dns;
 mod forced;
 mod front_ends;
 mod http1;
+mod http2;
 mod listen;
 mod logging;
 mod members;
 mod notify;
+mod parking;
 mod pings;
 mod proxied;
 mod recovering;
+mod resumed;
+mod routing;
 mod services;
+mod shutdown;
 mod socket;
 mod staleness;
 mod start_log;

@@ -1,191 +1,109 @@
-//! An HTTP/1 connection that frees hyper's buffers while a blocking query of the Consul API waits.
+//! Runs an HTTP/1 connection. `connection` calls [`serve`] if the first bytes are not the HTTP/2 preface.
 //!
-//! The buffers take 16 KiB, several times the query's own memory, and each query needs a connection. So the connection is *parked*:
-//! hyper is dropped, and only the handler and the socket remain. Once the response is ready, a new hyper connection reads a stand-in
-//! for the request, and sends that response.
-//!
-//! A *blocking query* is a GET with `?index=`, which waits until its result changes.
+//! A [`parking::Connection`], which wraps hyper, answers the requests. The last request may upgrade the connection to a
+//! WebSocket. The JSON gateway then speaks that protocol in a task of its own, at the far end of an in-memory pipe, and
+//! this module copies bytes between the socket and the pipe.
 
 use std::{
-    cell::RefCell,
-    convert::Infallible,
-    future::{poll_fn, ready},
     io,
-    pin::Pin,
-    rc::Rc,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
-use futures::{FutureExt, future::Map};
-use http::{Method, Request, Response, Version, header};
-use http_body::Body as _;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use http::Request;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream};
 
 use super::{
     coalesce::BufferedConnection,
-    connection::{Ended, Handler, PendingResponse, Resumed, Settings},
+    connection::{Ended, Handler, Settings},
+    parking,
+    resumed::Resumed,
+    shutdown::{ShutdownSignal, poll_until_closed},
 };
-use crate::transport::{Body, Incoming};
+use crate::{
+    gateway::{self, Upgrade},
+    transport::Incoming,
+};
 
-const STAND_IN: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
-/// The stand-in during a shutdown. It makes hyper close the connection after the response.
-const LAST_STAND_IN: &[u8] = b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n";
+/// Serves HTTP/1 requests. Then closes the connection, unless the last request upgraded it to a WebSocket.
+pub(super) async fn serve<S>(
+    stream: Resumed<S>,
+    handler: Handler<'_>,
+    settings: &Settings,
+    shutdown: ShutdownSignal,
+) -> Ended
+where
+    S: AsyncRead + AsyncWrite + Unpin + 'static,
+{
+    // If the gateway accepts a WebSocket, it leaves the pipe to its WebSocket task here.
+    let upgrade = Upgrade::default();
+    let respond = |mut request: Request<Incoming>| {
+        if gateway::is_path(request.uri().path()) {
+            request.extensions_mut().insert(upgrade.clone());
+        }
+        handler(request)
+    };
+    let stream = BufferedConnection::new(stream);
+    let mut connection = parking::Connection::new(stream.clone(), &respond, settings);
 
-/// Whether the request is a blocking query whose response is framed like that of [`STAND_IN`].
-fn may_park(request: &Request<hyper::body::Incoming>) -> bool {
-    request.uri().query().is_some_and(|query| query.contains("index="))
-        && request.uri().path().starts_with("/v1/")
-        && request.method() == Method::GET
-        && request.version() == Version::HTTP_11
-        && request.body().is_end_stream()
-        && request
-            .headers()
-            .get_all(header::CONNECTION)
-            .iter()
-            .all(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"))
-}
-
-/// The handler of the current blocking query, which outlives hyper.
-#[derive(Clone, Default)]
-struct Query(Rc<RefCell<Option<PendingResponse>>>);
-
-impl Query {
-    fn is_pending(&self) -> bool {
-        self.0.borrow().is_some()
-    }
-
-    fn start(&self, handler: PendingResponse) {
-        *self.0.borrow_mut() = Some(handler);
-    }
-
-    fn poll_response(&self, cx: &mut Context<'_>) -> Poll<Response<Body>> {
-        let mut handler = self.0.borrow_mut();
-        let response = ready!(handler.as_mut().expect("a query is polled only while it is pending").poll_unpin(cx));
-        *handler = None;
-        Poll::Ready(response)
-    }
-}
-
-#[derive(Clone)]
-struct Responder<'a> {
-    call: Handler<'a>,
-    query: Query,
-}
-
-type IntoResult = fn(Response<Body>) -> Result<Response<Body>, Infallible>;
-
-impl hyper::service::Service<Request<hyper::body::Incoming>> for Responder<'_> {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Map<PendingResponse, IntoResult>;
-
-    fn call(&self, request: Request<hyper::body::Incoming>) -> Self::Future {
-        // hyper handles one request at a time, so one that arrives during a query is its stand-in.
-        if !self.query.is_pending() {
-            let is_query = may_park(&request);
-            let handler = (self.call)(request.map(Incoming::Hyper));
-            if !is_query {
-                return handler.map(Ok as IntoResult);
+    // `serve_then_close` is polled many times, and keeps its state in these three variables.
+    let mut stream_to_close = stream.clone();
+    // Set after the last request. Closing the stream may take further polls, which must not poll hyper again.
+    let mut requests_done = false;
+    // The pipe from `upgrade`, if the last request left one. The stream then stays open for the relay.
+    let mut upgraded = None;
+    let serve_then_close =
+        |connection: &mut parking::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
+            if !requests_done {
+                ready!(connection.poll_requests(cx))?;
+                requests_done = true;
+                upgraded = upgrade.take();
             }
-            self.query.start(handler);
-        }
-        let query = self.query.clone();
-        poll_fn(move |cx| query.poll_response(cx)).boxed_local().map(Ok as IntoResult)
-    }
-}
-
-type Hyper<'a, S> = http1::Connection<TokioIo<Resumed<BufferedConnection<S>>>, Responder<'a>>;
-
-pub(super) struct Connection<'a, S> {
-    stream: BufferedConnection<S>,
-    responder: Responder<'a>,
-    settings: &'a Settings,
-    /// `None` while parked.
-    hyper: Option<Box<Hyper<'a, S>>>,
-    /// The input that follows the parked request.
-    unread: Vec<u8>,
-    is_closing: bool,
-}
-
-impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
-    pub(super) fn new(stream: BufferedConnection<S>, call: Handler<'a>, settings: &'a Settings) -> Self {
-        let responder = Responder { call, query: Query::default() };
-        let mut connection = Self { stream, responder, settings, hyper: None, unread: Vec::new(), is_closing: false };
-        connection.start_hyper(Bytes::new());
-        connection
-    }
-
-    /// Serves requests until the last one is answered. Leaves the stream open.
-    pub(super) fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        if self.hyper.is_none() {
-            // The connection is parked, so poll the query without hyper.
-            self.stream.release_buffer();
-            self.check_client(cx)?;
-            let response = ready!(self.responder.query.poll_response(cx));
-
-            // Store the response as a finished query, which hyper picks up when it handles the stand-in.
-            self.responder.query.start(Box::pin(ready(response)));
-            let stand_in = if self.is_closing { LAST_STAND_IN } else { STAND_IN };
-            let unread = std::mem::take(&mut self.unread);
-            self.start_hyper([stand_in, &unread[..]].concat().into());
-        }
-
-        if let Some(hyper) = &mut self.hyper
-            && hyper.poll_without_shutdown(cx)?.is_ready()
-        {
-            return Poll::Ready(Ok(()));
-        }
-
-        // Park if a query is waiting, but not before hyper flushes: it may hold a part of the previous response.
-        if self.responder.query.is_pending() && self.stream.is_flushed() {
-            self.unread = self.stop_hyper();
-            // hyper may have yielded before it polled the handler or the socket.
-            cx.waker().wake_by_ref();
-        }
-        Poll::Pending
-    }
-
-    /// Ends the connection after the current request.
-    pub(super) fn finish(&mut self) {
-        self.is_closing = true;
-        if let Some(hyper) = &mut self.hyper {
-            Pin::new(&mut **hyper).graceful_shutdown();
-        }
-    }
-
-    /// Creates a hyper connection that reads `first` before it reads the socket.
-    fn start_hyper(&mut self, first: Bytes) {
-        let max_bytes = usize::try_from(self.settings.header_bytes).expect("usize has 32 bits at least");
-        let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(self.settings.header_timeout);
-        builder.max_buf_size(max_bytes).title_case_headers(true);
-        let stream = TokioIo::new(Resumed { first, stream: self.stream.clone() });
-        self.hyper = Some(Box::new(builder.serve_connection(stream, self.responder.clone())));
-    }
-
-    /// Returns the input that was read but not parsed.
-    pub(super) fn stop_hyper(&mut self) -> Vec<u8> {
-        let Some(hyper) = self.hyper.take() else { return Vec::new() };
-        let parts = hyper.into_parts();
-        [&parts.read_buf[..], &parts.io.inner().first[..]].concat()
-    }
-
-    /// Fails if the client has closed the connection. Like hyper, it stops reading once a further request has begun.
-    fn check_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let mut byte = [0];
-        let mut input = ReadBuf::new(&mut byte);
-        if !self.unread.is_empty() {
-            return Ok(());
-        }
-        if Pin::new(&mut self.stream).poll_read(cx, &mut input)?.is_ready() {
-            if input.filled().is_empty() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+            if upgraded.is_some() {
+                Poll::Ready(Ok(()))
+            } else {
+                Pin::new(&mut stream_to_close).poll_shutdown(cx).map_err(Into::into)
             }
-            self.unread = input.filled().to_vec();
-        }
-        Ok(())
+        };
+    poll_until_closed(&mut connection, serve_then_close, parking::Connection::finish, &stream, shutdown.clone())
+        .await?;
+
+    if let Some(upgraded) = upgraded {
+        // `stop_hyper` returns the bytes that were read beyond the last request. They belong to the WebSocket.
+        Box::pin(relay(&stream, &connection.stop_hyper(), upgraded, shutdown)).await?;
     }
+    Ok(())
+}
+
+/// Copies bytes both ways between the client and `upgraded`, the pipe to the gateway's WebSocket task, until that task
+/// closes it. `first` holds bytes that were already read from the client.
+async fn relay<S>(
+    stream: &BufferedConnection<S>,
+    first: &[u8],
+    upgraded: DuplexStream,
+    shutdown: ShutdownSignal,
+) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let (mut responses, mut requests) = tokio::io::split(upgraded);
+    let mut reader = stream.clone();
+    let mut writer = stream.clone();
+    // This direction never completes, so only the end of the output ends the relay.
+    let inward = async {
+        // Ignore errors: the WebSocket task's output must still be sent after it stops reading.
+        let _ = requests.write_all(first).await;
+        let _ = tokio::io::copy(&mut reader, &mut requests).await;
+        let _ = requests.shutdown().await;
+        std::future::pending().await
+    };
+    let outward = async {
+        tokio::io::copy(&mut responses, &mut writer).await?;
+        writer.shutdown().await
+    };
+
+    let mut both = pin!(async {
+        tokio::select! { ended = outward => ended, ended = inward => ended }
+    });
+    poll_until_closed(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, shutdown).await
 }

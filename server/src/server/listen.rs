@@ -7,7 +7,8 @@ use conclave_state::memory::{Backlog, Budget};
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
-    connection::{Settings, ShutdownSignal, Wire},
+    connection::{Settings, Wire},
+    shutdown::ShutdownSignal,
     socket::Schemes,
     worker::{SHUTDOWN_TIMEOUT, Workers},
 };

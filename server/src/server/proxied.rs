@@ -18,10 +18,12 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     MainRuntime,
-    connection::{Settings, for_grpc},
+    connection::Settings,
     descriptors,
     listen::{Port, serve_on_this_thread},
-    logging, notify, socket,
+    logging, notify,
+    routing::for_grpc,
+    socket,
 };
 use crate::{
     config::{LogConfig, LogOutput},

@@ -30,7 +30,7 @@ use conclave_storage::{
     types::{ClusterId, MemberId},
 };
 
-use super::{connection::Service, front_ends, logging, thread_failed, worker::MakeService, zookeeper};
+use super::{front_ends, logging, routing::Service, thread_failed, worker::MakeService, zookeeper};
 use crate::{
     config::{self, AuditConfig, Config, RaftLogConfig},
     console::{Console, ConsoleSettings},

@@ -17,8 +17,9 @@ use tokio::{
 
 use super::{
     Bound,
-    connection::{Settings, for_grpc},
+    connection::Settings,
     listen::{Port, non_client_limits, serve_on_this_thread},
+    routing::for_grpc,
     socket::Schemes,
     thread_failed,
     tls_setup::TlsSetup,

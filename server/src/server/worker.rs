@@ -20,7 +20,11 @@ use tokio::{
     task::{JoinSet, LocalSet},
 };
 
-use super::connection::{Ended, Service, Settings, ShutdownSignal, Wire};
+use super::{
+    connection::{Ended, Settings, Wire},
+    routing::Service,
+    shutdown::ShutdownSignal,
+};
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;

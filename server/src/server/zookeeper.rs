@@ -18,7 +18,8 @@ use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
 
 use self::admission::ZooKeeperAdmission;
 use super::{
-    connection::{Ended, Settings, ShutdownSignal, Wire},
+    connection::{Ended, Settings, Wire},
+    shutdown::ShutdownSignal,
     worker::{MakeService, Protocol},
 };
 use crate::{

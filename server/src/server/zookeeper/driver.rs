@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::Service;
-use crate::server::connection::ShutdownSignal;
+use crate::server::shutdown::ShutdownSignal;
 
 const READ_BYTES: usize = 32 << 10;
 /// How long a client may take to receive the last replies.

@@ -1,0 +1,88 @@
+//! Closes a connection gracefully when the member stops or moves its clients to other members.
+//!
+//! Each served connection has a [`ShutdownSignal`]. Those that hyper serves also run in [`poll_until_closed`], which
+//! acts on the signal.
+
+use std::{
+    future::poll_fn,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::watch::Receiver,
+    task::JoinSet,
+};
+
+use super::coalesce::BufferedConnection;
+
+/// How long a client may take to close its end after a graceful shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Signals that close connections gracefully.
+#[derive(Clone)]
+pub(super) struct ShutdownSignal {
+    pub(super) stopping: Receiver<bool>,
+    /// Set while an operator *drains* the member, which moves its clients to other members. Only connections from
+    /// before the drain are closed, so that the operator can still connect to cancel it.
+    pub(super) draining: Receiver<bool>,
+}
+
+impl ShutdownSignal {
+    /// For connections that are never drained.
+    pub(super) fn only(stopping: Receiver<bool>) -> Self {
+        Self { draining: stopping.clone(), stopping }
+    }
+
+    /// Waits in a separate task, because polling a watch channel takes a lock shared by all connections, and a
+    /// connection is polled for every call.
+    pub(super) async fn wait_in_task(self) {
+        let mut background = JoinSet::new();
+        background.spawn_local(self.begins());
+        background.join_next().await;
+    }
+
+    /// Completes when the member stops, or when a new drain begins.
+    ///
+    /// A drain that is already in progress does not count, so this waits for `draining` to change and then be true.
+    pub(super) async fn begins(mut self) {
+        self.draining.mark_unchanged();
+        // A dropped sender means that the member has stopped.
+        tokio::select! {
+            biased;
+            _ = self.stopping.wait_for(|stopping| *stopping) => {}
+            () = async { while self.draining.changed().await.is_ok() && !*self.draining.borrow_and_update() {} } => {}
+        }
+    }
+}
+
+/// Polls a connection until it closes. On shutdown, it finishes active calls and accepts no new ones.
+///
+/// `advance` polls the connection, and `finish` starts its graceful shutdown. Buffered output is sent after each poll.
+///
+/// After a shutdown, remaining input is discarded, because closing a socket with unread bytes resets the connection
+/// (RFC 1122, 4.2.2.13) and the client could lose responses in flight.
+pub(super) async fn poll_until_closed<C, T, S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut C,
+    mut advance: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
+    finish: impl FnOnce(&mut C),
+    stream: &BufferedConnection<S>,
+    shutdown: ShutdownSignal,
+) -> T {
+    let mut advance_and_send = |connection: &mut C, cx: &mut Context<'_>| {
+        let outcome = advance(connection, cx);
+        stream.send(cx);
+        outcome
+    };
+    tokio::select! {
+        biased;
+        outcome = poll_fn(|cx| advance_and_send(connection, cx)) => return outcome,
+        () = shutdown.wait_in_task() => {}
+    }
+
+    finish(connection);
+    let outcome = poll_fn(|cx| advance_and_send(connection, cx)).await;
+    _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;
+    outcome
+}
