@@ -3,4 +3,5 @@
 pub mod census;
 pub mod conversion;
 pub mod inspect;
+mod owner;
 pub mod restore;

@@ -11,6 +11,7 @@ use conclave_state::etcd_file::Wal;
 use conclave_storage::fs::RealIo;
 
 use super::{ConversionError, EtcdPaths, Phase, io_error};
+use crate::owner::OwnerGuard;
 
 /// The first records of a WAL segment, which name its member, fit in this.
 const WAL_HEADER_BYTES: u64 = 4096;
@@ -37,6 +38,7 @@ impl EtcdPaths {
         self.check_wal_owner()?;
 
         let _lock = self.database().exists().then(|| self.lock_database()).transpose()?;
+        let _owner = OwnerGuard::if_needed(dir);
         etcd::move_log_out_of_member(dir).map_err(|error| match error {
             DataDirError::Locked(_) => ConversionError::LogInMember,
             other => other.into(),

@@ -9,6 +9,7 @@ use conclave_storage::{
 };
 
 use super::{State, StoppedMember};
+use crate::owner::OwnerGuard;
 
 /// Why an entry was not skipped. The data directory is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +52,8 @@ impl StoppedMember {
         if log.entries.term(index) != Some(term) {
             return Err(SkipError::NotFound(index, term));
         }
+
+        let _owner = OwnerGuard::if_needed(self.dir.path());
         Ok(log::mark_skipped(&RealIo::new(&self.dir.log_dir()), index, term)?)
     }
 }

@@ -29,7 +29,7 @@ use conclave_storage::{
 };
 
 use super::{BadFile, BadIncrement, Increments, SnapshotSummary, Source};
-use crate::census::Census;
+use crate::{census::Census, owner::OwnerGuard};
 
 /// Restore options.
 #[derive(Clone, Debug, Default)]
@@ -142,6 +142,7 @@ impl Restore {
         source: Source,
         progress: &mut dyn FnMut(Stage, u64, u64),
     ) -> Result<Restored, RestoreFailed> {
+        let _owner = OwnerGuard::if_needed(&self.data_dir);
         let incarnation = rand::random();
         match self.fill(&building, source, incarnation, progress) {
             Ok(created) => {

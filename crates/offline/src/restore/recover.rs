@@ -36,6 +36,7 @@ use conclave_storage::{
 };
 
 use super::data_dir::{RestoreFailed, create_log, unix_seconds_now};
+use crate::owner::OwnerGuard;
 
 /// Log bytes read and applied per batch.
 const BATCH_BYTES: u64 = 4 << 20;
@@ -71,6 +72,8 @@ pub struct Recovery {
     old: Identity,
     /// [`Recovery::check_peers`] has passed.
     peers_checked: bool,
+    /// Must be the last field, so that it is dropped after the store is closed.
+    _owner: Option<OwnerGuard>,
 }
 
 enum Progress {
@@ -98,6 +101,7 @@ impl Recovery {
     /// Fails if the directory is in use, holds no member, or would be rejected at start-up.
     pub fn open(path: &Path) -> Result<Self, RecoverFailed> {
         let (dir, successor) = DataDir::open_to_recover(path)?;
+        let owner = OwnerGuard::if_needed(path);
         let old = dir.identity().clone();
         // An interrupted attempt has completed the new log, or has even written the new identity.
         if let Some(successor) = successor
@@ -108,6 +112,7 @@ impl Recovery {
                 members: Vec::new(),
                 old,
                 peers_checked: true,
+                _owner: owner,
             });
         }
         if !old.initialised && old.origin.is_none() {
@@ -132,7 +137,7 @@ impl Recovery {
             None => Progress::NotStarted(offline),
             Some(successor) => Progress::Interrupted(offline, successor),
         };
-        Ok(Self { progress, members, old, peers_checked: successor.is_some() })
+        Ok(Self { progress, members, old, peers_checked: successor.is_some(), _owner: owner })
     }
 
     /// Returns the member's old identity.
