@@ -1,15 +1,19 @@
-//! Detects that a version without [`Family::Heads`] has written to the store, which leaves that index outdated.
+//! Detects that an older release has written to the store, which leaves the index [`Family::Heads`] outdated.
 //!
-//! The index lives in RocksDB's default column family, which every version opens and older ones ignore. While it has
-//! entries, each batch copies the applied position into it as a *stamp*. An older version advances the position without
-//! the stamp, and the index is then discarded when the store is opened.
+//! That index holds copies of the current records without their long values. It lives in RocksDB's default column
+//! family, which older releases open but never update. After a downgrade and a new upgrade, it could thus list deleted
+//! keys.
+//!
+//! While the index is in use, each batch that writes the applied position also copies it into the index, as a *stamp*.
+//! An older release advances the position and leaves the stamp as it was. When the store is opened, [`is_current`]
+//! compares the two, and [`discard`] deletes the index if they differ.
 
 use conclave_storage::engine::{Family, Key, MetaKey};
 use rocksdb::WriteOptions;
 
 use crate::families::Families;
 
-/// No user key is empty.
+/// The stamp's key. The index's other keys are user keys, which are never empty.
 pub(crate) const STAMP_KEY: &[u8] = b"";
 
 /// Returns whether the index is in use and agrees with the rest of the store.
@@ -17,7 +21,8 @@ pub(crate) fn is_current(families: &Families) -> Result<bool, rocksdb::Error> {
     let get = |family, key: &[u8]| families.db().get_cf(families.get_or_create(family), key);
     let Some(stamp) = get(Family::Heads, STAMP_KEY)? else { return Ok(false) };
     let applied = get(Family::Meta, &Key::Meta(MetaKey::Applied).encode())?;
-    // The first batches of a large entry change keys without advancing the position.
+    // The first batches of a large entry change keys without advancing the position. If an entry is partly
+    // applied, an older release may therefore have changed keys although the stamp still matches.
     let is_within_entry = get(Family::Meta, &Key::Meta(MetaKey::Resume).encode())?.is_some();
     Ok(applied == Some(stamp) && !is_within_entry)
 }

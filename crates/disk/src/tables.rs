@@ -1,5 +1,9 @@
 //! Writes the sorted tables of a replacement store on a separate thread, so that the caller can receive or read more
 //! records meanwhile.
+//!
+//! A *replacement store* is built from a snapshot, whose records arrive in key order. They are written directly to
+//! *tables*, RocksDB's SST files. `Stores` passes each record to [`TableWriter::add`], and then has an empty database
+//! ingest the files that [`TableWriter::finish`] returns.
 
 use std::{
     fs::File,
@@ -42,8 +46,9 @@ type Outcome = Result<TableFiles, OpenError>;
 pub(crate) struct TableWriter {
     batch: Vec<Record>,
     batch_bytes: usize,
-    /// `None` once the thread has ended.
+    /// The queue to the thread, and its handle. `None` once the thread has ended.
     running: Option<(SyncSender<Vec<Record>>, JoinHandle<Outcome>)>,
+    /// The thread's result, once it has ended.
     outcome: Option<Outcome>,
 }
 
@@ -54,6 +59,7 @@ impl TableWriter {
         let path = dir.to_owned();
         let options = options.clone();
         let cache = cache.clone();
+
         let write = move || {
             with_path(&path, std::fs::create_dir_all(&path))?;
             let mut tables = Tables { dir: path, options, cache, open: None, files: TableFiles(Vec::new()) };
@@ -63,7 +69,9 @@ impl TableWriter {
         };
         let stop_unless_full = |error| if matches!(error, OpenError::Full(_)) { error } else { error.stop() };
         let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || write().map_err(stop_unless_full));
-        Ok(Self { batch: Vec::new(), batch_bytes: 0, running: Some((queue, with_path(dir, thread)?)), outcome: None })
+        let thread = with_path(dir, thread)?;
+
+        Ok(Self { batch: Vec::new(), batch_bytes: 0, running: Some((queue, thread)), outcome: None })
     }
 
     /// Adds an entry. Keys must ascend within a family, and families must not interleave.

@@ -13,11 +13,14 @@ const MAX_ATTEMPTS: usize = 4;
 /// In the order of [`Family::STORED`].
 pub(crate) type PerFamily<T> = [T; Family::STORED.len()];
 
-/// Bounds the data in each family's memtables. RocksDB reports only their allocated memory, which for a single small
-/// entry is a whole block and perhaps a filter.
+/// Counts the bytes written to each column family since the last explicit flush.
 ///
-/// RocksDB's own flushes go unnoticed here. With one bound for all families, the flushed bytes of a busy family would
-/// therefore let the unused memory of all others count as data.
+/// RocksDB reports only the memory that memtables have allocated, which for a single small entry is a whole block and
+/// perhaps a filter. The count here can be too high as well, because it misses the flushes that RocksDB starts itself.
+/// Both are upper bounds on the unflushed data, so [`Usage::measure`] takes the lower one.
+///
+/// It does so for each family separately. A single count would be large as soon as one family is busy, and the nearly
+/// empty blocks of all other families would then count as data.
 #[derive(Default)]
 pub(crate) struct Unflushed {
     written: PerFamily<AtomicU64>,
@@ -82,7 +85,8 @@ impl Usage {
     /// Estimates the size with each version counted once ([`conclave_storage::engine::Engine::logical_bytes`]).
     ///
     /// Large values and znodes are stored once, and count in full. Small values are stored up to twice, so the other
-    /// families count half, but their files at least as much as the current values alone.
+    /// families count half. After history is dropped, though, a small value may remain only in `cur`, the family of
+    /// current values. The estimate for the files is therefore never below the size of `cur`.
     pub(crate) fn logical_bytes(&self) -> u64 {
         let files_once = stored_once(&self.files);
         let small_values = self.files[Family::Cur as usize].max((self.file_bytes() - files_once) / 2);

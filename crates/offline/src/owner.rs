@@ -1,14 +1,14 @@
 //! Gives the files that root creates in a data directory to the directory's owner.
 //!
-//! A member usually runs as a service user, while an administrator runs `conclavectl` as root. The member could not open
-//! the files that root created, and so could not start. Each procedure that leaves files for a member therefore holds an
-//! [`OwnerGuard`], which changes their owner when the procedure ends, whether it succeeded or failed.
+//! A member usually runs as a service user, while an administrator runs `conclavectl` as root. The member could not
+//! open the files that root created, and so could not start. Each procedure that leaves files for a member therefore
+//! holds an [`OwnerGuard`], which changes their owner when the procedure ends, whether it succeeded or failed.
 //!
 //! # Invariants
 //!
-//! - *No file outside the directory changes its owner.* Symbolic links in the directory are not followed, and files with
-//!   a second hard link are skipped. Each file is opened relative to its open parent, and is then examined and changed
-//!   through that descriptor, so replacing it with a link in between has no effect.
+//! - *No file outside the directory changes its owner.* Symbolic links in the directory are not followed, and files
+//!   with a second hard link are skipped. Each file is opened relative to its open parent, and is then examined and
+//!   changed through that descriptor, so replacing it with a link in between has no effect.
 //! - *Unrelated files keep their owner*, such as `lost+found` or a backup that root stored next to the member's files.
 
 use std::{

@@ -1,4 +1,13 @@
 //! Deletes etcd's files from a converted member, which may be running.
+//!
+//! A member that was *converted* from etcd keeps etcd's files next to its own, so that it can return to etcd.
+//! `conclavectl conversion cleanup` ends that possibility and frees the space:
+//!
+//! 1. Check that this member has seen the conversion commit, and that etcd has not run here since (`Phase::Forked`).
+//! 2. Move Conclave's Raft log out of etcd's `member` directory, if it is there.
+//! 3. Make sure that etcd is *blocked*: a file in the directory makes etcd refuse to start. With its data gone, etcd
+//!    could otherwise start as an empty member.
+//! 4. Delete etcd's database, and then its WAL and snapshots.
 
 use std::{
     fs::{self, File},

@@ -1,4 +1,12 @@
 //! Returns a stopped member's directory to etcd.
+//!
+//! A *conversion* creates Conclave's files next to etcd's, and *blocks* etcd with a file that makes it refuse to start.
+//! etcd's own files stay unchanged, so they lack every write made since. `conclavectl conversion abandon` and
+//! `rollback` call [`EtcdPaths::return_to_etcd`], which counts those writes, deletes Conclave's files and unblocks
+//! etcd.
+//!
+//! During a conversion, the members vote for one of them to convert its data. The others receive that data as a
+//! snapshot. The elected member records the data's cluster, index and revision in its identity file, as its *origin*.
 
 use std::{fmt, fs::File, path::Path};
 
@@ -38,7 +46,7 @@ impl fmt::Display for Discarded {
 }
 
 impl EtcdPaths {
-    /// Deletes Conclave's files and this member's vote, and lets etcd start again.
+    /// Deletes Conclave's files and this member's vote in the conversion, and lets etcd start again.
     ///
     /// # Errors
     /// If the member runs or etcd's files are unusable. Without `discard_writes`, also if writes may be lost.
@@ -85,8 +93,8 @@ impl EtcdPaths {
             Err(_) => return Ok(true),
         };
 
-        // One member is elected to convert its data, and only it has its own cluster as its origin. Its log was created
-        // after the converted index, and those of the others at 0.
+        // Find the index at which the log was created. The elected member's log starts after the converted data. That
+        // member is recognized by an origin that names its own cluster. The other members' logs start at 0.
         let identity = member.identity();
         let origin = identity.origin.as_ref();
         let converted =

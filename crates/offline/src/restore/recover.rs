@@ -7,6 +7,12 @@
 //! 5. Write the new identity, and remove the marker.
 //!
 //! After a crash, the next attempt reads the successor from the marker and continues.
+//!
+//! `conclavectl recover` and the server's `--force-new-cluster` call [`Recovery::open`] and then [`Recovery::run`].
+//!
+//! The new IDs include an *incarnation*, the random number that identifies a data directory. The *bump* is an amount
+//! added to the revision, so that clients of the old cluster cannot resume from a revision that now means different
+//! data.
 
 use std::{
     collections::BTreeMap,
@@ -83,6 +89,13 @@ enum Progress {
     Interrupted(Box<OfflineMember>, Successor),
     /// Only the new identity remains to be written.
     LogInstalled(Box<DataDir>, Successor),
+}
+
+/// Where the state stands once it belongs to the new cluster.
+struct FinalState {
+    last_applied: (LogIndex, Term),
+    /// The current and the compacted revision, after the bump.
+    position: Position,
 }
 
 /// The result of a recovery.
@@ -224,7 +237,7 @@ impl Recovery {
         drop((state, log));
         let log_dir = dir.make_successor_log()?;
         create_log(&log_dir, successor.incarnation, base, term)?;
-        finish(dir, successor, &self.old, Some((base, position)))
+        finish(dir, successor, &self.old, Some(FinalState { last_applied: base, position }))
     }
 
     /// Generates new random IDs.
@@ -260,13 +273,13 @@ fn apply_to(offline: &mut OfflineMember, last: LogIndex) -> Result<(), RecoverFa
     Ok(())
 }
 
-/// Gives the data directory its new identity. `known_position` is the state's last applied entry and its revisions.
-/// Without it, they are read from the store.
+/// Gives the data directory its new identity. `final_state` is `None` if an earlier, interrupted attempt converted
+/// the state. It is then read from the store.
 fn finish(
     dir: DataDir,
     successor: Successor,
     old: &Identity,
-    known_position: Option<((LogIndex, Term), Position)>,
+    final_state: Option<FinalState>,
 ) -> Result<Recovered, RecoverFailed> {
     let mut identity =
         Identity { initialised: true, ..Identity::new(successor.cluster, successor.member, successor.incarnation) };
@@ -274,13 +287,13 @@ fn finish(
         // Only the marker file remains to be removed.
         identity.clone_from(old);
     } else {
-        let ((index, term), position) = match known_position {
+        let FinalState { last_applied: (index, term), position } = match final_state {
             Some(known) => known,
             None => {
                 let state = State::open(
                     conclave_disk::open(&dir.kv_dir(), &EngineOptions::default()).map_err(RestoreFailed::Store)?,
                 );
-                (state.applied(), state.read_view().position)
+                FinalState { last_applied: state.applied(), position: state.read_view().position }
             }
         };
         // The state's revision already includes the bump.

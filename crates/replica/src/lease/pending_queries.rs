@@ -6,10 +6,11 @@
 //! 1. [`PendingLeaseQueries::start`] extends the deadline, if the lessor is active for this term.
 //! 2. A ReadIndex round *started afterwards* confirms leadership. If an unapplied entry concerns the lease, the round's
 //!    index must also be applied.
-//! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
-//!    then responds.
+//! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease
+//!    still exists, then responds.
 //! 4. If the lease has a checkpoint (its remaining time, recorded in the log), the renewal is *unsettled*: the response
-//!    waits until an entry that clears the checkpoint commits. Otherwise the next leader would count from before the renewal.
+//!    waits until an entry that clears the checkpoint commits. Otherwise the next leader would count from before the
+//!    renewal.
 //!
 //! A *session* is a lease that its client renews on a numbered stream, and that is shortened when its latest stream
 //! breaks. A follower may apply the grant and forward the first renewal before the leader has applied it. Step 1 then
@@ -17,14 +18,19 @@
 //!
 //! # Safety argument
 //!
-//! Any later leader is elected after step 1, so it counts at least the full TTL from a later time, or finds a
-//! checkpoint that includes the renewal. A query made after a committed revocation sees it, because the revocation
-//! concerns its lease and is below the round's index.
+//! A leader change cannot shorten a renewed lease. The round in step 2 shows that no later leader had been elected when
+//! step 1 extended the deadline. A later leader therefore starts counting after the renewal. It counts either the full
+//! TTL, or the time in a checkpoint that was taken after the renewal, since step 4 has cleared any older checkpoint.
+//!
+//! A revoked lease cannot be renewed. If the revocation committed before the query arrived, its entry is at or below
+//! the round's index. The entry concerns the lease, so step 2 waits until it is applied, and step 3 finds the lease
+//! gone.
 //!
 //! # Limits
 //!
-//! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`forward`). Renewals
-//! in step 4 are rechecked whenever a checkpoint entry is committed or applied, and dropped if the term has ended.
+//! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`forward`).
+//! Renewals in step 4 are rechecked whenever a checkpoint entry is committed or applied, and dropped if the term has
+//! ended.
 
 use std::{
     collections::BTreeMap,
@@ -180,7 +186,7 @@ impl PendingLeaseQueries {
         let mut responses = Vec::new();
         for token in tokens {
             let Some(pending) = inner.rounds.remove(&token) else { continue };
-            if !respond(lessor, now_ms, pending, &mut responses) && inner.unsettled.len() < MAX_PENDING {
+            if !try_respond(lessor, now_ms, pending, &mut responses) && inner.unsettled.len() < MAX_PENDING {
                 inner.unsettled.push(pending);
             }
         }
@@ -190,7 +196,7 @@ impl PendingLeaseQueries {
     /// Responds to the renewals whose checkpoints are now cleared.
     pub fn settled(&self, lessor: &Lessor, now_ms: u64) -> Vec<AddressedResponse> {
         let mut responses = Vec::new();
-        self.lock().unsettled.retain(|pending| !respond(lessor, now_ms, *pending, &mut responses));
+        self.lock().unsettled.retain(|pending| !try_respond(lessor, now_ms, *pending, &mut responses));
         responses
     }
 
@@ -203,8 +209,9 @@ impl PendingLeaseQueries {
     }
 }
 
-/// Adds the response to `responses`, or returns `false` if it must wait. Drops the query if leadership was lost.
-fn respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
+/// Returns `false` if the query must keep waiting for its lease's checkpoint to be cleared. Otherwise the query is
+/// finished: its response was added to `responses`, or it was dropped because leadership was lost.
+fn try_respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
     let LeaseQuery { token, id, op } = pending.received.query;
     let renew = op.renews();
     let found = lessor.with_target(op, pending.term, |expiry| {

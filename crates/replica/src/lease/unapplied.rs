@@ -1,10 +1,18 @@
-//! Tracks which leases the leader's unapplied entries concern.
+//! Tracks which leases the leader's unapplied entries grant or revoke, so that renewals of other leases need not wait.
 //!
-//! The lessor mirrors the lease table at the applied index. For any other lease it is also right about the end of the
-//! log, so a renewal need not wait for apply, which may be busy with another client's writes.
+//! The leader answers renewals from its *lessor*, which holds the lease deadlines and learns of an entry only when that
+//! is applied. Suppose that apply is at index 10, and entry 12 revokes lease A. A renewal of A must wait until entry 12
+//! is applied, or it could succeed for a revoked lease. No unapplied entry *concerns* lease B, so a renewal of B need
+//! not wait for apply, which may be busy with another client's writes.
 //!
-//! Expiries need no tracking: this leader proposes one only for a lease that its lessor already refuses to renew.
-//! Each record belongs to an unapplied entry, which bounds their number.
+//! In each Raft step, `pending_queries` passes the new entries to [`UnappliedEntries::add`], and the commit and applied
+//! indexes to [`UnappliedEntries::advance`]. It then asks [`UnappliedEntries::concern`] about each renewal.
+//!
+//! A *checkpoint* is a lease's remaining time, recorded in the log. A renewal is acknowledged only after an entry that
+//! *clears* the checkpoint has committed, so those entries are tracked too.
+//!
+//! Expiries need no tracking: this leader proposes an expiry only for a lease that its lessor already refuses to renew.
+//! Each record here belongs to an unapplied entry, which bounds the memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -40,6 +48,7 @@ pub(super) struct UnappliedEntries {
     pub(super) term: Term,
     /// The term's first entry. Earlier ones may concern any lease.
     first: LogIndex,
+    /// The index of the last unapplied entry that concerns each lease or session.
     last_change: BTreeMap<Subject, LogIndex>,
     /// The same changes in log order, to forget them once they are applied.
     changes: VecDeque<(LogIndex, Subject)>,

@@ -1,7 +1,13 @@
 //! Tracks the deadlines of ZooKeeper sessions like those of leases.
 //!
-//! Each generation of a session counts as a new grant, so an expiry that is in flight does not end a session that has
-//! resumed. Sessions get no checkpoints: as in ZooKeeper, a new leader restarts every timeout.
+//! The leader's `Lessor` keeps the sessions in a second [`Expiry`], the type that holds lease deadlines. The functions
+//! here translate between the two: a session's ID serves as the lease ID, and its timeout as the TTL.
+//!
+//! A session gets a new *generation* each time its client attaches to it. The generation takes the place of the log
+//! index that identifies a lease's grant. Suppose that the leader proposes to expire generation 3, but the client's
+//! reconnect is applied first. The expiry then names an old generation, and does not end the resumed session.
+//!
+//! A session's remaining time is never recorded in the log: as in ZooKeeper, a new leader restarts every timeout.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +23,7 @@ pub(super) fn as_lease(attached: Attached) -> (LeaseId, StoredLease) {
     (LeaseId(attached.session), StoredLease { grant, remaining_ms: None })
 }
 
+/// Updates the deadlines after a change of a session was applied.
 pub(super) fn follow(expiry: &mut Expiry, change: SessionChange, now_ms: u64) {
     match change {
         SessionChange::Attached(attached) => {
@@ -31,6 +38,10 @@ pub(super) fn follow(expiry: &mut Expiry, change: SessionChange, now_ms: u64) {
 pub(super) fn take_expired(expiry: &mut Expiry, now_ms: u64) -> Option<Kind> {
     let expired = expiry.take_expired(now_ms, EXPIRY_BATCH).into_iter();
     let generations: BTreeMap<_, _> = expired.map(|(id, generation)| (id.0, generation.0)).collect();
-    let action = (!generations.is_empty()).then_some(Action::Expire(ZkExpire { generations }))?;
+    if generations.is_empty() {
+        return None;
+    }
+
+    let action = Action::Expire(ZkExpire { generations });
     Some(Kind::Zookeeper(ZkCommand { time_ms: 0, action: Some(action) }))
 }

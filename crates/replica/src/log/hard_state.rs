@@ -9,6 +9,9 @@
 //!
 //! Each change is written and synced to both slots in turn, before any message that depends on it is sent. At least one
 //! slot is therefore always intact, and damage to a single slot loses nothing.
+//!
+//! The log is a series of segment files, each with a higher *generation* number than the last. The *log id* is a random
+//! number that all files of one log share. The *epoch* counts how often the log was opened.
 
 use std::sync::Arc;
 

@@ -2,6 +2,12 @@
 //!
 //! Raft caches unapplied entries itself. This reader serves lagging followers, and the replay above the flushed applied
 //! index at start-up.
+//!
+//! A read proceeds one *extent* at a time: a short run of records with consecutive entries in one segment file. It
+//! finds the extent in the in-memory index, releases the lock, and then reads the file and verifies the checksums.
+//!
+//! The writer may meanwhile truncate the log, and delete or reuse that file. A failed read or a wrong checksum is
+//! therefore an error only if the index still lists the extent afterwards.
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -85,7 +91,8 @@ impl<I: LogIo> LogReader<I> {
     /// Reads entries in `from..to`, up to `max_bytes` of data but at least one entry.
     ///
     /// # Errors
-    /// [`ReadError::Truncated`] or [`ReadError::Unavailable`] if the log lacks part of the range. Other errors are fatal.
+    /// [`ReadError::Truncated`] or [`ReadError::Unavailable`] if the log lacks part of the range. Other errors are
+    /// fatal.
     pub fn read(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, ReadError> {
         let mut out: Vec<LogEntry> = Vec::new();
         let mut bytes = 0;
@@ -132,7 +139,7 @@ impl<I: LogIo> LogReader<I> {
         let mut buf = vec![0; extent.bytes as usize];
         if let Err(source) = self.shared.io.read_at(&located.file.file, extent.offset, &mut buf) {
             // A file being deleted shrinks even for readers that have it open.
-            return self.unless_truncated(located, |_| LogFailed::new("read", &located.file.name, source).into());
+            return self.fail_if_still_in_log(located, |_| LogFailed::new("read", &located.file.name, source).into());
         }
 
         let buf = Bytes::from(buf);
@@ -143,7 +150,7 @@ impl<I: LogIo> LogReader<I> {
             let rest = &buf[offset..];
             let Parsed::Record(record) = record::parse(rest, segment::tag(extent.generation), rest.len(), chain) else {
                 let corrupt = |index: &Index<_>| ReadError::Corrupt(Box::new(index.corruption(extent, Damage::Record)));
-                return self.unless_truncated(located, corrupt);
+                return self.fail_if_still_in_log(located, corrupt);
             };
             entries.extend(record.entries(&buf, offset));
             chain = record.chain;
@@ -159,7 +166,7 @@ impl<I: LogIo> LogReader<I> {
     }
 
     /// Returns the error only if the extent is still part of the log.
-    fn unless_truncated(
+    fn fail_if_still_in_log(
         &self,
         located: &LocatedExtent<I::File>,
         error: impl FnOnce(&Index<I::File>) -> ReadError,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!     0 header: 8 magic, u32 version, u32 0, u64 log id, u64 generation, u64 size, u64 previous generation,
-//!               u64 index before the first record, u64 its term, u64 end of the previous segment, u32 its chain, u32 crc32c
+//!               u64 index before the first record, u64 its term, u64 end of the previous segment, u32 its chain, u32
+//!               crc32c
 //!  4096 mark A: u64 generation, u64 counter, u64 end, u64 last index, u64 commit, u32 chain, u32 crc32c
 //!  8192 mark B
 //! 12288 records
@@ -10,6 +11,12 @@
 //!
 //! Each part has its own page, so that a torn write cannot damage another part, even on a device with 4 KiB sectors.
 //! The header is written once per generation.
+//!
+//! The Raft log is a series of segments. Their files are reused, and each use has a new *generation* number. A *chain*
+//! is a record's checksum, which also covers the previous record's chain.
+//!
+//! A watermark records how far the segment was synced. At start-up, an invalid record before that point is corruption,
+//! and one after it is an interrupted write. The two marks are written in turn, so a crash can tear only the newer one.
 
 use conclave_storage::types::{LogIndex, Term};
 

@@ -1,10 +1,13 @@
 //! Briefly delays proposals so that they share one write, sync, message and acknowledgement per member.
 //!
 //! A leader with a batch in flight collects proposals until that batch is applied, and a follower until its current
-//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower network or disk. A
-//! sole voter does not wait, since its log batches writes anyway.
+//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower network or
+//! disk. A sole voter does not wait, since its log batches writes anyway.
 //!
 //! `make bench` with three members measures the gain (`docs/decisions/replication.md`).
+//!
+//! The driver asks [`ProposalBatcher::until_ms`] before it proposes. A *step* is one output of Raft, which the log
+//! thread writes and syncs. *Forwarded* proposals are those that other members sent to this one.
 
 use conclave_storage::types::LogIndex;
 
@@ -16,10 +19,11 @@ const MAX_BATCH_DELAY_MS: u64 = 3;
 /// The delayed proposals and the step that they wait for.
 #[derive(Default)]
 pub(crate) struct ProposalBatcher {
-    /// Forwarded proposals. Local ones are parked with those waiting for a leader.
+    /// Forwarded proposals. This member's own proposals wait in `Proposals` instead.
     forwarded: Vec<Message>,
-    /// When the last step went to the log thread, and the last entry that such a step had.
+    /// When the last step went to the log thread.
     submitted_ms: u64,
+    /// The last entry that went to the log thread.
     submitted: LogIndex,
 }
 
@@ -49,12 +53,13 @@ impl ProposalBatcher {
 
     /// Returns the time to wait until, or `None` to propose now.
     pub(crate) fn until_ms(&self, now_ms: u64, progress: &Progress) -> Option<u64> {
-        let busy = if progress.leading { self.submitted > progress.applied } else { progress.syncing };
+        let is_batch_in_flight = if progress.leading { self.submitted > progress.applied } else { progress.syncing };
         let until_ms = self.submitted_ms + MAX_BATCH_DELAY_MS;
-        // Add one byte each, so that empty messages and entries are bounded too.
+
+        // A full batch does not wait. Add one byte each, so that empty messages and entries are bounded too.
         let size = |message: &Message| 1 + message.entries.iter().map(|entry| entry.data.len() + 1).sum::<usize>();
-        let fits = self.forwarded.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
-        (busy && fits && now_ms < until_ms).then_some(until_ms)
+        let has_room = self.forwarded.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
+        (is_batch_in_flight && has_room && now_ms < until_ms).then_some(until_ms)
     }
 
     /// Takes the delayed proposals.

@@ -1,4 +1,12 @@
-//! Small state machines with which the driver tracks snapshots and lagging followers.
+//! State that the Raft driver keeps while a follower catches up with its leader.
+//!
+//! - [`SnapshotInstall`], on the follower, tracks a snapshot from when Raft accepts it until it has replaced the state.
+//! - [`Backlog`], on the follower, holds the leader's appends while apply is too far behind.
+//! - [`Followers`], on the leader, records which followers are active, so that the log keeps the entries that they
+//!   lack.
+//!
+//! A snapshot is *staged* once it has been received completely and synced. A *step* is one numbered output of Raft (a
+//! `Ready` in raft-rs). The log thread writes steps in order, and reports the number of the last durable one.
 
 use std::collections::{BTreeMap, VecDeque};
 

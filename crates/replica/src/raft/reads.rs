@@ -7,7 +7,12 @@
 //! round is followed by another with a new context. A late response still confirms the reads that arrived before its
 //! round began. Otherwise no read would complete on a link that is slower than the retry interval.
 //!
-//! Lease queries need a *recent* confirmation, or a deposed leader could renew a lease. They ignore an old response.
+//! Lease queries, such as renewals, wait here too. They need a *recent* confirmation, or a deposed leader could renew a
+//! lease. After a late response, they therefore wait for another round.
+//!
+//! The driver queues reads with [`Reads::add`], and calls [`Reads::begin`] in each step. That returns a *context*, the
+//! bytes that identify a round to Raft. Raft later returns the context with a read index, and both go to
+//! [`Reads::confirmed`].
 
 use std::collections::VecDeque;
 
@@ -37,11 +42,12 @@ struct Round {
     started_ms: u64,
 }
 
-/// This member's reads that are waiting for a read index. Bounded by the mailbox slots, since a read that times out
-/// there is dropped here too.
+/// This member's reads that are waiting for a read index. The limit on waiting client requests bounds them,
+/// since a read is dropped here when its request has timed out.
 #[derive(Debug)]
 pub struct Reads {
     member: MemberId,
+    /// A random number that distinguishes this process's rounds from those before a restart.
     boot: u64,
     timeout_ms: u64,
     /// Maximum age of a round that confirms lease queries.

@@ -1,4 +1,11 @@
 //! Identifies a waiting client request, and limits the requests in flight.
+//!
+//! A member serves clients on several async *runtimes*. Each runtime has a table in which a request occupies one *slot*
+//! while it waits for Raft. The request's token travels with its proposal or read, and leads the result back to that
+//! slot.
+//!
+//! Slots are reused, and each use has a new *generation*. A result that arrives after its request has timed out thus
+//! cannot be mistaken for the result of the slot's next request.
 
 /// A token that identifies a waiting request: `generation << 24 | slot << 8 | runtime`, or 0 for none.
 ///
@@ -25,6 +32,7 @@ impl RequestToken {
         Self(generation << 24 | u64::from(slot) << 8 | u64::from(runtime))
     }
 
+    /// Returns the token with which a lease query waits for a ReadIndex round on the leader. It names no slot.
     #[inline]
     pub fn for_lease_query(number: u64) -> Self {
         Self(number << 8 | LEASE_QUERY_RUNTIME as u64)

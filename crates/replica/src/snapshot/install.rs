@@ -1,6 +1,11 @@
-//! Installs the staged snapshot as the state. Used by the apply thread, start-up and the simulator.
+//! Replaces the state with a snapshot from the leader. Used by the apply thread, start-up and the simulator.
 //!
-//! `staging` has built the new store before Raft accepts a snapshot. Only start-up has to build it again.
+//! The snapshot must be *staged*: received completely, verified and synced to a file. [`Install::new`] *claims* that
+//! file, so that no newer snapshot replaces it. [`Install::finish`] then switches to a store with the snapshot's
+//! contents.
+//!
+//! [`Staging`] builds that store before it offers the snapshot to Raft. If the member crashes before the switch, only
+//! the file survives, so an install at start-up first builds the store again.
 
 use conclave_state::{
     snapshot::{InvalidSnapshot, SnapshotMeta},

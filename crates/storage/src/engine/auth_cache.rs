@@ -1,7 +1,12 @@
-//! Holds values that are computed from the `auth` family, such as a user's merged permissions.
+//! Caches values that are computed from users and roles (the `auth` column family), such as a user's merged
+//! permissions.
 //!
-//! Any write to the family empties the cache *before* it reaches the store. Only views that include the last such write
-//! may use the cache, and they all see the same records.
+//! Readers share the cache, but each reads its own *view*, the store as of some write batch. Batches are numbered, and
+//! `View::batches` is the last one that a view is known to include.
+//!
+//! Suppose that batch 8 revokes a permission. The writer empties the cache and sets `changed_by` to 8 *before* it
+//! writes the batch. A reader whose view is still at batch 7 may then neither use the cache nor put its outdated result
+//! there. Views from batch 8 on all see the same users and roles, so they can share their results.
 
 use std::{
     any::Any,

@@ -1,4 +1,10 @@
 //! Pending writes, layered over a view of the store.
+//!
+//! The apply thread collects the writes of several log entries in a [`Batch`]. Its *base* is a *view*, a snapshot of
+//! the store from before those writes. A read looks at the pending writes first, and then at the base.
+//!
+//! Writes are kept per *family*, a RocksDB column family. The family `cur` holds the current record of each user key,
+//! and a *head* is a copy of that record without its long value.
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,7 +1,12 @@
-//! Holds the key counts that readers have computed, for later reads of the same store.
+//! Caches the number of keys in a range, which etcd's range responses include, so that later reads need not count
+//! again.
 //!
-//! The number of keys in a range at a revision never changes, so writes invalidate nothing. `mvcc` decides which counts
-//! to keep.
+//! The count at a given revision never changes, so writes invalidate nothing. The read path (`mvcc` in
+//! `conclave-state`) decides which counts to keep.
+//!
+//! The cache is emptied only when a snapshot replaces the whole store. Readers may then still hold a *view* of the old
+//! store, and must not use the cache. Write batches are numbered, and the replacement takes a number too, so a view of
+//! the old store is recognized by its lower `View::batches`.
 
 use std::sync::Mutex;
 
@@ -84,7 +89,8 @@ impl Counts<'_> {
         state.counts.get(key).copied()
     }
 
-    /// Stores a count, unless a newer one is stored or a scan of this view ended early.
+    /// Stores a count, unless a newer one is stored. Also ignores the count if a scan of this view gave up at a long
+    /// run of tombstones ([`View::with_bounded_scans`]), because that scan may have missed keys.
     pub fn insert(self, key: CountKey, count: Count) {
         let Self(view) = self;
         let mut state = lock(&view.caches.counts.0);
@@ -94,8 +100,9 @@ impl Counts<'_> {
         }
     }
 
-    /// Returns whether no change after `revision` has been dropped since the store was opened. A view does not protect
-    /// history, so call this after reading those changes.
+    /// Returns whether no change after `revision` has been dropped since the store was opened. Compacted history
+    /// vanishes even from open views, so read the changes first, and then call this to learn whether they were
+    /// complete.
     #[must_use]
     pub fn has_history_after(self, revision: Revision) -> bool {
         let Self(view) = self;

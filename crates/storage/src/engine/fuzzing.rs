@@ -5,20 +5,21 @@ use std::{borrow::Cow, cmp::Ordering};
 use super::{Family, Key};
 use crate::types::{Revision, Sub};
 
+/// The first byte of `input` selects a family. The second says where to split the rest into two keys.
 pub fn keys(input: &[u8]) {
-    let Some(([family, cut], rest)) = input.split_first_chunk() else { return };
+    let Some(([family, left_len], rest)) = input.split_first_chunk() else { return };
     let family = Family::ALL[usize::from(*family) % Family::ALL.len()];
-    let (remaining, right) = rest.split_at(rest.len().min(usize::from(*cut)));
+    let (left, right) = rest.split_at(rest.len().min(usize::from(*left_len)));
     // Any two user keys, in the family that has to escape them.
-    assert_eq!(Key::idx_prefix(remaining).cmp(&Key::idx_prefix(right)), remaining.cmp(right));
-    assert!(remaining == right || !Key::idx_prefix(remaining).starts_with(&Key::idx_prefix(right)));
-    let superseded = Key::Idx { key: Cow::Borrowed(remaining), revision: Revision(i64::MAX), sub: Sub(0) };
+    assert_eq!(Key::idx_prefix(left).cmp(&Key::idx_prefix(right)), left.cmp(right));
+    assert!(left == right || !Key::idx_prefix(left).starts_with(&Key::idx_prefix(right)));
+    let superseded = Key::Idx { key: Cow::Borrowed(left), revision: Revision(i64::MAX), sub: Sub(0) };
     assert_eq!(Key::decode(Family::Idx, &superseded.encode()), Ok(superseded));
     // Any bytes that decode as a key.
-    let (Ok(a), Ok(b)) = (Key::decode(family, remaining), Key::decode(family, right)) else { return };
-    assert_eq!((a.encode(), b.encode()), (remaining.to_vec(), right.to_vec()));
+    let (Ok(a), Ok(b)) = (Key::decode(family, left), Key::decode(family, right)) else { return };
+    assert_eq!((a.encode(), b.encode()), (left.to_vec(), right.to_vec()));
     if let Some(order) = order(&a, &b) {
-        assert_eq!(remaining.cmp(right), order, "{a:?} {b:?}");
+        assert_eq!(left.cmp(right), order, "{a:?} {b:?}");
     }
 }
 

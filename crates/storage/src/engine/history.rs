@@ -1,4 +1,12 @@
 //! Decides which history can be dropped after compaction. Both engines and snapshot export use this rule.
+//!
+//! History is kept in three column families:
+//!
+//! | Family | Key | Value |
+//! |---|---|---|
+//! | `log` | A revision and a *sub*, the position within that revision | The change |
+//! | `idx` | A user key, then the revision and sub of a change that superseded a version of it | Not read here |
+//! | `gone` | A deleted user key | The revision of the deletion |
 
 use super::{Family, Key};
 use crate::{
@@ -24,21 +32,22 @@ pub fn droppable(family: Family, key: &[u8], value: &[u8], floor: Revision) -> b
             let floor = if mutants::is(Mutant::DeleteLost) { floor.next() } else { floor };
             matches!(Key::decode(family, key), Ok(Key::Log { revision, .. }) if revision < floor)
         }
-        Family::Idx => change_of_idx(key).is_some_and(|revision| revision <= floor),
-        Family::Gone => deletion(value).is_some_and(|revision| revision <= floor),
+        Family::Idx => superseding_revision(key).is_some_and(|revision| revision <= floor),
+        Family::Gone => deletion_revision(value).is_some_and(|revision| revision <= floor),
         _ => false,
     }
 }
 
-/// The filter runs over millions of keys, so it reads only the end: 8 bytes of revision and 4 of sub.
-fn change_of_idx(key: &[u8]) -> Option<Revision> {
+/// Returns the revision in a key of `idx`. A compaction calls this for millions of keys, so it decodes only the end of
+/// the key: 8 bytes of revision and 4 of sub.
+fn superseding_revision(key: &[u8]) -> Option<Revision> {
     let (_, tail) = key.split_last_chunk::<12>()?;
     let (revision, _) = tail.split_first_chunk::<8>()?;
     i64::try_from(u64::from_be_bytes(*revision)).ok().map(Revision)
 }
 
 /// Parses the deletion revision, a LEB128 varint after the layout byte.
-fn deletion(value: &[u8]) -> Option<Revision> {
+fn deletion_revision(value: &[u8]) -> Option<Revision> {
     let (&GONE_V1, varint) = value.split_first()? else { return None };
     let mut revision = 0_i64;
     for (i, byte) in varint.iter().enumerate() {

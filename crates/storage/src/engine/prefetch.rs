@@ -1,10 +1,16 @@
 //! Lets other threads look up the keys that the writer is about to read.
 //!
+//! The *writer* is the apply thread. Before it changes a key, it reads the current record from the column family `cur`.
+//!
 //! A prefetched record must equal the newest one when the writer takes it. A prefetch therefore has three steps:
 //!
 //! 1. Between two batches, it *reserves* its keys with the number of batches so far.
 //! 2. It reads them from a new view, without the lock.
 //! 3. It fills the reservations that still have its number. Every write removes the entries of its keys.
+//!
+//! For example, a prefetch reserves `k` after batch 5 and reads its record. Batch 6 then overwrites `k`, which removes
+//! the reservation, so step 3 discards the outdated record. If another prefetch has reserved `k` again meanwhile, the
+//! new reservation has the number 6, and the outdated record is still discarded.
 //!
 //! Forgetting an entry is always safe: the writer then reads the store.
 

@@ -1,8 +1,10 @@
-//! Caches the results of the writer's seeks.
+//! Caches the results of the writer's seeks. A *seek* finds the first entry at or above a key.
 //!
-//! Every key creation or deletion seeks to its bucket of the count index. The few buckets are overwritten constantly,
-//! so the store would search thousands of versions for a value that the writer itself wrote
-//! (`docs/decisions/storage.md`).
+//! The store keeps the number of keys in each of a series of key ranges, called *buckets*. To create or delete a key,
+//! the writer seeks to the key's bucket and updates its count. The few buckets are thus overwritten constantly, and
+//! RocksDB would search thousands of versions for a value that the writer itself wrote (`docs/decisions/storage.md`).
+//!
+//! `ValueCache` owns this cache, and reports every write to it, so that it always matches the newest state.
 
 use std::{
     collections::BTreeMap,

@@ -12,7 +12,7 @@ pub const RENEWED_BYTES: usize = 16 << 20;
 
 self_cell!(
     /// A cursor and the view that it reads.
-    struct Held {
+    struct ViewCursor {
         owner: View,
         #[not_covariant]
         dependent: Cursor,
@@ -22,35 +22,36 @@ self_cell!(
 /// Iterates over one family of a view in key order. It owns its view, so it can be kept between steps. It pins
 /// memtables and files for at most 16 MiB of progress.
 pub struct Sweep {
-    held: Held,
+    cursor: ViewCursor,
     family: Family,
     /// The bytes that this cursor has stepped over.
-    passed: usize,
+    passed_bytes: usize,
 }
 
 impl Sweep {
     /// Starts at the first entry whose encoded key is at or above `from`.
     #[must_use]
     pub fn new(view: View, family: Family, from: &[u8]) -> Self {
-        let held = Held::new(view, |view| Cursor::new(view.raw.sweep(family, from)));
-        Self { held, family, passed: 0 }
+        let cursor = ViewCursor::new(view, |view| Cursor::new(view.raw.sweep(family, from)));
+        Self { cursor, family, passed_bytes: 0 }
     }
 
     /// Returns the current encoded key and value, or `None` at the end.
     #[must_use]
     pub fn entry(&self) -> Option<(&[u8], &[u8])> {
-        self.held.with_dependent(|_, cursor| cursor.valid().then(|| (cursor.key(), cursor.value())))
+        self.cursor.with_dependent(|_, cursor| cursor.valid().then(|| (cursor.key(), cursor.value())))
     }
 
     /// Moves to the next entry, unless at the end.
     pub fn advance(&mut self) {
         let Some((key, value)) = self.entry() else { return };
-        let passed = self.passed + key.len() + value.len();
-        if passed < RENEWED_BYTES {
-            self.passed = passed;
-            self.held.with_dependent_mut(|_, cursor| cursor.next());
+        let passed_bytes = self.passed_bytes + key.len() + value.len();
+        if passed_bytes < RENEWED_BYTES {
+            self.passed_bytes = passed_bytes;
+            self.cursor.with_dependent_mut(|_, cursor| cursor.next());
         } else {
-            *self = Self::new(self.held.borrow_owner().clone(), self.family, &[key, &[0]].concat());
+            // Continue with a new cursor. Appending a zero byte gives the next possible key.
+            *self = Self::new(self.cursor.borrow_owner().clone(), self.family, &[key, &[0]].concat());
         }
     }
 }

@@ -3,9 +3,16 @@
 //! Each put reads the value it replaces, and coordination workloads reuse the same keys. Uncached, that lookup is a
 //! third of the cost of a put or get.
 //!
-//! Each cached value carries its batch number. A batch is cached *before* it is written and counted *after*, and a view
-//! reads the count before taking its snapshot. A cached value is therefore never older than any view's, and equals the
-//! view's value if the view includes its batch.
+//! Readers share the cache, but each reads its own *view*, the store as of some write batch. Each cached value
+//! therefore carries the number of the batch that wrote it. The writer handles batch 8 in this order:
+//!
+//! 1. It updates the cache. No view can thus hold a newer value than the cached one.
+//! 2. It writes the batch to the store.
+//! 3. It sets `written` to 8.
+//!
+//! A new view reads `written` first, and then takes its snapshot of the store. If it read 8, the snapshot includes
+//! batch 8, and the view may use that batch's cached values. If it read 7, the snapshot may lack batch 8, so the view
+//! ignores those values and reads the store.
 //!
 //! Part of the memory caches the results of [`Batch::first_from`], for the newest view only.
 
@@ -27,7 +34,8 @@ const TYPICAL_ENTRY_BYTES: usize = 512;
 /// family uses it.
 const SEEK_CACHE_DIVISOR: usize = 8;
 
-/// The families whose values are cached. Each has the full budget, and takes no memory until it is written.
+/// The column families whose values are cached: the current etcd keys and the ZooKeeper tree.
+/// Each has the full budget, and takes no memory until it is written.
 const CACHED: [Family; 2] = [Family::Cur, Family::Zk];
 
 /// Cached values by family and key. A missing key may still be in the store.

@@ -86,8 +86,16 @@ pub(super) struct Feed {
     reading: BTreeSet<u64>,
     /// For each follower, the first index of the last batch sent.
     last_sent: BTreeMap<u64, u64>,
-    /// For each follower with a full window, its match index and the ticks since that changed.
-    stalls: BTreeMap<u64, (u64, usize)>,
+    /// The followers that must acknowledge a batch before they get another, by member ID.
+    stalls: BTreeMap<u64, Stall>,
+}
+
+/// How long a follower has acknowledged nothing new.
+#[derive(Debug)]
+struct Stall {
+    matched: u64,
+    /// Ticks since `matched` last changed.
+    ticks: usize,
 }
 
 impl Feed {
@@ -115,7 +123,7 @@ impl Feed {
             self.stalls.remove(&id);
             return false;
         }
-        let (matched, ticks) = self.stalls.entry(id).or_insert((progress.matched, 0));
+        let Stall { matched, ticks } = self.stalls.entry(id).or_insert(Stall { matched: progress.matched, ticks: 0 });
         if *matched != progress.matched {
             *matched = progress.matched;
             *ticks = 0;

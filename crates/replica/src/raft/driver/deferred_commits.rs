@@ -1,11 +1,15 @@
-//! Withholds a committed membership change, and later entries, until its commit index is durable.
+//! Withholds a committed membership change, and later entries, from apply until its commit index is durable.
 //!
-//! The commit index normally needs no sync, since the next leader supplies it again. But when one of two members is
-//! removed, the other becomes its own quorum. If a crash lost that fact, it would need the vote of a member that has
-//! exited, and no leader could ever be elected. So a member reveals a change to its clients or the removed member only
-//! once it cannot lose it. This costs two syncs per change.
+//! The commit index normally needs no sync, since the next leader supplies it again. A membership change is the
+//! exception. Without the sync, this could happen in a cluster of A and B:
 //!
-//! The queue is bounded by the entries committed during two syncs.
+//! 1. The removal of B commits, and A applies it. B learns that it was removed, and exits.
+//! 2. A crashes, and restarts with a state and a commit index from before the removal.
+//! 3. A believes that B is still a voter, and needs its vote. No leader can ever be elected.
+//!
+//! The driver therefore passes all committed entries through this queue. A *step* is one numbered output of Raft, and a
+//! step that commits a change also syncs the commit index. That takes two syncs, one for each copy of the HardState, so
+//! the queue is bounded by the entries committed during two syncs.
 
 use std::collections::VecDeque;
 
@@ -18,13 +22,15 @@ use crate::log::LogEntry;
 pub(super) struct DeferredCommits(VecDeque<(u64, Vec<LogEntry>)>);
 
 impl DeferredCommits {
-    /// Queues entries. If they include a change, `required_step` is the step that must be durable first. Later entries wait
-    /// with it.
+    /// Queues committed entries. If they include a membership change, `required_step` is the step that must be durable
+    /// before they are applied. Otherwise they wait only for the entries ahead of them.
     pub(super) fn add(&mut self, entries: Vec<LogEntry>, required_step: Option<u64>) {
-        if !entries.is_empty() {
-            let required_step = required_step.or(self.0.back().map(|(required_step, _)| *required_step)).unwrap_or(0);
-            self.0.push_back((required_step, entries));
+        if entries.is_empty() {
+            return;
         }
+        // Step 0 is always durable.
+        let step_of_previous_batch = self.0.back().map_or(0, |(step, _)| *step);
+        self.0.push_back((required_step.unwrap_or(step_of_previous_batch), entries));
     }
 
     /// Returns the entries that may be applied once steps up to `durable` are synced.

@@ -1,4 +1,13 @@
 //! Carries lease queries to the leader, and its responses back.
+//!
+//! A *lease query* renews or shortens a lease, or asks for its remaining time. Only the leader tracks deadlines, so:
+//!
+//! 1. The member that has the client's request sends the query to the leader (`send_lease_queries`).
+//! 2. The leader hands the query to the driver's caller, which executes it. The query also waits, like a linearizable
+//!    read, for a ReadIndex round that confirms the leadership (`queue_lease_queries`).
+//! 3. The caller then gives the response to the driver, which returns it to the first member (`route_lease_responses`).
+//!
+//! The leader's own queries take the same steps, without messages.
 
 use conclave_storage::{fs::LogIo, types::MemberId};
 

@@ -1,12 +1,16 @@
-//! The leader's side of `startup::recovery`: confirms leadership, then gives a member that lost synced data the index it must
-//! reach.
+//! The leader's side of the recovery of a member that lost synced data. `startup::recovery` has the member's side.
 //!
-//! There is one record per requesting member in the current term. A new request replaces it, and a repeated one reuses
-//! its result. Snapshots are triggered only by requests, so a dead member causes none, and the only timer is the round
-//! timeout.
+//! The member no longer knows which entries it acknowledged. It must not run Raft until its state reaches a *target*
+//! index that covers them all. It repeats a `RecoverRequest` until then, and the leader answers each copy:
 //!
-//! A snapshot is sent once the leader has applied the target. A confirmed leader either commits its log or is deposed,
-//! in which case the member asks the next one.
+//! 1. At the first request, the leader takes its own last log index as the target, and starts a ReadIndex round.
+//! 2. Until that round has confirmed its leadership, it answers `Confirms`. If the round times out, step 1 is repeated.
+//! 3. Afterwards it answers with the target. If the member's state is older, the leader also sends a snapshot, once it
+//!    has applied the target itself. If it is deposed before that, the member asks the next leader.
+//! 4. The member reports `Recovered`, and the leader resumes replication.
+//!
+//! The leader keeps one record per member, for the current term only. Only a request triggers a snapshot, so none is
+//! sent to a member that has died.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +38,15 @@ struct RecoveryRequest {
     nonce: u64,
     /// The last log index when the request arrived.
     target: LogIndex,
-    /// Token and deadline of the confirming ReadIndex round, while it is pending.
-    round: Option<(RequestToken, u64)>,
+    /// `None` once the round has confirmed this leadership.
+    round: Option<PendingRound>,
+}
+
+/// A ReadIndex round that has not been answered yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingRound {
+    token: RequestToken,
+    deadline_ms: u64,
 }
 
 /// Recovery requests, at most one per member.
@@ -79,10 +90,10 @@ impl RecoveryRequests {
 
         match self.requests.get(&from).filter(|request| request.nonce == nonce) {
             Some(RecoveryRequest { target, round: None, .. }) => RequestStatus::Target(*target),
-            Some(RecoveryRequest { round: Some((_, until_ms)), .. }) if now_ms < *until_ms => RequestStatus::Confirming,
+            Some(RecoveryRequest { round: Some(round), .. }) if now_ms < round.deadline_ms => RequestStatus::Confirming,
             _ => {
                 // The request is new, or its round has timed out.
-                let round = Some((token, now_ms + self.timeout_ms));
+                let round = Some(PendingRound { token, deadline_ms: now_ms + self.timeout_ms });
                 self.requests.insert(from, RecoveryRequest { nonce, target: last, round });
                 RequestStatus::NeedsRound
             }
@@ -96,7 +107,7 @@ impl RecoveryRequests {
             return;
         }
         for request in self.requests.values_mut() {
-            let Some((token, _)) = request.round else { continue };
+            let Some(PendingRound { token, .. }) = request.round else { continue };
             if let Some(index) = tokens.iter().position(|confirmed| *confirmed == token) {
                 tokens.remove(index);
                 if term == self.term {
