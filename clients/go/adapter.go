@@ -16,28 +16,44 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-const auditInterval = time.Second
+const (
+	auditInterval = time.Second
+	// The lower bits of a place count within a stream, and the others are the stream's number.
+	placeBits = 32
+)
 
 // adapter stands in for LockSession/Run on members of version 0.1.0, as docs/clients/protocol.md describes.
 // Heartbeats go straight to a Hold stream. All other work is a task, and tasks run one at a time.
+//
+// Each Lock/Acquire call creates the key NAME/SESSION/PLACE. The place is a number that is unique within the session.
+// A call that was abandoned may still arrive, and create a stray key, which belongs to no acquisition but blocks the
+// lock. Once a second, an audit lists the session's keys, deletes the stray ones, and reports held keys that are gone.
 type adapter struct {
 	*stream
-	conn    *grpc.ClientConn
+	conn    grpc.ClientConnInterface
 	tasks   *queue[func() error]
 	session atomic.Int64
 
-	lastPlace uint64
+	// Once the adapter has started, only tasks use the remaining fields.
+	lastPlace     uint64
+	straysDeleted uint64
+	// hasLocked is whether the session has ever asked for a lock. Until then, there is nothing to audit.
 	hasLocked bool
-	keys      map[uint64]string
-	waiting   map[uint64]context.CancelFunc
+	// By acquisition ID: the key of each holder and waiter, and the function that cancels each waiter's call.
+	keys    map[uint64]string
+	waiting map[uint64]context.CancelFunc
+}
+
+func newAdapter(on *stream, conn grpc.ClientConnInterface, hasLocked bool) *adapter {
+	return &adapter{
+		stream: on, conn: conn, tasks: newQueue[func() error](), hasLocked: hasLocked,
+		keys: map[uint64]string{}, waiting: map[uint64]context.CancelFunc{},
+	}
 }
 
 // adapt serves a stream's requests until it fails.
 func adapt(on *stream, conn *grpc.ClientConn, hasLocked bool) error {
-	a := &adapter{
-		stream: on, conn: conn, tasks: newQueue[func() error](), hasLocked: hasLocked,
-		keys: map[uint64]string{}, waiting: map[uint64]context.CancelFunc{},
-	}
+	a := newAdapter(on, conn, hasLocked)
 	hold, err := pb.NewSessionClient(conn).Hold(a.ctx)
 	if err != nil {
 		return err
@@ -62,7 +78,8 @@ func adapt(on *stream, conn *grpc.ClientConn, hasLocked bool) error {
 	})
 }
 
-// resume takes StartSession and the resumed entries from the stream.
+// resume reads the first requests of the stream: StartSession, and the acquisitions that continue from an earlier
+// stream. The audits start only afterwards, because they would otherwise delete the keys of held locks as stray.
 func (a *adapter) resume() (*pb.Open, error) {
 	first, ok := a.requests.pop(a.ctx)
 	if !ok {
@@ -70,7 +87,7 @@ func (a *adapter) resume() (*pb.Open, error) {
 	}
 	start := first.GetStart()
 	a.session.Store(start.Open.Session)
-	a.lastPlace = start.Open.Stream << 32
+	a.lastPlace = start.Open.Stream << placeBits
 
 	for range start.Resumed {
 		request, ok := a.requests.pop(a.ctx)
@@ -83,7 +100,7 @@ func (a *adapter) resume() (*pb.Open, error) {
 			a.tasks.push(func() error { a.acquire(entry); return nil })
 		}
 	}
-	return start.Open, a.audit()
+	return start.Open, a.auditPeriodically()
 }
 
 func (a *adapter) dispatch(hold pb.Session_HoldClient, open *pb.Open) {
@@ -108,16 +125,20 @@ func (a *adapter) acquire(entry *pb.AcquireLock) {
 	ctx, cancel := context.WithCancel(a.ctx)
 	a.keys[entry.Id] = fmt.Sprintf("%s/%x/%x", request.Name, request.Session, request.Place)
 	a.waiting[entry.Id] = cancel
+	straysBefore := a.straysDeleted
 
 	go func() {
 		defer cancel()
 		response, err := pb.NewLockClient(a.conn).Acquire(ctx, request)
-		a.tasks.push(func() error { return a.finish(entry.Id, response, err) })
+		a.tasks.push(func() error { return a.finish(entry, straysBefore, response, err) })
 	}()
 }
 
-func (a *adapter) finish(id uint64, response *pb.AcquireResponse, err error) error {
+// finish reports the outcome of an Acquire call. straysBefore is the value of straysDeleted when the call began.
+func (a *adapter) finish(entry *pb.AcquireLock, straysBefore uint64, response *pb.AcquireResponse, err error) error {
+	id := entry.Id
 	if a.waiting[id] == nil {
+		// The acquisition was released during the call.
 		return nil
 	}
 	delete(a.waiting, id)
@@ -137,6 +158,18 @@ func (a *adapter) finish(id uint64, response *pb.AcquireResponse, err error) err
 		event.State = pb.LockEvent_REJECTED
 	}
 	delete(a.keys, id)
+
+	if event.State == pb.LockEvent_BUSY {
+		// The lock may have been blocked only by a stray key. Try again if any such key was deleted since the call
+		// began, whether by this audit or by a periodic one that ran first.
+		if err := a.audit(); err != nil {
+			return err
+		}
+		if a.straysDeleted > straysBefore {
+			a.acquire(entry)
+			return nil
+		}
+	}
 	a.report(event)
 	return nil
 }
@@ -156,9 +189,14 @@ func (a *adapter) release(id uint64) error {
 	return nil
 }
 
-// audit reports held keys that are gone, deletes lock keys that no acquisition owns, and schedules the next audit.
+// auditPeriodically runs an audit and schedules the next one.
+func (a *adapter) auditPeriodically() error {
+	defer time.AfterFunc(auditInterval, func() { a.tasks.push(a.auditPeriodically) })
+	return a.audit()
+}
+
+// audit reports held keys that are gone, and deletes lock keys that no acquisition owns.
 func (a *adapter) audit() error {
-	defer time.AfterFunc(auditInterval, func() { a.tasks.push(a.audit) })
 	if !a.hasLocked {
 		return nil
 	}
@@ -186,6 +224,7 @@ func (a *adapter) audit() error {
 			if err := a.deleteKey(key); err != nil {
 				return err
 			}
+			a.straysDeleted++
 		}
 	}
 	return nil
@@ -195,7 +234,8 @@ func (a *adapter) audit() error {
 func (a *adapter) isLockKey(key string) bool {
 	parent, last := path.Split(key)
 	place, err := strconv.ParseUint(last, 16, 64)
-	return err == nil && place >= 1<<32 && place <= a.lastPlace && strings.HasSuffix(parent, fmt.Sprintf("/%x/", a.session.Load()))
+	isUsedPlace := err == nil && place >= 1<<placeBits && place <= a.lastPlace
+	return isUsedPlace && strings.HasSuffix(parent, fmt.Sprintf("/%x/", a.session.Load()))
 }
 
 func (a *adapter) deleteKey(key string) error {

@@ -1,4 +1,12 @@
-"""Stands in for LockSession/Run on members of version 0.1.0, as docs/clients/protocol.md describes."""
+"""Stands in for LockSession/Run on members of version 0.1.0, as docs/clients/protocol.md describes.
+
+The session sends an `Adapter` the same requests as a real stream, and gets the same responses. The adapter turns them
+into the older calls Session/Hold, Lock/Acquire and Lock/Release.
+
+Each Acquire call creates the key `NAME/SESSION/PLACE`. The *place* is a number that is unique within the session. A
+call that was abandoned may still arrive, and create a *stray key*, which belongs to no acquisition but blocks the lock.
+Once a second, an *audit* lists the session's keys, deletes the stray ones, and reports held keys that are gone.
+"""
 
 import itertools
 import re
@@ -20,6 +28,8 @@ from .v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionRequest, Loc
 from .v1.session_pb2 import HoldRequest, HoldResponse
 
 _AUDIT_INTERVAL_S = 1.0
+# The lower bits of a place count within a stream, and the others are the stream's number.
+_PLACE_BITS = 32
 _FINAL_STATES = {grpc.StatusCode.FAILED_PRECONDITION: LockEvent.BUSY, grpc.StatusCode.NOT_FOUND: LockEvent.LOST}
 
 
@@ -34,6 +44,8 @@ class Adapter(Stream):
         self._start = StartSession()
         self._resumed: list[AcquireLock] = []
         self._places = itertools.count(1)
+        self._strays_deleted = 0
+        # By acquisition ID: the key of each holder and waiter, and the Acquire call of each waiter.
         self._keys: dict[int, bytes] = {}
         self._waiting: dict[int, grpc.Future[bytes]] = {}
         self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
@@ -54,15 +66,17 @@ class Adapter(Stream):
 
     def close(self) -> None:
         self._is_closed = True
-        self._tasks.put(lambda: None)
+        self._tasks.put(lambda: None)  # Wakes the thread, so that it ends.
         self._call.cancel()
         self._requests.put(None)
 
     def _wrap(self, status: HoldResponse) -> LockSessionResponse:
+        # A new session learns its ID from the first response.
         self._start.open.session = status.session
         return LockSessionResponse(status=status)
 
     def _work(self) -> None:
+        """Run tasks and periodic audits until the adapter is closed. An error fails the stream."""
         try:
             while not self._is_closed:
                 due = time.monotonic() + _AUDIT_INTERVAL_S
@@ -80,6 +94,11 @@ class Adapter(Stream):
                 call.cancel()
 
     def _serve(self, request: LockSessionRequest) -> None:
+        """Handle any request but a heartbeat.
+
+        A stream begins with `start`, followed by `start.resumed` acquisitions that continue from an earlier stream.
+        All of them are collected before the first audit, which would otherwise delete their keys as stray.
+        """
         if request.HasField("release"):
             return self._release(request.release.id)
         if request.HasField("start"):
@@ -101,7 +120,7 @@ class Adapter(Stream):
 
     def _acquire(self, entry: AcquireLock) -> None:
         session = self._start.open.session
-        place = self._start.open.stream << 32 | next(self._places)
+        place = self._start.open.stream << _PLACE_BITS | next(self._places)
         request = AcquireRequest(name=entry.name, session=session, place=place, value=entry.value, now=entry.no_wait)
         acquire = self.connection.unary("/conclave.v1.Lock/Acquire")
         call = acquire.future(request.SerializeToString(), metadata=self._metadata)
@@ -109,11 +128,14 @@ class Adapter(Stream):
         self._has_locked = True
         self._keys[entry.id] = b"%s/%x/%x" % (entry.name, session, place)
         self._waiting[entry.id] = call
-        call.add_done_callback(lambda _: self._tasks.put(partial(self._finish, entry.id)))
+        finish = partial(self._finish, entry, self._strays_deleted)
+        call.add_done_callback(lambda _: self._tasks.put(finish))
 
-    def _finish(self, lock_id: int) -> None:
+    def _finish(self, entry: AcquireLock, strays_before: int) -> None:
+        """Report the outcome of an Acquire call. `strays_before` is the value of `_strays_deleted` when it began."""
+        lock_id = entry.id
         if (call := self._waiting.pop(lock_id, None)) is None:
-            return
+            return  # The acquisition was released during the call.
         try:
             granted = AcquireResponse.FromString(call.result())
             self._report(LockEvent(id=lock_id, state=LockEvent.HELD, key=granted.key, token=granted.token))
@@ -122,6 +144,12 @@ class Adapter(Stream):
                 raise
             del self._keys[lock_id]
             state = _FINAL_STATES.get(error.code(), LockEvent.REJECTED)
+            if state == LockEvent.BUSY:
+                # The lock may have been blocked only by a stray key. Try again if any such key was deleted since the
+                # call began, whether by this audit or by a periodic one that ran first.
+                self._audit()
+                if self._strays_deleted > strays_before:
+                    return self._acquire(entry)
             self._report(LockEvent(id=lock_id, state=state, message=reason_of(error)))
 
     def _release(self, lock_id: int) -> None:
@@ -146,8 +174,9 @@ class Adapter(Stream):
                 self._report(LockEvent(id=lock_id, state=LockEvent.LOST))
         for key in stored.difference(self._keys.values()):
             place = re.search(rb"/%x/([0-9a-f]{9,16})\Z" % session, key)
-            if place and 1 <= int(place[1], 16) >> 32 <= self._start.open.stream:
+            if place and 1 <= int(place[1], 16) >> _PLACE_BITS <= self._start.open.stream:
                 self._delete(key)
+                self._strays_deleted += 1
 
     def _delete(self, key: bytes) -> None:
         self.connection.call("/conclave.v1.Lock/Release", ReleaseRequest(key=key), self._metadata)
