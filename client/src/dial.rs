@@ -48,13 +48,24 @@ impl Default for TransportOptions {
     }
 }
 
+/// Why no connection to an endpoint can be attempted.
+#[derive(Debug, thiserror::Error)]
+enum UnusableEndpoint {
+    #[error("the endpoint requires TLS, but no certificates are configured")]
+    NoCertificates,
+    #[error("invalid address")]
+    InvalidAddress,
+    #[error(transparent)]
+    Transport(#[from] transport::Error),
+}
+
 impl TransportOptions {
     /// Connects to `target`.
     ///
     /// # Errors
     /// Returns a description of the failure.
     pub async fn dial(&self, target: &Endpoint) -> Result<Channel, String> {
-        let (endpoint, connector) = self.configure(target)?;
+        let (endpoint, connector) = self.configure(target).map_err(|error| error.to_string())?;
         match tokio::time::timeout(self.dial_timeout, endpoint.connect_with_connector(connector)).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => Err(root_cause(&error)),
@@ -67,26 +78,25 @@ impl TransportOptions {
     /// # Errors
     /// Fails if the address is invalid, or TLS is required but not configured.
     pub fn dial_lazy(&self, target: &Endpoint) -> Result<Channel, String> {
-        let (endpoint, connector) = self.configure(target)?;
+        let (endpoint, connector) = self.configure(target).map_err(|error| error.to_string())?;
         Ok(endpoint.connect_timeout(self.dial_timeout).connect_with_connector_lazy(connector))
     }
 
-    fn configure(&self, target: &Endpoint) -> Result<(transport::Endpoint, Connector), String> {
+    fn configure(&self, target: &Endpoint) -> Result<(transport::Endpoint, Connector), UnusableEndpoint> {
         let tls = match target.tls {
             Encryption::Never => None,
             Encryption::Always | Encryption::IfConfigured => self.tls.clone(),
         };
         if tls.is_none() && target.tls == Encryption::Always {
-            return Err("the endpoint requires TLS, but no certificates are configured".to_owned());
+            return Err(UnusableEndpoint::NoCertificates);
         }
 
         let scheme = if tls.is_some() { "https" } else { "http" };
         let origin: Uri =
-            format!("{scheme}://{}", target.authority()).parse().map_err(|_| "invalid address".to_owned())?;
+            format!("{scheme}://{}", target.authority()).parse().map_err(|_| UnusableEndpoint::InvalidAddress)?;
         let (ping_interval, ping_timeout) = self.keepalive;
         // The connector handles TLS, so the transport uses plain `http`. Requests carry the real scheme, from `origin`.
-        let endpoint = transport::Endpoint::from_shared(format!("http://{}", target.authority()))
-            .map_err(|error| error.to_string())?
+        let endpoint = transport::Endpoint::from_shared(format!("http://{}", target.authority()))?
             .origin(origin)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)

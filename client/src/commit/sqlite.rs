@@ -56,6 +56,8 @@ impl Sqlite {
     }
 
     /// Runs `body` in one SQLite transaction on a blocking thread. An error rolls it back.
+    ///
+    /// The error is returned as text, which is the form that [`Participant`] requires.
     async fn transact<T: Send + 'static>(
         &self,
         body: impl FnOnce(&Connection) -> SqlResult<T> + Send + 'static,

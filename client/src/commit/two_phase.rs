@@ -49,6 +49,19 @@ impl Transaction {
     }
 }
 
+/// Why a request to a participant failed. The text is stored in the [`Transaction`].
+#[derive(Debug, thiserror::Error)]
+enum ParticipantError {
+    #[error("it did not answer in time")]
+    TimedOut,
+    /// The participant's own message, truncated for storage.
+    #[error("{0}")]
+    Reported(String),
+    /// The log names a participant that this coordinator was not given.
+    #[error(transparent)]
+    Unknown(Error),
+}
+
 /// A coordinator. Any number of processes may have one of the same name, with the same participants.
 ///
 /// ```no_run
@@ -211,14 +224,14 @@ impl TwoPhase {
         for name in &state.participants {
             let response = match self.participant(name) {
                 Ok(participant) => self.with_timeout(participant.advance(&entry.name(), state.stage)).await,
-                Err(unknown) => Err(unknown.to_string()),
+                Err(unknown) => Err(ParticipantError::Unknown(unknown)),
             };
             match response {
                 Ok(stage) => {
                     stages.insert(name.clone(), stage);
                 }
                 Err(reason) => {
-                    state.waiting.insert(name.clone(), reason);
+                    state.waiting.insert(name.clone(), reason.to_string());
                 }
             }
         }
@@ -229,9 +242,10 @@ impl TwoPhase {
         self.participants.get(name).ok_or_else(|| Error::NoSuch(format!("participant {name:?}")))
     }
 
-    async fn with_timeout<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, String> {
+    async fn with_timeout<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, ParticipantError> {
         let response = before(self.journal.0.store.pause(millis(self.options.patience)), response).await;
-        response.ok_or("it did not answer in time")?.map_err(|reason| truncate_message(&reason))
+        let answer = response.ok_or(ParticipantError::TimedOut)?;
+        answer.map_err(|reason| ParticipantError::Reported(truncate_message(&reason)))
     }
 }
 

@@ -123,6 +123,6 @@ fn session_id(argument: String) -> Result<String, Error> {
     if argument.is_empty() {
         return Err(Error::invalid("Missing session"));
     }
-    session::id::check(&argument).map_err(Error::internal)?;
+    session::id::check(&argument).map_err(|error| Error::internal(error.to_string()))?;
     Ok(argument.to_ascii_lowercase())
 }

@@ -270,7 +270,7 @@ impl<'a> Planner<'a> {
 
     fn lock(&mut self, operation: &'a Operation, session: &str) -> Result<(), Failure> {
         self.check_owner(session)?;
-        id::check(session).map_err(Failure::Invalid)?;
+        id::check(session).map_err(|error| Failure::Invalid(error.to_string()))?;
         if !self.is_alive(session) {
             return Err(Failure::Invalid(format!("invalid session {session:?}")));
         }

@@ -8,8 +8,15 @@ pub(super) fn random() -> String {
     [0..8, 8..12, 12..16, 16..20, 20..32].map(|digits| &hex[digits]).join("-")
 }
 
-/// Rejects an ID that is not a UUID, with Consul's text.
-pub(crate) fn check(id: &str) -> Result<(), String> {
+/// A session ID that is not a UUID. The text is Consul's.
+#[derive(Debug, thiserror::Error)]
+#[error("failed session lookup: index error: {reason}")]
+pub(crate) struct InvalidId {
+    reason: &'static str,
+}
+
+/// Rejects an ID that is not a UUID.
+pub(crate) fn check(id: &str) -> Result<(), InvalidId> {
     let reason = if id.len() != 36 {
         "UUID must be 36 characters"
     } else if !id.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit()) {
@@ -17,7 +24,7 @@ pub(crate) fn check(id: &str) -> Result<(), String> {
     } else {
         return Ok(());
     };
-    Err(format!("failed session lookup: index error: {reason}"))
+    Err(InvalidId { reason })
 }
 
 /// The lease follows from the ID, so that a member can renew a session that it has not applied yet. The hash keeps callers from
