@@ -43,7 +43,7 @@ pub struct Identity {
     /// Chosen at random when the directory is created. Files with a different value come from another directory or
     /// member.
     pub incarnation: u64,
-    /// The version that created the directory. Informational.
+    /// The version of Conclave that created the directory.
     pub created_by: String,
     /// Log and state exist.
     pub initialised: bool,
@@ -57,6 +57,11 @@ impl Identity {
     pub fn new(cluster: ClusterId, member: MemberId, incarnation: u64) -> Self {
         let created_by = env!("CARGO_PKG_VERSION").to_owned();
         Self { cluster, member, incarnation, created_by, initialised: false, origin: None }
+    }
+
+    /// Returns whether the member has changed its version of Conclave since the directory was created.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.created_by != env!("CARGO_PKG_VERSION")
     }
 
     /// The options with which this member's Raft log must be opened.

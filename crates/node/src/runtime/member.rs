@@ -80,6 +80,8 @@ pub(crate) struct Parts<Io: LogIo> {
     pub(crate) staging: Arc<Mutex<Staging<Io>>>,
     pub(crate) transport: Transport,
     pub(crate) config: NodeConfig,
+    /// Whether another version of Conclave created the data directory.
+    pub(crate) is_upgraded: bool,
 }
 
 /// A member's event loop: stages that are connected by queues and have not run yet.
@@ -180,7 +182,7 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
 pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftStartError> {
     let shared = Arc::new(shared(&parts));
     shared.load_storage_quota();
-    let Parts { identity, start, state, engine, log, staging, transport, config } = parts;
+    let Parts { identity, start, state, engine, log, staging, transport, config, is_upgraded } = parts;
 
     let limits = limits(&config);
     let reader = log.reader();
@@ -203,6 +205,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         transport: transport.clone(),
         snapshot_sender: Arc::new(Queue::new()),
         housekeeping: housekeeping(&config, identity),
+        is_upgraded,
         comparing: DigestComparison::new(identity.member),
         non_voter_alarm: None,
         heals: config.integrity.heals,

@@ -25,7 +25,7 @@ use conclave_replica::{
         turns::Turns,
     },
 };
-use conclave_state::{alarm::Alarm, error::Error};
+use conclave_state::{alarm::Alarm, error::Error, version::LAST_AUTOMATIC_LEVEL};
 use conclave_storage::{
     fs::LogIo,
     sync::lock,
@@ -80,6 +80,8 @@ pub(crate) struct RaftStage<Io: LogIo> {
     /// Snapshots to transfer to followers.
     pub(crate) snapshot_sender: Arc<Queue<Outgoing>>,
     pub(crate) housekeeping: Housekeeping,
+    /// Whether another version of Conclave created the data directory.
+    pub(crate) is_upgraded: bool,
     pub(crate) comparing: DigestComparison,
     /// An active alarm that names a member without a vote, and when this leader first saw it.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
@@ -367,7 +369,10 @@ impl<Io: LogIo> RaftStage<Io> {
         let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
         let published = &self.shared.published;
         let leading = self.driver.raft_status().leading;
-        let leader_commands = self.housekeeping.of_leader(now_ms, published, leading);
+        let mut leader_commands = self.housekeeping.of_leader(now_ms, published, leading);
+        if self.is_upgraded {
+            leader_commands.iter_mut().for_each(limit_to_automatic_level);
+        }
         if !leader_commands.is_empty() {
             inputs.push(Input::ProposeAsLeader(leader_commands.into_iter().map(encode).collect()));
         }
@@ -473,5 +478,18 @@ impl<Io: LogIo> RaftStage<Io> {
                 tracing::warn!(target: "conclave", since_ms, "this leader sent heartbeats late; it is overloaded");
             }
         }
+    }
+}
+
+/// Keeps an upgraded leader from raising the feature level, the version of the log and store formats, so far that the
+/// upgrade is finalized and cannot be rolled back.
+///
+/// Housekeeping takes a new cluster straight to the highest level. It knows only the replicated state, in which a
+/// cluster looks new until all its initial members have started. So an old cluster whose third member never started
+/// would be finalized as soon as that member is started or removed. The leader's data directory shows that the cluster
+/// is older. Once the lower level is applied, the cluster no longer looks new to any member.
+fn limit_to_automatic_level(command: &mut Kind) {
+    if let Kind::AgreedLevel(agreed) = command {
+        agreed.level = agreed.level.min(LAST_AUTOMATIC_LEVEL);
     }
 }

@@ -309,7 +309,9 @@ impl<V: Volume> Prepared<V> {
 
         // Recovery may have replaced the member list.
         transport.member_lists().publish(&state.read_view().view);
-        let parts = Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config };
+        let is_upgraded = stored.is_upgraded();
+        let parts =
+            Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config, is_upgraded };
         let replica = member::assemble(parts)?;
         if healed {
             transport.send(recovery::recovered_messages(&members, identity.member, &recovered));

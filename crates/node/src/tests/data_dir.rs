@@ -9,11 +9,12 @@ use bytes::Bytes;
 use conclave_disk::RocksDb;
 use conclave_state::{
     alarm, lease, members, mvcc,
-    state::Reply,
+    state::{LEVEL, Reply},
     version::{self, AgreedVersions, ETCD},
 };
 use conclave_storage::{
     engine::{Batch, EngineOptions},
+    fs::RealIo,
     types::{LeaseId, MemberId, Revision},
 };
 use conclave_wire::{
@@ -22,6 +23,7 @@ use conclave_wire::{
 };
 
 use crate::{
+    datadir::{Identity, read_identity, write_identity},
     handle::Handle,
     startup::{Mode, Node, NodeConfig, error::StartError},
 };
@@ -114,4 +116,27 @@ fn a_directory_from_a_later_version_is_rejected() {
     let Err(rejected) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
     let text = rejected.to_string();
     assert!(text.contains("newer") || text.contains("later"), "{text}");
+}
+
+/// Both clusters look new in their replicated state, as does a cluster with an initial member that never started.
+#[test]
+fn a_cluster_that_an_earlier_version_created_is_not_finalized_automatically() {
+    for (created_by, expected_level) in [("0.1.0", version::LAST_AUTOMATIC_LEVEL), (env!("CARGO_PKG_VERSION"), LEVEL)] {
+        let temp = tempfile::tempdir().unwrap();
+        drop(Node::open(config(temp.path()), &RocksDb).unwrap());
+        let files = RealIo::new(temp.path());
+        let identity = read_identity(&files).unwrap().unwrap();
+        write_identity(&files, &Identity { created_by: created_by.to_owned(), ..identity }).unwrap();
+
+        let node = Node::start(config(temp.path()), &RocksDb).unwrap();
+        let level = on_runtime(&node, async |handle| {
+            // The leader sets the cluster version only once it has no higher level to propose.
+            while handle.agreed_versions().cluster.is_none() {
+                handle.applied_more().await;
+            }
+            handle.agreed_versions().level
+        });
+        node.stop();
+        assert_eq!(level, expected_level, "created by {created_by}");
+    }
 }
