@@ -26,7 +26,7 @@ use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
 use crate::{
-    Api, InFlightWrites, Method, Protocol,
+    Api, InFlightWrites, Method, Protocol, Shape,
     admission::ticket::Ticket,
     inspect,
     pipeline::{
@@ -273,6 +273,7 @@ impl Api {
         let metadata = Metadata {
             is_sign_of_life: method == Method::RegistrySetCheck,
             is_for_services: method.is_registry(),
+            counts_once: method.shape() == Shape::Unary,
             certified,
             certificate,
             needs_auth,

@@ -23,6 +23,8 @@ pub(crate) struct Ticket {
     /// The prefix of the first key that was counted in the load report.
     prefix: OnceCell<Vec<u8>>,
     cost: Cell<Cost>,
+    /// Set once an authorization check has charged the call to its user's rate limit.
+    pub(crate) is_rate_charged: Cell<bool>,
 }
 
 impl Ticket {

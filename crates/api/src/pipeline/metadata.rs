@@ -45,6 +45,9 @@ pub(crate) struct Metadata {
     pub(crate) ticket: Option<Rc<Ticket>>,
     /// The call is part of another front end's request, which was already counted and charged to its user's rate.
     pub(crate) is_nested: bool,
+    /// The call counts as one request for its user's rate limit, however often it is authorized. This is set for
+    /// unary calls. A stream carries many requests, so each of its authorization checks counts.
+    pub(crate) counts_once: bool,
     /// The call keeps a lease, session or health check alive, so no rate and no share of the writes limits it.
     pub(crate) is_sign_of_life: bool,
     /// The change that another front end has validated. The call's message then only names the instance.

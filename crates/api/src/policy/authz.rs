@@ -171,7 +171,11 @@ impl Api {
         // A nested call was charged by its own front end. The other two let a throttled user keep its checks and leases.
         let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
         if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
-            self.admission.take_turn(ticket.sender().protocol, &caller.user)?;
+            let is_already_charged = metadata.counts_once && ticket.is_rate_charged.get();
+            if !is_already_charged {
+                self.admission.take_turn(ticket.sender().protocol, &caller.user)?;
+                ticket.is_rate_charged.set(true);
+            }
         }
         Ok(caller)
     }

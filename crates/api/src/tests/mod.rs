@@ -6,4 +6,5 @@ mod mutated;
 mod protocol;
 mod services;
 mod traced;
+mod user_rates;
 mod wait_queue;

@@ -112,7 +112,9 @@ pub(crate) async fn enter_and_wait(
     options: AcquireOptions,
 ) -> Result<Acquisition, Status> {
     let Ok(permit) = Arc::clone(&api.waiter_permits).try_acquire_owned() else {
-        // Release these keys anyway, because the current waiters may be blocked on them.
+        // Release these keys anyway, because the current waiters may be blocked on them. Each release is a
+        // proposal of its own here, so each counts against the user's rate limit.
+        let metadata = Metadata { counts_once: false, ..metadata };
         for release in &options.releases {
             waiter_key::release(api, &metadata, release).await?;
         }
