@@ -11,7 +11,7 @@ use std::{
     future::poll_fn,
     pin::{Pin, pin},
     rc::Rc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -66,6 +66,11 @@ pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
 }
 
+/// Request extension with the time at which a request's headers arrived. It is for a transport that reads the body
+/// before it calls [`Call::start`], as the JSON gateway does. Without it, a call's age counts from [`Call::start`].
+#[derive(Clone, Copy, Debug)]
+pub struct ReceivedAt(pub Instant);
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CallKind {
     /// A client's own call.
@@ -83,6 +88,8 @@ pub struct Call {
     connection: InFlightWrites,
     /// `None` once a streamed response has taken it over.
     tally: Option<Tally>,
+    /// When the headers arrived, which is before any wait for the memory of the message.
+    received_at: Instant,
 }
 
 impl Call {
@@ -153,7 +160,8 @@ impl Call {
         metadata.in_flight_writes = Some(connection.clone());
         metadata.ticket = Some(ticket);
         metadata.is_nested = is_nested;
-        Ok(Self { api, method, metadata, connection, tally: Some(tally) })
+        let received_at = parts.extensions.get::<ReceivedAt>().map_or(tally.started, |received| received.0);
+        Ok(Self { api, method, metadata, connection, tally: Some(tally), received_at })
     }
 
     /// Runs a unary method, once. The caller applies the deadline ([`within`]), which also covers receiving the request.
@@ -164,6 +172,10 @@ impl Call {
         if let Some(tally) = &self.tally {
             tally.received(message.len());
         }
+        if let Some(record) = &self.metadata.record {
+            record.record_request(&message);
+        }
+        self.check_not_overtaken(&message).inspect_err(|status| self.fail(status))?;
 
         // Each poll is measured separately, so that the time spent waiting does not count as work.
         let reply = {
@@ -173,12 +185,22 @@ impl Call {
         reply.and_then(|reply| self.respond(reply)).inspect_err(|status| self.fail(status))
     }
 
+    /// Rejects a write if this member was cut off from the cluster between the call's headers and its message.
+    ///
+    /// For example, a large put waits for memory during a partition. Its client gives up, unnoticed by this member,
+    /// and writes a newer value through another member. If the put were proposed after the partition, it would
+    /// replace that newer value.
+    fn check_not_overtaken(&self, message: &Bytes) -> Result<(), Status> {
+        // `is_read` may decode the message, so it comes last. Range is exempted first, which saves reading the clock.
+        let is_overtaken_write = self.method != Method::Range
+            && self.api.handle.may_be_overtaken(self.received_at.elapsed())
+            && !audit::is_read(self.method, message);
+        if is_overtaken_write { Err(Error::NoLeader.into()) } else { Ok(()) }
+    }
+
     /// Authorizes the method, and runs its handler. The handler consumes `metadata`, which is left empty.
     async fn dispatch(api: &Rc<Api>, method: Method, message: Bytes, metadata: &mut Metadata) -> Result<Reply, Status> {
         let mut metadata = std::mem::take(metadata);
-        if let Some(record) = &metadata.record {
-            record.record_request(&message);
-        }
         api.authorize_method(method, &mut metadata).await?;
 
         match method {
@@ -245,7 +267,7 @@ impl Call {
         requests: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
         deadline: Option<Duration>,
     ) -> Responses {
-        let Self { api, method, metadata, connection, tally } = self;
+        let Self { api, method, metadata, connection, tally, .. } = self;
         let requests = Requests::new(requests, &api.calls, method);
         Responses::run(tally, Outgoing::new(&api.memory, connection.backlog()), |out| async move {
             let interrupted = stopped_or_leaderless(api.signals.clone(), metadata.require_leader);

@@ -57,7 +57,7 @@ pub use admission::{
     Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, KeyChange, KeyFeed, Operation, OperationKind,
     Outcome, Principal, Protocol, ReadMeter, Sender,
 };
-pub use call::{Call, check_headers, is_grpc, is_watch, within};
+pub use call::{Call, ReceivedAt, check_headers, is_grpc, is_watch, within};
 pub use inspect::{
     Inspector,
     lock_clients::{LockDirectory, LockKeyId},

@@ -16,7 +16,7 @@ use crate::{
 pub(crate) struct Tally {
     api: Rc<Api>,
     method: Method,
-    started: Instant,
+    pub(crate) started: Instant,
     has_ended: bool,
     /// `None` if the call is part of another front end's request, which records the cost.
     ticket: Option<Rc<Ticket>>,
