@@ -48,7 +48,7 @@ use zone::{View, Zone};
 pub use external::Lookup;
 pub use message::Transport;
 pub use metrics::Metrics;
-pub use name::{Domain, is_label};
+pub use name::{Domain, InvalidDomain, is_label};
 
 /// One host name that does not resolve must not hold up an SRV answer until its client gives up.
 const MAX_RESOLVER_WAIT: Duration = Duration::from_secs(2);

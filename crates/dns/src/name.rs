@@ -1,6 +1,7 @@
 //! The layout of names in the zone.
 
 use std::{
+    fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     str::FromStr,
 };
@@ -35,13 +36,25 @@ pub(crate) fn reversed_address(name: &Name) -> Option<IpAddr> {
 #[derive(Clone, Debug)]
 pub struct Domain(Name);
 
-impl FromStr for Domain {
-    type Err = String;
+/// The error for a text that cannot name the zone.
+#[derive(Debug)]
+pub struct InvalidDomain(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl fmt::Display for InvalidDomain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} is not a domain name of at most {MAX_DOMAIN_BYTES} characters", self.0)
+    }
+}
+
+impl std::error::Error for InvalidDomain {}
+
+impl FromStr for Domain {
+    type Err = InvalidDomain;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDomain> {
         match absolute(text) {
             Some(name) if text.len() <= MAX_DOMAIN_BYTES => Ok(Self(name)),
-            _ => Err(format!("{text:?} is not a domain name of at most {MAX_DOMAIN_BYTES} characters")),
+            _ => Err(InvalidDomain(text.to_owned())),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Parses request metadata.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{fmt, rc::Rc, sync::Arc, time::Duration};
 
 use base64::engine::{DecodePaddingMode, Engine as _, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
@@ -134,14 +134,35 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// `grpc-timeout`: up to eight digits and a unit. The error is grpc-go's.
-pub(crate) fn timeout(value: &str) -> Result<Duration, String> {
-    let bad = |reason: &str| Err(format!("transport: timeout {reason}: {value:?}"));
+/// Why a `grpc-timeout` header is malformed, with the offending text. The messages are grpc-go's.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum TimeoutError {
+    TooShort(String),
+    TooLong(String),
+    UnknownUnit(String),
+    NotANumber(String),
+}
+
+impl fmt::Display for TimeoutError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooShort(value) => write!(f, "transport: timeout string is too short: {value:?}"),
+            Self::TooLong(value) => write!(f, "transport: timeout string is too long: {value:?}"),
+            Self::UnknownUnit(value) => write!(f, "transport: timeout unit is not recognized: {value:?}"),
+            Self::NotANumber(digits) => write!(f, "strconv.ParseUint: parsing {digits:?}: invalid syntax"),
+        }
+    }
+}
+
+impl std::error::Error for TimeoutError {}
+
+/// Parses a `grpc-timeout` header: up to eight digits and a unit.
+pub(crate) fn timeout(value: &str) -> Result<Duration, TimeoutError> {
     if value.len() < 2 {
-        return bad("string is too short");
+        return Err(TimeoutError::TooShort(value.to_owned()));
     }
     if value.len() > 9 {
-        return bad("string is too long");
+        return Err(TimeoutError::TooLong(value.to_owned()));
     }
     let (digits, unit) = value.split_at_checked(value.len() - 1).unwrap_or(("", value));
     let nanoseconds: u64 = match unit {
@@ -151,11 +172,11 @@ pub(crate) fn timeout(value: &str) -> Result<Duration, String> {
         "m" => 1_000_000,
         "u" => 1_000,
         "n" => 1,
-        _ => return bad("unit is not recognized"),
+        _ => return Err(TimeoutError::UnknownUnit(value.to_owned())),
     };
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("strconv.ParseUint: parsing {digits:?}: invalid syntax"));
+        return Err(TimeoutError::NotANumber(digits.to_owned()));
     }
-    let count: u64 = digits.parse().map_err(|_| format!("strconv.ParseUint: parsing {digits:?}: invalid syntax"))?;
+    let count: u64 = digits.parse().map_err(|_| TimeoutError::NotANumber(digits.to_owned()))?;
     Ok(Duration::from_nanos(count.saturating_mul(nanoseconds)))
 }

@@ -1,6 +1,9 @@
 //! All of etcd's JWT signing methods, and their keys.
 
-use std::{fs, path::Path};
+use std::{
+    fmt, fs, io,
+    path::{Path, PathBuf},
+};
 
 use conclave_net::tls::der;
 use p521::ecdsa::{
@@ -17,9 +20,37 @@ use ring::{
 
 use crate::JwtConfig;
 
-/// etcd's error messages.
-const MISSING: &str = "auth: missing key data";
-const MISMATCH: &str = "auth: public and private keys don't match";
+/// Why the keys cannot be loaded. The messages that start with `auth:` are etcd's.
+#[derive(Debug)]
+pub(super) enum KeyError {
+    UnknownMethod,
+    Missing,
+    Mismatch,
+    Read { path: PathBuf, error: io::Error },
+    PrivateNotPem,
+    InvalidPrivate { method: Method, reason: String },
+    UnreadablePublic,
+    InvalidPublic { reason: String },
+}
+
+impl fmt::Display for KeyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnknownMethod => write!(f, "auth: invalid auth signature method"),
+            Self::Missing => write!(f, "auth: missing key data"),
+            Self::Mismatch => write!(f, "auth: public and private keys don't match"),
+            Self::Read { path, error } => write!(f, "{}: {error}", path.display()),
+            Self::PrivateNotPem => write!(f, "the private key is not in a PEM file"),
+            Self::InvalidPrivate { method, reason } => {
+                write!(f, "the private key is not valid for {}: {reason}", method.name())
+            }
+            Self::UnreadablePublic => write!(f, "the public key cannot be read"),
+            Self::InvalidPublic { reason } => write!(f, "invalid public key: {reason}"),
+        }
+    }
+}
+
+impl std::error::Error for KeyError {}
 
 /// Length of a P-521 private key.
 const P521_BYTES: usize = 66;
@@ -102,19 +133,19 @@ enum Public {
 }
 
 impl Keys {
-    pub(super) fn load(config: &JwtConfig) -> Result<Self, String> {
+    pub(super) fn load(config: &JwtConfig) -> Result<Self, KeyError> {
         let method = Method::ALL.into_iter().find(|method| method.name() == config.sign_method);
-        let method = method.ok_or("auth: invalid auth signature method")?;
-        let file = |path: &Path| fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
+        let method = method.ok_or(KeyError::UnknownMethod)?;
+        let file = |path: &Path| fs::read(path).map_err(|error| KeyError::Read { path: path.to_owned(), error });
         let private = config.private_key.as_deref().map(file).transpose()?.filter(|file| !file.is_empty());
         let public = config.public_key.as_deref().map(file).transpose()?.filter(|file| !file.is_empty());
         Self::new(method, private.as_deref(), public.as_deref())
     }
 
     /// Parses the contents of the key files.
-    pub(super) fn new(method: Method, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, String> {
+    pub(super) fn new(method: Method, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, KeyError> {
         let secret = |algorithm| {
-            let key = hmac::Key::new(algorithm, private.ok_or(MISSING)?);
+            let key = hmac::Key::new(algorithm, private.ok_or(KeyError::Missing)?);
             Ok(Self { method, private: Some(Private::Secret(key.clone())), public: Public::Secret(key) })
         };
         match method {
@@ -126,14 +157,14 @@ impl Keys {
 
         // The public key comes from its own file or from the private key. If there are both, they must agree.
         let private = private.map(|file| read_private(method, file)).transpose()?;
-        let configured = public.map(|file| read_public(file).ok_or("the public key cannot be read")).transpose()?;
+        let configured = public.map(|file| read_public(file).ok_or(KeyError::UnreadablePublic)).transpose()?;
         let derived = private.as_ref().map(|(_, public)| public.clone());
         if let (Some(configured), Some(derived)) = (&configured, &derived)
             && configured != derived
         {
-            return Err(MISMATCH.to_owned());
+            return Err(KeyError::Mismatch);
         }
-        let public = verifying_key(method, derived.or(configured).ok_or(MISSING)?)?;
+        let public = verifying_key(method, derived.or(configured).ok_or(KeyError::Missing)?)?;
         Ok(Self { method, private: private.map(|(private, _)| private), public })
     }
 
@@ -172,11 +203,10 @@ impl Keys {
 }
 
 /// Parses an asymmetric private key. Also returns its public key, in the format of [`read_public`].
-fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), String> {
-    let invalid =
-        |reason: &dyn std::fmt::Display| format!("the private key is not valid for {}: {reason}", method.name());
+fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), KeyError> {
+    let invalid = |reason: &dyn fmt::Display| KeyError::InvalidPrivate { method, reason: reason.to_string() };
     let text = std::str::from_utf8(file).map_err(|error| invalid(&error))?;
-    let (label, der) = der::pem(text, "PRIVATE KEY").ok_or("the private key is not in a PEM file")?;
+    let (label, der) = der::pem(text, "PRIVATE KEY").ok_or(KeyError::PrivateNotPem)?;
 
     let rsa = |padding: RsaPadding| {
         let key = if label == "RSA PRIVATE KEY" { RsaKeyPair::from_der(&der) } else { RsaKeyPair::from_pkcs8(&der) };
@@ -230,9 +260,9 @@ fn read_public(file: &[u8]) -> Option<Vec<u8>> {
     if label == "RSA PUBLIC KEY" { Some(der) } else { der::subject_key(&der) }
 }
 
-fn verifying_key(method: Method, key: Vec<u8>) -> Result<Public, String> {
+fn verifying_key(method: Method, key: Vec<u8>) -> Result<Public, KeyError> {
     let algorithm: Verification = match method {
-        Method::Hs256 | Method::Hs384 | Method::Hs512 => return Err(MISSING.to_owned()),
+        Method::Hs256 | Method::Hs384 | Method::Hs512 => return Err(KeyError::Missing),
         Method::Rs256 => &signature::RSA_PKCS1_2048_8192_SHA256,
         Method::Rs384 => &signature::RSA_PKCS1_2048_8192_SHA384,
         Method::Rs512 => &signature::RSA_PKCS1_2048_8192_SHA512,
@@ -242,7 +272,8 @@ fn verifying_key(method: Method, key: Vec<u8>) -> Result<Public, String> {
         Method::Es256 => &signature::ECDSA_P256_SHA256_FIXED,
         Method::Es384 => &signature::ECDSA_P384_SHA384_FIXED,
         Method::Es512 => {
-            let key = P521Public::from_sec1_bytes(&key).map_err(|error| format!("invalid public key: {error}"))?;
+            let key = P521Public::from_sec1_bytes(&key)
+                .map_err(|error| KeyError::InvalidPublic { reason: error.to_string() })?;
             return Ok(Public::P521(Box::new(key)));
         }
         Method::EdDsa => &signature::ED25519,

@@ -107,7 +107,7 @@ fn keys_load_from_all_supported_formats() {
     assert!(signer(Method::Rs256).verify(token.as_bytes()).is_some());
     let token = jwt(Method::Es256, Some(key!("ec256.pkcs8.pem")), None).sign("a", 1).unwrap();
     assert!(signer(Method::Es256).verify(token.as_bytes()).is_some());
-    let rejected = |method, private, public| Keys::new(method, private, public).err().unwrap();
+    let rejected = |method, private, public| Keys::new(method, private, public).err().unwrap().to_string();
     assert_eq!(rejected(Method::Es256, None, None), "auth: missing key data");
     assert_eq!(rejected(Method::Hs256, None, Some(key!("rsa.pub.pem"))), "auth: missing key data");
     let unauthenticated = rejected(Method::Es256, Some(key!("ec256.pem")), Some(key!("ec384.pub.pem")));
