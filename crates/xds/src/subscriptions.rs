@@ -2,6 +2,11 @@
 //!
 //! Each request names all wanted resources of its type. A response is due only for a new name or for changed endpoints,
 //! so neither an ACK nor a NACK causes one.
+//!
+//! The stream passes each request to [`Subscriptions::handle`], sends what [`Subscriptions::next_response`] returns,
+//! and then waits in [`Subscriptions::changed`]. Resources come from the *catalog*, the member's in-memory copy of all
+//! services. Its *indexes* are version numbers: one for each service, and a *registration index* for the set of
+//! registered instances.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

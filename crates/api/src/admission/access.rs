@@ -1,4 +1,8 @@
-//! What an admitted request can read and change.
+//! The methods through which the Consul, DNS, xDS and Prometheus front ends use the member.
+//!
+//! They belong to [`Admitted`], a request that has passed authentication and its user's rate limit, so a front end
+//! cannot skip those checks. Reads use the *catalog*, this member's in-memory copy of all registered services. A write
+//! runs as an internal call of the gRPC Registry service, which authorizes and audits it.
 
 use std::rc::Rc;
 
@@ -113,8 +117,9 @@ impl Admitted {
             _ => Method::RegistrySetCheck,
         };
 
-        // The message only names the instance, for authorization and the audit log. The change travels beside it.
-        // All requests but Register start with the fields of a DeregisterRequest, so that stands for them.
+        // The call needs a request message, from which the audit log reads the instance's name. The change itself is
+        // passed separately, as a `Write`. Every request other than Register starts with the same fields as a
+        // DeregisterRequest, so a DeregisterRequest can name the instance for all those methods.
         let [service, id, node] = [&instance.service, &instance.id, &instance.node].map(|text| text.to_string());
         let message = if method == Method::RegistryRegister {
             let instance =

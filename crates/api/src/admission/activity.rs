@@ -1,6 +1,11 @@
 //! The load report: this member's requests, their cost and its watchers, by key prefix and by client.
 //!
-//! Requests are counted only for a minute after a report was requested. At other times, a request costs a load of one flag.
+//! The Inspect service calls [`Activity::report`], which turns counting on for a minute. During that minute, requests
+//! report their keys ([`Activity::count`]) and their cost ([`Activity::charge`]). At other times, a request only reads
+//! one flag.
+//!
+//! Counts are kept in *windows* of ten seconds. The first requests of a window are counted exactly. Later requests are
+//! sampled, and each sample has a *weight*: the number of requests that it stands for.
 
 use std::{
     cmp::Reverse,
@@ -106,7 +111,8 @@ struct Counts {
 }
 
 impl Counts {
-    /// Ranks a row by its work in microseconds, plus a rough allowance for the transport, which is not measured.
+    /// Estimates a row's load in microseconds. The transport's work is not measured, so this adds 10 µs for each
+    /// request or watcher, and 1 µs for each 1,000 bytes.
     fn rank(&self) -> u128 {
         let transport =
             10 * (self.reads + self.writes + self.watchers) + (self.received_bytes + self.sent_bytes) / 1_000;
@@ -165,6 +171,7 @@ impl Activity {
         self.costs.0.store(0, Relaxed);
     }
 
+    /// Records which client owns a watch stream, so that reports can group its watchers by client.
     pub(crate) fn attribute(&self, stream: StreamId, client: Client) -> WatchClient<'_> {
         lock(&self.watch_clients).insert(stream, client);
         WatchClient { activity: self, stream }

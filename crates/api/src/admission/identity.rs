@@ -175,7 +175,9 @@ impl Identities {
             return Ok(principal);
         }
 
-        // A fresh view waits for the writes of other clients. A sign of life must not be late, so it tries the local view first.
+        // Getting a fresh view means waiting until other clients' writes are applied. A *sign of life*, which renews a
+        // session or health check, could expire during that wait. So its password is first checked against the local
+        // view, and against a fresh view only if that fails.
         let mut checked = None;
         if kind == OperationKind::SignOfLife {
             checked = self.check_password(self.handle().read_view(), user, password).await?;

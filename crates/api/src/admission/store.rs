@@ -1,4 +1,9 @@
-//! Reads and watches keys for a front end that checks permissions itself.
+//! Reads and watches keys for a front end that checks permissions itself, such as Consul's key-value API.
+//!
+//! [`Admitted::read_store`] first tries a read on the front end's own thread, which also serves other clients. The read
+//! reports its work and memory to a [`ReadMeter`]. If it exceeds either limit, it is abandoned and runs again on the
+//! reader pool, without a limit on work. A [`KeyFeed`] reports later changes, so that a front end can wake its blocking
+//! queries.
 
 use std::{
     rc::Rc,
@@ -27,7 +32,7 @@ use crate::{
 
 /// The work that a read may do on the front end's thread, in bytes.
 const INLINE_BYTES: usize = 256 << 10;
-/// The work of visiting a key.
+/// Visiting a key counts as much work as reading this many bytes.
 const KEY_BYTES: usize = 1 << 10;
 /// Memory is charged in whole steps, so a small read takes no lock.
 const CHARGE_STEP_BYTES: usize = 16 << 10;

@@ -1,4 +1,8 @@
 //! Collects the sender and the cost of one request while it runs.
+//!
+//! Every front end but ZooKeeper creates a [`Ticket`] when a request arrives. Authentication adds the user, and each
+//! poll of the handler adds its work. At the end, the totals go to the slow-request log and to the *load report*, which
+//! lists the busiest clients and key prefixes while an administrator asks for it.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -58,13 +62,14 @@ impl Ticket {
         self.cost.update(|cost| Cost { sent_bytes: cost.sent_bytes + bytes, ..cost });
     }
 
-    /// Runs one step of the request, and adds the work of other threads whose results arrive in it.
+    /// Runs one step of the request, usually one poll of its handler, and adds the work to its cost.
     ///
-    /// The step itself is short, so it is worth two readings of the clock only for a load report.
+    /// When the step receives a result from another thread, that thread's work is added to thread-local counters, which
+    /// this reads afterwards. The step itself is short, so it is timed only while a load report is collected.
     #[inline]
     pub(crate) fn measure<T>(&self, admission: &Admission, step: impl FnOnce() -> T) -> T {
         let started = admission.is_reporting().then(Instant::now);
-        // Work that is left over belongs to a background task.
+        // Reset the counters. Anything in them was added by a background task, not by this request.
         work::take();
         take_jobs_ahead();
         let output = step();

@@ -1,4 +1,7 @@
-//! Activity: this member's load report.
+//! Inspect.Activity: reports this member's busiest clients and key prefixes.
+//!
+//! The handler asks the watch stage for a *census*, the list of all current watchers, and combines it with the request
+//! counts. Waiting for the census blocks, so that part runs on the reader pool.
 
 use std::{
     sync::{Arc, mpsc},

@@ -52,7 +52,8 @@ pub(super) async fn changes(api: &Api) -> Result<Tally, Error> {
         })?;
 
         let mut tally = Tally::default();
-        // A chunk that ends early covers a proportional part of the time.
+        // The read stops at `MAX_CHANGE_BYTES`, so it may return only some of the period's revisions. If it returned
+        // half of them, for example, they are taken to cover half of the time, which keeps the rates right.
         let revisions = (store.position.revision.next().0 - from.0).max(1);
         tally.seconds = elapsed.as_secs_f64() * chunk.changes.len() as f64 / revisions as f64;
         for change in chunk.changes.iter().flat_map(|(_, changes)| changes) {

@@ -1,6 +1,11 @@
-//! Tells which client is behind a lock's key.
+//! Finds the client process (host, PID and program) that holds or waits for a lock, for Inspect.ListLocks.
 //!
-//! Only the member that serves a session's stream knows that. Nothing is stored, so keys and values stay as etcd's clients expect them.
+//! A client describes itself when it opens a LockSession stream. The description is not stored with the lock's key,
+//! because keys and values must stay as etcd's clients expect them. Instead, the member that serves the stream keeps it
+//! in memory, in its [`LockDirectory`], and [`fill`] queries the directories of all members.
+//!
+//! A *session* is a lease, and its streams are numbered in the order in which the client opened them. A lock's *token*
+//! is the create revision of its key.
 
 use std::{
     collections::BTreeMap,

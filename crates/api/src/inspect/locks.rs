@@ -1,4 +1,12 @@
-//! ListLocks. There is no table of locks: a lock is a prefix with keys that are named after their own lease.
+//! Inspect.ListLocks: lists locks with their holders and waiters, for the web console.
+//!
+//! The store has no table of locks. A lock is a prefix `NAME/`, below which each holder or waiter has a key that is
+//! named after its own lease. These keys, oldest first, are the lock's *queue*. So the handler walks the leases,
+//! recognizes such keys by their names, and reads the queue of each prefix. It then asks the leader for the leases'
+//! remaining times, and all members for the clients behind the keys.
+//!
+//! A [`Scope`] is a view of the store with the caller's read permissions. An [`Allowance`] limits the keys and bytes
+//! that one call examines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +46,8 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
 }
 
 fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse {
-    // A part of a queue would name the wrong holder.
+    // The caller must be allowed to read the whole queue. If its oldest key were hidden, a waiter would be shown as the
+    // holder.
     let is_readable = |prefix: &[u8]| scope.readable.cover(prefix, &state::prefix_end(prefix));
     let mut queue_allowance = Allowance::of_keys(2 * MAX_EXAMINED_KEYS);
     if !request.prefix.is_empty() {

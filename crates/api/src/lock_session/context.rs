@@ -33,7 +33,8 @@ use crate::{
 
 /// The lower bits of a place count within a stream, and the others are the stream's number.
 pub(super) const PLACE_BITS: u32 = 32;
-/// The first sweep of a resumed stream counts as the release with this number.
+/// The number of a resumed stream's first sweep in [`Context::pending_releases`]. That sweep releases the keys of
+/// earlier streams, so a task that waits for earlier releases must wait for it too.
 pub(super) const FIRST_SWEEP: u64 = 0;
 /// Limits a stream's concurrent creations of keys, and its deletions, so that a burst of them does not delay heartbeats.
 const MAX_CONCURRENT_WRITES: usize = 64;
@@ -139,8 +140,10 @@ impl Context {
     async fn try_delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
         let _turn = self.deletions.acquire().await;
         match waiter_key::release(&self.api, &self.metadata, release).await {
-            // Comparing the token needs read permission. A user that has lost only that can still renew the session, and
-            // the key would stay for good. Such a user cannot create the key again, so no comparison is needed.
+            // A release compares the key's create revision, which needs read permission. A user that has kept only
+            // write permission can still renew the session, so the key would block the lock indefinitely. Delete it
+            // without the comparison. That cannot hit a newer key of the same name, because entering a queue needs read
+            // permission too.
             Err(Error::PermissionDenied) => {
                 let delete = DeleteRangeRequest { key: release.key.clone(), ..Default::default() };
                 let caller = self.api.permit(&self.metadata, &Request::DeleteRange(&delete)).await?;

@@ -1,16 +1,23 @@
 //! `conclave.v1.LockSession`: a session and its locks on one stream (`docs/clients/protocol.md`).
 //!
+//! A *session* is a lease that the client keeps alive with heartbeats. An *acquisition* is one request for a lock, and
+//! has one key on that lease. If the stream breaks, the client *resumes* the session on a stream with a higher number,
+//! and sends the acquisitions that it still wants again.
+//!
 //! This file reads the stream. [`table`] starts a task for each [`acquisition`], and the tasks share a [`context`].
 //! [`sweep`] deletes the keys that earlier streams left behind.
 //!
 //! # Invariants
 //!
-//! A member cannot tell that its stream was replaced, so all that it does must be harmless afterwards (process test `lock_sessions`):
+//! A client may resume on member B while member A, cut off or paused, still serves the old stream. A cannot tell that
+//! its stream was replaced, so nothing that it does later may harm the new stream (process test `lock_sessions`):
 //!
-//! - A key's name contains the number of the stream that created it. No stream touches the keys of a later one.
-//! - Once a client may have been told of a key, only its release, or its absence from a resumed table, deletes the key. Both
-//!   are final. Any other failure ends the stream and leaves the key.
-//! - A name is used again only after its deletion has committed, and if no write of it had an unknown outcome.
+//! - A key's name contains the number of the stream that created it. No stream touches the keys of a later stream.
+//! - Once a client may have been told of a key, a stream deletes the key only if the client releases it, or resumes
+//!   without it. The client cannot take either back, so a late deletion is harmless. Any other failure ends the stream
+//!   and leaves the key.
+//! - A key's name is used again only after its deletion has committed, and only if no write of the key had an unknown
+//!   outcome. Such a write could still be applied later.
 
 mod acquisition;
 mod context;
@@ -119,7 +126,8 @@ async fn read_resumed(messages: &mut Requests, count: u32) -> Result<Vec<Acquire
     for _ in 0..count {
         let message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
         bytes += message.len();
-        // A client's table also has the last events, and requests whose rejection it has not seen.
+        // These limits are looser than the table's. Each resumed request also carries its last event, and the client
+        // may repeat requests whose rejection it never received.
         if resumed.len() >= 4 * MAX_ACQUISITIONS || bytes > 4 * MAX_TABLE_BYTES {
             return Err(table::FULL);
         }

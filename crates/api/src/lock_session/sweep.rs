@@ -1,7 +1,12 @@
-//! Deletes the lock keys of a session that its client no longer wants.
+//! Deletes the lock keys of a session that its client no longer wants. Each LockSession stream runs this as a task.
 //!
-//! A member that was paused or cut off can write a key at any later time, so a resumed stream sweeps for as long as it lasts.
-//! The sweep reads only the local store. A first stream needs none, unless one of its own writes had an unknown outcome.
+//! A session is a lease, and its streams are numbered from 1. Suppose that a client asks for a lock on stream 1, whose
+//! member then pauses. The client resumes the session on stream 2, without that request. When the first member
+//! continues, it may still write the key, which would block the lock for as long as the session lives.
+//!
+//! That write can arrive at any time, so a resumed stream repeatedly scans the lease's keys in the local store, and
+//! deletes those that none of its acquisitions uses. Stream 1 has no predecessor, and starts sweeping only if one of
+//! its own writes had an unknown outcome.
 
 use std::{convert::Infallible, ops::ControlFlow, rc::Rc, time::Duration};
 
@@ -42,6 +47,7 @@ pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
             continue;
         }
 
+        // No key of an earlier stream is left. Wake the try-locks and releases that were waiting for that.
         context.finish_release(FIRST_SWEEP);
 
         // Scan again once the store has changed or an acquisition asks for it, but at most once per interval.
@@ -57,7 +63,8 @@ pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
 }
 
 async fn scan(context: &Context) -> Result<Scan, Error> {
-    // A key is in use from before it is written, so these two must be taken with no await in between.
+    // An acquisition adds its key to `keys_in_use` before it writes the key. With no await between these two lines,
+    // every wanted key in the view is therefore in `in_use` too.
     let view = context.api.handle.read_view();
     let in_use = context.keys_in_use.borrow().clone();
 

@@ -25,7 +25,8 @@ use crate::{Api, pipeline::status::Status, services::session::HeldSession, wait_
 pub(super) const MAX_ACQUISITIONS: usize = 10_000;
 /// The maximum size of all names and values.
 pub(super) const MAX_TABLE_BYTES: usize = 8 << 20;
-/// How far the store may lag: this many TTLs, and at least this long. Slow writes of other clients must cost no lock.
+/// [`fail_if_stale`] lets the local store lag by this many session TTLs, and at least by `MIN_TOLERATED_LAG`. The limit
+/// is generous, so that other clients' slow writes do not end a stream that holds locks.
 const MAX_LAG_TTLS: u32 = 4;
 const MIN_TOLERATED_LAG: Duration = Duration::from_secs(30);
 
@@ -142,7 +143,8 @@ impl Table {
         Ok(None)
     }
 
-    /// The acquisition may belong to an earlier stream, whose keys are gone after the first sweep.
+    /// Handles the release of an ID that is not in the table. An earlier stream may have written a key for it, which
+    /// the first sweep deletes. So the release is confirmed only once that sweep has finished.
     fn release_unknown(&mut self, id: u64) -> Result<Option<LockEvent>, Status> {
         let released = final_event(id, State::Released);
         if !self.context.pending_releases.borrow().contains(&FIRST_SWEEP) {

@@ -134,7 +134,8 @@ impl Api {
         let started = Instant::now();
         let view = self.handle.linearizable().await.map_err(|_| rejection)?;
         let caller = self.authorize_in_view(&view, metadata, request)?;
-        // A write that waited out a partition here could undo a later one. Reads are harmless.
+        // If this member was cut off during the wait, the client may have given up and written through another member.
+        // Proposing this write now could undo that later write. A late read does no such harm.
         if !matches!(request, Request::Range { .. }) && self.handle.may_be_overtaken(started.elapsed()) {
             return Err(Error::NoLeader);
         }
@@ -168,7 +169,8 @@ impl Api {
         caller: Option<Caller>,
         request: &Request<'_>,
     ) -> Result<Option<Caller>, Error> {
-        // A nested call was charged by its own front end. The other two let a throttled user keep its checks and leases.
+        // A nested call is part of a request that another front end, such as Consul's, has already charged. Reports of
+        // health checks (signs of life) and writes to leases are exempt, so that a throttled user keeps them.
         let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
         if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
             let is_already_charged = metadata.counts_once && ticket.is_rate_charged.get();

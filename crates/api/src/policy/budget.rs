@@ -1,4 +1,8 @@
-//! Applies the memory budget to calls: reads wait for the memory of their responses.
+//! Makes reads wait for the memory of their responses.
+//!
+//! The *budget* limits the memory that a member holds for clients. A *charge* reserves part of it until dropped.
+//! Handlers produce large responses with [`Api::build`], which retries while memory is short. The budget wakes no task
+//! when memory is freed, so [`MemoryWait`] polls with a growing pause.
 
 use std::{sync::Arc, time::Duration};
 
@@ -56,7 +60,8 @@ impl From<Exhausted> for Status {
     }
 }
 
-/// The pauses of one read between its attempts to get memory. It must hold none meanwhile.
+/// Paces one request's attempts to get memory. The request must hold no charge while it waits, or two requests could
+/// each wait for the other's memory.
 pub(crate) struct MemoryWait<'a> {
     api: &'a Api,
     backoff: Duration,
@@ -95,6 +100,18 @@ impl<'a> MemoryWait<'a> {
     }
 }
 
+/// The outcome of one round of [`Api::build`].
+enum Attempt<T> {
+    /// The estimated memory was not free, so no work was done.
+    NotStarted(Exhausted),
+    Ran(Result<T, BuildError>),
+}
+
+/// Checks that a response of `bytes` would fit. 0 stands for an unknown size, and always passes.
+fn check_free(memory: &Budget, bytes: usize) -> Result<(), Exhausted> {
+    if bytes == 0 { Ok(()) } else { memory.check(Pool::Replies, bytes) }
+}
+
 impl Api {
     /// The size of one chunk of a streamed response, which is all that a stalled stream holds.
     pub(crate) fn chunk_bytes(&self) -> usize {
@@ -113,32 +130,37 @@ impl Api {
         let build = Arc::new(build);
         let mut wait = MemoryWait::new(self);
         loop {
-            let check = move |memory: &Budget| if needed == 0 { Ok(()) } else { memory.check(Pool::Replies, needed) };
-            let build = Arc::clone(&build);
-            let memory = self.memory.clone();
-            // The nested results are, from the outside in: the pool's, the second check's and `build`'s. An arm that
-            // does not return leads to a retry, and yields the error to report if the wait has lasted too long.
-            let failure: Status = match check(&memory) {
-                Err(exhausted) => exhausted.into(),
-                // The reader checks again, because the job may wait in the pool's queue.
-                Ok(()) => match self.readers.run(move || check(&memory).map(|()| build(&memory))).await {
-                    Ok(Ok(attempt)) => match attempt {
-                        Ok(built) => return Ok(built),
-                        Err(BuildError::Failed(status)) => return Err(status),
-                        Err(BuildError::Memory(exhausted)) if exhausted.permanent => return Err(exhausted.into()),
-                        Err(BuildError::Memory(exhausted)) => {
-                            // Doubling keeps the work of all failed attempts proportional to the result.
-                            let doubled = exhausted.requested.saturating_mul(2);
-                            needed = doubled.min(largest_guess(&self.memory)).max(exhausted.requested);
-                            exhausted.into()
-                        }
-                    },
-                    // The second check failed, so `build` did not run.
-                    Ok(Err(exhausted)) => exhausted.into(),
-                    // The pool's queue is full.
-                    Err(error @ Error::RequestTooManyRequests) => error.into(),
-                    Err(error) => return Err(error.into()),
-                },
+            let attempt = match check_free(&self.memory, needed) {
+                Err(exhausted) => Ok(Attempt::NotStarted(exhausted)),
+                Ok(()) => {
+                    let build = Arc::clone(&build);
+                    let memory = self.memory.clone();
+                    // The job checks again, because other calls may take the memory while it is in the pool's queue.
+                    let job = move || match check_free(&memory, needed) {
+                        Ok(()) => Attempt::Ran(build(&memory)),
+                        Err(exhausted) => Attempt::NotStarted(exhausted),
+                    };
+                    self.readers.run(job).await
+                }
+            };
+
+            // An arm that does not return leads to a retry. It yields the error to report if the wait lasts too long.
+            let failure: Status = match attempt {
+                Ok(Attempt::Ran(Ok(built))) => return Ok(built),
+                Ok(Attempt::Ran(Err(BuildError::Failed(status)))) => return Err(status),
+                Ok(Attempt::Ran(Err(BuildError::Memory(exhausted)))) => {
+                    if exhausted.permanent {
+                        return Err(exhausted.into());
+                    }
+                    // Doubling keeps the work of all failed attempts proportional to the result.
+                    let doubled = exhausted.requested.saturating_mul(2);
+                    needed = doubled.min(largest_guess(&self.memory)).max(exhausted.requested);
+                    exhausted.into()
+                }
+                Ok(Attempt::NotStarted(exhausted)) => exhausted.into(),
+                // The pool's queue is full.
+                Err(error @ Error::RequestTooManyRequests) => error.into(),
+                Err(error) => return Err(error.into()),
             };
             wait.pause(failure).await?;
         }

@@ -9,9 +9,12 @@ use std::{cell::Cell, net::SocketAddr, rc::Rc};
 use conclave_node::handle::mailbox::Load;
 use conclave_state::{error::Error, memory::Backlog};
 
+/// A connection may hold up to this many times the member's free capacity. With room for 1,000 writes, a lone
+/// connection stops at 800, when 200 are free.
 const TIMES_FREE: usize = 4;
 
-/// One connection's in-flight writes, backlog and client address. Clones share them.
+/// The state that all calls of one connection share: its in-flight writes, its client's address, and its *backlog*, the
+/// memory that only the client can free by reading responses or finishing requests.
 #[derive(Clone, Debug, Default)]
 pub struct InFlightWrites(Rc<Usage>);
 
@@ -24,7 +27,7 @@ struct Usage {
 
 /// Counts one in-flight write until dropped.
 pub(crate) struct Portion {
-    of: InFlightWrites,
+    connection: InFlightWrites,
     bytes: usize,
 }
 
@@ -56,13 +59,13 @@ impl InFlightWrites {
             return Err(Error::RequestTooManyRequests);
         }
         self.0.writes.set(Load { writes: held.writes + 1, bytes: held.bytes + bytes });
-        Ok(Portion { of: self.clone(), bytes })
+        Ok(Portion { connection: self.clone(), bytes })
     }
 }
 
 impl Drop for Portion {
     fn drop(&mut self) {
-        self.of.0.writes.update(|held| Load { writes: held.writes - 1, bytes: held.bytes - self.bytes });
+        self.connection.0.writes.update(|held| Load { writes: held.writes - 1, bytes: held.bytes - self.bytes });
     }
 }
 

@@ -1,4 +1,10 @@
-//! Applies the memory budget to requests. One whose size is known waits for memory before it is read.
+//! Charges incoming requests to the *budget*, the limit on the memory that a member holds for clients.
+//!
+//! A transport that knows a request's size reserves all of it before reading the body, and waits if it does not fit.
+//! Otherwise the transport grows the charge as bytes arrive, and rejects the request once they do not fit.
+//!
+//! Over HTTP/2, the client keeps sending during a wait, until the stream's flow control window is full. These *unread*
+//! bytes are outside the budget, so they have limits of their own.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
@@ -15,7 +21,8 @@ pub const STREAM_WINDOW: u32 = 1 << 20;
 /// The same for a connection.
 pub const CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
 
-/// Waiting requests must leave part of the window to renewals, and to the requests whose memory they wait for.
+/// Unread bytes also use up the connection's window. If they filled it, the client could send neither lease renewals
+/// nor the rest of the requests that hold the memory, so that memory would not be freed.
 const MAX_CONNECTION_UNREAD_BYTES: usize = (CONNECTION_WINDOW - STREAM_WINDOW) as usize;
 const MAX_MEMBER_UNREAD_BYTES: usize = 32 << 20;
 
@@ -88,7 +95,8 @@ impl RequestCharge {
     }
 }
 
-/// Clients match the error's exact text to know that a retry is safe, so metadata names the flag.
+/// Builds the error for a request that does not fit. Its text must be exactly etcd's, because clients match it to know
+/// that a retry is safe. The exhausted limit is therefore named in the response's metadata instead.
 fn reject(Exhausted { flag, limit, .. }: Exhausted) -> Status {
     static REJECTED: AtomicU64 = AtomicU64::new(0);
     let rejected = REJECTED.fetch_add(1, Relaxed) + 1;

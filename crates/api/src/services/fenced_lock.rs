@@ -1,4 +1,8 @@
 //! `conclave.v1.Lock`: locks with fencing tokens, which share their wait queues with etcd clients.
+//!
+//! A *session* is a lease. The client gives each acquisition a nonzero number, its *place*, so that one session can
+//! have several keys in a lock's queue. The fencing token is the create revision of the key. In a request, `now` asks
+//! not to wait, and `left` lists earlier keys to release in the same transaction.
 
 use std::rc::Rc;
 

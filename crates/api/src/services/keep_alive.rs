@@ -28,10 +28,12 @@ use crate::{
     },
 };
 
-/// Renewals that every stream may have in flight. Each takes a slot in the mailbox through which the member responds to all
-/// requests. A stream may have more while that has slots to spare.
+/// The number of renewals that a stream may always have in flight. Each occupies a slot in the *mailbox*, the table in
+/// which requests wait for the node's responses. A stream may exceed this number only while the mailbox has slots to
+/// spare.
 const GUARANTEED_IN_FLIGHT: usize = 256;
-/// Each overdue renewal is polled for every response.
+/// A renewal is *overdue* after half an election timeout. All overdue renewals are polled before each response, so
+/// their number is limited.
 const MAX_OVERDUE: usize = 64;
 
 type Response = Result<pb::LeaseKeepAliveResponse, Error>;

@@ -1,8 +1,10 @@
-//! Tells a backup which history its snapshot belongs to.
+//! Computes the *lineage* header of Admin.Archive, from which a backup tool can tell whether two snapshots belong to
+//! the same history.
 //!
-//! A cluster ID is derived from flags, so a cluster that loses its disks and bootstraps again has the same ID. The
-//! incarnation of a data directory is random, and a member remembers those of its peers. Two snapshots therefore come
-//! from the same bootstrap if their members have an incarnation in common.
+//! The cluster ID cannot tell that: it is derived from flags, so a cluster that loses its disks and bootstraps again
+//! has the same ID. But each data directory has a random number, its *incarnation*, and a member remembers the
+//! incarnations of its peers. The header lists their hashes. Two snapshots come from the same bootstrap if their
+//! headers have a hash in common.
 
 use std::path::Path;
 
@@ -29,7 +31,8 @@ fn read(data_dir: &Path) -> Option<HeaderValue> {
     all.join(",").try_into().ok()
 }
 
-/// Headers are sent before the caller is authorized, so they must not reveal a value of the peer handshake.
+/// Hashes an incarnation. Members identify each other by the number itself, and the header is sent before the caller is
+/// authorized, so it must not reveal the number.
 fn fingerprint(incarnation: u64) -> String {
     digest(&SHA256, &incarnation.to_be_bytes()).as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }

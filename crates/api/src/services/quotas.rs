@@ -20,7 +20,8 @@ pub(crate) async fn set(api: &Api, message: Bytes, metadata: Metadata) -> Result
     let pb::Quota { prefix, max_keys: keys, max_bytes: bytes, max_writes: writes, .. } = quota.unwrap_or_default();
     let set = QuotaSet { prefix: prefix.clone(), keys, bytes, writes, remove };
     api.handle.propose_for(metadata.caller.clone(), Kind::QuotaSet(set), metadata.idempotency).await?;
-    // If the client cancels while usage is being counted, setting the quota again resumes the count.
+    // The keys that already exist below the prefix are counted in steps, one for each `QuotaCount` command.
+    // `counted_to` is set until the last step. If the client cancels, setting the quota again resumes the count.
     let quota = loop {
         match quotas::get(&api.handle.read_view().view, &prefix) {
             Some(quota) if quota.counted_to.is_some() => {
@@ -37,7 +38,8 @@ pub(crate) async fn set(api: &Api, message: Bytes, metadata: Metadata) -> Result
 pub(crate) async fn set_storage(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let pb::SetStorageQuotaRequest { bytes, force } = codec::decode(message)?;
 
-    // A forgotten unit, or a return to a small flag, must not stop a cluster's writes.
+    // A limit that the store has already reached would stop writes, and is probably a mistake: a forgotten unit, or a
+    // value of 0, which returns to a `--quota-backend-bytes` that the store has outgrown.
     let limit = if bytes == 0 { api.limits.quota_bytes } else { bytes };
     let used = api.handle.logical_size().on_disk;
     if !force && u64::try_from(limit).is_ok_and(|limit| limit <= used) {

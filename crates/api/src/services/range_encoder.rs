@@ -1,4 +1,10 @@
 //! Encodes a RangeResponse while reading it, so each value is copied only once from the store's block.
+//!
+//! The store pushes each key-value into a [`RangeReply`], which writes protobuf by hand. The handler adds the header
+//! and the summary (`more` and `count`), in any order, and calls one of the `finish` methods.
+//!
+//! RangeStream sends the response as a field of another message. The tag and length of that field are the *wrapper*,
+//! for which every reply leaves space at its start.
 
 use std::ops::ControlFlow;
 
@@ -128,6 +134,7 @@ impl RangeReply {
 
     /// Makes space for `bytes` contiguous bytes, in this chunk or a new one.
     fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
+        // Also leave room for the header and the summary, which are written without a call of this function.
         let needed = self.buffer.len() + bytes + NUMBERS_BYTES / 2;
         let capacity = self.buffer.capacity();
         if needed <= capacity {
@@ -155,7 +162,8 @@ impl RangeReply {
         ControlFlow::Continue(())
     }
 
-    /// Charges the full chunks, the sort and `open_bytes`.
+    /// Grows the reservation in the memory budget to cover the full chunks, the sort, and `open_bytes` for the chunks
+    /// that `full_capacity` does not include yet. Breaks if that does not fit.
     fn charge_for(&mut self, open_bytes: usize) -> ControlFlow<()> {
         let bytes = self.full_capacity + self.sort_bytes + open_bytes;
         if bytes > UNCHARGED_BYTES {
@@ -252,7 +260,7 @@ fn number_len(number: i64) -> usize {
 
 /// Collects tags and varints, because `BytesMut` calls `memcpy` for each single byte.
 struct Numbers {
-    /// Holds the five that can be adjacent, of up to eleven bytes each.
+    /// At most five numbers are adjacent, and each takes up to eleven bytes with its tag.
     bytes: [u8; 64],
     len: usize,
 }

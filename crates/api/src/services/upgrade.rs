@@ -1,4 +1,8 @@
 //! Admin.FinalizeUpgrade: raises the feature level, which ends the time in which members can be rolled back.
+//!
+//! The *feature level* numbers the formats of the log and the store. Each member publishes the highest level that it
+//! supports, which for this release is [`LEVEL`]. The handler checks that the members support that level, and then
+//! proposes it as the cluster's.
 
 use bytes::Bytes;
 use conclave_state::{

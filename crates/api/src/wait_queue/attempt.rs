@@ -4,6 +4,9 @@
 //! the order proves nothing about which attempt the client still waits for. An attempt that fails or is cancelled
 //! *cleans up*: it deletes the key, which would otherwise block the queue.
 //!
+//! For example, a client calls member A, times out, and calls member B, which grants the lock. Only then does A notice
+//! the cancellation. If A deleted the key, the next waiter would get the lock while the client still used it.
+//!
 //! *Invariant*: once any attempt was granted the lock, no clean-up deletes its key (`tests::attempts`). Three rules ensure it:
 //!
 //! 1. An attempt that finds the key writes it again before it can be granted. Only the last writer may clean up.

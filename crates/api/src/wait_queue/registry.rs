@@ -1,6 +1,12 @@
 //! Tracks the wait queues that have waiters on this runtime. One watcher follows each queue, so the cost of passing on
 //! a lock does not depend on the number of waiters.
 //!
+//! A *wait queue* is the keys below a lock's or election's prefix, oldest first. Its *rule* says which keys hold the
+//! lock, such as the first N for a semaphore. A handler writes its key and calls [`WaitQueues::wait`]. The first waiter
+//! starts a task that reads the queue, *follows* its changes, and wakes each waiter at its turn. (This has nothing to
+//! do with Raft's followers.) A holder on this member can also *announce* its release through [`Followers`], so that
+//! the next waiter need not wait for the deletion to commit.
+//!
 //! # Invariants
 //!
 //! - A lock is granted at a revision at which the waiter's key existed and the queue's rule admitted it. Only that
@@ -149,8 +155,10 @@ impl WaitQueues {
         Ok(outcome)
     }
 
-    /// Briefly delays a client that released a lock and rejoins a long queue. Such entries then share one log write,
-    /// and no write delays the next holder.
+    /// Briefly delays a client that releases a lock and rejoins its long queue in one request.
+    ///
+    /// All such requests wait for the same deadline, so they share one write of the Raft log. The next holder is not
+    /// delayed, because the release has already been announced.
     pub(crate) async fn batch_delay(&self, prefix: &[u8]) {
         if self.followed.borrow().get(prefix).is_some_and(|queue| queue.0.borrow().waiters() >= LONG_QUEUE_WAITERS) {
             let until = self.batch_deadline.get().unwrap_or_else(|| Instant::now() + BATCH_DELAY);

@@ -50,6 +50,9 @@ impl Exchange {
 }
 
 /// Checks the client's response, and returns the digest that authenticates the server.
+///
+/// Both digests follow RFC 2831, section 2.1.2.1. In its terms, `key` is HEX(H(A1)) and `target` is HEX(H(A2)). The
+/// nonce count is always `00000001`, because a nonce is used once.
 fn verify(directives: &Directives, users: &Users, nonce: &str, uri: &str) -> Option<String> {
     let get = |name: &str| directives.get(name).map(String::as_str);
     let user = get("username")?;

@@ -29,6 +29,8 @@ pub fn certificate_subject(certificate: &[u8]) -> Option<String> {
     Some(names.join(","))
 }
 
+/// Formats an attribute as `KEYWORD=text`. If it has no keyword or is not text, its value is written as `#` and its DER
+/// encoding in hexadecimal.
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let oid = attribute.attr_type().to_id_string();
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
@@ -40,7 +42,10 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
 }
 
 fn escape(text: &str) -> String {
-    let unpadded = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
+    // Spaces are escaped only at the start and the end of the text.
+    let leading_spaces = text.len() - text.trim_start_matches(' ').len();
+    let unpadded = leading_spaces..text.trim_end_matches(' ').len();
+
     let mut escaped = String::new();
     for (index, character) in text.char_indices() {
         if ",=+<>#;\"\\".contains(character) || !unpadded.contains(&index) {

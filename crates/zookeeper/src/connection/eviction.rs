@@ -1,6 +1,11 @@
-//! Ends the sessions of unverified clients when sessions are scarce, because the protocol opens them before authentication.
+//! Keeps clients that never log in from using up `--zookeeper-max-sessions`.
 //!
-//! A client that resumes its session is unverified for a moment too. So a session with ephemeral znodes is never evicted.
+//! ZooKeeper's handshake opens a session before the client can authenticate. A client is *unverified* until it has
+//! shown valid credentials. A handshake that finds no free session calls [`make_room`], and an unverified connection
+//! that closes calls [`release`].
+//!
+//! A legitimate client that reconnects is also unverified until it logs in again. Ending its session would delete its
+//! ephemeral znodes, and so release its locks. A session with ephemeral znodes is therefore never evicted.
 
 use conclave_state::znode::{Attached, Order, WriteOutcome};
 
@@ -32,7 +37,8 @@ async fn evict(worker: &Worker, Attached { session, generation, .. }: Attached) 
     if !worker.requires_credentials() || !worker.frontend.registry.tree().ephemerals(session).is_empty() {
         return false;
     }
-    // As the connection's first write, this has no effect if the session has written or moved in the meantime.
+    // The close is proposed as write number 1 of this connection, which `generation` identifies. So the state machine
+    // ignores it if the client has meanwhile logged in and written, or moved to another connection.
     let Ok(closing) = worker.handle.zk_close(Order { session, generation, sequence: 1 }) else { return false };
     matches!(closing.await, Ok(WriteOutcome::Applied { .. }))
 }

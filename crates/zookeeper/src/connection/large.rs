@@ -1,5 +1,8 @@
-//! Builds the replies that take much memory or time. They wait for the budget, and scans run on the pool of readers, so
-//! that the thread's other connections get their pings answered.
+//! Builds the bodies of replies that take much memory or time.
+//!
+//! `reads` creates one of these futures, and the session polls it before it answers any later request. A future may
+//! wait until the body fits the member's memory budget. A *scan*, which visits many znodes, runs on the pool of reader
+//! threads, so that the other connections of this thread still get their pings answered.
 
 use std::{
     future::poll_fn,
@@ -60,6 +63,7 @@ pub(super) async fn node(
     Ok(Bytes::from_owner(body))
 }
 
+/// Builds the reply to a `multiRead`. Fails if the reply could never fit in memory, or needs too many ACL entries.
 pub(super) async fn multi(
     frontend: Arc<Frontend>,
     view: ClientView,
@@ -90,6 +94,7 @@ pub(super) async fn multi(
     Ok(attach(results.into(), charge))
 }
 
+/// Builds the reply to `getEphemerals`: the session's ephemeral znodes whose paths start with `prefix`.
 pub(super) async fn ephemerals(
     frontend: Arc<Frontend>,
     tree: Arc<Tree>,

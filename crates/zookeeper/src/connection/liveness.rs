@@ -1,8 +1,12 @@
-//! Renews a session while its client sends requests.
+//! Renews a session at the leader while its client sends requests, and decides when a reply is safe to send.
 //!
-//! A client assumes that it holds its locks until it has heard nothing for two thirds of the session timeout. So a reply
-//! is safe only within one third of the timeout after the start of a successful renewal. A member that cannot reach the
-//! leader falls silent, and its clients notice before their sessions can expire.
+//! A client assumes that it holds its locks until it has heard nothing for two thirds of the session timeout. Suppose
+//! that the timeout is 30 s, and the last successful renewal started at time 0. The session cannot expire before 30 s.
+//! A reply at 10 s lets the client trust its locks until 30 s, which is safe. A reply at 15 s would let it trust them
+//! until 35 s, when another client may already hold them.
+//!
+//! So a reply is sent only within one third of the timeout after the start of a successful renewal. A member that
+//! cannot reach the leader falls silent, and its clients notice before their sessions can expire.
 
 use std::{
     rc::Rc,

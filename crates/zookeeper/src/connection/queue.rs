@@ -1,4 +1,8 @@
-//! The order of a session's started requests.
+//! The requests of one session that have started and are not answered yet, oldest first.
+//!
+//! ZooKeeper replies in the order of the requests, so the session pushes at the back and answers from the front. Only a
+//! ping may leave early, when it is stuck behind a slow request. A read is stored here until its turn. A write only
+//! keeps its place here, because the session's write pipeline (`writes`) holds and proposes its operations.
 
 use std::collections::VecDeque;
 
@@ -10,7 +14,7 @@ const MAX_READ_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Queue {
-    /// A write has `None`, because the pipeline holds it.
+    /// Each request's header, with `Some(request)` for a read and `None` for a write.
     requests: VecDeque<(Call, Option<Request>)>,
     reads: usize,
     read_bytes: usize,
@@ -60,7 +64,7 @@ impl Queue {
         self.remove(0)
     }
 
-    /// Returns whether there was a ping.
+    /// Removes the oldest ping from any position. Returns whether there was one.
     pub(super) fn remove_ping(&mut self) -> bool {
         let index = self.requests.iter().position(|(call, _)| call.opcode == Opcode::Ping);
         index.and_then(|index| self.remove(index)).is_some()

@@ -82,7 +82,8 @@ pub(super) struct Session {
     throttled_until_ms: u64,
     /// Catches up with the leader while the first request is a `sync`.
     sync: Option<Operation<Result<(), Error>>>,
-    /// Its traffic is that of the current poll.
+    /// The latest reply, and the traffic of the current poll. Each poll ends by moving that traffic to the shared
+    /// statistics.
     activity: Activity,
     /// Since when the member has not read the connection, so that the client's pings cannot arrive.
     paused_since_ms: Option<u64>,
@@ -209,7 +210,8 @@ impl Session {
         let result = self.run(cx, input, output);
         lock(&self.registration.client.statistics).take_from(&mut self.activity);
         if result.is_err() {
-            // Other connections may be queued behind it for memory.
+            // The connection is closing. Give up the large read's place in the queue for memory, where it could
+            // block other connections.
             self.large_read = None;
         }
         result
@@ -417,7 +419,8 @@ impl Session {
                 self.large_read = Some(read);
                 return Ok(false);
             };
-            // The pool has reported the work. The time since the permit was spent waiting.
+            // The time since a permit was issued is recorded as work. This read spent that time waiting, and the reader
+            // pool has reported the real work, so it is recorded without its permit.
             let call = Call { permit: None, ..read.call };
             self.record(call, Access::Read, Some(Ok(())), body.len(), || audit::describe(call.opcode, &read.request));
             self.responder(output).reply_large(call, read.zxid, body)?;
@@ -440,7 +443,8 @@ impl Session {
         }
 
         match self.queue.pop() {
-            // The current tree would show the later write to this read.
+            // The write after this read has been applied, but the read point is missing. Answering from the current
+            // tree would show that write to the read, so close the connection instead.
             Some(_) if self.completed_write.is_some() && self.read_point.is_none() => return Err(Close::EventsLost),
             Some(read) => {
                 let permit = call.permit.map(|permit| self.worker.reissue(permit));

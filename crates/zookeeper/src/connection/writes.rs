@@ -1,7 +1,9 @@
-//! Pipelines a session's writes, and returns their results in order.
+//! Pipelines a session's writes: proposes each without waiting for the previous one, and returns results in order.
 //!
-//! Proposals can reach the log out of order after an election. The state machine rejects a write that overtakes its
-//! predecessor, and so every later one too. The pipeline then waits for all those rejections and proposes the writes again.
+//! Proposals can reach the log out of order after an election. So a connection numbers its writes from 1, and the state
+//! machine applies only the number that it expects next. If write 2 arrives before write 1, it is rejected as `Early`.
+//! Write 1 is then applied, but write 3 is rejected too, because 2 is still missing. The pipeline waits for the
+//! outcomes of all its proposals, and then proposes the writes again from 2.
 
 use std::{
     collections::VecDeque,
@@ -71,7 +73,10 @@ impl Pipeline {
         self.queue.front().is_some_and(|(call, _)| call.opcode == Opcode::CloseSession)
     }
 
-    /// Pipelining stops once half of the member's capacity is in use, which leaves the rest to other clients.
+    /// Returns whether another write may start before the earlier ones are answered.
+    ///
+    /// To leave room for other clients, pipelining stops once half of the member's capacity for writes is in use, or
+    /// once this connection holds a sixteenth as many bytes as are still free.
     pub(super) fn accepts(&self, worker: &Worker) -> bool {
         if self.is_empty() {
             return true;
@@ -82,6 +87,7 @@ impl Pipeline {
             && worker.handle.proposals_pending() < free.writes
     }
 
+    /// Makes the proposed writes fail if they have to wait for a leader. It is called once the client stops sending.
     pub(super) fn forbid_delays(&self) {
         self.proposals.iter().for_each(PendingWrite::forbid_delay);
     }

@@ -15,7 +15,8 @@ use conclave_state::znode::{Attached, Event, Zxid};
 use super::{ReadPoint, WatchChange};
 use crate::{Close, lock, metrics::Statistics};
 
-/// The generation of a connection whose session is resumed only after its login. No log entry has this index.
+/// The generation of a connection whose session is resumed only after its login. A *generation* is normally the index
+/// of the log entry that attached the session to the connection, and no entry has the index 0.
 pub(crate) const AWAITS_LOGIN: u64 = 0;
 
 /// Events wait here only until their connection is polled and its writes complete.
@@ -34,7 +35,8 @@ pub(crate) struct Client {
 struct Inbox {
     events: VecDeque<Arc<Event>>,
     bytes: usize,
-    /// By the sequence number of the write that follows. The connection's pipeline bounds both queues.
+    /// For each requested read point: the sequence number of its write, and the paths and watch changes of the reads
+    /// before that write. The limit on pipelined writes bounds this queue and the next.
     requested_points: VecDeque<(u64, Vec<(String, WatchChange)>)>,
     reached_points: VecDeque<ReadPoint>,
     closed: Option<Close>,

@@ -1,4 +1,11 @@
-//! Lets reads take effect just before a later write of their session, which may be in the middle of a batch.
+//! Lets reads take effect just before a later write of their session.
+//!
+//! A client may send a read and then a write without waiting. The read must not see the write, and a watch that it sets
+//! must fire for the write. But the write is proposed at once, and may be applied before the read is answered.
+//!
+//! So the connection first describes the read's effect on watches as a [`WatchChange`]. When the apply thread comes to
+//! the write's events, it calls [`ReadPoint::reach`] with the tree as it was just before the write. The connection
+//! later answers the read from that *read point*.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -11,7 +18,9 @@ type ChooseModes = Box<dyn Fn(&Tree, &str) -> Modes + Send>;
 
 /// What a read does to its client's watches on one path.
 pub(crate) enum WatchChange {
+    /// Sets watches. Which ones depends on the tree: `getData`, for example, sets none on a missing znode.
     Add(ChooseModes),
+    /// `checkWatches` or, with `remove`, `removeWatches`.
     Find { modes: Modes, remove: bool },
 }
 
