@@ -192,9 +192,10 @@ fn serve(config: Config) -> ExitCode {
     }
 }
 
-/// Bound sockets that are not accepting yet, and whether each uses TLS.
+/// Bound sockets that are not accepting yet. Each is paired with the URL schemes that it serves.
 struct Bound {
     client: Vec<(ListenSocket, Schemes)>,
+    /// A peer socket serves a single scheme: TLS if the flag is true, and otherwise plaintext.
     peer: Vec<(ListenSocket, bool)>,
     metrics: Vec<(ListenSocket, Schemes)>,
     http: Vec<(ListenSocket, Schemes)>,
@@ -319,7 +320,7 @@ struct Server {
     peers: Peers,
     node: Node,
     memory: conclave_state::memory::Budget,
-    /// The services' receivers for the two channels below.
+    /// The receiving ends of `leader_lost` and `stopping`, which the services use to end their streams.
     signals: Signals,
     leader_lost: watch::Sender<bool>,
     stopping: watch::Sender<bool>,
@@ -477,7 +478,8 @@ async fn accept_until_stopped(
 }
 
 fn api_threads(config: &Config) -> usize {
-    /// A member has at most 255 runtimes with a [`Handle`], and its other threads need some.
+    /// Each thread needs its own [`Handle`], and a member supports at most 255. The rest are left for the threads of
+    /// the other ports.
     const MAX_THREADS: usize = 192;
 
     let cores = thread::available_parallelism().map_or(1, usize::from);

@@ -31,8 +31,8 @@ impl Addresses {
         for_clients.chain(&listen_peer).filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
 
         // A config file may omit the advertise URLs and keep the default.
-        let explicit = values.0.is_set("listen-client-urls") && !values.0.from_file;
-        if explicit && !values.0.is_set("advertise-client-urls") {
+        let explicit = values.provided.is_set("listen-client-urls") && !values.provided.from_file;
+        if explicit && !values.provided.is_set("advertise-client-urls") {
             return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned());
         }
         let mut advertise_client = values.endpoints("advertise-client-urls")?;
@@ -51,7 +51,7 @@ impl Addresses {
         }
         advertise_client.iter().chain(&advertise_peer).try_for_each(Endpoint::check_reachable)?;
 
-        let initial_cluster = if values.0.v2_discovery {
+        let initial_cluster = if values.provided.v2_discovery {
             Err(InitialClusterError::V2Discovery)
         } else {
             members_of(name, &values.text("initial-cluster"), &advertise_peer)

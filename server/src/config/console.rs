@@ -1,4 +1,5 @@
-//! `--console`.
+//! Decides whether a member serves the web console (`--console`), and whether it shares its status with the consoles of
+//! the other members.
 
 use conclave_net::url::Endpoint;
 
@@ -39,8 +40,8 @@ impl Config {
         let may_share = |peer: &Endpoint| {
             let mut open_metrics =
                 http_listeners.iter().chain(&self.listen_metrics).filter(|url| !(url.tls() && needs_certificate));
-            (peer.tls() && self.tls.peer.requires_client_cert())
-                || open_metrics.any(|metrics| is_as_reachable(metrics, peer))
+            let authenticates_peers = peer.tls() && self.tls.peer.requires_client_cert();
+            authenticates_peers || open_metrics.any(|metrics| is_as_reachable(metrics, peer))
         };
         self.http.console != ConsoleMode::Off && self.listen_peer.iter().all(may_share)
     }

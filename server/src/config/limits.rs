@@ -64,7 +64,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         }
     };
     let mut txn_all_ops = count("max-txn-all-ops")?;
-    if !values.0.is_set("max-txn-all-ops") {
+    if !values.provided.is_set("max-txn-all-ops") {
         // etcd allows `--max-txn-ops` entries in each of a transaction's three lists.
         txn_all_ops = txn_all_ops.max(values.size("max-txn-ops")?.saturating_mul(3));
     }
@@ -73,7 +73,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         headers: time("request-header-timeout")?,
         header_bytes,
         connections: count("max-connections")?,
-        connections_explicit: values.0.is_set("max-connections"),
+        connections_explicit: values.provided.is_set("max-connections"),
         connections_per_address: count("max-connections-per-address")?,
         pending_resets: count("max-pending-resets")?,
         error_resets: count("max-error-resets")?,

@@ -38,6 +38,7 @@ mod throttle;
 mod tls;
 mod tokens;
 mod traces;
+mod values;
 mod yaml;
 mod zookeeper;
 
@@ -64,6 +65,7 @@ use addresses::Addresses;
 use flags::{Flag, Support};
 use gates::Gates;
 use parse::ProvidedValues;
+use values::Values;
 
 pub use self::console::ConsoleMode;
 pub use audit::AuditConfig;
@@ -317,7 +319,7 @@ pub fn read(
 fn check(mut provided: ProvidedValues) -> Result<Config, String> {
     let mut deferred_logs = std::mem::take(&mut provided.deferred_logs);
     warn_about_unsupported(&provided, &mut deferred_logs)?;
-    let values = Values(&provided);
+    let values = Values { provided: &provided };
     let name = values.text("name");
     let (heartbeat, election_timeout) = timing(&values)?;
     let urls = Addresses::check(&values, &name)?;
@@ -627,63 +629,5 @@ fn threads(values: &Values<'_>, name: &str) -> Result<usize, String> {
     match values.number(name) {
         threads if threads <= MAX_THREADS => Ok(usize::try_from(threads).expect("the value was range-checked")),
         threads => Err(format!("--{name}[{threads}] must be from 0 to {MAX_THREADS}")),
-    }
-}
-
-/// Reads flags by name, with the default for one that is not set. Parsing has checked each value against the flag's
-/// kind, so an accessor panics only for a wrong name or kind.
-struct Values<'a>(&'a ProvidedValues);
-
-impl Values<'_> {
-    fn text(&self, name: &str) -> String {
-        let flag = parse::find(name).expect("the flag is in the flag table");
-        self.0.get(name).unwrap_or(flag.default).to_owned()
-    }
-
-    fn boolean(&self, name: &str) -> bool {
-        conclave_net::value::boolean(&self.text(name)).expect("checked when it was parsed")
-    }
-
-    fn number(&self, name: &str) -> u64 {
-        conclave_net::value::number(&self.text(name)).expect("checked when it was parsed")
-    }
-
-    fn signed(&self, name: &str) -> i64 {
-        conclave_net::value::signed(&self.text(name)).expect("checked when it was parsed")
-    }
-
-    fn duration(&self, name: &str) -> Duration {
-        conclave_net::value::duration(&self.text(name)).expect("checked when it was parsed")
-    }
-
-    fn size(&self, name: &str) -> Result<usize, String> {
-        let number = self.number(name);
-        usize::try_from(number).map_err(|_| format!("--{name}[{number}] is more than this machine can address"))
-    }
-
-    /// Parses a comma-separated list. Returns an empty set if it contains `*`.
-    fn words(&self, name: &str) -> BTreeSet<String> {
-        let text = self.text(name);
-        let words: BTreeSet<_> =
-            text.split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect();
-        if words.contains("*") { BTreeSet::new() } else { words }
-    }
-
-    /// Parses a hexadecimal ID.
-    fn id(&self, name: &str) -> Result<Option<u64>, String> {
-        let text = self.text(name);
-        if text.is_empty() {
-            return Ok(None);
-        }
-        let id = u64::from_str_radix(text.strip_prefix("0x").unwrap_or(&text), 16).ok().filter(|id| *id != 0);
-        id.map(Some).ok_or_else(|| format!("--{name}={text}: not a hexadecimal ID"))
-    }
-
-    /// Parses a list of URLs, which may include Unix sockets.
-    fn endpoints(&self, name: &str) -> Result<Vec<Endpoint>, String> {
-        match self.text(name) {
-            text if text.is_empty() => Ok(Vec::new()),
-            text => Ok(Endpoint::parse_list(&text)?),
-        }
     }
 }

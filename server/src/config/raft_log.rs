@@ -4,8 +4,11 @@ use conclave_net::value;
 
 use super::{RaftLogConfig, Values, parse};
 
-/// etcd's entry counts apply only if they differ from its defaults. Command lines often repeat those defaults, which
-/// suit etcd's in-memory log.
+/// Reads the size of the log's files, and how much of the log is kept.
+///
+/// `--snapshot-count` and `--snapshot-catchup-entries` count as unset if they have etcd's default values. Many command
+/// lines spell those defaults out, but they were chosen for etcd's log, which is held in memory. Conclave then uses its
+/// own defaults.
 pub(super) fn check(values: &Values<'_>) -> Result<RaftLogConfig, String> {
     // The minimum is a three-page header plus one page of records. Larger segments than the maximum would exceed any
     // useful log retention.

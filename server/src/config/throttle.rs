@@ -26,6 +26,6 @@ pub(super) fn check(values: &Values<'_>) -> Result<ThrottleConfig, String> {
         recovery_bytes: bytes("recovery-bytes-per-second")?,
         background_bytes: bytes("background-bytes-per-second")?,
         expired_leases: values.number("lease-expiry-per-second"),
-        exempt_idle_backups: !values.0.is_set("background-bytes-per-second"),
+        exempt_idle_backups: !values.provided.is_set("background-bytes-per-second"),
     })
 }

@@ -109,7 +109,7 @@ fn request_bytes(values: &Values<'_>) -> Result<usize, String> {
     let bytes = positive(values, FLAG)?;
     let limit = values.size("max-request-bytes")?;
     // The default may exceed a lowered `--max-request-bytes`, which is not an error.
-    if values.0.is_set(FLAG) && bytes > limit {
+    if values.provided.is_set(FLAG) && bytes > limit {
         return Err(format!("--{FLAG}[{bytes}] must not exceed --max-request-bytes[{limit}]"));
     }
     Ok(bytes)

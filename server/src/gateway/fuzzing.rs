@@ -15,8 +15,8 @@ pub(crate) fn gateway(input: &[u8]) {
     static ROUTES: LazyLock<Routes> = LazyLock::new(Routes::load);
     let Some((&route, body)) = input.split_first() else { return };
     let route = &ROUTES.all()[usize::from(route) % ROUTES.all().len()];
-    let values = values(body, body.len().max(1));
-    assert_eq!(values, super::fuzzing::values(body, 1), "byte by byte");
+    let values = split_values(body, body.len().max(1));
+    assert_eq!(values, split_values(body, 1), "byte by byte");
     for value in values {
         let Ok(framed) = json::read(&value, &route.request_type) else { continue };
         // The message must round-trip through JSON, unless it is nested too deeply to decode.
@@ -27,12 +27,13 @@ pub(crate) fn gateway(input: &[u8]) {
     let _ = json::write(body.to_vec().into(), &route.response_type, true);
 }
 
-fn values(body: &[u8], chunk_size: usize) -> Vec<BytesMut> {
+/// Splits `body` into JSON values as if it arrived in chunks of `chunk_size` bytes. The last item is the remainder.
+fn split_values(body: &[u8], chunk_size: usize) -> Vec<BytesMut> {
     let mut scan = Scan::default();
     let mut rest = BytesMut::new();
     let mut values = Vec::new();
-    for chunk_size in body.chunks(chunk_size) {
-        rest.extend_from_slice(chunk_size);
+    for chunk in body.chunks(chunk_size) {
+        rest.extend_from_slice(chunk);
         while let Some(end) = scan.end(&rest) {
             values.push(rest.split_to(end));
         }

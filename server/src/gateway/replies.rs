@@ -1,4 +1,8 @@
 //! Converts a call's response messages and final status to JSON.
+//!
+//! The JSON gateway wraps each gRPC response in [`Replies`] and reads the first piece, which decides the HTTP status.
+//! If more follows, [`Lines`] becomes the HTTP body, and converts the rest as fast as the client reads it. Each message
+//! of a stream becomes one line.
 
 use std::{
     convert::Infallible,

@@ -1,4 +1,11 @@
 //! Reads a JSON body incrementally, converting each complete value to a message.
+//!
+//! The JSON gateway creates one [`Requests`] per call. It buffers the body until [`Scan`] finds the end of a JSON
+//! value, and returns that value as a gRPC message. For a bidirectional method, [`Stream`] turns all the values into
+//! the body of the gRPC request.
+//!
+//! Buffered bytes are *charged*: reserved from the member's memory budget for clients. They also count in the
+//! connection's *backlog*, which is used to close a client that holds memory and stops sending.
 
 use std::{
     convert::Infallible,

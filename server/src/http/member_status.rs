@@ -1,5 +1,10 @@
-//! `/members/status` and `/members/lockclients` on the peer port, and their client. A browser often reaches only one member,
-//! which asks the others.
+//! Lets one member collect what the web console shows about the others.
+//!
+//! A browser often reaches only one member. That member's [`StatusProbe`] fetches two pages from the peer port of each
+//! other member, and this module serves them there too:
+//!
+//! - `/members/status`: the member's status, version, clock and main metrics.
+//! - `/members/lockclients`: the member's clients that hold or wait for given locks.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -28,9 +33,11 @@ pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<B
     respond(handle, shared, query, || local_sample(handle, shared))
 }
 
-/// Describes this member's clients that use the given lock keys. A key is named by its lease and its token, a revision.
+/// Describes this member's clients that use the given lock keys. The query names each key as `LEASE.TOKEN`: its lease
+/// ID and its fencing token, which is a revision.
 ///
-/// The caller must know each key's lease ID, which takes permission to read the key.
+/// The page needs no login. Its protection is that the caller must know each key's lease ID, and learning that takes
+/// permission to read the key.
 pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
     let (query, keys) = query.split_once("&keys=").unwrap_or((query, ""));
     let parse_key = |key: &str| {

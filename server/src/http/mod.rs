@@ -90,7 +90,8 @@ pub struct Shared {
     pub front_ends: FrontEndMetrics,
 }
 
-/// Held while computing a hash for another member. A member without a vote cannot make a voter wait.
+/// Limits the hashes that this member computes for others, each of which reads all keys. A request fails if its lock is
+/// taken. Voters have their own lock, so that requests from learners and read replicas cannot make theirs fail.
 #[derive(Debug, Default)]
 pub struct HashLocks {
     for_voter: tokio::sync::Mutex<()>,

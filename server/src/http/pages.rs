@@ -7,13 +7,13 @@ use super::{EndpointSet, health::Selection, member_status, profile};
 
 /// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Open {
+enum AccessRule {
     /// No authentication: probes, scrapers and peers have no user identity.
-    ToAll,
+    Public,
     /// The same, but only with `--enable-pprof`.
-    IfEnabled,
+    PublicWithPprof,
     /// The handler authenticates the caller.
-    ToUsers,
+    Authenticated,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,40 +37,42 @@ pub(super) struct Page {
     pub(super) kind: Kind,
     /// The path, or the prefix if the endpoint has subpaths.
     pub(super) path: &'static str,
+    /// The kinds of port that serve the page.
     endpoint_sets: &'static [EndpointSet],
-    open: Open,
+    access: AccessRule,
 }
 
-const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
+const CLIENT_AND_METRICS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
 pub(super) const PAGES: [Page; 13] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
-    page(Kind::Health, "/health", CLIENTS),
-    page(Kind::Probe, "/livez", CLIENTS),
-    page(Kind::Probe, "/readyz", CLIENTS),
-    page(Kind::Metrics, "/metrics", CLIENTS),
+    page(Kind::Health, "/health", CLIENT_AND_METRICS),
+    page(Kind::Probe, "/livez", CLIENT_AND_METRICS),
+    page(Kind::Probe, "/readyz", CLIENT_AND_METRICS),
+    page(Kind::Metrics, "/metrics", CLIENT_AND_METRICS),
     page(Kind::Variables, "/debug/vars", &[EndpointSet::Client]),
-    Page { open: Open::ToUsers, ..page(Kind::Targets, "/sd/prometheus", &[EndpointSet::Client]) },
+    Page { access: AccessRule::Authenticated, ..page(Kind::Targets, "/sd/prometheus", &[EndpointSet::Client]) },
     page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
     page(Kind::MemberStatus, member_status::PATH, &[EndpointSet::Peer]),
     page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH, &[EndpointSet::Peer]),
     page(Kind::SecondOpinion, super::second_opinion::PATH, &[EndpointSet::Peer]),
     page(Kind::Conversion, crate::peer::announcement::PATH, &[EndpointSet::Peer]),
-    Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
+    Page { access: AccessRule::PublicWithPprof, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
 
 const fn page(kind: Kind, path: &'static str, endpoint_sets: &'static [EndpointSet]) -> Page {
-    Page { kind, path, endpoint_sets, open: Open::ToAll }
+    Page { kind, path, endpoint_sets, access: AccessRule::Public }
 }
 
 /// Returns the endpoint at `path`, if this listener serves it.
-pub(super) fn find(endpoint_set: EndpointSet, path: &str, profiles: bool) -> Option<&'static Page> {
-    let is_present = |page: &&Page| match page.kind {
+pub(super) fn find(endpoint_set: EndpointSet, path: &str, is_pprof_enabled: bool) -> Option<&'static Page> {
+    let matches_path = |page: &&Page| match page.kind {
         Kind::Probe => path.starts_with(page.path) && Selection::parse(&path[1..]).is_some(),
         Kind::Profile => path.starts_with(page.path),
         _ => path == page.path,
     };
-    let is_open =
-        |page: &&Page| page.endpoint_sets.contains(&endpoint_set) && (page.open != Open::IfEnabled || profiles);
-    PAGES.iter().filter(is_present).find(is_open)
+    let is_served = |page: &&Page| {
+        page.endpoint_sets.contains(&endpoint_set) && (page.access != AccessRule::PublicWithPprof || is_pprof_enabled)
+    };
+    PAGES.iter().filter(matches_path).find(is_served)
 }

@@ -1,4 +1,11 @@
-//! `/members/probe` on the peer port, and its client. The leader asks another member to repeat a health check.
+//! `/members/probe` on the peer port: lets the leader ask another member to repeat a health check.
+//!
+//! The leader runs the health checks of the instances in the service registry. A check may fail only because of the
+//! leader's own network, so the registry can ask other members for a second opinion. On the leader, [`PeerProber`]
+//! sends a [`Question`], which names a stored check. On the other member, [`serve`] runs that check once and returns
+//! the result, an [`Opinion`].
+//!
+//! A query starts with the IDs of the cluster and of the intended member, in case the address now belongs to another.
 
 use std::{pin::Pin, sync::Arc};
 

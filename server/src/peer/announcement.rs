@@ -1,7 +1,11 @@
 //! What a member tells its peers about its conversion from etcd.
 //!
-//! It travels over HTTP on the peer port, with the port's usual TLS rules, so that etcd simply responds with "not found".
-//! This module serves it before the member has started, and `http` afterwards.
+//! When Conclave starts on the data directories of an etcd cluster, the members elect a *source*: the member whose data
+//! is converted and sent to the others. For that, each polls the others' [`Announcement`]s with [`fetch`].
+//!
+//! An announcement travels over HTTP on the peer port, with the port's usual TLS rules, so that a member that still
+//! runs etcd simply responds with "not found". [`serve`] answers during the conversion, and the `http` module once the
+//! member has started.
 
 use std::{
     io,

@@ -1,7 +1,14 @@
 //! Converts between `node` messages and wire messages. Values are moved, and entry data shares the read buffer.
 //!
-//! The released protocol has older names: an *archive* is a snapshot, an *aside* an extension, a *ticket* a request
-//! token, a *life* a boot, and a *stretch* a digest range.
+//! The wire types use other names for some things:
+//!
+//! | On the wire | In the code | Meaning |
+//! |---|---|---|
+//! | archive | snapshot | A copy of the whole state |
+//! | aside | extension | Data that Conclave adds to a Raft message |
+//! | ticket | token | Matches a lease query with its response |
+//! | life | boot | How many times the proposer has opened its Raft log |
+//! | stretch | digest range | A range of log entries whose results members compare |
 //!
 //! Functions named `*_out` convert to the wire form, and those named `*_in` from it.
 

@@ -91,7 +91,8 @@ pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
             pb::JoinAnswer { members: addresses(members), ..answer(State::Unknown, MemberId(0)) }
         }
         JoinResponse::Expected { member, join_grant } => {
-            // After `Expected`, a member of the first release would start without the handshake.
+            // A member that the cluster was created with must pass the peer handshake before it starts Raft. The first
+            // release would skip that after `Expected`. It does not know `Initial`, so it keeps waiting instead.
             let state = if join_grant.is_initial(member) { State::Initial } else { State::Expected };
             pb::JoinAnswer {
                 founders: addresses(join_grant.initial_members),

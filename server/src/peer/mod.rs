@@ -3,11 +3,14 @@
 //! Every message passed to Raft is intact and comes from the member that it names. Heartbeats never wait behind bulk
 //! data. A member whose disk was wiped is detected before it can vote twice. Delivery is not guaranteed: Raft resends.
 //!
+//! A member's *incarnation* is a random number that identifies its data directory, so a wiped disk has a new one. The
+//! *outbox* for a peer has two queues, called *lanes*: one for urgent messages such as heartbeats, and one for log
+//! entries.
+//!
 //! # Invariants
 //!
 //! - *Every peer is validated.* Both ends call the pure function `handshake::validate` before reading any frame
-//!   (`tests::handshake`
-//!   covers every mismatch).
+//!   (`tests::handshake` covers every mismatch).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with the initial members.* Raft starts in a new data directory only after enough of them

@@ -1,9 +1,12 @@
-//! Snapshot connections. Relays frames both ways between a socket and a `node` pipe until either closes.
+//! Carries a snapshot from one member to another, on a connection of its own.
 //!
-//! The transfer logic is at the other end of each pipe, so a thread that reads or syncs the disk there never delays
-//! responses to pings.
+//! The `node` crate reads and installs snapshots on its own threads, so that disk waits never delay responses to pings.
+//! It talks to this module through a *pipe*: a pair of channels, for snapshot frames and for the responses to them.
+//! This module relays both between the pipe and the socket, until either closes.
 //!
-//! This module stands in for the remote member. On the sending member, it therefore holds the pipe's `ReceiverEnd`.
+//! - On the sending member, `node` opens a pipe, and [`connect_all`] dials the recipient. This module stands in for the
+//!   remote receiver, so it holds the pipe's `ReceiverEnd`.
+//! - On the receiving member, [`receive`] gets the connection after its handshake, and opens a pipe to `node`.
 
 use std::{rc::Rc, time::Instant};
 
@@ -64,7 +67,7 @@ async fn send(
     let outbox = context.transport.outbox(target.member);
     let (responses, frames) = pipe.split();
 
-    // Both loops end with the connection, and one of them with the pipe.
+    // Either loop ends the transfer if the connection fails. `writing` also ends it when `node` closes the pipe.
     let writing = async {
         let mut ticker = poll_ticker();
         let mut out = BytesMut::new();

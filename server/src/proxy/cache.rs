@@ -112,7 +112,8 @@ impl ResponseCache {
 
     pub(super) fn put(&self, key: Key, range: Range, message: Bytes, revision: i64) {
         let response = CachedResponse { range, message, revision, at: Instant::now() };
-        // Do not cache a stale response: it could outlive the record of the write that invalidates it.
+        // A write through this proxy may have completed while the read was in flight. Its record then expires before
+        // the cache entry would, and lookups in between would return the overwritten value.
         if !self.is_overwritten(&response) {
             self.cache.borrow_mut().insert(key, response);
         }

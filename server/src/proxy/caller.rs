@@ -1,4 +1,8 @@
 //! Identifies a caller by its request headers.
+//!
+//! The gRPC proxy shares cached responses and lease renewal streams only between clients with an equal [`CallerKey`],
+//! so that no client benefits from another's credentials. When the proxy opens a stream to a member for such clients,
+//! it turns the key back into headers.
 
 use http::{HeaderMap, HeaderValue};
 
@@ -17,8 +21,8 @@ const HAS_LEADER: &str = "hasleader";
 
 impl CallerKey {
     pub(super) fn of(headers: &HeaderMap) -> Self {
-        let one = |name: &str| headers.get(name).cloned();
-        Self { token: one(TOKEN), authorization: one(AUTHORIZATION), has_leader: one(HAS_LEADER) }
+        let header = |name: &str| headers.get(name).cloned();
+        Self { token: header(TOKEN), authorization: header(AUTHORIZATION), has_leader: header(HAS_LEADER) }
     }
 
     pub(super) fn requires_leader(&self) -> bool {
@@ -27,9 +31,12 @@ impl CallerKey {
 
     pub(super) fn headers(&self) -> HeaderMap {
         let all = [(TOKEN, &self.token), (AUTHORIZATION, &self.authorization), (HAS_LEADER, &self.has_leader)];
-        let given = all.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)));
         let mut headers = HeaderMap::new();
-        given.for_each(|(name, value)| drop(headers.insert(name, value)));
+        for (name, value) in all {
+            if let Some(value) = value {
+                headers.insert(name, value.clone());
+            }
+        }
         headers
     }
 }

@@ -1,4 +1,14 @@
 //! Dispatches the proxy's gRPC calls.
+//!
+//! [`Proxy::call`] gets every gRPC request of a client, and handles it in one of these ways:
+//!
+//! - Watch and lease keep-alive streams are served from streams to the members that many clients share.
+//! - `MemberList` returns the proxies instead of the members, so that clients keep using a proxy.
+//! - Key-value calls are decoded, because reads may be cached and writes make cached responses outdated.
+//! - Other calls are forwarded to a member.
+//!
+//! A proxy may have a *namespace*, a key prefix that its clients do not see. It then adds the prefix to the keys in
+//! requests, strips it from those in responses, and refuses the calls for which it cannot do so.
 
 use std::{cell::Cell, rc::Rc};
 

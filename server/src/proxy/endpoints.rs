@@ -1,4 +1,7 @@
 //! Member addresses and the order in which to try them.
+//!
+//! Both proxies ask for [`Endpoints::order`] when they need a member, try the endpoints in that order, and record each
+//! outcome here. An endpoint is identified by its index in the list.
 
 use std::{
     cell::Cell,
@@ -43,20 +46,21 @@ impl Endpoints {
         let first = self.next_index.replace(self.next_index.get().wrapping_add(1));
         let mut order: Vec<_> = (0..self.count()).map(|n| (first % self.count() + n) % self.count()).collect();
         // The sort is stable, so endpoints of equal rank keep the round-robin order.
-        order.sort_by_key(|n| {
-            let entry = &self.all[*n];
-            (entry.failed.get().is_some_and(|at| at.elapsed() < self.cooldown), entry.priority)
+        order.sort_by_key(|index| {
+            let endpoint = &self.all[*index];
+            let is_cooling_down = endpoint.failed.get().is_some_and(|at| at.elapsed() < self.cooldown);
+            (is_cooling_down, endpoint.priority)
         });
         order
     }
 
-    pub(super) fn url(&self, number: usize) -> &Url {
-        &self.all[number].url
+    pub(super) fn url(&self, index: usize) -> &Url {
+        &self.all[index].url
     }
 
     /// Starts or restarts the endpoint's cooldown.
-    pub(super) fn record_failure(&self, number: usize, reason: &str) {
-        let entry = &self.all[number];
+    pub(super) fn record_failure(&self, index: usize, reason: &str) {
+        let entry = &self.all[index];
         let previous_failure = entry.failed.replace(Some(Instant::now()));
         let was_cooling_down = previous_failure.is_some_and(|at| at.elapsed() < self.cooldown);
         if !was_cooling_down {
@@ -65,12 +69,12 @@ impl Endpoints {
     }
 
     /// Returns whether the endpoint failed at or after `moment`.
-    pub(super) fn failed_since(&self, number: usize, moment: Instant) -> bool {
-        self.all[number].failed.get().is_some_and(|at| at >= moment)
+    pub(super) fn failed_since(&self, index: usize, moment: Instant) -> bool {
+        self.all[index].failed.get().is_some_and(|at| at >= moment)
     }
 
-    pub(super) fn record_success(&self, number: usize) {
-        self.all[number].failed.set(None);
+    pub(super) fn record_success(&self, index: usize) {
+        self.all[index].failed.set(None);
     }
 }
 

@@ -1,9 +1,16 @@
 //! Coalesces client watchers onto upstream watchers.
 //!
 //! A *feed* is one watcher on a member. Each client watcher starts with its own feed, using its caller's credentials,
-//! so that the member authorizes it and sets its start revision. The first synced feed of a range becomes the *main*
-//! feed. Watchers of other synced feeds join it, unless it has already passed revisions that they still need. In steady
-//! state, each range therefore has one upstream watcher.
+//! so that the member authorizes it and sets its start revision. A feed is *synced* once it has no more history to
+//! catch up on. The first synced feed of a range becomes the *main* feed, and the watchers of other synced feeds move
+//! to it. In steady state, each range therefore has one upstream watcher.
+//!
+//! A move must neither lose nor repeat events. Suppose that the main feed has delivered everything up to revision 10. A
+//! watcher whose own feed is at 8 cannot move yet, because it would miss 9 and 10. A watcher at 12 moves at once, and
+//! skips 11 and 12 when the main feed delivers them.
+//!
+//! Events go to the *outbox* of the client's stream, a bounded queue. If that is full, the watcher is *paused*: it
+//! leaves its feed, and gets a new feed once the client has emptied the outbox.
 //!
 //! If a member fails, the feed resumes on another after its last delivered revision. It requests progress periodically,
 //! so that a compaction does not cancel a feed on an idle range.

@@ -14,18 +14,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if the connection breaks or no member is reachable.
 pub async fn relay(mut client: TcpStream, endpoints: &Endpoints) -> io::Result<()> {
-    for number in endpoints.order() {
-        let url = endpoints.url(number);
+    for index in endpoints.order() {
+        let url = endpoints.url(index);
         match timeout(CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await {
             Ok(Ok(mut member)) => {
-                endpoints.record_success(number);
+                endpoints.record_success(index);
                 client.set_nodelay(true)?;
                 member.set_nodelay(true)?;
                 copy_bidirectional(&mut client, &mut member).await?;
                 return Ok(());
             }
-            Ok(Err(error)) => endpoints.record_failure(number, &error.to_string()),
-            Err(_) => endpoints.record_failure(number, "connection timed out"),
+            Ok(Err(error)) => endpoints.record_failure(index, &error.to_string()),
+            Err(_) => endpoints.record_failure(index, "connection timed out"),
         }
     }
     Err(io::ErrorKind::NotConnected.into())

@@ -1,8 +1,9 @@
 //! Coalesces lease renewals. Callers with the same credentials share an upstream stream, and concurrent renewals of a
 //! lease share one request.
 //!
-//! A request that arrives while a renewal is in flight waits for the next one, because the renewal must happen after
-//! the request.
+//! A request that arrives while a renewal is in flight waits for the next renewal. The member may already have executed
+//! the one in flight, so its TTL could count from before the client asked. With that response, the client would believe
+//! that its lease lasts longer than it does.
 
 use std::{
     cell::{Cell, RefCell},

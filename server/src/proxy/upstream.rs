@@ -1,4 +1,8 @@
 //! Calls to members, over one lazily opened connection each.
+//!
+//! The gRPC proxy sends all its calls through [`Upstream::send`], which picks a member, connects if necessary, and
+//! tries the next member if that fails. A request that may have reached a member is never sent again, because a write
+//! could then be applied twice.
 
 use std::{
     io,

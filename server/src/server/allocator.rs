@@ -1,6 +1,10 @@
-//! Returns the memory that the allocator keeps for a thread. It does so by itself only while the thread allocates.
+//! Gives the unused memory of worker threads back to the operating system.
 //!
-//! The binary supplies the function: naming mimalloc here would replace `malloc` in every test and fuzz target.
+//! mimalloc keeps freed memory for each thread, and releases it only while that thread allocates. A worker that goes
+//! idle after a burst of requests would keep the memory, so each worker runs [`release_periodically`].
+//!
+//! `main` supplies the function that calls mimalloc. If this library referred to mimalloc itself, linking it would
+//! replace `malloc` in every test and fuzz target.
 
 use std::{sync::OnceLock, time::Duration};
 

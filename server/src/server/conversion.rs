@@ -10,7 +10,8 @@
 //! - Until the commit, a member follows only a source whose etcd log is at least as up to date as its own. By Raft's election rule,
 //!   a source that a majority follows holds every write that etcd acknowledged.
 //!
-//! Neither depends on the votes. A member that has appended no entry can therefore abandon the conversion without asking the others.
+//! Both rules hold whatever votes were cast in the election of the source. A member that has appended no Raft entry can
+//! therefore abandon the conversion, and its vote, without asking the others.
 //!
 //! To *block* etcd is to write a file that keeps it from starting in the directory.
 

@@ -1,4 +1,8 @@
 //! The UDP and TCP sockets of `--listen-dns`.
+//!
+//! The DNS thread passes each query to the [`Responder`], which answers from the service registry. Most answers are
+//! ready at once. If an instance's host name must be resolved first, `respond` returns that lookup as its `Err`, and
+//! `respond_after` waits for it and builds the answer.
 
 use std::{
     io::{self, IoSliceMut},

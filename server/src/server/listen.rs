@@ -1,4 +1,9 @@
 //! Serves a port's connections, on the workers or on the accepting thread.
+//!
+//! - [`accept`] only accepts, and passes each connection to a pool of worker threads. A running member uses it for its
+//!   etcd, ZooKeeper and metrics ports.
+//! - [`serve_on_this_thread`] also serves the connections. The Consul and xDS front ends use it, as do the gRPC proxy
+//!   and a member that is still starting.
 
 use std::{future::Future, io, sync::Arc};
 

@@ -1,4 +1,8 @@
 //! Waits while a member recovers lost data from its peers.
+//!
+//! Start-up calls [`recover`] just before it starts Raft. If the member's log or store is damaged, the member first
+//! fetches the state from the leader. That work blocks, so it runs on another thread, while this module waits for a
+//! signal or for a peer's report that the member no longer belongs to the cluster.
 
 use std::sync::{
     Arc,

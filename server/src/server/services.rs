@@ -1,4 +1,10 @@
 //! Builds each worker's services from the configuration and a running node.
+//!
+//! A *worker* is a thread that serves connections. At start-up, [`Services::new`] creates the state that all workers
+//! share. A worker's own service is not `Send`, so the `for_*` methods return constructors, which the new threads run.
+//! The length of a returned list decides how many threads serve that kind of port.
+//!
+//! [`memory_budget`] and [`node_config`] run earlier, to open the *node*: the member's Raft, log and store.
 
 use std::{rc::Rc, sync::Arc};
 

@@ -1,7 +1,11 @@
 //! Closes a read replica to clients while its data may be older than `--read-replica-max-staleness`.
 //!
-//! A linearizable read proves that the replica has every write from before the read began. Heartbeats would not: a
-//! replica that hears its leader can still be far behind.
+//! A *read replica* is a member that receives the log and serves reads, but never votes. To learn the age of its data,
+//! it repeatedly makes a linearizable read. A successful read is a *proof* that the replica has every write that was
+//! acknowledged before the read began. With a limit of 5 s, a read that began at second 10 lets the replica serve until
+//! second 15.
+//!
+//! Heartbeats would not do as a proof: a replica that hears its leader can still be far behind.
 
 use std::time::Duration;
 
@@ -28,12 +32,14 @@ async fn run(handle: Handle, limit: Duration) {
     let interval = MAX_PROOF_INTERVAL.min(limit / 4);
     loop {
         let Ok(mut current_at) = timeout(limit, prove_current(&handle, interval)).await else {
-            // A new replica starts open, and may lose its leader before the first proof.
+            // A replica that has just joined was not yet in its own member table when `enforce` ran, so it was not
+            // marked as stale. It must be marked now, in case it lost its leader before the first proof.
             readiness.set_stale(is_read_replica(&handle));
             continue;
         };
 
-        // Only now does a new member know its role, which never changes to or from that of a replica.
+        // After a proof, the member table is current and shows this member's role. No other kind of member ever becomes
+        // a read replica, so for those the task can end.
         if !is_read_replica(&handle) {
             return;
         }

@@ -1,4 +1,8 @@
 //! The runtimes that serve clients. Each has one thread, so a connection's work never moves between threads.
+//!
+//! Such a thread is a *worker*, and each kind of port has its own pool of [`Workers`]. An accept loop calls
+//! [`Workers::dispatch`] with a new connection (a [`Wire`]) and its slot in the port's connection limit. The worker
+//! with the fewest connections then serves it in a task, and frees the slot when it ends.
 
 use std::{
     io,

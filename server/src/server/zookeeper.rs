@@ -1,4 +1,8 @@
 //! Runs the ZooKeeper front end on threads of its own, so that its clients cannot delay etcd's.
+//!
+//! The protocol is in `conclave-zookeeper`, which has no sockets or clocks. At start-up, [`start`] creates its
+//! [`Frontend`], the state that all threads share, and a constructor for each thread's [`Service`]. A service completes
+//! a connection's TLS handshake, if any, and passes the connection to [`driver`].
 
 mod admission;
 mod driver;

@@ -1,4 +1,8 @@
-//! Response bodies.
+//! [`Body`], the one body type of all HTTP and gRPC responses.
+//!
+//! A gRPC handler yields its response as a stream of [`Part`]s. A small message is a single part. A large message is a
+//! start followed by chunks, so that it never has to be in one buffer. tonic can encode only whole messages, so the
+//! parts of a large message go around it, through the [`Bypass`].
 
 use std::{
     cell::RefCell,

@@ -1,4 +1,8 @@
 //! Reports a client's progress through a response, so that a slow reader is not taken for a stalled one.
+//!
+//! When memory is short, a member closes connections that hold much of it and transfer nothing. It learns of transfers
+//! from the connection's [`Backlog`]. A large body that is handed to the HTTP server in one frame would show no
+//! progress while the client reads it. [`Body::with_progress`] therefore hands it over in slices, and records each.
 
 use std::{
     convert::Infallible,

@@ -1,4 +1,8 @@
 //! Serves the stream of `conclave-xds` as gRPC.
+//!
+//! xDS is Envoy's discovery protocol, with which proxies and gRPC clients subscribe to the endpoints of services. An
+//! [`AdsStream`] holds one client's subscriptions and produces its encoded responses. This module adds gRPC's framing.
+//! The [`Gate`] checks the client's credentials and limits.
 
 use std::convert::Infallible;
 

@@ -1,15 +1,21 @@
 //! Elects the one member whose etcd data becomes the cluster's.
 //!
+//! An administrator migrates by stopping etcd and starting Conclave on each member's data directory. Each member then
+//! runs this election before it starts Raft. The winner is the *source*. Its conversion is *committed* once the new
+//! cluster commits its first entry.
+//!
 //! A member that sees a voter with a more up-to-date log votes for it, durably and only once. Votes pass along: if A votes for B and B
 //! for C, then C has both. A member that has not voted wins when it has a majority.
 //!
-//! Votes form disjoint trees, so there is at most one winner. Votes cannot split: the root of a losing tree can still vote.
+//! Each member's chain of votes ends at exactly one member, so two members cannot both have a majority. Nor can the
+//! election get stuck in a split vote: if B and C each have a minority, the one with the older log can still vote for
+//! the other, and its supporters follow.
 //!
-//! A member blocks etcd before it votes, so the winner's majority can always follow it. No member votes before a majority is
-//! waiting, so a swap that is given up earlier leaves nothing to undo.
+//! Before it votes, a member *blocks* etcd: it writes a file that keeps etcd from starting in the directory. Its etcd
+//! log thus cannot grow beyond the winner's afterwards. No member votes before a majority has started as Conclave, so
+//! an administrator who gives up earlier can simply start etcd again.
 //!
-//! Each member publishes its state as a [`Ballot`], and polls the others'. The winner is the *source*. Its conversion is
-//! *committed* once the new cluster commits its first entry. To *block* etcd is to keep it from starting in the directory.
+//! Each member publishes its state as a [`Ballot`] on its peer port, and polls the ballots of the others.
 
 use std::{collections::BTreeSet, time::Duration};
 

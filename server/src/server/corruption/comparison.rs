@@ -1,4 +1,8 @@
 //! Collects the members' hashes of one revision from their peer ports.
+//!
+//! Every corruption check starts with [`Comparison::with_voters`], and [`Comparison::decision`] then names the members
+//! that differ from the majority. The leader asks learners and read replicas afterwards
+//! ([`Comparison::check_non_voters`]), because their hashes do not count towards that majority.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -83,7 +87,8 @@ impl Comparison {
     /// Requests the hashes of the other members that `is_wanted` selects, concurrently, and adds them to `samples`.
     async fn collect(&mut self, is_wanted: fn(&Voters, MemberId) -> bool) {
         let Self { cluster, revision, timeout, .. } = *self;
-        // A member hashes for one voter and one non-voter at a time, so that a non-voter cannot keep a voter out.
+        // Hashing reads all keys, so a member accepts only one request from voters and one from non-voters at a time.
+        // The request names its kind, so that a non-voter never takes the turn that a voter needs.
         let role = if self.voters.contains(self.local) { "" } else { "&non-voter" };
         let mut calls = JoinSet::new();
         for member in self.members.iter().filter(|member| member.id != self.local && is_wanted(&self.voters, member.id))

@@ -1,8 +1,12 @@
 //! Takes this member out of service when its state differs from the majority's, whichever check found that.
 //!
-//! A CORRUPT alarm that names the member, or a request from the leader, suspends client calls. Neither is enough to
-//! discard data: an administrator can raise an alarm for any member, and it may be older than a repair. So the member
-//! compares its hash with the voters'. If it is outvoted, it writes a marker that fences it until its store is replaced.
+//! One task runs for the life of the member:
+//!
+//! 1. When a CORRUPT alarm names this member, or the leader asks it to verify its data, it suspends client calls.
+//! 2. It compares its hash with the voters' hashes, and resumes if they match. The alarm alone proves nothing: an
+//!    administrator can raise it for any member, and it may date from before a repair.
+//! 3. If a majority of the voters agree on another hash, the member is *outvoted*. It then *fences* itself: it writes a
+//!    marker file that keeps it from serving clients, also after a restart, until its store is replaced.
 
 use std::{fs::File, path::Path, sync::Arc, time::Duration};
 

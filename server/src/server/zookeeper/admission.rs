@@ -101,7 +101,8 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
             method: record.opcode.name(),
             key: path.unwrap_or_default(),
             cost,
-            // The connection's clock stands still while it executes a read.
+            // The connection gets the time only once per poll, so `elapsed_ms` is 0 for a read that began and ended in
+            // the same poll. The request took at least as long as its work.
             elapsed: Some(Duration::from_millis(record.elapsed_ms).max(cost.work)),
             outcome,
             code: &format_args!("{}", error.as_deref().unwrap_or("Ok")),

@@ -1,6 +1,10 @@
 //! Connects a ZooKeeper [`Connection`] to its socket, the clock and the memory budget.
 //!
 //! Each wake-up reads what has arrived, executes it, and sends all resulting replies and events with one write.
+//!
+//! The *memory budget* limits what a member holds for all its clients, and a *charge* is a reservation from it. A
+//! connection's *backlog* is the part that only its client can free, by reading replies or finishing a request. When
+//! memory is short, a connection with a large backlog and no progress has *stalled*, and is closed.
 
 use std::{
     future::poll_fn,
@@ -48,7 +52,7 @@ pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         replies: memory.empty(Pool::Replies),
         waiting_for_client: backlog.add(0),
     };
-    // A separate task, so that requests do not pay for polling these.
+    // Wait for a stall or a shutdown in a separate task. In this task, both futures would be polled for every request.
     let mut interruption = JoinSet::new();
     interruption.spawn_local(async move {
         tokio::select! {
