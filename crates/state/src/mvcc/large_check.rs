@@ -1,9 +1,13 @@
-//! Verifies the invariants of `large` by reading the whole key space.
+//! Verifies that no large value is lost or leaked, by reading the whole key space. Tests and the simulator call this.
+//!
+//! A large value is stored once, in the column family `val`. The current keys (`cur`) and their history (`log`) hold
+//! only references to it. Once a change replaces the value, `superseded` lists it until a compaction *releases*
+//! (deletes) it.
 
 use std::collections::BTreeSet;
 
 use conclave_storage::{
-    engine::{Family, Key, Read, ValueId},
+    engine::{Family, Key, Malformed, Read, ValueId},
     types::Revision,
 };
 
@@ -12,11 +16,28 @@ use super::{
     value::{Record, Stored},
 };
 
+/// A mismatch between the large values and the records that refer to them. A `key` is a record's key in debug format.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LargeValueError {
+    #[error("{key} was skipped, is listed twice or is still current")]
+    WronglySuperseded { key: String },
+    #[error("{key} is neither current nor superseded")]
+    Leaked { key: String },
+    #[error("{0:?} is superseded but missing")]
+    SupersededButMissing(ValueId),
+    #[error("{0:?} differs from its reference")]
+    DiffersFromReference(ValueId),
+    #[error("{0:?} is referenced but missing")]
+    ReferencedButMissing(ValueId),
+    #[error(transparent)]
+    MalformedKey(#[from] Malformed),
+}
+
 /// Checks that references and large values match, and returns the number of values.
 ///
 /// # Errors
 /// Describes the first value that is missing, different or leaked.
-pub fn check_large_values(read: &impl Read, compacted: Revision) -> Result<usize, String> {
+pub fn check_large_values(read: &impl Read, compacted: Revision) -> Result<usize, LargeValueError> {
     // Each value belongs either to a current key or to the list of superseded values.
     let mut owned = BTreeSet::new();
     for_each_record(read, Family::Cur, |_, bytes| {
@@ -33,40 +54,42 @@ pub fn check_large_values(read: &impl Read, compacted: Revision) -> Result<usize
         new.into_iter().chain(before).try_for_each(|value| resolve(read, value).map(drop))
     })?;
 
+    // Values are released in the order of the list, so an entry before the next one to release was skipped.
+    // `insert` returns false for a value that is current or was already listed.
     let first_unreleased = pending_release(read).map_or_else(|| first_superseded_after(compacted), Vec::from);
     for_each_record(read, Family::Superseded, |key, _| match key {
         Key::Superseded { value, .. } if key.encode() >= first_unreleased && owned.insert(value) => Ok(()),
-        _ => Err(format!("{key:?} was skipped, is listed twice or is still current")),
+        _ => Err(LargeValueError::WronglySuperseded { key: format!("{key:?}") }),
     })?;
 
     // The stored values must be exactly the owned ones.
     let count = owned.len();
     for_each_record(read, Family::Val, |key, _| match key {
         Key::Val(value) if owned.remove(&value) => Ok(()),
-        _ => Err(format!("{key:?} is neither current nor superseded")),
+        _ => Err(LargeValueError::Leaked { key: format!("{key:?}") }),
     })?;
-    owned.first().map_or(Ok(count), |value| Err(format!("{value:?} is superseded but missing")))
+    owned.first().map_or(Ok(count), |value| Err(LargeValueError::SupersededButMissing(*value)))
 }
 
 /// Verifies the value that a reference points to, and returns its ID. An inline value has none.
-fn resolve(read: &impl Read, value: Value<'_>) -> Result<Option<ValueId>, String> {
+fn resolve(read: &impl Read, value: Value<'_>) -> Result<Option<ValueId>, LargeValueError> {
     let Value::Large(reference) = value else { return Ok(None) };
     let id = id_of(reference);
     match read.get(&Key::Val(id)) {
         Some(bytes) if reference_to((id.revision, id.sub), &bytes) == *reference => Ok(Some(id)),
-        Some(_) => Err(format!("{id:?} differs from its reference")),
-        None => Err(format!("{id:?} is referenced but missing")),
+        Some(_) => Err(LargeValueError::DiffersFromReference(id)),
+        None => Err(LargeValueError::ReferencedButMissing(id)),
     }
 }
 
 fn for_each_record(
     read: &impl Read,
     family: Family,
-    mut visit: impl FnMut(Key<'_>, &[u8]) -> Result<(), String>,
-) -> Result<(), String> {
+    mut visit: impl FnMut(Key<'_>, &[u8]) -> Result<(), LargeValueError>,
+) -> Result<(), LargeValueError> {
     let mut cursor = read.scan(family, &[], None);
     while cursor.valid() {
-        visit(Key::decode(family, cursor.key()).map_err(|error| error.to_string())?, cursor.value())?;
+        visit(Key::decode(family, cursor.key())?, cursor.value())?;
         cursor.next();
     }
     Ok(())

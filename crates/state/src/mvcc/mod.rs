@@ -110,7 +110,7 @@ pub use feed::{FeedChunk, Interest, Needs, changes_of, feed, feed_matching};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
 pub use heads::Backfill;
 pub use large::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL, pending_release, release_values};
-pub use large_check::check_large_values;
+pub use large_check::{LargeValueError, check_large_values};
 pub use past::first_change;
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
 pub use range::{Measured, get, measure, range, range_into, read_chunk, read_chunk_while};
