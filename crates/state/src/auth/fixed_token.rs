@@ -1,7 +1,11 @@
-//! Tokens that never expire, for clients that take one from their settings, as Consul's do.
+//! Tokens that never expire, for clients that read a token from their settings instead of logging in, as Consul's do.
 //!
-//! A token is a role without permissions, named `consul-token:SHA256:USER`, and is valid while that user has the role.
-//! So only the root role can issue one, no key can forge one, and a user that is created again has none.
+//! A token is stored as a role without permissions, named `consul-token:SHA256:USER`, where `SHA256` is the digest of
+//! the token's secret. The token is valid while that user has the role. Using a role has three consequences:
+//!
+//! - Only root can issue a token, because only root can create and grant roles.
+//! - A client cannot forge a token by writing a key, because roles are not stored among the keys.
+//! - A user that is deleted and created again has no roles, so the old tokens stay invalid.
 
 use std::fmt::Write as _;
 
@@ -38,6 +42,7 @@ impl FixedToken {
     /// Returns the valid token with this secret.
     #[must_use]
     pub fn find(read: &impl Read, secret: &str) -> Option<Self> {
+        // Without a user, the name is `consul-token:SHA256:`, the prefix of every role for this secret.
         let role_prefix = Self::new(secret, "").role();
         let first = Key::Role(role_prefix.as_bytes()).encode();
         let mut roles = read.scan(Family::Auth, &first, None);

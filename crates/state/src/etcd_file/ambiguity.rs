@@ -3,6 +3,9 @@
 //! Conclave differs from etcd on purpose for a few requests (`docs/etcd-compatibility.md`). etcd's patch releases before
 //! 3.7 also differ from each other, and the files do not name the patch release. A guess would either drop an
 //! acknowledged write or apply a rejected one.
+//!
+//! When an etcd data directory is migrated, `replay` applies the WAL entries that etcd's database does not reflect yet.
+//! It calls [`find`] before each entry, and fails the migration with the returned description instead of guessing.
 
 use bytes::Bytes;
 use conclave_storage::engine::View;

@@ -1,4 +1,11 @@
-//! Exports a view as an etcd snapshot.
+//! Exports a view of the store as an etcd snapshot, for `etcdctl snapshot save`.
+//!
+//! The snapshot is a bbolt file, whose first page must state the file's length. An export therefore has two steps:
+//! [`Export::measure`] reads the view to compute that length, and [`Export::write`] streams the file.
+//!
+//! etcd keeps all versions of all keys in one bucket, ordered by revision. Conclave stores only the changes after the
+//! compacted revision in that order. The older versions that survived the compaction are stored by key, so they pass
+//! through a [`Sorter`] and are written first.
 //!
 //! The file has no storage version, as in etcd 3.5. All later versions accept such a file.
 
@@ -281,7 +288,8 @@ impl Export {
     }
 }
 
-/// Packs the revision, the sub-revision and the deletion mark.
+/// Returns a number that sorts records as etcd does. The upper 64 bits hold the revision, the bits from 1 up hold the
+/// sub-revision, and bit 0 is set for a deletion.
 fn rank_of(record: Exported<'_>) -> Rank {
     Rank::from(record.revision.0.cast_unsigned()) << 64
         | Rank::from(record.sub.0) << 1

@@ -1,4 +1,10 @@
 //! Validates an etcd database and imports it into an empty store.
+//!
+//! A restore or migration uses an [`EtcdFile`] in three steps:
+//!
+//! 1. [`EtcdFile::open`] verifies the file's SHA-256, and reads the applied index and other metadata.
+//! 2. [`EtcdFile::check`] decodes every record and writes nothing, so that an invalid file is rejected before loading.
+//! 3. [`EtcdFile::load`] decodes the records again, and writes them to the store in batches.
 
 use std::{
     collections::BTreeSet,
@@ -367,7 +373,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 if let Item::Change(change) = &item
                     && change.kv.mod_revision > compacted.0
                 {
-                    // After the compaction, the history must have no gaps.
+                    // The history after the compacted revision must have no gaps.
                     let revision = Revision(change.kv.mod_revision);
                     let starts_next_revision = revision == last_revision.next() && change.sub == Sub(0);
                     let continues_revision = revision == last_revision && Some(change.sub) == last_sub.map(Sub::next);
@@ -428,7 +434,8 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
         schema::ZNODES => znodes::Item::decode(key, value).map(Item::Znode),
         schema::QUOTAS => QuotaSet::decode(value).ok().map(Item::Quota),
         schema::STORAGE_QUOTA => StorageQuotaSet::decode(value).ok().map(Item::StorageQuota),
-        // The import writes this version's records, which need no higher level than its own.
+        // A newer release may have exported a feature level that this program does not know. Cap it: the import writes
+        // all records in this program's formats, so the new store needs no higher level.
         schema::CLUSTER => Some(Item::FeatureLevel(u32::try_from(decode_number(&value)?).ok()?.min(LEVEL))),
         _ => None,
     }

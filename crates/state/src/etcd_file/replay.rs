@@ -1,4 +1,9 @@
 //! Applies the WAL entries that etcd's database lacks, as the equivalent Conclave commands.
+//!
+//! etcd acknowledges a write once it is in the WAL, and commits its database only periodically. The entries after the
+//! database's last commit are the WAL's *tail*. A migration of a data directory imports the database, and then calls
+//! [`replay`] so that the tail's writes are not lost. Each entry is decoded, converted to a command, checked for an
+//! ambiguous outcome, and applied to the state machine.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -18,7 +23,8 @@ struct V2Marker {
     v2: Option<Bytes>,
 }
 
-/// etcd's log entry, without reads, logins, lease checkpoints, and what members publish again when they start.
+/// etcd's log entry. Only the operations that a replay needs are declared. Reads, logins, lease checkpoints and the
+/// attributes that members publish at each start are decoded as no operation.
 #[derive(prost::Message)]
 struct InternalRaftRequest {
     #[prost(message, optional, tag = "100")]
@@ -124,12 +130,16 @@ fn check_outcome_is_known(state: &State, entry: &entry::Entry, database: &Conten
     }
 }
 
-/// Names a caller for which Conclave's permission check decides as etcd's does when it applies the entry.
+/// Wraps a command in a log entry, whose caller is chosen so that Conclave permits the command exactly if etcd did.
+///
+/// Conclave authorizes every client's command when it applies the entry, and may reject a caller whose auth revision is
+/// outdated. etcd checks less at that point, so the caller from the WAL cannot always be used as it is.
 fn with_caller(kind: Kind, RequestHeader { user, auth_revision }: RequestHeader) -> entry::Entry {
     // The highest auth revision is never rejected as outdated.
     let caller = match (&kind, Properties::of(&kind).permission) {
-        // etcd checks these before it proposes them.
+        // etcd authorizes these before it proposes them, so the entry must pass whoever its user is.
         (Kind::Compact(_) | Kind::Alarm(_), _) => Caller { user: "root".to_owned(), auth_revision: u64::MAX },
+        // For an administrative command, etcd checks the user's role but not the auth revision.
         (_, Request::Root) => Caller { user, auth_revision: u64::MAX },
         _ => Caller { user, auth_revision },
     };
@@ -176,7 +186,10 @@ fn command(operation: Operation) -> Option<Kind> {
     })
 }
 
-/// etcd 3.4 logs the password itself. Only one member replays the WAL, so the salt may be random.
+/// Returns the bcrypt hash to store for a user. `hashed` is that hash in base64, if the entry has it.
+///
+/// etcd 3.4 logs the plain password instead, which is hashed here. The salt is random, but members cannot diverge,
+/// because only one member replays the WAL.
 fn password_hash(password: &str, hashed: &str) -> Option<Bytes> {
     const DEFAULT_COST: u32 = 10;
     if hashed.is_empty() && !password.is_empty() {

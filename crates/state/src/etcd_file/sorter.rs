@@ -2,6 +2,10 @@
 //!
 //! Full buffers go to an unnamed temporary file as sorted runs, which are then merged. A snapshot must also work when
 //! the disk is nearly full or read-only. The sorter then keeps only the lowest records, and asks for another pass.
+//!
+//! An export uses this to order key versions by revision. It passes every record to [`Sorter::add`], and then calls
+//! [`Sorter::finish`]. If that returns a new sorter, the export adds all records again. The new sorter ignores those
+//! that earlier passes have already returned.
 
 use std::{
     cmp::Reverse,
@@ -41,9 +45,14 @@ pub(super) struct Sorter {
     index: Vec<(Rank, Range<usize>)>,
     data: Vec<u8>,
     file: Option<File>,
-    /// The offset of each run in `file`, and its number of records.
-    runs: Vec<(u64, usize)>,
+    runs: Vec<SpilledRun>,
     file_bytes: u64,
+}
+
+/// A sorted run in the temporary file.
+struct SpilledRun {
+    offset: u64,
+    records: usize,
 }
 
 impl Sorter {
@@ -71,7 +80,8 @@ impl Sorter {
         self.index.push((rank, start..self.data.len()));
         while self.data.len() + size_of_val(&self.index[..]) > self.space.memory_bytes && self.index.len() > 1 {
             self.index.sort_unstable_by_key(|(rank, _)| *rank);
-            // A failed write leaves part of a run, so nothing is appended after it.
+            // After one failed spill, do not try another in this pass. The failure may have left part of a run in the
+            // file, so the offsets of later runs would be wrong.
             if self.has_postponed() || self.spill().is_err() {
                 self.postpone_highest();
             }
@@ -114,7 +124,7 @@ impl Sorter {
         }
         out.flush()?;
 
-        self.runs.push((self.file_bytes, self.index.len()));
+        self.runs.push(SpilledRun { offset: self.file_bytes, records: self.index.len() });
         self.file_bytes += bytes;
         self.index.clear();
         self.data.clear();
@@ -147,7 +157,7 @@ impl Sorter {
         let mut runs = Vec::new();
         let mut heads = BinaryHeap::new();
         if let Some(file) = &self.file {
-            for &(offset, remaining) in &self.runs {
+            for &SpilledRun { offset, records: remaining } in &self.runs {
                 let capacity = (self.space.memory_bytes / self.runs.len()).min(BUFFER_BYTES);
                 let mut run = Run { input: BufReader::with_capacity(capacity, ReadAt { file, offset }), remaining };
                 heads.extend(run.read_header()?.map(|header| Reverse((header, runs.len()))));
@@ -159,7 +169,8 @@ impl Sorter {
         let mut buffered = self.index.iter().peekable();
         let mut record = Vec::new();
         while let Some(Reverse((header, run_index))) = heads.pop() {
-            // Verify even a postponed record, because a corrupt rank would hide the rest of its run.
+            // A run is abandoned at its first postponed record. Verify that record's checksum too: a corrupt rank could
+            // make it look postponed, and the rest of the run would be skipped.
             runs[run_index].read_record(&header, &mut record)?;
             if header.rank < self.window.end {
                 while let Some((rank, place)) = buffered.next_if(|(rank, _)| *rank < header.rank) {

@@ -1,4 +1,6 @@
 //! Detects keys in etcd's v2 store, which exists only as a `.snap` file and the WAL entries after it.
+//!
+//! Conclave does not import v2 keys, so a migration asks [`V2Snapshot::may_have_keys`] whether it would lose any.
 
 use std::collections::BTreeMap;
 
@@ -59,8 +61,10 @@ pub(super) fn is_write(entry: &Bytes) -> bool {
         matches!(&request.method[..], b"PUT" | b"POST")
             && request.path.split(|byte| *byte == b'/').nth(1) == Some(KEYS.as_bytes())
     };
-    Request::decode(entry.clone())
-        .is_ok_and(|outer| sets_key(&outer) || Request::decode(outer.method).is_ok_and(|inner| sets_key(&inner)))
+
+    // The entry is either a v2 request itself, or an `InternalRaftRequest` that wraps one in the field of the method.
+    let Ok(outer) = Request::decode(entry.clone()) else { return false };
+    sets_key(&outer) || Request::decode(outer.method).is_ok_and(|inner| sets_key(&inner))
 }
 
 /// What a `.snap` file says about the v2 store. The default describes a member that has no such file.

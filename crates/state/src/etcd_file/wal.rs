@@ -2,6 +2,10 @@
 //!
 //! A segment is a series of frames: eight bytes of length (little-endian; the top byte holds the padding), a protobuf record, and
 //! padding to eight bytes. Each record carries a CRC-32C of all record data so far, across segments.
+//!
+//! A migration of an etcd data directory creates a [`Wal`] with the database's *consistent index*, the index of the
+//! last entry that the database reflects. It then passes each segment file to [`Wal::read_segment`], oldest first. The
+//! entries after that index, the *tail*, are kept in memory to be replayed.
 
 use std::io::Read;
 
@@ -247,26 +251,36 @@ fn is_zero(bytes: &[u8]) -> bool {
     *bytes == [0; SECTOR_BYTES][..bytes.len()]
 }
 
-/// Whether a crash explains the bad frame at `offset`: part of it never reached the disk, and no intact records follow it.
+/// Returns whether a crash explains the bad frame at `offset`: part of it never reached the disk, and etcd wrote no
+/// records after it. Any other bad frame is corruption.
 fn is_torn(segment: &[u8], offset: usize) -> bool {
     let Some(end) = record_end(segment, offset) else { return true };
+    let record_start = offset + LENGTH_BYTES;
+    let frame_end = end.next_multiple_of(FRAME_ALIGNMENT);
+    let is_cut_off = frame_end > segment.len();
 
-    // A sector that was not written still holds zeros.
-    let frame = &segment[offset + LENGTH_BYTES..end.next_multiple_of(FRAME_ALIGNMENT).min(segment.len())];
-    let (first, rest) = frame.split_at(frame.len().min(SECTOR_BYTES - (offset + LENGTH_BYTES) % SECTOR_BYTES));
-    let is_incomplete = end.next_multiple_of(FRAME_ALIGNMENT) > segment.len()
-        || is_zero(first)
-        || rest.chunks(SECTOR_BYTES).any(is_zero);
+    // Split the frame at the sector boundaries. A sector that was not written still holds zeros.
+    let frame = &segment[record_start..frame_end.min(segment.len())];
+    let bytes_to_boundary = SECTOR_BYTES - record_start % SECTOR_BYTES;
+    let (first, rest) = frame.split_at(frame.len().min(bytes_to_boundary));
+    let has_unwritten_sector = is_zero(first) || rest.chunks(SECTOR_BYTES).any(is_zero);
 
-    // Two later records with matching checksums show that etcd went on writing, so this is corruption.
-    let starts_chain = |at| {
-        let (record, next) = record_at(segment, at)?;
-        let (successor, _) = record_at(segment, next)?;
-        (successor.crc == crc32c::crc32c_append(record.crc, &successor.data)).then_some(())
-    };
-    let written_bytes =
-        segment.chunks(SECTOR_BYTES).rposition(|sector| !is_zero(sector)).map_or(0, |last| (last + 1) * SECTOR_BYTES);
-    is_incomplete && (offset + LENGTH_BYTES..written_bytes).step_by(FRAME_ALIGNMENT).find_map(starts_chain).is_none()
+    (is_cut_off || has_unwritten_sector) && !has_intact_records(segment, record_start)
+}
+
+/// Returns whether two consecutive, intact records start anywhere from offset `from` on.
+///
+/// A single record after a bad frame cannot be verified, because its checksum continues that of the bad frame. Of two
+/// records, the second can be verified against the first.
+fn has_intact_records(segment: &[u8], from: usize) -> bool {
+    let last_written_sector = segment.chunks(SECTOR_BYTES).rposition(|sector| !is_zero(sector));
+    let written_bytes = last_written_sector.map_or(0, |last| (last + 1) * SECTOR_BYTES);
+
+    (from..written_bytes).step_by(FRAME_ALIGNMENT).any(|offset| {
+        let Some((record, next)) = record_at(segment, offset) else { return false };
+        let Some((successor, _)) = record_at(segment, next) else { return false };
+        successor.crc == crc32c::crc32c_append(record.crc, &successor.data)
+    })
 }
 
 #[cfg(test)]

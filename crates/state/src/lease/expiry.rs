@@ -4,7 +4,14 @@
 //! prolonging an abandoned lease for ever, the leader logs its remaining TTL as a *checkpoint*, from which a successor
 //! counts. If the lease is renewed after all, the checkpoint is *cleared* through the log before the client is answered.
 //!
+//! For example, a lease of 60 s is not renewed for 30 s, so the leader checkpoints the remaining 30 s. The client then
+//! renews it. If the leader answered at once and failed, the client would rely on 60 s, but the next leader would
+//! expire the lease after 30 s.
+//!
 //! A *session* is a lease that its client holds through a stream. Streams are numbered from 1, and 0 means none.
+//!
+//! The leader calls [`Expiry::promote`] when it is elected, and then reports each applied grant, revocation and
+//! checkpoint. It regularly proposes what [`Expiry::take_expired`] and [`Expiry::take_checkpoints`] return.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +29,8 @@ pub(super) const RETRY_MS: u64 = 3_000;
 /// Maximum leases per expiry command. A client's write waits for the commands ahead of it.
 pub const EXPIRY_BATCH: usize = 128;
 
-/// Expiring this many leases with one key each fills a tenth of the default memtables.
+/// The number of leases that counts as a mass expiry, before which the store is flushed. Expiring this many leases with
+/// one key each fills a tenth of the default memtables.
 pub(super) const MANY: usize = 20_000;
 /// Lead time needed to detect a mass expiry and flush before it.
 const LOOKAHEAD_MS: u64 = 3_000;
@@ -64,12 +72,12 @@ struct Lease {
     granted: LogIndex,
     ttl_ms: u64,
     deadline: u64,
-    /// Its time in `due` or `retries`.
+    /// When to propose the expiry: at the deadline, or later for a retry. The lease's key in `due` or `retries`.
     due: u64,
-    /// Its time in `checkpoints`.
+    /// When to check whether the lease needs a checkpoint. The lease's key in `checkpoints`.
     checkpoint_at: u64,
     /// Time of the last renewal or checkpoint.
-    since: u64,
+    last_activity_ms: u64,
     checkpoint: CheckpointState,
     /// It was taken for expiry, so it is listed in `retries` instead of `due`.
     expiring: bool,
@@ -83,9 +91,9 @@ struct Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CheckpointState {
     /// No checkpoint is stored or in flight.
-    No,
+    Absent,
     /// A checkpoint is stored or in flight.
-    Yes,
+    Present,
     /// The lease was renewed, and its checkpoint is being cleared by the [`TtlCheckpoint`] with `number`, created at time `at`.
     Clearing { number: u64, at: u64 },
 }
@@ -106,11 +114,14 @@ impl Expiry {
         Self::default()
     }
 
-    /// Rebuilds all deadlines when this member becomes leader.
+    /// Rebuilds all deadlines when this member becomes leader. A lease may gain time here, but never loses any.
     ///
-    /// Each lease gets its checkpointed or full TTL, plus `extend_ms` because clients could not renew without a leader.
-    /// A lease without a checkpoint may have just been renewed. So may one with a checkpoint, but that renewal was not
-    /// acknowledged. Leases may therefore gain time but never lose any. A renewal adds `grace_ms` to the TTL.
+    /// A lease without a checkpoint gets its full TTL, because the old leader may have just renewed it. A lease with a
+    /// checkpoint gets only the checkpointed time. The old leader may have renewed that lease too, but it would have
+    /// cleared the checkpoint before telling the client.
+    ///
+    /// Every lease also gets `extend_ms`, because clients could not renew without a leader. Later grants and renewals
+    /// add `grace_ms` to the TTL.
     pub fn promote(
         &mut self,
         leases: impl Iterator<Item = (LeaseId, StoredLease)>,
@@ -125,9 +136,10 @@ impl Expiry {
             // Planted defect for tests: a lease without a checkpoint gets no TTL.
             let full_ttl_ms = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
             let remaining = remaining_ms.map_or(full_ttl_ms, millis).min(ttl_ms);
-            // The elapsed time was measured on another member's clock.
+            // The old leader measured the used part of the TTL on its own clock, which may have run fast. Add the
+            // largest possible error.
             let deadline = start_ms.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT);
-            let checkpointed = if remaining_ms.is_some() { CheckpointState::Yes } else { CheckpointState::No };
+            let checkpointed = if remaining_ms.is_some() { CheckpointState::Present } else { CheckpointState::Absent };
             deadlines.begin(id, grant, deadline, now_ms, checkpointed);
             deadlines.mark_inherited(id, now_ms);
         }
@@ -148,7 +160,7 @@ impl Expiry {
     pub fn granted(&mut self, id: LeaseId, grant: Grant, now_ms: u64) {
         if let Some(deadlines) = &mut self.0 {
             let deadline = now_ms.saturating_add(millis(grant.ttl_ms)).saturating_add(deadlines.grace_ms);
-            deadlines.begin(id, grant, deadline, now_ms, CheckpointState::No);
+            deadlines.begin(id, grant, deadline, now_ms, CheckpointState::Absent);
         }
     }
 
@@ -187,9 +199,9 @@ impl Expiry {
 
         let Some(lease) = deadlines.leases.get_mut(&id) else { return };
         match lease.checkpoint {
-            CheckpointState::No if checkpointed => lease.checkpoint = CheckpointState::Yes,
+            CheckpointState::Absent if checkpointed => lease.checkpoint = CheckpointState::Present,
             CheckpointState::Clearing { number: last, .. } if !checkpointed && number == Some(last) => {
-                lease.checkpoint = CheckpointState::No
+                lease.checkpoint = CheckpointState::Absent
             }
             _ => {}
         }
@@ -200,7 +212,7 @@ impl Expiry {
     pub fn is_settled(&self, id: LeaseId) -> bool {
         let lease = self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id));
         // `NoteStays` is a planted defect for tests, which acknowledges despite a checkpoint.
-        lease.is_none_or(|lease| lease.checkpoint == CheckpointState::No || mutants::is(Mutant::NoteStays))
+        lease.is_none_or(|lease| lease.checkpoint == CheckpointState::Absent || mutants::is(Mutant::NoteStays))
     }
 
     /// Renews a lease and returns its full TTL in milliseconds, or `None` if it is unknown or expired. The response
@@ -215,9 +227,9 @@ impl Expiry {
 
         let needs_clearing = match lease.checkpoint {
             // Planted defect for tests: the checkpoint stays.
-            CheckpointState::Yes if mutants::is(Mutant::NoteStays) => false,
-            CheckpointState::No => false,
-            CheckpointState::Yes => true,
+            CheckpointState::Present if mutants::is(Mutant::NoteStays) => false,
+            CheckpointState::Absent => false,
+            CheckpointState::Present => true,
             // The earlier proposal may have been lost.
             CheckpointState::Clearing { at, .. } => at.saturating_add(RETRY_MS) <= now_ms,
         };
@@ -228,7 +240,7 @@ impl Expiry {
         // A new leader may have extended it beyond its TTL. A renewal never shortens it.
         let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
         let deadline = lease.deadline.max(renewed);
-        deadlines.set(id, Lease { deadline, due: deadline, since: now_ms, ..lease });
+        deadlines.set(id, Lease { deadline, due: deadline, last_activity_ms: now_ms, ..lease });
         Some(signed(lease.ttl_ms))
     }
 
@@ -245,10 +257,14 @@ impl Expiry {
         self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id)).is_some_and(|lease| lease.stream < stream)
     }
 
-    /// Shortens a session to at most `remaining_ms` after its stream broke. The holder can still renew on another stream.
+    /// Shortens a session to at most `remaining_ms` after its stream broke. The holder can still renew on another
+    /// stream.
     ///
-    /// Has no effect unless `stream` is the latest one that this leader has seen. A later stream known only to an
-    /// earlier leader may be relied on for one TTL into this leader's term, so the deadline is never moved before that.
+    /// Has no effect unless `stream` is the latest one that this leader has seen.
+    ///
+    /// This leader may not know the latest stream. Suppose that the client moved from stream 1 to stream 2 and renewed
+    /// at the previous leader, and that this leader hears only of stream 1 and its end. The client still relies on that
+    /// renewal. So the deadline is never moved before `promised_until`, one TTL after this leader took over the lease.
     pub fn shorten(&mut self, id: LeaseId, stream: u64, remaining_ms: u64, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
@@ -304,7 +320,7 @@ impl Expiry {
         let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };
         let mut soon = deadlines.due.iter().take_while(|(due, _)| due.saturating_sub(now_ms) <= LOOKAHEAD_MS);
         soon.nth(MANY - 1)
-            .is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].checkpoint == CheckpointState::Yes)
+            .is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].checkpoint == CheckpointState::Present)
     }
 
     /// Takes up to `max_clears` checkpoint clears that renewals wait for, and up to `max_due` checkpoints that are due.
@@ -352,7 +368,7 @@ impl Deadlines {
             deadline,
             due: deadline,
             checkpoint_at,
-            since: now_ms,
+            last_activity_ms: now_ms,
             checkpoint,
             expiring: false,
             stream: 0,
@@ -421,7 +437,7 @@ impl Deadlines {
     fn checkpoint(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = self.leases[&id];
         let interval_ms = checkpoint_interval_ms(lease.ttl_ms);
-        let due = lease.since.saturating_add(interval_ms);
+        let due = lease.last_activity_ms.saturating_add(interval_ms);
         let remaining = lease.deadline.saturating_sub(now_ms);
         let is_clearing = self.clears.contains(&id) || matches!(lease.checkpoint, CheckpointState::Clearing { .. });
         let was_renewed = due > now_ms;
@@ -434,7 +450,7 @@ impl Deadlines {
 
         let number = self.next_number();
         let checkpoint_at = now_ms.saturating_add(interval_ms);
-        self.set(id, Lease { checkpoint_at, since: now_ms, checkpoint: CheckpointState::Yes, ..lease });
+        self.set(id, Lease { checkpoint_at, last_activity_ms: now_ms, checkpoint: CheckpointState::Present, ..lease });
         Some(TtlCheckpoint { id, granted: lease.granted, remaining_ms: Some(signed(remaining)), number })
     }
 }

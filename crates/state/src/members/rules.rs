@@ -17,7 +17,9 @@ fn has_started(members: &Members) -> impl Fn(MemberId) -> bool {
 pub fn may_add_voter(members: &Members) -> bool {
     let voters = members.listed_voters();
     let started = voters.count(has_started(members));
-    (started == 1 && voters.size() == 1) || started >= voters.quorum_after(1)
+    let is_sole_voter = started == 1 && voters.size() == 1;
+    let quorum_with_new_voter = voters.quorum_after(1);
+    is_sole_voter || started >= quorum_with_new_voter
 }
 
 /// Returns whether a majority of the remaining voters has started.
@@ -34,11 +36,15 @@ pub fn may_promote(members: &Members) -> bool {
     started_with_learner >= voters.quorum_after(1)
 }
 
-/// Returns whether a member other than `but` uses one of these URLs.
+/// Returns whether a member other than `except` uses one of these URLs.
 #[must_use]
-pub fn is_url_in_use<'a>(members: impl IntoIterator<Item = &'a Member>, but: MemberId, peer_urls: &[String]) -> bool {
+pub fn is_url_in_use<'a>(
+    members: impl IntoIterator<Item = &'a Member>,
+    except: MemberId,
+    peer_urls: &[String],
+) -> bool {
     members
         .into_iter()
-        .filter(|member| member.id != but)
+        .filter(|member| member.id != except)
         .any(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)))
 }

@@ -1,4 +1,9 @@
 //! Counts the memory that waits for one connection's client, and the client's progress.
+//!
+//! Each buffer that waits for the client holds a [`Pending`], which adds its size to the connection's [`Backlog`]. A
+//! task in `api` waits for the backlog to become large ([`Backlog::poll_large`]), and then checks whether the client
+//! still sends or receives ([`Backlog::take_transferred`]). A stalled connection can then be closed when other clients
+//! need the memory.
 
 use std::{
     sync::{
@@ -16,9 +21,11 @@ pub struct Backlog(Arc<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
+    /// The size of the backlog: the sum of all its [`Pending`] parts.
     pending: AtomicUsize,
     transferred: AtomicUsize,
     unread: AtomicUsize,
+    /// Wakes the task that waits in [`Backlog::poll_large`].
     monitor: AtomicWaker,
 }
 

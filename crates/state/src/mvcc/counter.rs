@@ -1,7 +1,13 @@
-//! Counts the keys of a range at any revision, in steps.
+//! Counts the keys of a range at any revision, for the `count` of a range response. `range_read` calls
+//! [`Counter::step`] until it returns a number. Each step does a bounded amount of work, measured in the *units* of
+//! [`Effort`]: about one for each record that it reads.
 //!
-//! The count index gives the current number. For a past revision, the changes since are undone if they are few.
-//! Otherwise the keys are walked, which needs history only for those that were deleted since.
+//! The *count index* stores the current number of keys in each of a series of key ranges, called buckets. It answers a
+//! count at the current revision. A count at a past revision uses one of two methods:
+//!
+//! - *Undo* corrects the current number with the change log. If the range has 100 keys now, and 5 were created and 2
+//!   deleted since the revision, it had 97. This reads all changes since, also those outside the range.
+//! - *Walk* visits each key that the range had at the revision. It is cheaper if the store has changed a lot since.
 
 use std::ops::ControlFlow;
 
@@ -111,9 +117,11 @@ pub(super) fn has_partial_revision(read: &impl Read, at: Position) -> bool {
 /// Adds up how many keys a range has gained between two revisions, from the change log.
 #[derive(Clone, Debug)]
 pub(super) struct Growth {
+    /// The changes of the revisions above `after`, up to and including `until`, are added up.
     after: Revision,
     until: Revision,
     next: ChangePosition,
+    /// Creations minus deletions in the range so far.
     gained: i64,
     spent_units: u64,
     max_units: u64,
@@ -121,6 +129,7 @@ pub(super) struct Growth {
 
 pub(super) enum GrowthStep {
     Paused,
+    /// The number of keys gained, which is negative if the range has shrunk.
     Done(i64),
     /// The changes cost too much, or the log has a gap.
     Abandoned,
@@ -168,6 +177,8 @@ impl Growth {
             return self.spent_units;
         }
         let (reached, _) = self.next;
-        self.spent_units.saturating_mul(self.until.0.abs_diff(self.after.0)) / reached.0.abs_diff(self.after.0)
+        let all_revisions = self.until.0.abs_diff(self.after.0);
+        let revisions_read = reached.0.abs_diff(self.after.0);
+        self.spent_units.saturating_mul(all_revisions) / revisions_read
     }
 }

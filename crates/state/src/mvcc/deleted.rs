@@ -1,5 +1,10 @@
-//! Finds deletions whose previous value can still be read. A concurrent compaction may make a result outdated, which the
-//! read of that value then reports.
+//! Finds deletions whose previous value can still be read, for the console's list of deleted keys.
+//!
+//! Two column families record deletions. `gone` maps each deleted key to the revision of its latest deletion. `idx`
+//! lists changes by key and revision: every deletion, but only some puts.
+//!
+//! A concurrent compaction may drop a value just after its deletion was found here. The caller's read of that value
+//! then fails with `Compacted`.
 
 use std::ops::ControlFlow;
 
@@ -16,7 +21,8 @@ pub fn deletion_of_key(read: &impl Read, at: Position, key: &[u8], until: Revisi
         return None;
     }
 
-    // If the key exists at `until`, the deletion precedes its creation.
+    // Find the latest revision up to `until` at which the key was absent. If the key exists at `until`, the visitor
+    // runs, and that is the revision before its creation.
     let mut absent_at = until;
     past::walk_one(read, key, until, &mut |_, stored| {
         absent_at = Revision(stored.create.0 - 1);
@@ -24,7 +30,8 @@ pub fn deletion_of_key(read: &impl Read, at: Position, key: &[u8], until: Revisi
     })
     .ok()?;
 
-    // `idx` lists every deletion, and the last change of an absent key is one.
+    // The key was absent then, so its last change up to that revision is a deletion, which `idx` must list. If the key
+    // was never deleted, the seek finds another key's entry or none.
     let bound = Key::Idx { key: key.into(), revision: absent_at, sub: Sub(u32::MAX) }.encode();
     let (entry, _) = read.last_at_or_below(Family::Idx, &bound)?;
     let Ok(Key::Idx { key: found, revision, .. }) = Key::decode(Family::Idx, &entry) else { return None };

@@ -2,6 +2,10 @@
 //!
 //! The list holds the versions valid at the compacted revision, that revision's deletions, and every later change.
 //! [`export_compacted`] and [`export_history`] export it, and [`KeyImporter`] imports it.
+//!
+//! Conclave spreads the same data over several column families: `cur` has the current version of each key, `log` has
+//! the changes since the compaction, and `gone`, `heads` and `count` are indexes. `etcd_file` calls this module for the
+//! records, and handles the file itself.
 
 use std::ops::ControlFlow;
 

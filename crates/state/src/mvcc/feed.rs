@@ -1,4 +1,14 @@
-//! Reads the change feed in order, in complete revisions.
+//! Reads the changes to all keys in revision order, for lagging watchers, exports, hashes and counts.
+//!
+//! The changes come from the column family `log`. Each is identified by its revision and its *sub*, its index within
+//! the revision, and stores the version that it replaced. A large value is stored separately and costs a further read,
+//! so a caller states which values it [`Needs`].
+//!
+//! - [`feed`] and [`feed_matching`] return whole revisions.
+//! - [`changes_of`] visits part of one revision that is too large for memory.
+//! - [`walk`] and [`sweep`] visit the encoded records.
+//!
+//! A compaction can remove records even from a view that is already open, so every read checks for gaps.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -29,8 +39,11 @@ pub struct FeedChunk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Needs {
     Nothing,
+    /// The key, revisions, version and lease.
     Metadata,
+    /// Also the new value.
     Value,
+    /// Also the value that the change replaced.
     BothValues,
 }
 
@@ -281,7 +294,8 @@ struct GapCheck {
 impl GapCheck {
     fn accept(&mut self, key: &[u8]) -> Result<ChangePosition, MissingHistory> {
         let Ok(Key::Log { revision, sub }) = Key::decode(Family::Log, key) else { corrupt("change's key", key) };
-        // Every revision has a change, so the next one may begin only after one was seen.
+        // After change 1 of revision 7, the next record must be change 2 of revision 7, or change 0 of revision 8. The
+        // latter is valid only once revision 7 has had a change, because no revision is empty.
         let (current_revision, next_sub) = self.expected;
         let begins_next = next_sub > Sub(0) && (revision, sub) == (current_revision.next(), Sub(0));
         if (revision, sub) != self.expected && !begins_next {

@@ -5,8 +5,9 @@
 //! revision Q with compacted revision C, the records are:
 //!
 //! - Above C, up to Q: all changes.
-//! - Up to C: the versions still valid at Q. If no key exists at Q, etcd treats its empty keep set as "keep everything"
-//!   and hashes the versions valid at C. Deletions at C are omitted, since older releases do not keep them.
+//! - Up to C: the versions still valid at Q, which etcd calls its *keep set*. If no key exists at Q, etcd treats the
+//!   empty set as "keep everything" and hashes the versions valid at C. Deletions at C are omitted, since older
+//!   releases do not keep them.
 //!
 //! Changes above C are read in order from `log`. Versions up to C are stored in key order but must be hashed in
 //! revision order. Since CRCs can be combined, a pass holds only a revision, CRC and length for each of at most
@@ -142,10 +143,18 @@ fn has_keys(read: &impl Read, at: Position, revision: Revision) -> Result<bool, 
     Ok(found)
 }
 
-/// A record's position in etcd's order, its CRC and its length.
-type Digest = ((Revision, Sub), u32, u32);
+/// What is needed to append a record to the hash later, without keeping its bytes. Sorts in etcd's order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Digest {
+    position: (Revision, Sub),
+    crc: u32,
+    len: u32,
+}
 
 /// Appends the versions that are valid at `read_revision` and were made up to `compacted`.
+///
+/// The walk yields versions by key, but they must be hashed by revision. Each pass therefore walks all keys, keeps the
+/// `records_per_pass` oldest versions that are not hashed yet, and appends those in order.
 fn append_versions(
     read: &impl Read,
     read_revision: ReadRevision,
@@ -162,19 +171,19 @@ fn append_versions(
             let position = (stored.modified, stored.sub);
             let is_pending = position > last_hashed && stored.modified <= compacted;
             let is_full = smallest.len() == records_per_pass;
-            let fits_this_pass = !is_full || smallest.peek().is_some_and(|(largest, ..)| position < *largest);
+            let fits_this_pass = !is_full || smallest.peek().is_some_and(|largest| position < largest.position);
             if is_pending && fits_this_pass {
                 if is_full {
                     smallest.pop();
                 }
                 let (crc, len) = encoder.digest_version(read, key, &stored);
-                smallest.push((position, crc, len));
+                smallest.push(Digest { position, crc, len });
             }
             ControlFlow::Continue(())
         })?;
 
         let is_full = smallest.len() == records_per_pass;
-        for (position, crc, len) in smallest.into_sorted_vec() {
+        for Digest { position, crc, len } in smallest.into_sorted_vec() {
             hash = combine(hash, crc, len);
             last_hashed = position;
         }

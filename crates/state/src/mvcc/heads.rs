@@ -1,7 +1,11 @@
 //! Lists current keys without reading their values.
 //!
-//! In `cur`, 1 MB of key names can lie among 100 MB of values. So a key with a long value also has a *head*: its record
-//! without the value, in a family of its own. Keys with short values have none, and their writes cost nothing extra.
+//! The column family `cur` stores each current key with its value, so a keys-only read of 1 MB of names may step over
+//! 100 MB of values. A key with a long value therefore also has a *head*: its record without the value, in a family of
+//! its own. Keys with short values have no head, and their writes cost nothing extra.
+//!
+//! A reader may use heads only where every key has one. It learns that from the *count index*, which divides the keys
+//! into ranges called *buckets*, and stores the number of keys in each.
 //!
 //! # Invariants
 //!
@@ -23,8 +27,10 @@ use super::{
     value::Stored,
 };
 
-/// Stepping over a shorter value costs little more than reading a head. Raising this limit or lowering the next would
-/// leave outdated heads in existing stores.
+/// The shortest value whose key gets a head. Stepping over a shorter value costs little more than reading a head.
+///
+/// Never raise this limit or lower [`MAX_KEY_BYTES`]. [`update`] uses both to decide whether a key may have a head, so
+/// it would leave outdated heads in existing stores.
 const MIN_VALUE_BYTES: usize = 512;
 /// Bounds the memory for the heads of one bucket.
 const MAX_KEY_BYTES: usize = 512;
@@ -41,7 +47,7 @@ fn encode(version: Stored<'_>) -> Bytes {
     Stored { value: Value::Inline(&[]), ..version }.encode()
 }
 
-/// Follows a change of `key` in `cur`.
+/// Writes or deletes the head of `key` to match a change in `cur`. `None` means that the key does not exist.
 pub(super) fn update(batch: &mut Batch, key: &[u8], before: Option<Stored<'_>>, after: Option<Stored<'_>>) {
     let head = after.filter(|after| needs_head(key, after)).map(encode);
     if head.is_some() || before.is_some_and(|before| needs_head(key, &before)) {

@@ -1,12 +1,15 @@
-//! Shortens the lookups of a list at an old revision, by reading the change log forwards.
+//! Speeds up a list (a range read) at an old revision, by reading the change log forwards.
 //!
-//! Following a key's changes backwards (`past`) takes up to eight scattered lookups. The one that matters, its first
-//! change after the revision, usually lies near those of all other keys. One sequential pass finds them all, and leaves
-//! their positions as hints for the rest of this page and for later ones.
+//! For each key that has changed since the revision, the list needs the key's first later change, because that change
+//! stores the version that it replaced. `past` finds it by following the key's changes backwards, which takes up to
+//! eight scattered lookups. But the first changes of all keys usually lie close together, just after the revision. One
+//! sequential *pass* over the log finds them all, and caches the position of each as a *hint*. `past` tries
+//! [`ListHints::follow`] first, for the rest of this page of the list and for later pages.
 //!
-//! The pass may also find nothing, in a log full of other keys, so it runs on *credit*. Each lookup that a hint would
-//! have saved adds [`LOOKUP_BYTES`]. Once the credit reaches [`STEP_BYTES`], the pass reads that much more of the log. A
-//! list therefore costs at most about twice as much as without hints.
+//! The pass is wasted if the log is full of other keys, so it may read only as much as the list has already lost on
+//! lookups. Each lookup that a hint would have saved adds [`LOOKUP_BYTES`] to a *credit*. Once the credit reaches
+//! [`STEP_BYTES`], the pass reads that much more of the log. A list therefore costs at most about twice as much as
+//! without hints.
 
 use std::ops::ControlFlow;
 
@@ -25,7 +28,7 @@ use super::{
 const LOOKUP_BYTES: i64 = 16 << 10;
 /// A short change costs as much as one of this size.
 const MIN_CHANGE_BYTES: usize = 512;
-/// A short list would end before it gains from the pass, so this many lookups earn no credit.
+/// The credit starts this many lookups below zero, because a short list would end before it gains from the pass.
 const FREE_LOOKUPS: i64 = 256;
 /// The least that is read with one cursor.
 const STEP_BYTES: i64 = 512 << 10;
@@ -82,7 +85,8 @@ impl Drop for ListHints<'_> {
     }
 }
 
-/// Of the changes after `revision`, this holds for at most one per key.
+/// Returns whether `change`, which is newer than `revision`, replaced the version that its key had at `revision`. That
+/// can be true only of the key's first change after the revision.
 fn replaces_version_at(change: &Record<'_>, revision: Revision) -> bool {
     change.before.is_some_and(|before| before.modified <= revision)
 }

@@ -27,8 +27,9 @@ pub const LARGE_VALUE_BYTES: usize = 3 << 10;
 /// The feature level that an entry must require for its large values to be stored once.
 pub const LARGE_VALUE_LEVEL: u32 = 3;
 
-/// A value's revision, sub-revision, length and CRC-32C, big-endian. The checksum makes the digest of an entry cover
-/// the value.
+/// What a record holds in place of a large value: the revision and sub-revision of the put, and the value's length and
+/// CRC-32C, all big-endian. Members detect divergence by comparing a digest of each log entry's writes, and the CRC
+/// makes that digest depend on the value.
 pub(super) type Reference = [u8; 20];
 
 /// A user's value as a record holds it.
@@ -148,7 +149,9 @@ pub(super) fn store(batch: &mut Batch, position: ChangePosition, value: &Bytes) 
 pub(super) fn supersede(batch: &mut Batch, revision: Revision, value: Value<'_>) {
     if let Value::Large(reference) = value {
         let value = id_of(reference);
-        // A watch from the compacted revision sees its puts, even those that the same revision replaced.
+        // The value is listed under the first revision at which a compaction may delete it. That is normally the
+        // revision that replaced it. But if revision 7 both put and replaced the value, it is listed under 8: after a
+        // compaction at 7, a watch from 7 must still receive that put.
         batch.put(&Key::Superseded { revision: revision.max(value.revision.next()), value }, Bytes::new());
     }
 }

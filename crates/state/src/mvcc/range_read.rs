@@ -8,8 +8,8 @@
 //!
 //! A paused read holds no cursor, so another thread can continue it.
 //!
-//! A limited read in descending key order needs only the last keys. It walks the buckets of the count index from the
-//! last to the first, each in ascending order, until it has enough.
+//! A limited read in descending key order needs only the last keys, but a walk can only ascend. The count index divides
+//! the keys into *buckets* of at most 1,000. The read walks those from the last to the first, until it has enough.
 
 use std::ops::ControlFlow;
 
@@ -70,15 +70,17 @@ pub struct RangeRead {
     phase: Phase,
     /// The keys to walk next. In the count phase, the keys to count.
     rest: KeyRange,
-    /// Keys before `rest` that were put off, because a read of the last keys starts at the end.
+    /// In a descending read with a limit, the keys below `rest`, which are walked only if `rest` has too few.
     earlier: Option<KeyRange>,
     /// Keys that were walked, within the revision bounds or not.
     walked: u64,
     /// Keys within the revision bounds, including any that exceed the limit.
     matched: usize,
-    /// For a page of a list, the query's range narrowed to start at the first key found. The previous page cached its
-    /// count of the remaining keys under this range. The query's own start would not find that count, because clients
-    /// derive it from the previous page in different ways.
+    /// For a page of a paginated list, the query's range narrowed to start at the first key found.
+    ///
+    /// Every page reports how many keys remain, so each page caches that count for the next. If a page ends at `c` and
+    /// the next key is `f`, the count is cached for the range from `f`. The client may ask for the next page from
+    /// `c\0`, or from any other key up to `f`, so only the first key found leads to the cached count.
     from_first_key: Option<KeyRange>,
     /// The rows of a sorted result so far.
     best: TopN,
@@ -207,7 +209,8 @@ impl RangeRead {
         let query = &self.query;
         let mut interruption = Interruption::Effort;
         let next = source.revision.walk_part(source.read, &self.rest, query.fields(), effort, &mut |key, stored| {
-            // A read that is pinned halfway becomes a page only after its first key.
+            // Test `walked`, not whether `from_first_key` is unset: `pin` can turn a read into a page halfway through,
+            // and the key at that point is not the first.
             if is_page && self.walked == 0 {
                 self.from_first_key = Some(query.range.at_or_above(Bytes::copy_from_slice(key)));
             }
@@ -326,7 +329,9 @@ impl RangeRead {
     fn finish_count(&mut self, source: &Source<'_, impl Read>, keys: u64) {
         if self.is_page() {
             // `rest` starts at the next page's first key, so that page finds its count in the cache.
-            // A read that races with a compaction can see any number of keys. Its revision is never read again.
+            //
+            // If a compaction drops history during the read, `keys` can be wrong, even below `walked`. Caching a wrong
+            // count is harmless, because every later read of that revision fails with `Compacted`.
             self.totals(source).insert(&self.rest, keys.saturating_sub(self.walked));
         }
         self.phase = Phase::Emit { keys };

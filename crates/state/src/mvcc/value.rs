@@ -3,6 +3,15 @@
 //! Each value starts with a layout version byte, and old layouts must stay readable. Numbers are LEB128 varints, with
 //! lease IDs in two's complement. Decoding borrows from its input. The engine has already verified the checksum, so a
 //! value that fails to decode was not written by this code, and the member stops before using it.
+//!
+//! | Family | Holds | Value |
+//! |---|---|---|
+//! | `cur` | The current version of each key | [`Stored`] |
+//! | `log` | Each change, with the version that it replaced | [`Record`] |
+//! | `gone` | The deleted keys | The revision of the deletion |
+//! | `count` | Ranges of keys, called buckets | The number of keys in the bucket |
+//!
+//! A user's *large* value is stored separately, and these records hold a reference in its place.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -30,7 +39,7 @@ const DELETED_WITHOUT_PREV: u8 = 3;
 /// The position of a change in `log`.
 pub(super) type ChangePosition = (Revision, Sub);
 
-/// One version of a key without the key, as `cur` and the pre-images of `log` hold it.
+/// One version of a key without the key, either current (in `cur`) or replaced by a change (in `log`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stored<'a> {
     pub(super) create: Revision,
@@ -275,7 +284,8 @@ fn revision(number: u64) -> Option<Revision> {
 
 fn varint_len(number: u64) -> usize {
     // Seven bits a byte; zero takes one byte too.
-    (70 - (number | 1).leading_zeros() as usize) / 7
+    let significant_bits = u64::BITS - (number | 1).leading_zeros();
+    significant_bits.div_ceil(7) as usize
 }
 
 pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {

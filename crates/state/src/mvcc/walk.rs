@@ -1,4 +1,8 @@
 //! Visits the keys of a range in ascending order, at any readable revision.
+//!
+//! Range reads, counts, hashes and exports all use this walk. [`ReadRevision::of`] validates the requested revision.
+//! The current one is read directly from the column family `cur`, and `past` reconstructs an older one from history. A
+//! walk pauses when it has used up its [`Effort`], a budget of work, and returns the key at which to continue.
 
 use std::ops::ControlFlow;
 
@@ -23,7 +27,8 @@ pub(super) type Visit<'v> = dyn FnMut(&[u8], Stored<'_>) -> ControlFlow<()> + 'v
 /// The parts of each version that a walk must get right. Fewer cost less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fields {
-    /// Only the create revision. The walk may visit a later version of the key, which has the same.
+    /// Only the create revision. At a past revision, the walk may visit a later version with the same create revision,
+    /// which saves looking up the exact version in history.
     Creation,
     /// All but the value, which may be left empty.
     Metadata,

@@ -63,8 +63,10 @@ impl Terms {
         i64::try_from(self.ttl_ms + self.delay_ms).expect("both are bounded")
     }
 
-    /// Returns the lease time left after the stream breaks. It covers a guarantee made just before, as measured by the
-    /// client's clock.
+    /// Returns the time to which the leader shortens the lease when the stream breaks.
+    ///
+    /// Just before the break, the client may have been promised one grace period, which it measures on its own clock.
+    /// So add the possible drift of that clock, rounded up, and then the lock delay.
     #[must_use]
     pub fn remaining_after_break_ms(&self) -> u64 {
         self.grace_ms + self.grace_ms / DRIFT + 1 + self.delay_ms

@@ -1,4 +1,10 @@
 //! A lock's wait queue, derived from its keys.
+//!
+//! Each client that holds or waits for the lock `NAME` has one *waiter key* under `NAME/`. The keys are queued by
+//! create revision, and a [`Rule`] says which of them hold the lock. An etcd client's key is `NAME/LEASE`. Conclave's
+//! clients add a [`suffix`] with a number, the *place*, so that one lease can have several keys in a queue.
+//!
+//! `waiters` updates a [`WaitQueue`] from the changes to these keys, and asks it whose turn it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -19,7 +19,7 @@ pub struct Records {
 
 /// Validates every byte of a snapshot.
 pub struct Checker {
-    waits_for: Next,
+    phase: Phase,
     /// The bytes of an incomplete block, starting at offset `offset`.
     pending: BytesMut,
     offset: u64,
@@ -32,10 +32,11 @@ pub struct Checker {
     applied: Option<Bytes>,
 }
 
-enum Next {
+/// How far the snapshot has been parsed. It consists of a header, blocks of records, and a footer block.
+enum Phase {
     Head,
     Blocks(SnapshotMeta),
-    Nothing(SnapshotMeta),
+    Complete(SnapshotMeta),
 }
 
 impl Default for Checker {
@@ -48,7 +49,7 @@ impl Checker {
     #[must_use]
     pub fn new() -> Self {
         Self {
-            waits_for: Next::Head,
+            phase: Phase::Head,
             pending: BytesMut::new(),
             offset: 0,
             version: format::VERSION,
@@ -62,16 +63,16 @@ impl Checker {
     /// Returns the header's metadata, once parsed.
     #[must_use]
     pub fn meta(&self) -> Option<&SnapshotMeta> {
-        match &self.waits_for {
-            Next::Head => None,
-            Next::Blocks(meta) | Next::Nothing(meta) => Some(meta),
+        match &self.phase {
+            Phase::Head => None,
+            Phase::Blocks(meta) | Phase::Complete(meta) => Some(meta),
         }
     }
 
     /// Returns whether the snapshot is complete and valid.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        matches!(self.waits_for, Next::Nothing(_))
+        matches!(self.phase, Phase::Complete(_))
     }
 
     /// Returns the applied-index record from `meta`, once seen. The caller decodes it and compares it with the header.
@@ -88,15 +89,15 @@ impl Checker {
         self.pending.extend_from_slice(bytes);
         // Each iteration consumes bytes or returns.
         loop {
-            match &self.waits_for {
-                Next::Head => {
+            match &self.phase {
+                Phase::Head => {
                     let Some((meta, length)) = format::read_head(&self.pending)? else { return Ok(()) };
                     self.version = format::version_of(&self.pending);
                     self.digest = Digest::of_head(&self.pending);
                     self.consume(length);
-                    self.waits_for = Next::Blocks(meta);
+                    self.phase = Phase::Blocks(meta);
                 }
-                Next::Blocks(_) => {
+                Phase::Blocks(_) => {
                     let Some(length) = format::block_length(self.version, &self.pending, self.offset)? else {
                         return Ok(());
                     };
@@ -105,8 +106,8 @@ impl Checker {
                     }
                     self.check_block(length, on_block)?;
                 }
-                Next::Nothing(_) if self.pending.is_empty() => return Ok(()),
-                Next::Nothing(_) => return Err(InvalidSnapshot::End),
+                Phase::Complete(_) if self.pending.is_empty() => return Ok(()),
+                Phase::Complete(_) => return Err(InvalidSnapshot::End),
             }
         }
     }
@@ -129,10 +130,10 @@ impl Checker {
                 if counts != self.counts || digest != digest_before.finish() || self.applied.is_none() {
                     return Err(InvalidSnapshot::End);
                 }
-                let Next::Blocks(meta) = std::mem::replace(&mut self.waits_for, Next::Head) else {
+                let Phase::Blocks(meta) = std::mem::replace(&mut self.phase, Phase::Head) else {
                     unreachable!("only called while blocks are expected")
                 };
-                self.waits_for = Next::Nothing(meta);
+                self.phase = Phase::Complete(meta);
             }
         }
         Ok(())

@@ -1,5 +1,10 @@
-//! The state machines for both ends of a snapshot transfer. They do no I/O. After a reconnect, a transfer resumes with
-//! the same or new instances.
+//! The state machines for both ends of a snapshot transfer. They do no I/O: the caller carries the messages.
+//!
+//! 1. On each connection, the [`Sender`] announces the snapshot with [`ToReceiver::Begin`].
+//! 2. The receiving member answers with the number of chunks that it has, so a transfer resumes after a reconnect.
+//! 3. The sender sends the next chunks, at most [`WINDOW_CHUNKS`] beyond the last acknowledgement. The [`Receiver`]
+//!    validates each chunk, and tells its caller where to write it.
+//! 4. The receiving member answers [`ToSender::Staged`] once the whole snapshot is on its disk.
 
 use conclave_storage::types::Term;
 
@@ -113,7 +118,8 @@ impl Sender {
                 self.have = Some(chunks);
                 TransferState::InProgress
             }
-            // A receiver that installed the snapshot reports `Unwanted`, and its Raft response may have been lost.
+            // `Unwanted` counts as success. The receiver may have installed this snapshot from an earlier connection,
+            // and the Raft response that said so may have been lost.
             (ToSender::Staged | ToSender::Rejected(Rejection::Unwanted), _) => TransferState::Done,
             (ToSender::Have(_) | ToSender::Rejected(_), _) => TransferState::Finished,
         }

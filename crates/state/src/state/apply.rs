@@ -1,4 +1,14 @@
 //! Applies committed entries in one engine write, publishes a new read view, and returns the results.
+//!
+//! The apply stage calls [`State::apply`] with each run of committed entries. Each entry goes through these steps:
+//!
+//! 1. Check that it is the next entry, and that this program supports it.
+//! 2. Authorize its caller.
+//! 3. If it repeats the *idempotency key* of an earlier request, it is a retry: rebuild that response and stop here.
+//! 4. Check the alarms, run the command, and record the outcome under the idempotency key.
+//!
+//! An entry that is too large for one write is stored in parts, each with a *resume point* from which the entry
+//! continues after a crash.
 
 use std::sync::Arc;
 
@@ -54,6 +64,7 @@ pub struct State {
     pub(super) published: Published,
     /// Adds missing entries to the local index for keys-only reads, a few with each batch.
     pub(super) backfill: Backfill,
+    /// See [`State::set_watched`].
     watched: bool,
     recipients: Recipients,
     observer: Observer,

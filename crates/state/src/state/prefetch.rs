@@ -1,4 +1,6 @@
 //! Predicts the keys that applying an entry will look up.
+//!
+//! The prefetch stage reads these keys before the entry is applied, so that apply finds them in the cache.
 
 use bytes::Bytes;
 use conclave_wire::{

@@ -27,7 +27,8 @@ pub struct Properties<'a> {
     pub level: u32,
     /// The most bytes that it adds to the store, by etcd's estimate.
     pub cost: u64,
-    /// Clients cannot propose the members' own commands, so those are open.
+    /// The permission that its caller needs. Commands that only members can propose, such as a lease expiry, are
+    /// `Open`.
     pub permission: Permission<'a>,
     /// An overloaded member still proposes it, because it relieves or repairs the cluster.
     pub urgent: bool,
@@ -146,7 +147,8 @@ pub(super) fn check_alarms(raised: ActiveAlarms, kind: &Kind) -> Result<(), Erro
     if raised.corrupt && properties.target == Target::Data {
         return Err(Error::Corrupt);
     }
-    // A ZooKeeper write must consume its sequence number, so `znode` rejects it.
+    // ZooKeeper commands pass here, and `znode` fails those that add data. A session's writes are numbered and apply
+    // only in order. A write that was rejected here would not use up its number, and would block all later ones.
     if raised.no_space && properties.cost > 0 && !matches!(kind, Kind::Zookeeper(_)) {
         return Err(Error::NoSpace);
     }

@@ -1,4 +1,8 @@
 //! Sets of key ranges.
+//!
+//! A transaction uses them to track the ranges that it deletes: to reject a put of a deleted key, and to avoid scanning
+//! a range that an earlier delete has emptied. A key followed by a zero byte is the next possible key, so the span
+//! `k..k\0` holds only `k`.
 
 use std::{collections::BTreeMap, ops::Bound};
 

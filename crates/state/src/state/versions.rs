@@ -1,4 +1,8 @@
 //! Applies commands for member versions, the cluster version and the feature level.
+//!
+//! The *feature level* numbers Conclave's log and storage formats. The *cluster version* is the etcd version that the
+//! cluster reports to clients. Each member publishes what it supports of both through the log, and the leader proposes
+//! the cluster's values from those.
 
 use conclave_storage::types::MemberId;
 use conclave_wire::conclave::raft::v1 as entry;
@@ -60,8 +64,9 @@ pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) ->
 pub(super) fn level(work: &mut Work<'_>, r: &entry::AgreedLevel) -> Reply {
     let agreed = version::cluster(work.read());
     let is_capable = |id| version::member(work.read(), id).is_some_and(|capabilities| capabilities.level >= r.level);
-    if r.level > agreed.level && members::all(work.read()).iter().all(|member| member.learner || is_capable(member.id))
-    {
+    let voters_support_level =
+        || members::all(work.read()).iter().all(|member| member.learner || is_capable(member.id));
+    if r.level > agreed.level && voters_support_level() {
         version::put_cluster(work.batch(), &version::AgreedVersions { level: r.level, ..agreed });
     }
     Reply::Done

@@ -1,4 +1,16 @@
 //! The context of an entry being applied: its batch, its revision, and its resume point if it spans several batches.
+//!
+//! Each call to `State::apply` has one [`Writer`], which collects the writes of all its entries in a batch. Each entry
+//! gets a [`Work`], through which its command changes keys and records side effects. A `Work` starts in one of three
+//! ways:
+//!
+//! - [`Work::begin`] applies a new entry.
+//! - [`Work::resume`] finishes an entry after a crash. An entry that overflows the batch, such as a delete of a million
+//!   keys, is written in parts. Each part includes a *resume point*, which records how far the entry has come.
+//! - [`Work::rebuild_response`] answers a retry of a request that was already applied, and writes nothing.
+//!
+//! The command runs the same code in all three cases. It asks [`Work::begin_op`] whether each operation is still *due*,
+//! that is, has yet to be executed.
 
 use std::sync::Arc;
 
@@ -64,7 +76,7 @@ pub(super) struct Writer {
     view: View,
     limits: Limits,
     watched: bool,
-    /// The digest of earlier batches.
+    /// A checksum of the batches already written. Members compare checksums to detect that they have diverged.
     digest: u32,
     /// The prefixes that have a quota, as of the last entry.
     pub(super) prefixes: Arc<Prefixes>,
@@ -72,9 +84,9 @@ pub(super) struct Writer {
     pub(super) level: u32,
     /// For the response to the current entry. None: no client of this member waits for it.
     pub(super) reply: Option<ReplyBudget>,
-    /// Held by the responses to the earlier entries of this call to apply.
+    /// The memory held by the responses to the earlier entries of this call to `State::apply`.
     pub(super) reply_bytes: usize,
-    /// Held by the events of those entries.
+    /// The memory held by the watch events of those entries.
     event_bytes: usize,
 }
 
@@ -234,7 +246,8 @@ impl<'w> Work<'w> {
         revision: Revision,
         outcome: Outcome,
     ) -> Self {
-        // A nonzero `sub` makes `at` report `revision`, and no operation is ever due.
+        // The response must carry the original `revision`, which `at` reports only after a change. So pretend that one
+        // change was made. With the highest `first_due_op`, no operation is executed.
         Self { revision, sub: Sub(1), first_due_op: u64::MAX, outcome, ..Self::begin(writer, last_applied, index) }
     }
 

@@ -1,4 +1,8 @@
 //! The leader's version decisions, based only on the version table.
+//!
+//! The *feature level* numbers Conclave's log and storage formats. The *cluster version* is the etcd version that the
+//! cluster reports to clients. Each member publishes what it supports of both through the log. The leader passes those
+//! capabilities to [`decide`], and proposes the result.
 
 use super::{AgreedVersions, Capabilities, LAST_AUTOMATIC_LEVEL, Version};
 
@@ -58,8 +62,9 @@ fn next_cluster_version(agreed: &AgreedVersions, members: &[(bool, Option<Capabi
     }
 }
 
-/// Returns whether the cluster has yet to hear from all its initial members. A restored cluster has its backup's level,
-/// and so is not new.
+/// Returns whether the cluster is still starting for the first time. Its cluster version stays unset or [`LOWEST`]
+/// until all initial members have published their capabilities. A restore also unsets the cluster version, but keeps
+/// the backup's level, so a cluster restored above level 1 does not count as new.
 pub(super) fn is_new(agreed: &AgreedVersions) -> bool {
     agreed.level == 1 && agreed.cluster.is_none_or(|version| version == LOWEST)
 }

@@ -10,24 +10,29 @@ pub struct WatcherInfo {
     pub stream: StreamId,
     /// The start of its first range.
     pub key: Bytes,
+    /// The watcher is behind the latest revision, and is catching up from history.
     pub lagging: bool,
 }
 
 impl Hub {
     pub(super) fn census(&self) -> Vec<WatcherInfo> {
-        let describe = |stream: StreamId, watcher: &Watcher| {
-            let (group, lagging) = match *watcher {
-                Watcher::Synced { group } | Watcher::Future { group, .. } => (group, false),
-                Watcher::Lagging { group, .. } => (group, true),
-                Watcher::Ended => return None,
-            };
-            let (KeyRange::One(key) | KeyRange::From(key) | KeyRange::Between { from: key, .. }) =
-                self.groups.group(group).options.ranges.first()?;
-            Some(WatcherInfo { stream, key: key.clone(), lagging })
+        let mut watchers = Vec::new();
+        for (id, stream) in &self.streams {
+            watchers.extend(stream.watchers.values().filter_map(|watcher| self.describe_watcher(*id, watcher)));
+        }
+        watchers
+    }
+
+    /// Returns `None` for a watcher that has ended.
+    fn describe_watcher(&self, stream: StreamId, watcher: &Watcher) -> Option<WatcherInfo> {
+        let group = match *watcher {
+            Watcher::Synced { group } | Watcher::Future { group, .. } | Watcher::Lagging { group, .. } => group,
+            Watcher::Ended => return None,
         };
-        let streams = self.streams.iter();
-        streams
-            .flat_map(|(id, stream)| stream.watchers.values().filter_map(move |watcher| describe(*id, watcher)))
-            .collect()
+
+        // Watchers with identical requests form a group, which holds their ranges.
+        let first_range = self.groups.group(group).options.ranges.first()?;
+        let (KeyRange::One(key) | KeyRange::From(key) | KeyRange::Between { from: key, .. }) = first_range;
+        Some(WatcherInfo { stream, key: key.clone(), lagging: matches!(watcher, Watcher::Lagging { .. }) })
     }
 }

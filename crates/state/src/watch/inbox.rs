@@ -1,4 +1,8 @@
 //! The hub's ordered, bounded input queue.
+//!
+//! The *hub* owns all watchers of a member. Apply queues each revision's changes with [`Inbox::publish`], and the tasks
+//! of the watch streams queue their clients' requests with [`Inbox::send`]. The hub's thread sleeps in [`Inbox::wait`],
+//! and then takes both kinds in the order of their arrival.
 
 use std::{
     collections::VecDeque,

@@ -1,5 +1,9 @@
 //! Catches up lagging watchers, one bounded batch per step.
 //!
+//! A watcher *lags* if it needs a revision that has already been published: it asked to start in the past, or it missed
+//! events because its stream was *held* (the stream's send queue was full). Watchers with identical requests form a
+//! *group*, and share their encoded responses.
+//!
 //! Each step picks one lagging watcher's next revision (`turns`), and reads a batch from there: from the ring of recent
 //! changes if possible, or else from the store. Watchers whose next revision lies in the batch share it. A revision
 //! that is too large for memory is instead *scanned* over several steps (`wide`).
@@ -32,8 +36,8 @@ use crate::{
 /// millisecond.
 const WATCHERS_PER_STEP: usize = 4096;
 
-/// Bytes encoded per step, as a multiple of the batch size, because many groups may each need part of one batch. The
-/// remaining groups reread it, usually from memory.
+/// Limits the bytes that one step encodes to this many times the batch size. Each group gets its own encoding, so one
+/// batch can yield many times its size. Groups beyond the limit get the batch in a later step, which reads it again.
 const BATCHES_PER_STEP: usize = 4;
 
 /// The store's current position, and functions that read its history.
@@ -80,11 +84,23 @@ struct RevisionBatch {
     end: Revision,
 }
 
-/// The watchers served by a batch, by group and first revision.
+/// The stream and watch ID of each watcher that a batch serves, by its group and next revision. The watchers of one
+/// entry get the same response.
 type Served = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
+
+struct LaggingWatcher {
+    group: GroupId,
+    /// The first revision that it has not received.
+    next: Revision,
+    stream: StreamId,
+    watch_id: i64,
+}
 
 impl Hub {
     /// Serves one batch to the lagging watchers whose turn it is, excluding those of held streams.
+    ///
+    /// `open_history` returns the store's latest state. A read calls it again afterwards, to detect a compaction that
+    /// dropped history meanwhile.
     pub(super) fn catch_up(&mut self, open_history: &dyn Fn() -> History) {
         let history = open_history();
         assert!(history.position.revision >= self.revision, "apply publishes the view before its changes");
@@ -167,14 +183,15 @@ impl Hub {
         Some(RevisionBatch { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
     }
 
-    /// Returns up to [`WATCHERS_PER_STEP`] watchers whose next revision lies in `revisions`, each as
-    /// `((group, next revision), (stream, watch ID))`.
-    fn lagging_in(&self, revisions: Range<Revision>) -> impl Iterator<Item = ((GroupId, Revision), (StreamId, i64))> {
+    /// Returns up to [`WATCHERS_PER_STEP`] watchers whose next revision lies in `revisions`.
+    fn lagging_in(&self, revisions: Range<Revision>) -> impl Iterator<Item = LaggingWatcher> {
         let first_at = |revision| (revision, StreamId(0), i64::MIN);
         let listed = self.lagging_by_revision.range(first_at(revisions.start)..first_at(revisions.end));
         listed.take(WATCHERS_PER_STEP).map(|(next, id, watch_id)| {
             match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
-                Some(Watcher::Lagging { group, next: same, .. }) if same == next => ((*group, *next), (*id, *watch_id)),
+                Some(Watcher::Lagging { group, next: same, .. }) if same == next => {
+                    LaggingWatcher { group: *group, next: *next, stream: *id, watch_id: *watch_id }
+                }
                 other => panic!("a watcher listed as lagging at {next} is {other:?}"),
             }
         })
@@ -182,14 +199,14 @@ impl Hub {
 
     /// The groups of all watchers that a batch which starts at `from` may serve, wherever it ends.
     fn groups_lagging_from(&self, from: Revision) -> BTreeSet<GroupId> {
-        self.lagging_in(from..Revision(i64::MAX)).map(|((group, _), _)| group).collect()
+        self.lagging_in(from..Revision(i64::MAX)).map(|watcher| watcher.group).collect()
     }
 
     /// The watchers that a batch of `revisions` serves.
     pub(super) fn choose(&self, revisions: Range<Revision>) -> Served {
         let mut served = Served::new();
-        for (position, watcher) in self.lagging_in(revisions) {
-            served.entry(position).or_default().push(watcher);
+        for LaggingWatcher { group, next, stream, watch_id } in self.lagging_in(revisions) {
+            served.entry((group, next)).or_default().push((stream, watch_id));
         }
         served
     }

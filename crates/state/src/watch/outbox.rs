@@ -9,6 +9,8 @@
 //! 1. The outbox becomes *held*, and rejects every offer.
 //! 2. The task's next take returns [`DrainState::AllSendDrained`], and the task tells the hub.
 //! 3. The hub calls [`Outbox::release`], and offers again what was rejected.
+//!
+//! The *hub* owns all watchers of a member, and a *frame* is one encoded response for one watcher.
 
 use std::{
     sync::{
@@ -130,10 +132,13 @@ struct Account {
     is_reading_store: bool,
 }
 
+/// The memory of some frames in bytes, counted in two ways.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sizes {
+    /// Everything that waits for the client. This counts towards the connection's backlog.
     all: usize,
-    /// Without large bodies, which are charged once for all the outboxes that share them.
+    /// The part that this outbox reserves from the memory budget. It omits large bodies, which have one reservation of
+    /// their own for all the outboxes that share them.
     unshared: usize,
 }
 
@@ -273,7 +278,8 @@ impl Outbox {
         self.lock().hold != Hold::Free
     }
 
-    /// Queues a frame that cannot be read again from the store, so only the outbox's own limit may refuse it.
+    /// Queues a control response, such as `created` or `canceled`. Unlike an event, it cannot be read again from the
+    /// store later, so the memory budget does not reject it. The outbox's own limit still can.
     pub(super) fn offer(&self, frame: Frame) -> Offered {
         let mut inner = self.lock();
         let cost = frame.body.len() + FRAME_OVERHEAD;

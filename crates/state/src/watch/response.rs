@@ -1,4 +1,12 @@
-//! Builds one group's response within the memory budget.
+//! Builds the response for a *group*, a set of watchers with identical requests, within the member's memory budget.
+//!
+//! The response is encoded once, and queued in the outbox (the send queue) of each watcher's stream. Its size decides
+//! how its memory is *charged*, that is, reserved from the budget:
+//!
+//! - A small response is not charged here. Each outbox that queues it counts it.
+//! - A large response is charged once, and the charge is released when the last stream has sent it.
+//! - A large response that does not fit the budget is not encoded. It records only where its events are in the store,
+//!   and each stream reads them from there as it sends them.
 
 use std::sync::Arc;
 

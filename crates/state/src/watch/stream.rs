@@ -1,4 +1,8 @@
 //! One client's Watch stream as the hub sees it, and the states of its watchers.
+//!
+//! The *hub* owns all watchers of a member. It queues encoded responses, called *frames*, in the stream's *outbox*,
+//! from which the stream's task sends them to the client. Within a stream, a watcher is identified by its watch ID, an
+//! `i64`. Watchers with identical requests share a *group*, also across streams.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -1,4 +1,12 @@
 //! Delivers published changes to synced watchers immediately.
+//!
+//! The *hub* owns all watchers of a member. A watcher is *synced* if it has been sent all events up to the hub's
+//! revision, *lagging* if it must first catch up from history, and *future* if its start revision does not exist yet.
+//! Watchers with identical requests form a *group*.
+//!
+//! The hub calls [`Hub::publish`] for each applied revision. That matches the changes against the groups, encodes one
+//! response per group, and offers it to the *outbox* (the send queue) of each watcher's stream. If apply did not keep a
+//! revision's changes in memory, the hub calls [`Hub::skip_to`] instead.
 
 use std::sync::Arc;
 
@@ -85,7 +93,8 @@ impl Hub {
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
 
-        // Most revisions have one change, so groups of the same shape can share a response.
+        // Groups that match all changes of the revision get the same events. That is common, because most revisions
+        // have one change. If they also have the same encoding options (`Shape`), they share one response.
         let mut shared_responses: Vec<(Shape, Response)> = Vec::new();
         for &id in &touched {
             let group = self.groups.group(id);

@@ -11,8 +11,9 @@ use super::StreamId;
 
 #[derive(Clone, Copy, Debug, Default)]
 enum Turn {
-    /// The watchers that lag most. They overtake the others and then share their batches, so that any number of replays
-    /// costs at most three passes over the history.
+    /// The watchers that lag most. When they reach another watcher's position, both share the batches from there on. So
+    /// these turns alone take all replays through the history in one pass, and the other two rules at most triple that
+    /// cost.
     #[default]
     Oldest,
     /// The watchers that lag least, which usually need one batch from the ring.

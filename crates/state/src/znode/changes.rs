@@ -1,10 +1,15 @@
 //! The effects of ZooKeeper commands on watches and connections.
+//!
+//! Applying a command fills a [`Changes`]. The apply stage joins those of one batch of entries, and passes them to the
+//! ZooKeeper front end, which fires watches and updates its connections. A *zxid* is the number of a change to the
+//! tree.
 
 use std::sync::Arc;
 
 use super::{Acl, Attached, Order, SessionId, Version, Zxid, acl};
 
-/// The memory that events may hold, and versions too. A session can own more ephemeral znodes than fit.
+/// Limits the memory of `events` and, separately, that of `versions`. Even one command can exceed it: the end of a
+/// session deletes all its ephemeral znodes, however many there are.
 const MAX_EVENT_BYTES: usize = 64 << 20;
 
 /// The types of watch events, by their numbers on the wire.

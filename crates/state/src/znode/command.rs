@@ -1,4 +1,9 @@
 //! Applies the ZooKeeper command of a log entry.
+//!
+//! The state machine calls [`apply`], which dispatches on the action. `Attach` opens or resumes a session on a
+//! connection. `Write` and `Close` are that connection's requests, which it numbers so that they apply in order.
+//! `Expire` ends sessions that have timed out, and `Reap` deletes emptied containers and expired TTL nodes. The import
+//! actions load another ensemble's tree.
 
 use conclave_storage::{engine::Batch, types::LogIndex};
 use conclave_wire::conclave::{
@@ -52,7 +57,8 @@ pub(crate) fn apply(
             Reply::Done
         }
         Action::Reap(_) => {
-            Reply::Reaped { more: reap(writer.batch(), command.time_ms, changes) == table::STEP_RECORDS }
+            let deleted = reap(writer.batch(), command.time_ms, changes);
+            Reply::Reaped { more: deleted == table::STEP_RECORDS }
         }
         Action::Import(_) | Action::StagedImport(_) if context.no_space && cost(command) > 0 => {
             return Err(Error::NoSpace);
@@ -68,7 +74,7 @@ pub(crate) fn apply(
 fn reap(batch: &mut Batch, now_ms: i64, changes: &mut Changes) -> usize {
     let paths: Vec<_> = table::reapable(batch, now_ms).take(table::STEP_RECORDS).collect();
     let mut edit = Edit::begin(batch);
-    // During an import, their children may still follow.
+    // Delete nothing during an import: a znode may look childless only because its children are in a later batch.
     if paths.is_empty() || edit.summary.importing.is_some() {
         return 0;
     }

@@ -2,6 +2,10 @@
 //!
 //! A parent keeps its children's names in one extra record, the *child list*. If that grows too large, the parent
 //! becomes `unlisted`, and its children are found by a scan until the list is small enough to rebuild.
+//!
+//! Each write to the tree opens an [`Edit`], which keeps an old and a new copy of every znode that it touches.
+//! [`Edit::commit`] compares the copies, and updates the records, the indexes and the tree's totals (its [`Summary`]).
+//! A failed write calls [`Edit::roll_back`] first.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -208,12 +212,13 @@ impl Slot {
         }
 
         // Delete the separate records that the znode no longer has.
-        let lost =
-            |has: fn(&Node) -> bool| self.before.as_ref().is_some_and(has) && !self.after.as_ref().is_some_and(has);
-        if lost(|node| node.fields.external_bytes > 0) {
+        let before = self.before.as_ref();
+        let after = self.after.as_ref();
+        let has_data_record = |node: &Node| node.fields.external_bytes > 0;
+        if before.is_some_and(has_data_record) && !after.is_some_and(has_data_record) {
             table::delete(batch, &table::path_key(table::DATA, path));
         }
-        if lost(child_list::is_stored) {
+        if before.is_some_and(child_list::is_stored) && !after.is_some_and(child_list::is_stored) {
             table::delete(batch, &table::path_key(table::CHILD_LISTS, path));
         }
 

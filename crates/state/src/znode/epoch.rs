@@ -1,14 +1,20 @@
-//! Keeps zxids rising when a tree is imported or restored.
+//! Keeps zxids rising when a ZooKeeper tree is imported or restored.
 //!
-//! A zxid numbers the changes to the tree, and its upper 32 bits are the *epoch*. Clients use zxids as fencing tokens, and
-//! reject a server that is behind them. They may have seen higher ones than the tree's in two places:
+//! A zxid numbers the changes to the tree, and its upper 32 bits are the *epoch*. Clients use zxids as fencing tokens,
+//! and reject a server whose zxid is below one that they have seen. A copied tree can be behind its clients in two
+//! ways:
 //!
-//! - At the source, after the tree was copied. [`start_epoch`] skips a whole epoch to get past those.
-//! - In an earlier restore of the same backup, which skipped to the same epoch. The first session after a restore
-//!   therefore raises the zxid to the *clock's zxid*: the Unix time in microseconds, plus [`Summary::clock_lead`].
+//! - The source kept running after the copy was made. If the copy ends in epoch 5, clients may have seen later zxids of
+//!   epoch 5 or 6. [`start_epoch`] therefore continues at epoch 7.
+//! - The same backup is restored on Monday and again on Tuesday. Both clusters would start at epoch 7, so Tuesday's
+//!   would repeat Monday's zxids. [`mark_restored`] therefore sets a flag, and when the first client connects,
+//!   [`advance_to_clock`] raises the zxid to the *clock's zxid*: the Unix time in microseconds, plus
+//!   [`Summary::clock_lead`].
 //!
-//! Below [`CLOCK_LEVEL`] a restore only skips the epoch. Each member is restored by itself, perhaps by an older release,
-//! and all must get the same state.
+//! The restore itself cannot read the clock, because each member is restored separately and all must get the same
+//! state. The first connection's time comes from its log entry, so it is the same everywhere. For the same reason, a
+//! restore below feature level [`CLOCK_LEVEL`] only skips the epoch: another member may be restored by an older
+//! release, which does no more.
 
 use conclave_storage::engine::Batch;
 
@@ -19,14 +25,15 @@ use crate::{members, version};
 const COUNTER_BITS: u32 = 32;
 /// The feature level that [`Summary::restored`] needs.
 const CLOCK_LEVEL: u32 = 4;
-/// More than a cluster can use, so its zxid never overtakes the clock.
+/// The rate of the clock's zxid. No cluster writes this fast, so writes alone never take its zxid past the clock's.
 const ZXIDS_PER_MS: Zxid = 1_000;
-/// The clock's zxid in the year 2005. A lower one stays far behind the clock after a restore.
+/// The clock's zxid in the year 2005. A tree below it is so far behind the clock that it needs no `clock_lead`.
 const MIN_CLOCK_ZXID: Zxid = 1 << 50;
-/// Keeps a wrong clock from using up the range. The right one reaches this in the year 2255.
+/// Caps the clock's zxid, so that a clock set far into the future cannot use up the range of zxids. A correct clock
+/// reaches this value in the year 2255.
 const MAX_CLOCK_ZXID: Zxid = 1 << 53;
 
-/// Skips `bump` zxids and at least one whole epoch.
+/// Skips `bump` zxids, then the rest of the epoch, and then one whole epoch.
 pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
     let summary = Summary::read(batch);
     // A store that never had a tree has no zxids to get past.
@@ -36,8 +43,8 @@ pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
     }
 }
 
-/// Prepares an older state to be served again. Every procedure that brings one back must call this, after it has stored
-/// the initial members.
+/// Moves the zxid of a restored tree past those that clients may have seen. `bump` is the number of revisions that the
+/// restore skips. Every kind of restore must call this, after it has stored the new cluster's initial members.
 pub fn mark_restored(batch: &mut Batch, bump: u64) {
     start_epoch(batch, bump);
     if version::cluster(batch).level < CLOCK_LEVEL {
@@ -45,14 +52,16 @@ pub fn mark_restored(batch: &mut Batch, bump: u64) {
     }
 
     let mut summary = Summary { restored: true, ..Summary::read(batch) };
-    // An imported zxid can be far ahead of the clock, which then cannot separate two restores. Add less than one epoch,
-    // derived from the member IDs, so that at least clusters with different members start at different zxids.
+    // A tree imported from ZooKeeper can have a zxid far above the clock's. `advance_to_clock` then has no effect, and
+    // two restores would start at the same zxid. Add a checksum of the member IDs, which is less than one epoch, so
+    // that at least clusters with different members start at different zxids.
     if summary.zxid > 0 {
         let ids: Vec<u8> = members::initial_members(batch).iter().flat_map(|(id, _)| id.0.to_le_bytes()).collect();
         summary.zxid += Zxid::from(crc32c::crc32c(&ids));
     }
-    // An earlier restore may have set the zxid from the clock. The steps above have added `bump` and up to three epochs,
-    // which can put it ahead, where `advance_to_clock` would have no effect. Move the clock's zxid ahead by as much.
+    // If the backup comes from a cluster that was itself restored, its zxid may be close to the clock's. The steps
+    // above have added `bump` and up to three epochs, which are 3.6 hours of the clock. `advance_to_clock` would have
+    // no effect until the clock caught up, so move the clock's zxid ahead by the same amount.
     if summary.zxid >= MIN_CLOCK_ZXID {
         summary.clock_lead = summary.clock_lead.saturating_add(3 << COUNTER_BITS).saturating_add_unsigned(bump);
     }

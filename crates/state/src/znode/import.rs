@@ -1,7 +1,10 @@
-//! Converts between the tree and portable records, for imports and etcd snapshots.
+//! Converts between the ZooKeeper tree and portable records, for imports and etcd snapshots.
 //!
-//! An import takes many log entries. No session exists while they build the tree, so no client sees a part of it.
-//! `staging` delays that work if there is a tree to lose.
+//! An import takes many log entries, and this module builds the tree *in place*. The first entry ends all sessions and
+//! deletes the old tree. No session can open until the last entry, so no client sees a partial tree.
+//!
+//! An interrupted import would thus lose the old tree. To prevent that, `staging` first stores all batches beside the
+//! tree, and then calls [`begin`], [`append`] and [`finish`] within a single entry.
 
 use bytes::Bytes;
 use conclave_storage::engine::{Batch, Read};
@@ -130,7 +133,7 @@ pub(crate) fn finish_records(batch: &mut Batch, zxid: Zxid) -> Result<(), Error>
     edit.summary.zxid = edit.summary.zxid.max(zxid);
     edit.summary.importing = None;
     edit.commit(&mut Changes::default());
-    // The source's usage includes ephemeral znodes.
+    // Measure the usage of each quota again. The source's figures include ephemeral znodes, which are not copied.
     quota::measure_all(batch, &mut Changes::default());
     Ok(())
 }

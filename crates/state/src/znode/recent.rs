@@ -1,7 +1,9 @@
-//! The versions of znodes within one batch of entries.
+//! The versions of znodes within one batch of log entries.
 //!
-//! The store has views only between batches. With these versions, the view before a batch can show the tree at any zxid
-//! in it, which a read between two pipelined writes needs.
+//! A client may send write A, a read and write B without waiting for replies. The read must see A but not B. If both
+//! writes are applied in one batch, no view of the store shows that state, because views exist only between batches. So
+//! apply records each changed znode with the *zxid* (the number) of its change. `Tree` answers the read from the view
+//! before the batch, overlaid with the versions up to the zxid that the read needs.
 
 use std::{
     collections::BTreeMap,
@@ -41,10 +43,11 @@ impl RecentVersions {
         recent
     }
 
-    /// Returns the versions of a path up to `zxid`, newest first.
+    /// Returns the versions of a path up to `zxid`, newest first. `None` is a deletion.
     pub(super) fn of(&self, path: &str, zxid: Zxid) -> impl Iterator<Item = Option<&Node>> + use<'_> {
         let all = self.0.get(path).map(Vec::as_slice).unwrap_or_default();
-        all[..all.partition_point(|(changed, _)| *changed <= zxid)].iter().rev().map(|(_, node)| node.as_ref())
+        let visible = all.partition_point(|(changed, _)| *changed <= zxid);
+        all[..visible].iter().rev().map(|(_, node)| node.as_ref())
     }
 
     /// Returns each changed path below `parent` with its version at `zxid`, ordered by path.

@@ -65,10 +65,12 @@ pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes
             Some(limited) => [QUOTAS, chroot, limited].concat(),
             None => [chroot, stem(&record.path)].concat(),
         };
-        // The imported root and the quotas may get a parent that was not imported, whose Stat must count the new child.
+        // Most imported znodes have an imported parent, whose metadata (its Stat) already counts them. The imported
+        // root and the quota znodes can instead get a parent from this cluster, whose Stat must be updated.
         let may_have_old_parent = limited_path.is_some() || record.path == ROOT;
 
-        // The chroot was vacant, so only a quota's path can be taken. The cluster's own quota stays.
+        // Nothing existed below the chroot, so a path can be taken only below `/zookeeper/quota`. In that case, keep
+        // the znode that this cluster already has.
         if edit.node(&path).is_some() {
             continue;
         }

@@ -1,4 +1,8 @@
 //! Checks and executes a client's operations. The order of the checks decides between errors, and is ZooKeeper's.
+//!
+//! A write is one operation, or the several operations of a `multi`. `command` calls [`apply`] once it has found the
+//! write to be its session's next. The operations change an in-memory [`Edit`], which is rolled back if any of them
+//! fails.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,7 +21,8 @@ use super::{
     split_path,
 };
 
-/// Bounds the ACLs that one write reads and stores, which the size of the request does not.
+/// Limits the total size of the ACLs that one write reads and stores. The request size limit does not: a small `multi`
+/// can name thousands of znodes that each have a large ACL.
 const MAX_ACL_BYTES_PER_WRITE: usize = 32 << 20;
 
 const ANY_VERSION: i32 = -1;
@@ -35,7 +40,7 @@ mod mode {
     pub(super) const TTL_SEQUENTIAL: i32 = 6;
 }
 
-/// Applies a write whose turn has come. With `no_space`, operations that add data fail.
+/// Applies a session's next write. With `no_space`, operations that add data fail.
 pub(super) fn apply(
     batch: &mut Batch,
     write: &ZkWrite,
