@@ -1,11 +1,14 @@
 //! `conclavectl`: Conclave's etcdctl-compatible command line.
 //!
-//! ```text
-//! cli → argument parsing      client → connections and retries      print → the five output formats
-//! backup → backups in directories and object stores      contexts → named clusters, from a file
-//! zookeeper → reads an ensemble's tree for an import      consul → Consul's API, files and checks
-//! commands → one file per command, built on the other modules
-//! ```
+//! `cli` parses the arguments, and `commands` runs the chosen command with the help of the other modules:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `client` | Connections, logins and retries |
+//! | `contexts` | Named endpoints and credentials from the user's configuration file |
+//! | `input`, `print`, `failure` | Line-oriented input; the five output formats; error messages and exit codes |
+//! | `supervisor` | Runs other programs, so that they do not outlive this process |
+//! | `consul`, `zookeeper` | Read the data and configuration of those systems, for a migration |
 //!
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
 
@@ -38,6 +41,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Failure> {
     let line: Vec<_> = std::env::args_os().collect();
+    // `supervisor` starts this executable again, as a watchdog over the program that it runs.
     if line.get(1).is_some_and(|first| first == supervisor::watchdog::FLAG) {
         return block_on(supervisor::watchdog::run(&line[2..]));
     }

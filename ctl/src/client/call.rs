@@ -1,4 +1,7 @@
-//! Retries a request until it succeeds, is rejected or times out.
+//! Sends a command's requests: connects, logs in, and retries until a request succeeds, is rejected or times out.
+//!
+//! Commands reach `Client::call` through the `rpc!` macro. A request that fails gives a `Fault`, which the command can
+//! inspect. To end the command, the fault is converted to a `Failure`: the message, hints and exit code for the user.
 
 use std::{
     error::Error as _,
@@ -58,6 +61,13 @@ impl Deadline {
     }
 }
 
+/// A failed attempt to connect to an endpoint and log in.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectError {
+    endpoint: String,
+    reason: String,
+}
+
 /// Why a request failed.
 #[derive(Debug)]
 pub(crate) enum Fault {
@@ -65,8 +75,8 @@ pub(crate) enum Fault {
     Status(Status),
     /// Authentication failed.
     Login(Status),
-    /// The deadline passed. Holds the endpoint and error of the last failed connection attempt.
-    Deadline { connect_error: Option<(String, String)> },
+    /// The deadline passed. `connect_error` is set if that happened after a failed attempt to connect.
+    Deadline { connect_error: Option<ConnectError> },
     /// Rejected locally, before sending.
     Rejected(String),
 }
@@ -75,7 +85,9 @@ impl From<conclave_client::Error> for Fault {
     fn from(error: conclave_client::Error) -> Self {
         use conclave_client::Error;
         match error {
-            Error::Unreachable { endpoint, why } => Self::Deadline { connect_error: Some((endpoint, why)) },
+            Error::Unreachable { endpoint, why } => {
+                Self::Deadline { connect_error: Some(ConnectError { endpoint, reason: why }) }
+            }
             Error::Deadline => Self::Deadline { connect_error: None },
             Error::Login(text) => Self::Login(Status::invalid_argument(text)),
             Error::Refused { code, text } => Self::Status(Status::new(code, text)),
@@ -104,7 +116,7 @@ impl Fault {
     /// Returns a short reason, for lists.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Self::Deadline { connect_error: Some((_, reason)) } => reason.clone(),
+            Self::Deadline { connect_error: Some(ConnectError { reason, .. }) } => reason.clone(),
             Self::Deadline { connect_error: None } => "timed out waiting for a response".to_owned(),
             other => other.text(),
         }
@@ -115,7 +127,7 @@ impl Fault {
         let code = if matches!(self, Self::Login(_)) { code::BAD_CONNECTION } else { code };
         let failure = Failure::new(code, self.text()).retryable(self.is_retryable());
         match self {
-            Self::Deadline { connect_error: Some((endpoint, reason)) } => failure.hint(format!(
+            Self::Deadline { connect_error: Some(ConnectError { endpoint, reason }) } => failure.hint(format!(
                 "No response from {endpoint}: {reason}. Check that a member is running there. Set the address with \
                  --endpoints (default 127.0.0.1:2379), and the timeout with --command-timeout."
             )),
@@ -248,7 +260,8 @@ impl Client {
             if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
                 return Err(Fault::Deadline { connect_error: None });
             }
-            // Without a channel and a token, `connected` logs in again. Do not try that twice in a row.
+            // The token is stale. Dropping the token and the channel makes `connected` log in again. If the new token
+            // is rejected too, another login would not help, so the error is returned below.
             if !has_renewed_token && self.can_reauthenticate(status.message()) {
                 self.token = None;
                 self.channel = None;
@@ -326,7 +339,7 @@ impl Client {
             if self.connect_error.is_none() && deadline.remaining().is_none() {
                 eprintln!("Waiting for {endpoint}: {}", escaped(&reason));
             }
-            self.connect_error = Some((endpoint, reason));
+            self.connect_error = Some(ConnectError { endpoint, reason });
             if deadline.limit(tokio::time::sleep(pause)).await.is_none() {
                 return Err(self.deadline_fault());
             }

@@ -117,7 +117,11 @@ fn unix_seconds() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
 
-/// Bounds the clock offset. `Date` is truncated to seconds, and was written between `started` and now.
+/// Returns the lower and upper bound on how far the server's clock is ahead of ours, in seconds.
+///
+/// The server wrote its `Date` header at some moment between `started` and now, and truncated it to whole seconds. For
+/// example, if the request lasted from 100.0 to 100.5 on our clock and the header says 103, the server's clock showed
+/// between 103 and 104. It is then ahead by at least 2.5 s and at most 4 s.
 fn clock_offset(date: &str, started: f64) -> Option<(f64, f64)> {
     let written = DateTime::parse_from_rfc2822(date).ok()?.timestamp() as f64;
     Some((written - unix_seconds(), written + 1.0 - started))

@@ -170,8 +170,8 @@ pub(crate) struct Client {
     /// The index of the endpoint in use.
     current: usize,
     token: Option<AsciiMetadataValue>,
-    /// The endpoint and the error of the last attempt to connect, if it failed.
-    connect_error: Option<(String, String)>,
+    /// The last attempt to connect, if it failed.
+    connect_error: Option<call::ConnectError>,
 }
 
 impl Client {

@@ -1,4 +1,8 @@
 //! `check`: performance checks with etcdctl's thresholds and output.
+//!
+//! `check perf` writes at a fixed rate for a minute, and compares throughput and latency with the thresholds. `check
+//! datascale` writes a fixed number of keys, and reports how much one member's memory has grown. Both require an unused
+//! prefix, and delete their keys at the end. `--load` selects a row of `PERF` or `DATASCALE`.
 
 use std::time::Duration;
 
@@ -21,10 +25,10 @@ use crate::{
     print::{emit, quote, shell_word},
 };
 
-/// Write rate and client count of each load, run for [`PERF_DURATION`].
+/// The loads of `check perf`: (name, writes per second, concurrent clients).
 const PERF: [(&str, f64, usize); 4] =
     [("s", 150.0, 50), ("m", 1_000.0, 200), ("l", 8_000.0, 500), ("xl", 15_000.0, 1_000)];
-/// Key and client counts of each load.
+/// The loads of `check datascale`: (name, keys to write, concurrent clients).
 const DATASCALE: [(&str, u64, usize); 4] =
     [("s", 10_000, 50), ("m", 100_000, 200), ("l", 1_000_000, 500), ("xl", 3_000_000, 1_000)];
 const PERF_KEY_BYTES: usize = 256;
@@ -52,7 +56,7 @@ pub(super) async fn run(globals: &Globals, command: Check) -> Result<(), Failure
     }
 }
 
-/// Looks up a load by its short or long name.
+/// Looks up a load by its short or long name. Returns its write rate or key count, and its number of clients.
 fn find_load<T: Copy>(all: [(&str, T, usize); 4], load: &str) -> Result<(T, usize), Failure> {
     let short = match load {
         "small" => "s",
@@ -225,13 +229,13 @@ async fn datascale(
         return Err(interrupted());
     }
 
-    let used = (after? - before) / f64::from(1 << 20);
+    let used_mib = (after? - before) / f64::from(1 << 20);
     compact_and_defragment(session, &mut client, run, revision).await?;
     if !load.errors.is_empty() {
         emit(errors(&load).as_bytes())?;
         return Err(Failure::silent(code::ERROR));
     }
-    emit(format!("PASS: Approximate system memory used : {used:.2} MB.\n").as_bytes())
+    emit(format!("PASS: Approximate system memory used : {used_mib:.2} MB.\n").as_bytes())
 }
 
 /// Returns the member's resident memory in bytes.

@@ -1,4 +1,7 @@
-//! `debug`: inspects a stopped member's data directory.
+//! `debug`: prints the identity, the Raft log or the store in a stopped member's data directory.
+//!
+//! The store is the RocksDB database with the applied state, and a *family* is one of its column families. The only
+//! subcommand that changes the member's data is `skip-entry`, for a log entry that crashes every member.
 
 use std::path::Path;
 
@@ -42,6 +45,8 @@ fn open(path: &Path) -> Result<StoppedMember, Failure> {
     })
 }
 
+/// Prints the member's IDs. The *incarnation* is a random number that identifies this data directory. If a restore or
+/// recovery created the directory, its *origin* describes the old cluster that the data came from.
 fn identity(stopped: &StoppedMember) -> Result<(), Failure> {
     let identity = stopped.identity();
     let origin = identity.origin.as_ref().map_or_else(String::new, |origin| {
@@ -65,6 +70,13 @@ fn identity(stopped: &StoppedMember) -> Result<(), Failure> {
     )
 }
 
+/// Prints Raft's HardState (term, vote and commit index), and the extent of the log:
+///
+/// - The HardState is stored twice, and `damaged_copy` says that one copy is unreadable.
+/// - `log.commit` is the highest commit index that is recorded in the log.
+/// - `base` is the entry just before the first one that the log still holds.
+/// - `marked` is the sync watermark: the index up to which a loss of entries would be detected.
+/// - `torn` is an interrupted write at the end of the log.
 fn hard_state(stopped: &StoppedMember) -> Result<(), Failure> {
     let log = stopped.log().map_err(failed)?;
     let state = log.hard_state;
@@ -124,6 +136,7 @@ fn skip_entry(stopped: &StoppedMember, index: LogIndex, term: Term) -> Result<()
     emit(text.as_bytes())
 }
 
+/// Opens the member's store, and calls `run` with it.
 fn with_state(
     stopped: &StoppedMember,
     run: impl FnOnce(&inspect::State) -> Result<(), Failure>,

@@ -40,15 +40,15 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     let mut sides = Sides::new(side(old), side(new)).await?;
     let mut client = session.client();
     let palette = Palette::new();
-    while let Some((mut old, mut new)) = sides.next().await? {
+    while let Some(mut change) = sides.next().await? {
         if !args.keys_only {
-            load_value(&mut client, sides.old.revision(), &mut old).await?;
-            load_value(&mut client, sides.new.revision(), &mut new).await?;
+            load_value(&mut client, sides.old.revision(), &mut change.old).await?;
+            load_value(&mut client, sides.new.revision(), &mut change.new).await?;
         }
-        let change = Change { old, new };
+
         let text = match format {
             Format::Json => format!("{}\n", change.json()),
-            _ if args.keys_only => change.name(hex, palette),
+            _ if args.keys_only => change.summary_line(hex, palette),
             _ => change.lines(hex, palette),
         };
         emit(text.as_bytes())?;
@@ -79,7 +79,7 @@ async fn load_value(client: &mut Client, revision: i64, kv: &mut Option<KeyValue
     Ok(())
 }
 
-/// Keys in their order.
+/// A source of keys in ascending order: `Pages`, which reads them from the cluster, or a fixed list in tests.
 trait Keys {
     async fn next(&mut self) -> Result<Option<KeyValue>, Failure>;
 }
@@ -106,7 +106,7 @@ impl<K: Keys> Sides<K> {
     }
 
     /// Returns the old and new state of the next changed key.
-    async fn next(&mut self) -> Result<Option<(Option<KeyValue>, Option<KeyValue>)>, Failure> {
+    async fn next(&mut self) -> Result<Option<Change>, Failure> {
         loop {
             // Advance the side with the smaller key, or both if the keys are equal.
             let (advance_old, advance_new) = match (&self.next_old, &self.next_new) {
@@ -117,7 +117,7 @@ impl<K: Keys> Sides<K> {
             let old = if advance_old { mem::replace(&mut self.next_old, self.old.next().await?) } else { None };
             let new = if advance_new { mem::replace(&mut self.next_new, self.new.next().await?) } else { None };
             if old.as_ref().map(|kv| kv.mod_revision) != new.as_ref().map(|kv| kv.mod_revision) {
-                return Ok(Some((old, new)));
+                return Ok(Some(Change { old, new }));
             }
         }
     }
@@ -162,12 +162,13 @@ impl Change {
         })
     }
 
-    fn name(&self, hex: bool, palette: Palette) -> String {
+    /// Formats the change for `--keys-only`, such as `+ KEY`.
+    fn summary_line(&self, hex: bool, palette: Palette) -> String {
         let (_, sign, paint) = self.kind();
         palette.paint(paint, &format!("{sign} {}", display(self.key(), hex))) + "\n"
     }
 
-    /// As `diff -u` shows files.
+    /// Formats the change of the value as a unified diff, like `diff -u`.
     fn lines(&self, hex: bool, palette: Palette) -> String {
         let name = display(self.key(), hex);
         let head = |kv: &Option<KeyValue>| match kv {
@@ -232,8 +233,8 @@ mod tests {
         let new = vec![kv("b", 3, ""), kv("c", 7, ""), kv("d", 8, ""), kv("e", 5, ""), kv("f", 9, "")];
         let mut sides = Sides::new(Listed(old.into_iter()), Listed(new.into_iter())).await.unwrap();
         let mut found = String::new();
-        while let Some((old, new)) = sides.next().await.unwrap() {
-            found += &Change { old, new }.name(false, Palette::none());
+        while let Some(change) = sides.next().await.unwrap() {
+            found += &change.summary_line(false, Palette::none());
         }
         assert_eq!(found, "- a\n+ c\n~ d\n+ f\n");
     }

@@ -1,4 +1,6 @@
 //! `endpoint`: the health, status or hash of each member.
+//!
+//! Other commands that address members one by one also use `targets`, `member_client`, `status` and `alarms`.
 
 use std::time::Instant;
 
@@ -24,7 +26,7 @@ pub(super) async fn run(globals: &Globals, args: &EndpointArgs) -> Result<(), Fa
     }
 }
 
-/// The endpoints of `--endpoints`, or the client URLs of all members.
+/// Returns the client URLs of all members if `cluster` is set, and otherwise those of `--endpoints`.
 pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endpoint>, Failure> {
     if !cluster {
         return Ok(session.config.targets.clone());
@@ -75,22 +77,32 @@ async fn check_health(mut client: Client) -> Health {
     let read = rpc!(client, by deadline, Repeat::Yes, KvClient.range, request);
     let elapsed = duration(started.elapsed());
 
-    // As in etcdctl, a denied read counts as a success. An empty text means healthy.
+    // As in etcdctl, a denied read counts as a success. An empty `error` means that the member is healthy.
     let error = match read {
         Err(fault) if fault.text() != "etcdserver: permission denied" => fault.text(),
         _ => match alarms(&mut client, deadline).await {
-            Ok(alarms) if alarms.alarms.is_empty() => String::new(),
-            Ok(alarms) => alarms.alarms.iter().fold("Active Alarm(s): ".to_owned(), |text, alarm| {
-                text + match pb::AlarmType::try_from(alarm.alarm) {
-                    Ok(pb::AlarmType::Nospace) => "NOSPACE ",
-                    Ok(pb::AlarmType::Corrupt) => "CORRUPT ",
-                    _ => "UNKNOWN ",
-                }
-            }),
+            Ok(response) => describe_alarms(&response.alarms),
             Err(_) => "Unable to fetch the alarm list".to_owned(),
         },
     };
     Health { endpoint, healthy: error.is_empty(), elapsed, error }
+}
+
+/// Lists the alarms in etcdctl's wording. Returns an empty string if there are none.
+fn describe_alarms(active: &[pb::AlarmMember]) -> String {
+    if active.is_empty() {
+        return String::new();
+    }
+
+    let mut text = "Active Alarm(s): ".to_owned();
+    for alarm in active {
+        text += match pb::AlarmType::try_from(alarm.alarm) {
+            Ok(pb::AlarmType::Nospace) => "NOSPACE ",
+            Ok(pb::AlarmType::Corrupt) => "CORRUPT ",
+            _ => "UNKNOWN ",
+        };
+    }
+    text
 }
 
 pub(super) async fn alarms(client: &mut Client, deadline: Deadline) -> Result<pb::AlarmResponse, Fault> {

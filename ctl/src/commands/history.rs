@@ -98,7 +98,7 @@ enum Reached {
 struct HistoryReader {
     client: Client,
     key: Bytes,
-    /// How many may still be shown.
+    /// The number of entries that `--limit` still allows.
     remaining: usize,
 }
 
@@ -107,14 +107,15 @@ fn is_compacted(fault: &Fault) -> bool {
 }
 
 impl HistoryReader {
-    /// The key at a revision, 0 for now; and the revision of the store.
+    /// Reads the key at `revision`, where 0 means the latest. Returns the key if it existed then, and the store's
+    /// current revision.
     async fn read_at(&mut self, revision: i64) -> Result<(Option<KeyValue>, i64), Fault> {
         let request = pb::RangeRequest { key: self.key.clone(), revision, ..Default::default() };
         let response = rpc!(self.client, Repeat::Yes, KvClient.range, request)?;
         Ok((response.kvs.into_iter().next(), response.header.unwrap_or_default().revision))
     }
 
-    /// Prints versions from the latest back to the key's creation.
+    /// Phase 1: prints the versions from the latest back to the key's creation.
     async fn print_since_creation(&mut self, style: &Style) -> Result<Reached, Failure> {
         let (mut current, newest) = self.read_at(0).await?;
         let mut until = newest;
@@ -139,7 +140,7 @@ impl HistoryReader {
         Ok(Reached::Absent { until })
     }
 
-    /// Collects the latest entries up to `until`, oldest first.
+    /// Phase 2: fills `entries` with the key's last `self.remaining` changes up to the revision `until`, oldest first.
     async fn collect_earlier(&mut self, until: i64, entries: &mut VecDeque<HistoryEntry>) -> Result<End, Failure> {
         let mut end = End::Complete;
         let mut from = 1;

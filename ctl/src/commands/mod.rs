@@ -243,7 +243,7 @@ fn bytes(word: OsString) -> Bytes {
 /// How a key argument expands to a range.
 #[derive(Clone, Copy)]
 enum Span {
-    /// As it is.
+    /// The key alone, or the range up to an explicit end.
     Given,
     Prefix,
     FromKey,

@@ -1,4 +1,6 @@
-//! A range as it was at one revision, page by page, in the order of its keys.
+//! Reads a range of keys in pages, so that `tree` and `diff` never need the whole range in one response.
+//!
+//! All pages are read at the same revision, so concurrent writes do not affect the result.
 
 use std::vec;
 
@@ -14,16 +16,18 @@ use crate::{
     failure::Failure,
 };
 
-/// Keys of a page without values.
+/// The most keys in any page. A keys-only read always asks for this many.
 const MAX_PAGE_KEYS: usize = 1_000;
-/// Keys of the first page with values: one may have more than a megabyte.
+/// The keys in the first page of a read with values. It is small because a single value can exceed a megabyte.
 const FIRST_PAGE_KEYS: usize = 16;
 /// Target size of a page with values.
 const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) struct Pages {
     client: Client,
+    /// The request for the next page.
     request: pb::RangeRequest,
+    /// The keys of the current page that have not been returned yet.
     page: vec::IntoIter<KeyValue>,
     is_last: bool,
 }
@@ -42,7 +46,7 @@ impl Pages {
         self.request.revision
     }
 
-    /// The next key. Each page has all of `--command-timeout`.
+    /// Returns the next key in ascending order, or `None` at the end. `--command-timeout` applies to each page.
     pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
         loop {
             if let Some(kv) = self.page.next() {
@@ -57,6 +61,7 @@ impl Pages {
                 self.request.revision = response.header.unwrap_or_default().revision;
             }
             if let Some(last) = response.kvs.last() {
+                // Appending a zero byte gives the smallest key after `last`.
                 self.request.key = last.key.iter().copied().chain([0]).collect();
             }
             if !self.request.keys_only {

@@ -1,4 +1,11 @@
-//! Decides when the program under `lock`, `queue work` or `cron` must stop.
+//! Runs the user's program for `lock`, `queue work` and `cron`, and stops it before another machine can take over.
+//!
+//! The program may run only while this process has a `Holding`: a lock, a claimed job, or the leadership of a schedule.
+//! The holding depends on the session of the `Holder`, which is a lease that heartbeats renew. If the cluster becomes
+//! unreachable, the lease can expire without this process being told. The program is therefore stopped shortly before
+//! the earliest time at which that can happen.
+//!
+//! `words` is always the program's command line, and `prepare` sets its environment and input.
 
 use std::{
     ffi::OsString,
@@ -42,8 +49,9 @@ pub(super) async fn supervise(
     kill_after: Duration,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
-    // The marker is a lease that exists while a program runs. Its ID is a hash of the resource, which must include the
-    // session's key prefix, because lease IDs are not namespaced.
+    // While the program runs, a *marker* lease tells the next holder of `resource` to wait. The marker's ID is a hash
+    // of the resource's name. Namespaces separate keys but share lease IDs, so the hash includes the session's key
+    // prefix. Otherwise, locks of the same name in two namespaces would wait for each other.
     let resource = [&holder.session().key_prefix()[..], resource].concat();
     let mut marker = RunMarker::new(&holder.current.client, &resource, holder.current.ttl);
     tokio::select! {

@@ -1,4 +1,9 @@
-//! `recover --new-cluster`: checks the other known members, then recovers from this one.
+//! `recover --new-cluster`: turns a stopped member into the only member of a new cluster, after a majority is lost.
+//!
+//! If the old cluster were still alive, this would create two clusters that accept writes independently. So the command
+//! first contacts the other members that the data directory lists. It refuses if they have a leader, or could elect one
+//! together with this member. If there are other members, the user must also confirm that they will not return.
+//! `Recovery::run` then rewrites the directory.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,8 +36,9 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
     let lost_cluster_id = lost_cluster()?;
     let mut recovery = Recovery::open(data_dir).map_err(|error| failure(&error))?;
     let old = recovery.identity().clone();
-    let indexes = recovery.indexes();
+    let last_and_applied = recovery.indexes();
 
+    // `origin` records the restore or recovery that created this member, and the cluster that the data came from.
     let was_recovered =
         old.origin.is_some_and(|origin| origin.how == OriginKind::Recovered && Some(origin.cluster) == lost_cluster_id);
     if recovery.is_resumed() {
@@ -60,7 +66,7 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
         "member {:x} of cluster {:x} is now member {:x}, the only one of the new cluster {:x}\n",
         old.member.0, old.cluster.0, member.0, cluster.0
     );
-    if let Some((last, applied)) = indexes
+    if let Some((last, applied)) = last_and_applied
         && last > applied
     {
         text += &format!(
@@ -68,7 +74,8 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
             applied.next()
         );
     }
-    // The new cluster begins at a higher revision only with `--bump-revision`.
+    // `origin.began` is the new cluster's first revision, and `origin.revision` the old cluster's last. They differ
+    // unless `--bump-revision` is 0.
     if origin.began == origin.revision {
         text += &format!("revision {}, with its history\n", origin.began);
     } else {

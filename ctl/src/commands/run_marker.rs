@@ -30,8 +30,9 @@ pub(super) struct RunMarker {
 
 /// Returns how long a marker with this TTL may go without a renewal before another command revokes it.
 ///
-/// That is the TTL of its owner's session, up to [`MAX_WAIT`]. Halving recovers it, because `RunMarker::new` doubles a
-/// session's TTL up to that limit: a session of 4 s has a marker of 8 s.
+/// The time should be the TTL of the owner's session, but at most [`MAX_WAIT`]. A waiting command sees only the
+/// marker's TTL, so this reverses the calculation in `RunMarker::new`. A session of 4 s has a marker of 8 s, which is
+/// abandoned after 4 s. A session of 60 s has a marker of 70 s, which is abandoned after 10 s.
 fn abandoned_after(ttl: Duration) -> Duration {
     (ttl / 2).min(MAX_WAIT)
 }
@@ -81,12 +82,16 @@ impl RunMarker {
             }
         }
 
-        // The grant returns false if the marker exists. Its last renewal was then `granted - remaining` ago.
+        // The grant returns false if a lease with this ID exists.
         self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
-        if !self.is_owned
-            && let Some((remaining, granted)) = self.client.lease_times(self.id).await?
-            && remaining + abandoned_after(granted) < granted
-        {
+        if self.is_owned {
+            return Ok(());
+        }
+
+        // Each renewal resets the remaining time to the granted TTL, so their difference is the time since then.
+        let Some((remaining, granted)) = self.client.lease_times(self.id).await? else { return Ok(()) };
+        let since_renewal = granted.saturating_sub(remaining);
+        if since_renewal > abandoned_after(granted) {
             self.client.revoke_lease(self.id).await?;
         }
         Ok(())

@@ -26,7 +26,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(60);
 const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// Delay before a waiter reports the key that blocks it.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
-/// How many keys of the queue it then checks for a foreign one.
+/// The number of keys in a lock's queue that `explain_wait` reads, to find any that is not a lock key.
 const CHECKED_KEYS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -46,20 +46,25 @@ pub(super) struct OpenSession {
 /// A key that a session holds. It can be deleted while the session is alive.
 pub(super) enum Holding<'a> {
     Lock(&'a Guard),
-    /// With the visibility timeout of its queue.
+    /// A claimed job, and its queue's visibility timeout: the time that a claim lasts unless it is extended.
     Job(&'a Claim, Duration),
+    /// The leadership of a `cron` schedule, which the library represents as the ownership of a shard.
     Shard(&'a Shard),
 }
 
 impl OpenSession {
     async fn begin(client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
-        // `grace` is the longest that the holder can rely on the session without a response. Members renew a session
-        // after a third of its TTL, so they can promise no more than the rest.
+        // `grace` is how long after a heartbeat this process may rely on the session. A member renews the lease only
+        // once a third of its TTL has passed. With a TTL of 9 s, it may thus confirm a heartbeat when only 6 s are
+        // left, so `grace` can be at most two thirds of the TTL.
         let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
         Ok(Self { session: conclave_client::Session::begin(&client, options).await?, client, ttl })
     }
 
-    /// Completes when `holding` is lost, or can expire within the TTL divided by `ttl_divisor`.
+    /// Completes when `holding` is lost, or could expire soon.
+    ///
+    /// "Soon" is the TTL divided by `ttl_divisor`. With a TTL of 10 s and a divisor of 10, this completes once the
+    /// session is protected for only 1 s more. The same fraction applies to a job's visibility timeout.
     pub(super) async fn at_risk(&self, holding: &Holding<'_>, ttl_divisor: u32) {
         let holding_lost = async {
             match holding {

@@ -1,4 +1,7 @@
-//! `txn`: three lists on the standard input, each ended by an empty line.
+//! `txn`: reads a transaction from standard input in etcdctl's syntax, and sends it.
+//!
+//! The input is three lists, each ended by an empty line: the comparisons, the requests to run if they all hold, and
+//! the requests to run otherwise. A request is written like a `get`, `put` or `del` command.
 
 use std::io::{self, BufRead};
 
@@ -47,13 +50,13 @@ fn invalid(text: impl Into<String>) -> Failure {
     Failure::new(code::INVALID_INPUT, text)
 }
 
-/// The lines up to an empty one.
+/// Parses each line with `parse`, up to the empty line that ends the list.
 fn read_list<T>(input: &mut dyn BufRead, parse: impl Fn(&[u8]) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut found = Vec::new();
     loop {
         let mut line = Vec::new();
         let read = input.read_until(b'\n', &mut line);
-        // An unterminated list may be truncated.
+        // Input that ends before the empty line may have been cut off. Do not send a part of a transaction.
         if read.is_err() || !line.ends_with(b"\n") {
             return Err(invalid("EOF").hint("Each of the three lists ends with an empty line, the last one too."));
         }

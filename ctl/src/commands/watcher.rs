@@ -2,6 +2,10 @@
 //!
 //! The library's `Watcher` cannot serve here. As in etcdctl, all watches share one stream, and the output includes each
 //! response's header, compaction revision and cancel reason.
+//!
+//! `watch` calls `follow` with a channel of commands. Watches are created one at a time, because a create response does
+//! not say which request it belongs to. If the stream breaks, `follow` opens another, and creates every watch again
+//! from its `next_revision`.
 
 use std::{
     collections::VecDeque,
@@ -198,9 +202,11 @@ impl WatchSession<'_> {
             let last_revision = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
             let is_progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
             let watch = &mut self.watches[index];
-            watch.next_revision = watch.next_revision.max(last_revision.map_or(0, |last_revision| last_revision + 1));
+            let after_last_event = last_revision.map_or(0, |revision| revision + 1);
+            watch.next_revision = watch.next_revision.max(after_last_event);
             if is_progress {
-                // The server's progress says nothing about a watch that it has yet to create.
+                // A notification for the whole stream covers only the watches that the server has created. Advancing a
+                // watch that still awaits creation would skip events that it has not received.
                 if watch.id.is_some() {
                     watch.next_revision = watch.next_revision.max(header.revision + 1);
                 }

@@ -1,4 +1,6 @@
 //! Splits input lines into words: bare, double-quoted with Go escapes, or single-quoted without escapes.
+//!
+//! `txn` and `watch --interactive` read their requests from standard input in this syntax, as in etcdctl.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
@@ -10,22 +12,23 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
     let mut words = Vec::new();
     let mut rest = line;
     while let Some(first) = rest.first() {
-        // The word's length in the line, and its content unless an escape is invalid.
-        let scanned = match first {
-            b'"' => quoted_length(rest).map(|length| (length, unquote(&rest[..length]))),
-            b'\'' => quoted_length(rest).map(|length| (length, Some(rest[1..length - 1].to_vec()))),
+        let length = match first {
+            b'"' | b'\'' => quoted_length(rest),
             byte if byte.is_ascii_whitespace() => None,
-            _ => {
-                let length = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-                Some((length, Some(rest[..length].to_vec())))
-            }
+            _ => Some(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len())),
         };
-        let Some((length, word)) = scanned else {
-            // Skip whitespace and unmatched quotes.
+        let Some(length) = length else {
+            // No word starts here: skip the whitespace or the unmatched quote.
             rest = &rest[1..];
             continue;
         };
-        let word = word.ok_or_else(|| Failure::new(code::INVALID_INPUT, "invalid syntax"))?;
+
+        let source = &rest[..length];
+        let word = match first {
+            b'"' => unquote(source).ok_or_else(|| Failure::new(code::INVALID_INPUT, "invalid syntax"))?,
+            b'\'' => source[1..length - 1].to_vec(),
+            _ => source.to_vec(),
+        };
         words.push(OsString::from_vec(word));
         rest = &rest[length..];
     }
@@ -48,7 +51,8 @@ fn quoted_length(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// The text in double quotes that begins here, and its length; None if it is not well formed.
+/// Parses the double-quoted string at the start of `text`. Returns its content and the number of bytes that it occupies
+/// in `text`, or `None` if it is missing or malformed.
 pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, usize)> {
     if text.first() != Some(&b'"') {
         return None;
@@ -75,13 +79,13 @@ fn unquote(text: &[u8]) -> Option<Vec<u8>> {
             u32::from_str_radix(std::str::from_utf8(text).ok()?, radix).ok()
         };
         let (byte, escape_length): (u32, usize) = match *inner.get(at + 1)? {
-            b'a' => (7, 2),
-            b'b' => (8, 2),
-            b'f' => (12, 2),
-            b'n' => (10, 2),
-            b'r' => (13, 2),
-            b't' => (9, 2),
-            b'v' => (11, 2),
+            b'a' => (0x07, 2), // Bell
+            b'b' => (0x08, 2), // Backspace
+            b'f' => (0x0c, 2), // Form feed
+            b'n' => (u32::from(b'\n'), 2),
+            b'r' => (u32::from(b'\r'), 2),
+            b't' => (u32::from(b'\t'), 2),
+            b'v' => (0x0b, 2), // Vertical tab
             byte @ (b'\\' | b'"') => (u32::from(byte), 2),
             b'x' => (number(at + 2, 2, 16)?, 4),
             b'0'..=b'7' => (number(at + 1, 3, 8).filter(|byte| *byte < 256)?, 4),

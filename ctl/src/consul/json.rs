@@ -1,4 +1,8 @@
-//! Reads JSON as HCL does: a repeated block becomes a list. Keeping only the last one would drop a service or a `deny`.
+//! Parses Consul's JSON files, in which an object can have the same key several times.
+//!
+//! `serde_json::Value` would keep only the last value, which could drop a service or a `deny` rule. The types here
+//! collect repeated objects into a list instead, as the HCL parser does: `{"service": {…}, "service": {…}}` becomes
+//! `{"service": [{…}, {…}]}`.
 
 use std::fmt;
 
@@ -14,6 +18,7 @@ pub(super) fn parse(source: &str) -> Result<Value, String> {
     serde_json::from_str(source).map(Node::into_value).map_err(|error| format!("invalid JSON: {error}"))
 }
 
+/// A JSON value whose objects, at any depth, are read through `Object`.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Node {
@@ -32,6 +37,7 @@ impl Node {
     }
 }
 
+/// A JSON object that merges repeated keys. It is its own serde visitor, which starts empty.
 struct Object(Map<String, Value>);
 
 impl<'de> Deserialize<'de> for Object {

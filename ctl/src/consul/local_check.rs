@@ -1,6 +1,7 @@
-//! Runs an HTTP, TCP, UDP or script check on this machine, as Consul's agent does.
+//! Runs an HTTP, TCP, UDP or script check on this machine for `consul register`, as Consul's agent does.
 //!
-//! The cluster knows it as a TTL check, so it also fails if this process or its machine does.
+//! Each such check is registered in the cluster as a *TTL check*: one that the cluster does not run, but marks as
+//! critical unless a result is reported in time. The check therefore also fails if this process or its machine dies.
 
 use std::{cell::Cell, collections::BTreeMap, ffi::OsString, io, net::SocketAddr, process::Stdio, time::Duration};
 
@@ -24,7 +25,7 @@ const PASSING: &str = "passing";
 const WARNING: &str = "warning";
 const CRITICAL: &str = "critical";
 
-// These four are Consul's.
+// The next four values are the same as in Consul's agent.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);

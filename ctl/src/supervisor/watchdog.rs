@@ -1,4 +1,8 @@
 //! The process between `conclavectl` and its program. If `conclavectl` dies, it stops the program and its descendants.
+//!
+//! `conclavectl` starts the watchdog by running its own executable with [`FLAG`]. The watchdog starts the user's
+//! program. It is a Linux *subreaper*: a descendant whose parent exits becomes the watchdog's child, so no daemon can
+//! escape it. It writes the program's state, a `Report`, to an in-memory file that `conclavectl` reads.
 
 use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, time::Duration};
 
@@ -84,9 +88,12 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
         }
     };
 
-    // Survive a SIGKILL for the whole group, which misses descendants that have left it. A new group in the same
-    // session would not do: the program's exit could then orphan the caller's group, and the kernel sends SIGHUP to
-    // such a group if one of its processes is stopped.
+    // Leave the process group of `conclavectl` and the program. A SIGKILL for that group misses the descendants that
+    // have left it, so the watchdog must survive to kill them.
+    //
+    // This takes a new session, not only a new group. A process whose parent is in another group of the same session
+    // keeps its own group from being *orphaned*. The program would be such a process, so its exit could orphan the
+    // caller's group. The kernel sends SIGHUP to a newly orphaned group if any of its processes is stopped.
     setsid()?;
 
     let mut state = Report::Running;

@@ -4,8 +4,9 @@
 //! file `log.ZXID` starts with that transaction. The file `snapshot.ZXID` holds every change up to that transaction,
 //! and possibly later ones, because the server kept working while it wrote the file.
 //!
-//! An older snapshot can stand in for an unreadable one only if the logs have the transaction in the unreadable one's
-//! name. A snapshot can hold changes that no log does, such as those that a follower received from its leader.
+//! If `snapshot.200` is unreadable, `snapshot.100` and the logs can replace it, but only if the logs contain
+//! transaction 200. They may not: a follower that has fallen behind receives a whole snapshot from its leader, and
+//! never logs the transactions in it.
 
 use std::{
     fs,

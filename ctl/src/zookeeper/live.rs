@@ -1,4 +1,7 @@
-//! Reads the tree of a running ensemble. A walk is not atomic, so a second one must find the same tree.
+//! Reads the tree of a running ZooKeeper ensemble for `zookeeper import`, with a minimal blocking client.
+//!
+//! The znodes are read one by one, so concurrent writes could give a tree that never existed. The tree is therefore
+//! walked twice, and the read fails if the second walk finds a change.
 
 use std::{
     io::{self, BufReader, Read, Write},
@@ -23,8 +26,15 @@ const DEFAULT_PORT: u16 = 2181;
 /// Reads from the first of the comma-separated `servers` that accepts a session. `credentials` are `user:password`.
 pub(crate) fn read(servers: &str, credentials: &[String]) -> Result<SourceTree, SourceError> {
     let mut servers = servers.split(',').map(|server| server.trim().trim_start_matches("zk://"));
-    let first = Session::open(servers.next().unwrap_or_default());
-    let mut session = servers.fold(first, |session, server| session.or_else(|_| Session::open(server)))?;
+    let mut opened = Session::open(servers.next().unwrap_or_default());
+    for server in servers {
+        if opened.is_ok() {
+            break;
+        }
+        opened = Session::open(server);
+    }
+    let mut session = opened?;
+
     for credential in credentials {
         session.enqueue(Opcode::Auth, |out| out.i32(0).string("digest").string(credential));
         session.receive("/")?;
@@ -41,7 +51,8 @@ fn read_twice(session: &mut Session) -> Result<SourceTree, SourceError> {
     let mut tree = SourceTree::default();
     session.walk(|record, is_ephemeral| tree.add(record, is_ephemeral))?;
 
-    // Every change moves one of these fields, of the znode or of its parent.
+    // A write to a znode changes its `mzxid`, and a new ACL its `aversion`. Creating or deleting a znode changes the
+    // `pzxid` of its parent.
     let versions = |record: &Record| (record.mzxid, record.pzxid, record.aversion);
     session.walk(|record, is_ephemeral| {
         let is_same = is_ephemeral || tree.nodes.get(&record.path).map(versions) == Some(versions(&record));
@@ -146,7 +157,9 @@ impl Session {
         if acl.iter().any(|entry| entry.scheme == "digest" && entry.id.ends_with(":x")) {
             return Err(SourceError::Denied(path));
         }
-        // `cversion` is creations plus deletions, and `num_children` is creations minus deletions.
+        // The import needs the number of children ever created, from which sequential znodes get their names.
+        // `cversion` is creations plus deletions, and `num_children` is creations minus deletions, so their sum is
+        // twice that number.
         let children_created = (stat.cversion.wrapping_add(stat.num_children).cast_unsigned() / 2).cast_signed();
         let record = Record { path, data, acl, children_created, ..Record::default() };
         Ok(Record { czxid, mzxid, pzxid, ctime, mtime, version, aversion, ..record })

@@ -1,8 +1,12 @@
-//! Applies ZooKeeper's transactions to the znodes of a snapshot.
+//! Applies the transactions of ZooKeeper's log to the znodes of a snapshot, for the import of a data directory.
 //!
-//! A server keeps working while it writes a snapshot, which may therefore include any of the later changes. Transactions
-//! hold absolute values, so overwriting with all of them in order gives the right tree. Until then a znode can lack its
-//! parent or its ACL.
+//! A server keeps working while it writes a snapshot. So the snapshot named after transaction 100 may already show
+//! transaction 105 on one znode, and lack transaction 103 on another. Applying a transaction twice is harmless, because
+//! it holds absolute values ("the version is now 7"). Applying all transactions from 101 in order therefore gives the
+//! right tree. Until then a znode can lack its parent or its ACL, so only `finish` checks for those.
+//!
+//! A *zxid* is a transaction's number. A znode records the zxid of its creation (`czxid`), of its last write (`mzxid`),
+//! and of the last creation or deletion of a child (`pzxid`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

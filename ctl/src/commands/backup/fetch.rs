@@ -1,4 +1,8 @@
 //! `backup fetch`: finds a full backup, and downloads it to a file.
+//!
+//! `backup restore` and `backup verify` also use these functions. A *location* is the directory or bucket with the
+//! backups, and a *manifest* describes one full backup. *Increments* are the log entries that were stored after a full
+//! backup. The downloaded file does not include them.
 
 use std::{io::Write, path::Path};
 
@@ -11,8 +15,8 @@ use crate::{
     print::{Progress, quote, warn},
 };
 
-/// The named backup, or the newest full backup.
-pub(super) async fn to_fetch(
+/// Returns the manifest of the named backup or, without a name, of the newest full backup.
+pub(super) async fn choose_backup(
     location: &Location,
     name: Option<&str>,
     allow_incomplete: bool,
@@ -20,9 +24,13 @@ pub(super) async fn to_fetch(
     if let Some(name) = name {
         return by_name(location, name).await;
     }
+    // Plan a restore of the latest state, to find the cluster's backups. `confirm` fails if that restore would have to
+    // leave out stored data, unless the user allows it.
     let inventory = Inventory::read_for_restore(location).await?;
     let selection = inventory.select(Until::End)?;
     selection.confirm(allow_incomplete)?.iter().for_each(warn);
+
+    // `end` is the point that a restore would reach with the increments.
     let newest = selection.history.newest();
     let end = selection.base.end();
     if end.index > newest.index {
@@ -34,6 +42,7 @@ pub(super) async fn to_fetch(
     Ok(newest.clone())
 }
 
+/// Reads the manifest of a backup. `text` is the backup's name, or the name of one of its files.
 pub(super) async fn by_name(location: &Location, text: &str) -> Result<Manifest, Failure> {
     let text = text.trim_end_matches(".json").trim_end_matches(".archive");
     let missing = || {

@@ -1,4 +1,8 @@
 //! `backup list`: shows the stored backups and the restorable ranges.
+//!
+//! A full backup is usable, *damaged*, or *unfinished* if its upload has not completed. A *span* is a range in which
+//! any point can be restored. It starts at a full backup, its `Base`, and ends with the last of the log entries that
+//! were stored after that backup.
 
 use conclave_backup::{Base, Inventory, Manifest};
 use serde_json::json;

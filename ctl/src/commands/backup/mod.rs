@@ -15,7 +15,7 @@ use conclave_backup::{Access, Inventory, Keys, Location, Rules};
 
 use self::{
     create::{Stop, create},
-    fetch::{fetch, to_fetch},
+    fetch::{choose_backup, fetch},
     prune::prune,
     verify::verify,
 };
@@ -63,7 +63,7 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
                 [name, file] => (Some(name.as_str()), file),
                 _ => return Err(Failure::bad_args("backup fetch expects [name] and <filename>")),
             };
-            let manifest = to_fetch(&location, name, allow_incomplete).await?;
+            let manifest = choose_backup(&location, name, allow_incomplete).await?;
             fetch(&location, &manifest, Path::new(file)).await?;
             emit(format!("{} saved at {file}\n", manifest.name).as_bytes())
         }

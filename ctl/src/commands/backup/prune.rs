@@ -1,4 +1,8 @@
 //! `backup prune`: deletes the backups and increments that no rule keeps.
+//!
+//! *Increments* are the log entries that were stored after a full backup, and the `Rules` are `--keep-last` and
+//! `--keep-days`. A location can hold the backups of several clusters, so a `Scope` says whose may be deleted. `backup
+//! run` also calls `plan_prune` after its backups.
 
 use chrono::Utc;
 use conclave_backup::{Inventory, KeepReason, LIST_HINT, Location, Name, Plan, Rules, Scope, plan, sweep};
@@ -83,7 +87,8 @@ pub(super) async fn plan_prune(
             plan.keep.iter().filter(|(_, reason)| matches!(reason, KeepReason::Newest | KeepReason::ChainBase));
         let essential: Vec<_> = essential.map(|(name, _)| name.to_string()).collect();
         for base in inventory.bases().filter(|base| essential.contains(&base.backup.name)) {
-            let verified = verify_one(location, &inventory.chains, &base.backup, u64::MAX).await;
+            let up_to_index = u64::MAX;
+            let verified = verify_one(location, &inventory.chains, &base.backup, up_to_index).await;
             verified.map_err(|failure| failure.hint("Nothing was deleted."))?;
         }
     }

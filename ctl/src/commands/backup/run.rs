@@ -145,15 +145,16 @@ pub(super) async fn run(
         ended = runner.take_backups(newest, &mut stop) => ended,
         ended = increments => ended,
     };
-    // Only `take_backups` can have ended the `select!`. Store a final increment, even if it failed.
+    // The increment loop never ends, so `ended` is the result of `take_backups`. Always store a final increment.
     ended.and(runner.ship(&mut shipper).await)
 }
 
 /// Returns the stored backup that this run continues from, and the last increment of its chain.
 ///
-/// A location can hold several *histories*, each with the backups of one Raft log. Backups of another log must not
-/// postpone this cluster's first one. So this uses the last history that has the cluster's ID and is not ahead of the
-/// cluster. If no member responds, it uses the last history.
+/// A location can hold several *histories*, each with the backups of one Raft log. For example, a cluster that is wiped
+/// and bootstrapped again keeps its ID, but starts a new log. If this run continued from a recent backup of the old
+/// log, the new cluster would have no backup until `--every` had passed. So this uses the last history that has the
+/// cluster's ID and is not ahead of the cluster. If no member responds, it uses the last history.
 async fn resume_point(
     session: &Session,
     inventory: &Inventory,
@@ -181,7 +182,7 @@ async fn resume_point(
         })
     })?;
     let base = if with_increments {
-        // The backup whose chain reaches furthest, and the newest of several such.
+        // Take the backup whose increments reach the highest index. On a tie, `max_by_key` returns the newest backup.
         history.bases.iter().max_by_key(|base| base.chain_end.map(|end| end.last))?
     } else {
         history.bases.last()?

@@ -23,7 +23,8 @@ pub(super) struct Shipper<'s> {
     /// The chain's last increment, or `None` before a chain has started. The chain holds every write that was
     /// acknowledged up to its `time`, which therefore advances even if there is nothing new to store.
     pub(super) end: Option<Increment>,
-    /// The same increment, with the time under which it was stored.
+    /// The last increment as it was stored. It differs from `end` only in its time. For example, if an increment is
+    /// stored at 12:00 and a request at 12:05 finds no new entries, `stored` keeps 12:00 and `end` moves to 12:05.
     stored: Option<Increment>,
 }
 
@@ -55,7 +56,8 @@ impl<'s> Shipper<'s> {
                 next.store(self.location, &response).await?;
                 self.stored = Some(next);
             }
-            // A partial response repeats the time of `stored`, which must not move the chain's time back.
+            // If the response holds only a part of the backlog, the chain is not complete up to now, so `next` has the
+            // time of `self.stored`. `self.end` may already have a later time, which remains valid.
             next.time = self.end.map_or(next.time, |end| end.time.max(next.time));
             self.end = Some(next);
 

@@ -1,4 +1,7 @@
-//! The requests that benchmark clients repeat.
+//! The requests of `bench`.
+//!
+//! The load generator (`load::run`) calls `Worker::send_one` repeatedly on each worker, and times the call.
+//! `BenchClient` is the worker that is measured. `Fill` runs before `bench get`, to create the keys that it reads.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,7 +23,7 @@ use conclave_wire::{
 };
 
 use super::super::{
-    diagnose::{Tally, Traffic},
+    diagnose::{ChangeStream, Tally},
     load::Worker,
     rpc,
 };
@@ -81,7 +84,7 @@ impl Shared {
         format!("{}{number:0size$}", self.prefix, size = self.key_size).into()
     }
 
-    fn any_key(&self) -> Bytes {
+    fn random_key(&self) -> Bytes {
         self.key(rand::random_range(0..self.keys))
     }
 
@@ -93,7 +96,7 @@ impl Shared {
     }
 }
 
-/// Writes all keys, one after the other.
+/// A worker that writes the test keys. All workers share the counter `next`, so each key is written once.
 pub(super) struct Fill {
     client: Client,
     shared: Rc<Shared>,
@@ -116,7 +119,7 @@ impl Worker for Fill {
     }
 }
 
-/// One client.
+/// One of the `--clients` workers, each of which has one request in flight.
 pub(super) struct BenchClient {
     client: Client,
     shared: Rc<Shared>,
@@ -127,11 +130,31 @@ enum Workload {
     Put,
     Get,
     Txn,
-    /// The client's own key, the watch on it, and the count of its events with the last revision seen.
-    Watch(Bytes, Box<(Traffic, Tally)>),
+    Watch(Box<WatchedKey>),
     Lease,
-    /// The lease that holds its locks.
+    /// With the ID of the lease to which this client's lock keys are attached.
     Lock(i64),
+}
+
+/// A key that only one client writes, and that client's watch on it.
+struct WatchedKey {
+    key: Bytes,
+    stream: ChangeStream,
+    /// Counts the events. Only `tally.revision` is read: the revision of the latest event.
+    tally: Tally,
+}
+
+impl WatchedKey {
+    /// Waits until the watch has delivered the event of `revision`.
+    async fn wait_for_event(&mut self, revision: i64) -> Result<(), Fault> {
+        while self.tally.revision < revision {
+            let is_open = self.stream.next(&mut self.tally).await;
+            if !is_open {
+                return Err(Fault::Rejected("the watch ended".to_owned()));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl BenchClient {
@@ -152,8 +175,8 @@ impl BenchClient {
                 Kind::Watch => {
                     let key = shared.key(number as u64);
                     let deadline = client.deadline();
-                    let traffic = Traffic::open(&mut client, (key.clone(), Bytes::new()), deadline).await?;
-                    Workload::Watch(key, Box::new((traffic, Tally::default())))
+                    let stream = ChangeStream::open(&mut client, (key.clone(), Bytes::new()), deadline).await?;
+                    Workload::Watch(Box::new(WatchedKey { key, stream, tally: Tally::default() }))
                 }
                 Kind::Lease => Workload::Lease,
                 Kind::Lock => {
@@ -190,28 +213,20 @@ impl Worker for BenchClient {
         let client = &mut self.client;
         let shared = &*self.shared;
         match &mut self.workload {
-            Workload::Put => shared.put(client, shared.any_key()).await.map(drop),
+            Workload::Put => shared.put(client, shared.random_key()).await.map(drop),
             Workload::Get => {
-                let request =
-                    pb::RangeRequest { key: shared.any_key(), serializable: shared.serializable, ..Default::default() };
+                let request = pb::RangeRequest {
+                    key: shared.random_key(),
+                    serializable: shared.serializable,
+                    ..Default::default()
+                };
                 rpc!(*client, Repeat::No, KvClient.range, request).map(drop)
             }
             Workload::Txn => txn(client, shared).await,
-            Workload::Watch(key, following) => {
-                let (traffic, tally) = &mut **following;
-                let revision = shared.put(client, key.clone()).await?;
-                let arrived = client.deadline().limit(async {
-                    while tally.revision < revision {
-                        let is_open = traffic.next(tally).await;
-                        if !is_open {
-                            return false;
-                        }
-                    }
-                    true
-                });
-                match arrived.await {
-                    Some(true) => Ok(()),
-                    Some(false) => Err(Fault::Rejected("the watch ended".to_owned())),
+            Workload::Watch(watched) => {
+                let revision = shared.put(client, watched.key.clone()).await?;
+                match client.deadline().limit(watched.wait_for_event(revision)).await {
+                    Some(outcome) => outcome,
                     None => Err(Fault::Rejected("timed out waiting for an event".to_owned())),
                 }
             }
@@ -220,7 +235,7 @@ impl Worker for BenchClient {
                 revoke(client, lease).await
             }
             Workload::Lock(lease) => {
-                let request = LockRequest { name: shared.any_key(), lease: *lease };
+                let request = LockRequest { name: shared.random_key(), lease: *lease };
                 let key = rpc!(*client, Repeat::No, LockClient.lock, request)?.key;
                 rpc!(*client, Repeat::No, LockClient.unlock, UnlockRequest { key }).map(drop)
             }
@@ -230,7 +245,7 @@ impl Worker for BenchClient {
 
 /// Compare-and-swap: writes a key if it is unchanged since last seen, and reads it otherwise.
 async fn txn(client: &mut Client, shared: &Shared) -> Result<(), Fault> {
-    let key = shared.any_key();
+    let key = shared.random_key();
     let seen = shared.seen.borrow().get(&key).copied().unwrap_or_default();
     let unchanged = pb::Compare {
         result: CompareResult::Equal as i32,

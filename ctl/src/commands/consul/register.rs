@@ -131,8 +131,9 @@ impl Machine {
             self.removed.pop_first();
         }
 
-        // The cluster may lose this machine's registrations between two requests. Read the node first: an unnamed node
-        // together with stale registrations would make `describe_node` give up on `node_name`.
+        // Read the node before its registrations, because the cluster may lose both between two requests. In the
+        // opposite order, this could see the old services and then a node without a name. `describe_node` would
+        // conclude that the unnamed node is in use, and would ignore `node_name` from then on.
         let caller: Value = api.get("agent/self").await?;
         let services: Value = api.get("agent/services").await?;
         let checks: Value = api.get("agent/checks").await?;
@@ -184,7 +185,8 @@ fn random_node_id() -> String {
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
-/// Prints a refusal and counts it, so that one bad definition does not keep the others out of service.
+/// Turns a refused request into a warning, so that one bad definition does not keep the others out of service. Returns
+/// the number to add to the count of refusals: 1 or 0.
 fn count_refusal(outcome: Result<(), ApiError>, label: &str) -> Result<usize, ApiError> {
     match outcome {
         Ok(()) => Ok(0),
@@ -196,7 +198,8 @@ fn count_refusal(outcome: Result<(), ApiError>, label: &str) -> Result<usize, Ap
     }
 }
 
-/// A listed check without a type is an import's copy, which nothing runs.
+/// Whether the cluster lists this check as an active one. `consul import` copies only the last status of a check, and
+/// such a copy has no `Type`.
 fn is_running(check: &Value) -> bool {
     !text(check, "Type").is_empty()
 }
@@ -238,8 +241,10 @@ impl Entry {
         format!("{}: {} {id:?}", file.display(), kind.name())
     }
 
-    /// Whether the cluster still lists the entry as it was registered. Registering without need would renew the TTL
-    /// check of a dead instance.
+    /// Whether the cluster still lists the entry as it was registered.
+    ///
+    /// The entry must then not be registered again. A registration restarts the timer of a TTL check, so registering in
+    /// every round would keep an instance healthy after it has stopped sending heartbeats.
     fn is_registered(&self, services: &Value, checks: &Value) -> bool {
         self.registered == Some(self.listing(services)) && self.check_ids.iter().all(|id| is_running(&checks[id]))
     }

@@ -1,8 +1,11 @@
-//! `consul token`: manages the tokens of Consul's clients. Each step can be repeated, and a token becomes valid in the last.
+//! `consul token`: manages the tokens of Consul's clients.
 //!
 //! A token is stored as a role without permissions, whose name holds the secret's digest and the user (`FixedToken`).
 //! It is valid while that user has the role. Consul's rules become the permissions of another role,
 //! `consul-rules:USER`.
+//!
+//! Creating a token takes several requests, each of which is safe to repeat. The last change grants the token's role,
+//! so an interrupted command does not leave a new token with only some of its permissions.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,8 @@
-//! Rules about the user's connection settings.
+//! The rules of `doctor` that find mistakes in the user's own connection flags, such as `--endpoints` and `--cacert`.
+//!
+//! Most rules read the report's *probes*: the results of one status request to each of `--endpoints`. The arguments of
+//! `finding` are the rule's ID, the severity, the problem, its consequence and the remedy. `doctor` prints
+//! `Severity::Wrong` as an error, and `Severity::Soon` as a warning.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +17,7 @@ pub(super) fn findings(report: &ClusterReport) -> Vec<Finding> {
         .collect()
 }
 
+/// Returns a URL's `HOST:PORT`, so that addresses can be compared regardless of their scheme.
 fn authority(url: &str) -> Option<String> {
     Endpoint::parse(url).ok().map(|endpoint| endpoint.authority())
 }
@@ -60,25 +65,27 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
                 format!("--endpoints={scheme}://{endpoint}{certificates}"),
             ));
         }
-        (!reported.contains(&endpoint)).then(|| {
-            let (severity, consequence) = if report.members.is_empty() {
-                (Severity::Wrong, "commands sent to this endpoint fail")
-            } else {
-                (Severity::Soon, "commands that try it first are delayed, and have one endpoint fewer for failover")
-            };
-            finding(
-                "endpoint",
-                severity,
-                format!("no response from {}, which is listed in --endpoints: {reason}", probe.endpoint),
-                consequence,
-                "correct --endpoints, or start the member there",
-            )
-        })
+
+        if reported.contains(&endpoint) {
+            return None;
+        }
+        let (severity, consequence) = if report.members.is_empty() {
+            (Severity::Wrong, "commands sent to this endpoint fail")
+        } else {
+            (Severity::Soon, "commands that try it first are delayed, and have one endpoint fewer for failover")
+        };
+        Some(finding(
+            "endpoint",
+            severity,
+            format!("no response from {}, which is listed in --endpoints: {reason}", probe.endpoint),
+            consequence,
+            "correct --endpoints, or start the member there",
+        ))
     };
     report.inspection.probes.iter().filter_map(diagnose).collect()
 }
 
-/// Reports `bare` endpoints: those with `http://`, although certificates were given.
+/// Reports the endpoints that have `http://`, although certificates were given.
 fn unused_certificates(report: &ClusterReport) -> Vec<Finding> {
     let plaintext: Vec<_> =
         report.inspection.probes.iter().filter(|probe| probe.bare).map(|probe| probe.endpoint.as_str()).collect();
@@ -102,13 +109,9 @@ fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
     }
 
     let urls = report.members.iter().flat_map(|member| member.member.client_ur_ls.first());
-    let named = report.members.iter().find(|member| {
-        member
-            .member
-            .client_ur_ls
-            .iter()
-            .any(|url| authority(url).is_some_and(|at| Some(at) == authority(&probe.endpoint)))
-    });
+    let is_given_endpoint =
+        |url: &String| authority(url).is_some_and(|address| Some(address) == authority(&probe.endpoint));
+    let named = report.members.iter().find(|member| member.member.client_ur_ls.iter().any(is_given_endpoint));
     let Some(named) = named else { return Vec::new() };
     vec![finding(
         "one-endpoint",

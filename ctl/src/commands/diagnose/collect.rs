@@ -1,4 +1,7 @@
-//! Collects each member's status.
+//! Builds the `ClusterReport` that `status`, `doctor` and `top` start from.
+//!
+//! The member list and the alarms come from any of `--endpoints`. Each listed member is then asked for its status at
+//! its own client URLs. A member that does not respond stays in the report, with the error in place of its status.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +17,8 @@ use crate::{
     failure::Failure,
 };
 
+/// Polls the cluster once.
+///
 /// # Errors
 /// Fails if no endpoint returns the member list.
 pub(in crate::commands) async fn collect(session: &Session) -> Result<ClusterReport, Failure> {
@@ -36,7 +41,7 @@ impl ClusterPoller {
     /// # Errors
     /// Fails if no endpoint returns the member list.
     pub(in crate::commands) async fn collect(&mut self) -> Result<ClusterReport, Failure> {
-        // Without a quorum, fall back to one member's local list.
+        // Ask for a linearizable member list first. That needs a quorum, so fall back to one member's local list.
         let deadline = self.client.deadline();
         let (list, is_linearizable) = match member::list(&mut self.client, deadline, true).await {
             Ok(list) => (list, true),
@@ -75,7 +80,9 @@ impl ClusterPoller {
         let mut members = Vec::new();
         for task in tasks {
             let (member_report, client) = task.await.expect("the task neither panics nor is aborted");
-            self.member_clients.extend(client.map(|client| (member_report.member.client_ur_ls.clone(), client)));
+            if let Some(client) = client {
+                self.member_clients.insert(member_report.member.client_ur_ls.clone(), client);
+            }
             members.push(member_report);
         }
 

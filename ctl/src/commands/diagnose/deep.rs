@@ -1,4 +1,8 @@
-//! Deep inspection: metrics, the user's endpoints and stored data.
+//! The *deep inspection*: the data that `doctor` collects after it has each member's status.
+//!
+//! Six read-only checks run concurrently. They probe each of `--endpoints`, scrape the metrics, test how far back the
+//! history reaches, list the users, sample the sizes of values, and watch which keys change. This module only stores
+//! the results in the report. The rules in `findings` evaluate them afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +10,8 @@ use bytes::Bytes;
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 
 use super::{
-    ClusterReport, EndpointProbe, Keys, LONG_HISTORY, Pages, ProbeError, Tally, Traffic, Users, attach_pages,
-    traffic::ALL_KEYS,
+    ChangeStream, ClusterReport, EndpointProbe, Keys, LONG_HISTORY, MetricsScraper, ProbeError, Tally, Users,
+    attach_pages, traffic::ALL_KEYS,
 };
 use crate::{
     cli::Globals,
@@ -28,7 +32,10 @@ const FIRST_PAGE_KEYS: u64 = 16;
 /// Number of largest values to report.
 const LARGEST_VALUES: usize = 3;
 
-/// Adds deep inspection results. Checks that fail are listed in `unseen` and are not errors.
+/// Runs the checks and adds their results to `report`.
+///
+/// A check can fail, for example because the user may not read all keys. It is then listed with the reason in
+/// `report.inspection.unseen`, which `doctor` prints under "Not checked".
 pub(in crate::commands) async fn inspect_deeply(
     session: &Session,
     globals: &Globals,
@@ -42,14 +49,14 @@ pub(in crate::commands) async fn inspect_deeply(
     }
 
     let revision = report.revision();
-    let scraper = Pages::new(&session.config, metrics_endpoints, &report.members);
+    let scraper = MetricsScraper::new(&session.config, metrics_endpoints, &report.members);
     let (probes, pages, old, users, keys, changes) = tokio::join!(
         probe_endpoints(session, globals),
         scraper.scrape(),
         old_revision(session, revision),
-        users(session),
-        keys(session),
-        changes(session),
+        list_users(session),
+        sample_value_sizes(session),
+        count_changes(session),
     );
 
     report.inspection.now = chrono::Utc::now().timestamp();
@@ -106,7 +113,7 @@ async fn old_revision(session: &Session, newest: i64) -> Result<Option<i64>, Fau
     }
 }
 
-async fn users(session: &Session) -> Result<Users, Fault> {
+async fn list_users(session: &Session) -> Result<Users, Fault> {
     let mut client = session.client();
     let status = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?;
     let list = rpc!(client, Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
@@ -114,7 +121,7 @@ async fn users(session: &Session) -> Result<Users, Fault> {
 }
 
 /// Samples keys from the start, sizing each page by the average entry size so far.
-async fn keys(session: &Session) -> Result<Keys, Fault> {
+async fn sample_value_sizes(session: &Session) -> Result<Keys, Fault> {
     let mut client = session.client();
     let mut keys = Keys::default();
     let mut bytes = 0;
@@ -149,14 +156,14 @@ async fn keys(session: &Session) -> Result<Keys, Fault> {
     Ok(keys)
 }
 
-async fn changes(session: &Session) -> Result<Tally, Fault> {
+async fn count_changes(session: &Session) -> Result<Tally, Fault> {
     let mut client = session.client();
     let deadline = client.deadline();
-    let mut traffic = Traffic::open(&mut client, ALL_KEYS, deadline).await?;
+    let mut stream = ChangeStream::open(&mut client, ALL_KEYS, deadline).await?;
     let mut tally = Tally::default();
     let started = Instant::now();
-    // It ends early if the stream does.
-    let _ = tokio::time::timeout(WATCH_DURATION, async { while traffic.next(&mut tally).await {} }).await;
+    // The timeout is the normal end. If the watch ends sooner, the counts cover that shorter time.
+    let _ = tokio::time::timeout(WATCH_DURATION, async { while stream.next(&mut tally).await {} }).await;
     tally.seconds = started.elapsed().as_secs_f64();
     Ok(tally)
 }

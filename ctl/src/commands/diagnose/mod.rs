@@ -21,8 +21,8 @@ pub(super) use conclave_diagnosis::{
 };
 use conclave_diagnosis::{DeepInspection, Keys, LONG_HISTORY, Users, Validity};
 pub(super) use deep::inspect_deeply;
-pub(super) use pages::{Pages, attach_pages, metrics_endpoints};
-pub(super) use traffic::{ALL_KEYS, Traffic};
+pub(super) use pages::{MetricsScraper, attach_pages, metrics_endpoints};
+pub(super) use traffic::{ALL_KEYS, ChangeStream};
 
 /// Returns the findings about the cluster and about the user's connection settings, most severe first.
 pub(super) fn findings(report: &ClusterReport) -> Vec<Finding> {

@@ -1,4 +1,8 @@
-//! Scrapes members' metrics from their client ports or from given URLs.
+//! Scrapes the members' metrics for `doctor` and `top`. A *page* is one member's parsed response to `/metrics`.
+//!
+//! Pages are fetched from each member's first client URL, unless the user gives `--metrics-urls`. Those URLs do not say
+//! which member they belong to, so the member ID is then read from the page. `attach_pages` uses the ID to add each
+//! page to the right member of the cluster report.
 
 use super::{ClusterReport, MemberReport, Page, Validity, collect::target};
 use crate::{
@@ -7,7 +11,7 @@ use crate::{
 };
 
 /// HTTP clients for the members' metrics endpoints.
-pub(in crate::commands) struct Pages(Vec<MetricsEndpoint>);
+pub(in crate::commands) struct MetricsScraper(Vec<MetricsEndpoint>);
 
 #[derive(Clone)]
 struct MetricsEndpoint {
@@ -42,7 +46,7 @@ pub(in crate::commands) fn metrics_endpoints(urls: &[String]) -> Result<Vec<Endp
     urls.map(|url| Endpoint::parse(url.trim())).collect::<Result<_, _>>().map_err(Failure::bad_args)
 }
 
-impl Pages {
+impl MetricsScraper {
     /// Uses `metrics_endpoints`, or the members' client URLs if it is empty.
     pub(in crate::commands) fn new(config: &Config, metrics_endpoints: &[Endpoint], members: &[MemberReport]) -> Self {
         let client_urls = members
@@ -85,21 +89,23 @@ pub(in crate::commands) fn attach_pages(report: &mut ClusterReport, scrapes: Vec
     for Scrape { endpoint, member, metrics } in scrapes {
         let reason = match metrics {
             Ok(metrics) => {
-                match report.members.iter_mut().find(|member_report| member_report.member.id == metrics.member) {
-                    Some(member_report) => {
-                        member_report.page = Some(metrics.page);
-                        member_report.clock_offset = metrics.clock_offset;
-                        member_report.certificate = metrics.certificate;
-                        continue;
-                    }
-                    None => format!("the page belongs to {:x}, which is not a member", metrics.member),
+                if let Some(owner) = report.members.iter_mut().find(|known| known.member.id == metrics.member) {
+                    owner.page = Some(metrics.page);
+                    owner.clock_offset = metrics.clock_offset;
+                    owner.certificate = metrics.certificate;
+                    continue;
                 }
+                format!("the page belongs to {:x}, which is not a member", metrics.member)
             }
-            // An unreachable member is reported separately.
-            Err(_) if report.members.iter().any(|known| Some(known.member.id) == member && known.status.is_err()) => {
-                continue;
+            Err(reason) => {
+                // A member that did not return its status either is already reported as unreachable.
+                let is_unreachable =
+                    report.members.iter().any(|known| Some(known.member.id) == member && known.status.is_err());
+                if is_unreachable {
+                    continue;
+                }
+                reason
             }
-            Err(reason) => reason,
         };
         report.inspection.unseen.push(format!("metrics at {endpoint}: {reason}"));
     }

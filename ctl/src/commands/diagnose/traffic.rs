@@ -1,4 +1,6 @@
-//! Watches changes and counts them by key.
+//! Watches a range of keys, and counts the events in a `Tally`, which holds the number of changes by key.
+//!
+//! `doctor` and `top` use this to find the keys that change most. `bench watch` uses it to wait for the event of a put.
 
 use bytes::Bytes;
 use conclave_wire::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
@@ -12,17 +14,19 @@ use crate::{
     commands::stub,
 };
 
-/// All keys there are.
+/// The `key` and `range_end` that select every key.
 pub(in crate::commands) const ALL_KEYS: (Bytes, Bytes) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
 
 /// A watch of a range of keys.
-pub(in crate::commands) struct Traffic {
+pub(in crate::commands) struct ChangeStream {
     responses: Streaming<pb::WatchResponse>,
     /// Keeps the stream open.
     _requests: mpsc::Sender<pb::WatchRequest>,
 }
 
-impl Traffic {
+impl ChangeStream {
+    /// Starts a watch for future changes, and waits until the member has confirmed it.
+    ///
     /// # Errors
     /// Fails if no member responds or the user cannot read the whole range.
     pub(in crate::commands) async fn open(

@@ -52,9 +52,9 @@ pub(super) trait Worker {
 /// The results of a run.
 #[derive(Default)]
 pub(super) struct Load {
-    /// From when a request was due.
+    /// For each successful request, the time from when it was due until its response. This includes queueing.
     pub(super) latency: Times,
-    /// From when it was sent.
+    /// For each successful request, the time from when it was sent until its response.
     pub(super) service_time: Times,
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) seconds: f64,
@@ -150,7 +150,7 @@ async fn run_worker<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: R
     }
 }
 
-/// Clients, spread over connections, which are spread over the endpoints.
+/// Returns `clients` clients that share at most `connections` connections, which are spread over the endpoints.
 ///
 /// # Errors
 /// If one of the connections cannot be made.

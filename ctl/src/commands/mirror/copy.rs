@@ -1,4 +1,5 @@
-//! Reading the source: all keys at one revision, a page at a time, and then their changes.
+//! Copies a source cluster's keys for `mirror` and `make-mirror`. `Mirror::copy` copies all keys at one revision,
+//! a page at a time, and `Mirror::follow` then watches the source and copies each change.
 //!
 //! Both commands use this code, and `has_checkpoint()` tells them apart. Only `mirror` has a *checkpoint*: a key at the
 //! destination that says up to which source revision the copy is complete. `Destination::write(changes, revision)`
@@ -58,7 +59,8 @@ impl Mirror {
         Ok((header, self.destination.client.range(count(&self.dest_prefix)).await?.count > 0))
     }
 
-    /// `make-mirror` repeats the step that failed. `mirror` starts again from its checkpoint, which it validates first.
+    /// Whether to repeat the step that failed with `error`. Only `make-mirror` does. For `mirror`, the error goes to
+    /// the caller, which checks that the source has not gone back to an earlier revision, and compares all keys again.
     fn retries_in_place(&self, error: &Error) -> bool {
         error.is_transient() && !self.destination.has_checkpoint()
     }
@@ -222,13 +224,20 @@ pub(super) struct Leases {
 impl Leases {
     /// Grants the keys' leases at the destination with the same IDs, and drops keys whose lease has expired.
     async fn grant(&mut self, wanted: &mut Changes) -> Result<(), Fault> {
-        for id in wanted.values().flatten().map(|put| put.lease).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
+        let ids: BTreeSet<_> = wanted.values().flatten().map(|put| put.lease).filter(|id| *id != 0).collect();
+        for id in ids {
             let request = pb::LeaseTimeToLiveRequest { id, keys: false };
             let ttl = rpc!(self.source, Repeat::Yes, LeaseClient.lease_time_to_live, request)?.granted_ttl;
-            if ttl <= 0 {
+            let has_expired = ttl <= 0;
+            if has_expired {
                 wanted.retain(|_, change| change.as_ref().is_none_or(|put| put.lease != id));
-            } else if let Err(fault) =
-                rpc!(self.destination, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id })
+                continue;
+            }
+
+            // The lease may already have been granted for a key on an earlier page.
+            let granted =
+                rpc!(self.destination, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id });
+            if let Err(fault) = granted
                 && fault.text() != "etcdserver: lease already exists"
             {
                 return Err(fault);

@@ -69,7 +69,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
     Ok((Mirror { source, destination, prefix, dest_prefix }, leases))
 }
 
-/// Stays silent if the source is etcd, or the user may not see the tree.
+/// Warns if the source holds ZooKeeper data, which is not mirrored. Errors are ignored: the request fails if the source
+/// is etcd, or if the user may not see the znodes.
 async fn warn_of_znodes(source: &mut Client) {
     let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
     if let Ok(tree) = rpc!(*source, Repeat::No, AdminClient.znodes, root)
@@ -134,8 +135,9 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     }
 
     let claimed = mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(failure)?;
-    // If the source shows the checkpoint just written, both are one cluster. Cluster IDs cannot tell, because clusters
-    // started with the same flags share one.
+    // If both sides are the same cluster and the prefixes overlap, the mirror would copy its own writes endlessly.
+    // Cluster IDs cannot identify a cluster here, because separate clusters that start with the same flags have the
+    // same ID. Instead, check whether the checkpoint that was just written to the destination appears at the source.
     let overlap = mirror.prefix.starts_with(&mirror.dest_prefix) || mirror.dest_prefix.starts_with(&mirror.prefix);
     if overlap && mirror.source.get(key).await.is_ok_and(|seen| seen.is_some_and(|seen| seen.value == claimed)) {
         mirror.destination.release().await.map_err(failure)?;

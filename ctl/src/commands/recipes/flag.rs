@@ -1,4 +1,8 @@
 //! `flag`: sets, lists and evaluates feature flags.
+//!
+//! `name` selects a service's set of flags, and `flag` one flag in it. A flag is on for a percentage of *subjects*,
+//! such as user names, apart from those in its `always` and `never` lists. With `--over`, a *ramp* moves the percentage
+//! gradually from its current value to the new one.
 
 use conclave_client::{Flag, Flags, Ramp, store::Store};
 
@@ -12,22 +16,23 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
     | Command::Test { name, .. }) = &command;
     let flags = Flags::open(&context.client, name).await?;
     let now_ms = context.client.wall_ms();
-    let all = flags.config().current().value;
+    let current_flags = flags.config().current().value;
 
     match command {
         Command::Set { flag, percent, over, always, never, .. } => {
-            let before = all.get(&flag).cloned().unwrap_or_default();
+            let before = current_flags.get(&flag).cloned().unwrap_or_default();
             let ramp = over.map(|ms| Ramp {
                 from_percent: before.percent_at(now_ms),
                 begins_ms: now_ms,
                 ends_ms: now_ms + u64::from(ms),
             });
+            // A list that is not given on the command line keeps its previous content.
             let always = always.map_or(before.always, FromIterator::from_iter);
             let never = never.map_or(before.never, FromIterator::from_iter);
             Ok(flags.set(&flag, Some(Flag { percent, ramp, always, never })).await?)
         }
         Command::Remove { flag, .. } => Ok(flags.set(&flag, None).await?),
-        Command::List { .. } => all.iter().try_for_each(|(name, flag)| {
+        Command::List { .. } => current_flags.iter().try_for_each(|(name, flag)| {
             show!(
                 context,
                 flag = name,

@@ -1,4 +1,7 @@
-//! Commands for the client library's recipes. Each item is printed on one line, as `name=value` or JSON.
+//! The commands for *recipes*: the coordination tools that the client library builds from keys, such as queues.
+//!
+//! `run` connects and dispatches. The rest of this file is shared by the subcommands: `show!` prints an item on one
+//! line, as `name=value` pairs or JSON, and `each_batch` reads the input of `queue put` and `topic append`.
 
 mod flag;
 mod queue;
@@ -58,35 +61,50 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
             let limiter = RateLimiter::declare(client, &name, Rate { permits, per_ms, burst }).await?;
             Ok(if now { limiter.try_acquire(1).await } else { limiter.acquire(1).await }?)
         }
-        Recipe::Shards { name } => {
-            (0..).zip(Assigner::open(client, &name).await?.owners().await?).try_for_each(|(shard, owner)| {
-                let (owner, token) = owner.map(|owner| (owner.name, owner.token)).unzip();
-                show!(context, shard = shard, owner = owner, token = token)
-            })
-        }
-        Recipe::Transactions { name } => {
-            TwoPhase::unfinished(client, &name).await?.iter().try_for_each(|transaction| {
-                show!(
-                    context,
-                    id = transaction.id,
-                    stage = transaction.state.stage,
-                    driven = transaction.is_driven,
-                    participants = transaction.state.participants,
-                    waiting = transaction.state.waiting
-                )
-            })
-        }
-        Recipe::Sagas { name } => Saga::unfinished(client, &name).await?.iter().try_for_each(|saga| {
-            show!(
-                context,
-                id = saga.id,
-                driven = saga.is_driven,
-                done = saga.state.outputs.len(),
-                failure = saga.state.failure,
-                setback = saga.state.setback
-            )
-        }),
+        Recipe::Shards { name } => show_shards(&context, &name).await,
+        Recipe::Transactions { name } => show_transactions(&context, &name).await,
+        Recipe::Sagas { name } => show_sagas(&context, &name).await,
     }
+}
+
+/// Prints each shard's number and, if it has an owner, that owner's name and fencing token.
+async fn show_shards(context: &RecipeContext, name: &str) -> Result<(), Failure> {
+    let owners = Assigner::open(&context.client, name).await?.owners().await?;
+    for (shard, owner) in owners.into_iter().enumerate() {
+        let (owner, token) = owner.map(|owner| (owner.name, owner.token)).unzip();
+        show!(context, shard = shard, owner = owner, token = token)?;
+    }
+    Ok(())
+}
+
+/// Prints the unfinished two-phase transactions. `driven` says whether a client is still running the transaction.
+async fn show_transactions(context: &RecipeContext, name: &str) -> Result<(), Failure> {
+    for transaction in TwoPhase::unfinished(&context.client, name).await? {
+        show!(
+            context,
+            id = transaction.id,
+            stage = transaction.state.stage,
+            driven = transaction.is_driven,
+            participants = transaction.state.participants,
+            waiting = transaction.state.waiting
+        )?;
+    }
+    Ok(())
+}
+
+/// Prints the unfinished sagas. `done` counts the completed steps, and `setback` is the current step's last error.
+async fn show_sagas(context: &RecipeContext, name: &str) -> Result<(), Failure> {
+    for saga in Saga::unfinished(&context.client, name).await? {
+        show!(
+            context,
+            id = saga.id,
+            driven = saga.is_driven,
+            done = saga.state.outputs.len(),
+            failure = saga.state.failure,
+            setback = saga.state.setback
+        )?;
+    }
+    Ok(())
 }
 
 /// Prints one line from `name = value` pairs.
@@ -129,7 +147,7 @@ async fn each_batch(
     }
     let mut input = BufReader::new(io::stdin());
     loop {
-        let reading = tokio::task::spawn_blocking(move || (lines(&mut input), input));
+        let reading = tokio::task::spawn_blocking(move || (read_batch(&mut input), input));
         let (batch, returned_input) = reading.await.expect("it does not panic");
         input = returned_input;
         match batch? {
@@ -139,14 +157,19 @@ async fn each_batch(
     }
 }
 
-/// Whether another line may join a batch that has one. Only the first line is waited for, so later ones must already be
-/// buffered. A first line as large as the buffer is sent alone.
+/// Whether another line may join `batch`, which must not be empty.
+///
+/// The line must already be complete in the input buffer. Waiting for it would delay the lines that have been read, for
+/// as long as the producer is silent. A first line as large as the buffer is sent alone.
 fn can_extend_batch(batch: &[Bytes], input: &BufReader<io::Stdin>) -> bool {
     batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n')
 }
 
-/// Reads a batch of lines, without blank ones. An overlong line is returned still over the limit, so it is rejected later.
-fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
+/// Reads a batch of lines, skipping blank lines. An empty batch means the end of the input.
+///
+/// A very long line is cut off to bound memory. The part that is returned still exceeds `MAX_BATCH_BYTES`, so the
+/// library rejects it instead of storing a truncated value.
+fn read_batch(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
     let mut batch: Vec<Bytes> = Vec::new();
     while batch.is_empty() || can_extend_batch(&batch, input) {
         let mut line = Vec::new();

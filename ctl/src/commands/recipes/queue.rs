@@ -1,4 +1,6 @@
 //! `queue`: creates a job queue, and adds, runs and inspects its jobs.
+//!
+//! A job that has used up its attempts becomes a *dead letter*, which the user can revive or discard.
 
 use conclave_client::queue::{Job, Queue, QueueOptions};
 
@@ -14,8 +16,13 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
         }
         Command::Put { name, body, priority, delay, once } => {
             let queue = open(name).await?;
-            // `--once`, if given, is the job's deduplication key.
-            let job = |body| once.iter().fold(Job::new(body).priority(priority).delay(delay), Job::key);
+            let job = |body| {
+                let job = Job::new(body).priority(priority).delay(delay);
+                match &once {
+                    Some(deduplication_key) => job.key(deduplication_key),
+                    None => job,
+                }
+            };
             each_batch(body, async |bodies| {
                 let ids = queue.put(&bodies.into_iter().map(job).collect::<Vec<_>>()).await?;
                 ids.iter().try_for_each(|id| show!(context, id = id))
@@ -31,6 +38,7 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
         }
         Command::Dead { name } => {
             let queue = open(name).await?;
+            // Each call returns a page of the dead letters after the given ID.
             let mut page = queue.dead_letters("").await?;
             while let Some(last) = page.last() {
                 page.iter()

@@ -1,4 +1,9 @@
 //! `queue work` and `cron`, which run a program repeatedly and rejoin after an outage.
+//!
+//! Both work under a session, which is a lease that heartbeats renew, and which a `Holder` owns. In each round they
+//! wait for a job or a scheduled time, and pass the program to `supervise`. That stops the program if the job's claim,
+//! the schedule's leadership or the session is about to be lost. `run_in_session` then opens a new session and
+//! continues.
 
 use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command, slice, time::Duration};
 
@@ -87,8 +92,11 @@ pub(super) async fn work(
             // An error of `supervise`, such as a lost claim, leaves this closure. If only the program fails, the job is
             // marked as failed and the loop continues.
             let job = Holding::Job(&claim, visibility);
+            let job_id = claim.id();
             let ended = tokio::select! {
-                ended = supervise(holder, claim.id().as_bytes(), &job, &program.words, program.kill_after, prepare) => check_status(ended?),
+                ended = supervise(holder, job_id.as_bytes(), &job, &program.words, program.kill_after, prepare) => {
+                    check_status(ended?)
+                }
                 never = extend(&claim, visibility / 4) => match never {},
             };
             match ended {

@@ -1,6 +1,7 @@
 //! The `service` commands that use the Registry API.
 //!
-//! A *managed* instance is one that was registered through that API. Any other instance is a plain record.
+//! A *managed* instance is one that was registered through that API. Any other instance is a *plain record*: a key
+//! with the instance's address, which a client defined directly.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ pub(super) fn instance(client: &Client, name: &InstanceName) -> ManagedInstance 
     client.registry().instance(&name.service, &name.id).on_node(name.node.as_deref().unwrap_or_default())
 }
 
-/// At least 1, because the API takes 0 for "not set".
+/// Converts a duration to milliseconds. The result is at least 1, because the API takes 0 for "not set".
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
 }
@@ -83,16 +84,19 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
 /// node, so there is no second attempt with `--node`.
 pub(super) async fn deregister(client: &Client, name: &InstanceName) -> Result<(), Error> {
     use Code::{InvalidArgument, NotFound, PermissionDenied, Unimplemented};
-    match instance(client, name).deregister().await {
-        Err(
-            error @ Error::Refused {
-                code: code @ (NotFound | InvalidArgument | PermissionDenied | Unimplemented), ..
-            },
-        ) if name.node.is_none() => match client.deregister(&name.service, &name.id).await {
-            // "Not found" is the more useful of the two errors.
-            Err(Error::Refused { code: PermissionDenied, .. }) if code == NotFound => Err(error),
-            outcome => outcome,
-        },
+    let Err(registry_error) = instance(client, name).deregister().await else { return Ok(()) };
+    let may_be_plain_record = matches!(
+        registry_error,
+        Error::Refused { code: NotFound | InvalidArgument | PermissionDenied | Unimplemented, .. }
+    );
+    if !may_be_plain_record || name.node.is_some() {
+        return Err(registry_error);
+    }
+
+    let was_not_found = matches!(registry_error, Error::Refused { code: NotFound, .. });
+    match client.deregister(&name.service, &name.id).await {
+        // "Not found" is the more useful of the two errors.
+        Err(Error::Refused { code: PermissionDenied, .. }) if was_not_found => Err(registry_error),
         outcome => outcome,
     }
 }

@@ -1,4 +1,8 @@
-//! `top`: shows live member activity. Rates are computed between consecutive samples.
+//! `top`: shows live member activity.
+//!
+//! A background task (`Sampler`) polls the members' status and metrics every `--every`, and sends each sample through a
+//! channel. The main task computes rates from two consecutive samples (`view`), and prints them or redraws the
+//! terminal. With `--keys`, the main task also watches all keys and counts their changes (`ChangeCounter`).
 
 mod clients;
 mod terminal;
@@ -20,7 +24,7 @@ use self::{
 };
 use super::{
     Session,
-    diagnose::{ALL_KEYS, ClusterPoller, Pages, Tally, Traffic, attach_pages, metrics_endpoints},
+    diagnose::{ALL_KEYS, ChangeStream, ClusterPoller, MetricsScraper, Tally, attach_pages, metrics_endpoints},
     rpc,
     session::Stop,
 };
@@ -57,7 +61,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
             poller: ClusterPoller::new(config.clone()),
             config,
             metrics_endpoints: metrics_urls,
-            pages: None,
+            scraper: None,
             with_clients: args.clients,
         },
         args.every,
@@ -67,7 +71,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     let Some(mut before) = first else { return Ok(()) };
     let interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
     if !json && !args.once && interactive {
-        return live(before, samples, changes, stop).await;
+        return run_full_screen(before, samples, changes, stop).await;
     }
 
     // JSON has one line per sample until the command is stopped. Text has a single table.
@@ -102,7 +106,12 @@ async fn next_sample(
 }
 
 /// Redraws the terminal after each sample or key press.
-async fn live(first: Sample, mut samples: Samples, mut changes: ChangeCounter, mut stop: Stop) -> Result<(), Failure> {
+async fn run_full_screen(
+    first: Sample,
+    mut samples: Samples,
+    mut changes: ChangeCounter,
+    mut stop: Stop,
+) -> Result<(), Failure> {
     let terminal = Terminal::enter().map_err(|error| {
         Failure::new(code::ERROR, format!("cannot use the terminal: {error}")).hint("--once shows one table.")
     })?;
@@ -131,7 +140,7 @@ async fn live(first: Sample, mut samples: Samples, mut changes: ChangeCounter, m
                 Key::Quit => return Ok(()),
                 Key::Right => sort_column = (sort_column + 1) % view.sort_order_count(),
                 Key::Left => sort_column = (sort_column + view.sort_order_count() - 1) % view.sort_order_count(),
-                Key::Keys => changes.enabled = !changes.enabled,
+                Key::ToggleKeyChanges => changes.enabled = !changes.enabled,
             },
         }
     }
@@ -141,8 +150,8 @@ struct Sampler {
     poller: ClusterPoller,
     config: Config,
     metrics_endpoints: Vec<Endpoint>,
-    /// Metrics clients, and the member IDs they were created for.
-    pages: Option<(Vec<u64>, Pages)>,
+    /// The member IDs of the last sample, and the scraper that was created for those members.
+    scraper: Option<(Vec<u64>, MetricsScraper)>,
     with_clients: bool,
 }
 
@@ -169,13 +178,13 @@ impl Sampler {
         let mut report = self.poller.collect().await?;
         let members: Vec<u64> = report.members.iter().map(|seen| seen.member.id).collect();
         // Reuse the metrics clients unless the membership has changed.
-        let pages = match self.pages.take() {
-            Some((known, pages)) if known == members => pages,
-            _ => Pages::new(&self.config, &self.metrics_endpoints, &report.members),
+        let scraper = match self.scraper.take() {
+            Some((known, scraper)) if known == members => scraper,
+            _ => MetricsScraper::new(&self.config, &self.metrics_endpoints, &report.members),
         };
         let at = started.elapsed().as_secs_f64();
-        attach_pages(&mut report, pages.scrape().await);
-        self.pages = Some((members, pages));
+        attach_pages(&mut report, scraper.scrape().await);
+        self.scraper = Some((members, scraper));
         let leases = rpc!(self.poller.client, Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {});
         let clients = if self.with_clients { Some(Clients::collect(&mut self.poller, &report).await) } else { None };
         Ok(Sample { at, report, clients, leases: leases.ok().map(|leases| leases.leases.len()), changes: None })
@@ -187,7 +196,8 @@ struct ChangeCounter {
     enabled: bool,
     client: Client,
     /// The watch on all keys, while it is open.
-    traffic: Option<Traffic>,
+    stream: Option<ChangeStream>,
+    /// The changes that have arrived after `since`, counted by key.
     tally: Tally,
     since: Instant,
 }
@@ -195,36 +205,38 @@ struct ChangeCounter {
 impl ChangeCounter {
     fn new(config: &Config, enabled: bool) -> Self {
         let client = Client::new(config.clone());
-        Self { enabled, client, traffic: None, tally: Tally::default(), since: Instant::now() }
+        Self { enabled, client, stream: None, tally: Tally::default(), since: Instant::now() }
     }
 
-    /// Counts changes until dropped. Cancel-safe.
+    /// Counts changes while `enabled` is set, and reopens the watch if it ends.
+    ///
+    /// Never completes. Callers run it as one branch of a `select!`, and dropping it there loses no counted change.
     async fn follow(&mut self) -> Infallible {
         while self.enabled {
-            match &mut self.traffic {
-                Some(traffic) => {
-                    let is_open = traffic.next(&mut self.tally).await;
+            match &mut self.stream {
+                Some(stream) => {
+                    let is_open = stream.next(&mut self.tally).await;
                     if !is_open {
-                        self.traffic = None;
+                        self.stream = None;
                     }
                 }
                 None => {
                     let deadline = self.client.deadline();
-                    self.traffic = Traffic::open(&mut self.client, ALL_KEYS, deadline).await.ok();
+                    self.stream = ChangeStream::open(&mut self.client, ALL_KEYS, deadline).await.ok();
                     self.tally = Tally::default();
                     self.since = Instant::now();
                     // Without permission to read all keys, only this panel is disabled.
-                    self.enabled = self.traffic.is_some();
+                    self.enabled = self.stream.is_some();
                 }
             }
         }
-        self.traffic = None;
+        self.stream = None;
         std::future::pending().await
     }
 
     /// Returns the changes since the previous call, or `None` if no watch is open.
     fn take(&mut self) -> Option<Tally> {
-        self.traffic.as_ref()?;
+        self.stream.as_ref()?;
         let mut tally = std::mem::take(&mut self.tally);
         tally.seconds = self.since.elapsed().as_secs_f64();
         self.since = Instant::now();

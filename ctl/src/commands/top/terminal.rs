@@ -14,12 +14,14 @@ use crossterm::{
 };
 use tokio::sync::mpsc;
 
+/// A key press that `top` reacts to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     Quit,
     Left,
     Right,
-    Keys,
+    /// Shows or hides the table of the prefixes that change most.
+    ToggleKeyChanges,
 }
 
 /// Restores the terminal on drop, and before a panic message.
@@ -76,7 +78,7 @@ fn binding(event: Event) -> Option<Key> {
     match key.code {
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => Some(Key::Quit),
         KeyCode::Char('q' | 'Q') | KeyCode::Esc => Some(Key::Quit),
-        KeyCode::Char('k') => Some(Key::Keys),
+        KeyCode::Char('k') => Some(Key::ToggleKeyChanges),
         KeyCode::Left => Some(Key::Left),
         KeyCode::Right => Some(Key::Right),
         _ => None,

@@ -1,4 +1,8 @@
-//! Computes the view from two consecutive samples.
+//! Computes what `top` displays, and renders it as tables or as a line of JSON.
+//!
+//! `top` polls the cluster at a fixed interval. Each poll gives a `Sample`, with every member's status and its *page*:
+//! the parsed response to `/metrics`. Counters and histograms are totals since the member started, so `View::new`
+//! subtracts the previous sample from the current one. `COLUMNS` defines the measurements of a member.
 
 use bytes::Bytes;
 use conclave_wire::etcdserverpb as pb;
@@ -16,11 +20,15 @@ pub(super) struct Sample {
     /// Seconds since an arbitrary start.
     pub(super) at: f64,
     pub(super) report: ClusterReport,
+    /// The number of leases, or `None` if they could not be listed.
     pub(super) leases: Option<usize>,
+    /// The changes to keys since the previous sample, or `None` if they are not being watched.
     pub(super) changes: Option<Tally>,
+    /// The busiest clients, or `None` without `--clients`.
     pub(super) clients: Option<Clients>,
 }
 
+/// One screen of `top`. The field names, here and in the nested types, are those of the JSON output.
 #[derive(Debug, Serialize)]
 pub(super) struct View {
     cluster: String,
@@ -155,6 +163,7 @@ fn integer(value: f64) -> String {
     format!("{value:.0}")
 }
 
+/// Formats seconds as milliseconds, with at most one decimal.
 fn millis(seconds: f64) -> String {
     format!("{} ms", (seconds * 1e4).round() / 10.0)
 }
@@ -186,21 +195,30 @@ impl Interval<'_> {
         (self.seconds > 0.0).then(|| increase.max(0.0) / self.seconds)
     }
 
+    /// Returns the calls per second, summed over these gRPC methods.
     fn calls(&self, methods: &[&str]) -> Option<f64> {
         let rates = methods.iter().map(|method| self.rate_of("grpc_server_handled_total", &[("grpc_method", method)]));
         // An older server does not know all methods.
         rates.flatten().reduce(|sum, rate| sum + rate)
     }
 
-    /// Returns the p99 in seconds since the last sample, or `None` without observations.
+    /// Returns the p99 in seconds since the last sample, or `None` without observations. It comes from the first of
+    /// `histograms` that the member exports.
+    ///
+    /// The result is the upper bound of a bucket. A member's bounds for these histograms are whole milliseconds, so a
+    /// latency of 0.2 ms is reported as the lowest bound, which is 1 ms or more.
     fn p99(&self, histograms: Histograms) -> Option<f64> {
         let now = self.page?;
         let before = self.before?;
-        let found = histograms.iter().find_map(|(name, labels)| {
-            let now = now.histogram(name, labels)?;
-            Some(before.histogram(name, labels).map_or_else(|| now.clone(), |before| now.since(&before)))
-        });
-        found?.quantile(0.99)
+        for (name, labels) in histograms {
+            let Some(current) = now.histogram(name, labels) else { continue };
+            let in_interval = match before.histogram(name, labels) {
+                Some(previous) => current.since(&previous),
+                None => current,
+            };
+            return in_interval.quantile(0.99);
+        }
+        None
     }
 }
 
@@ -238,7 +256,7 @@ impl View {
         }
     }
 
-    /// One line.
+    /// Renders the view as one line of JSON.
     pub(super) fn json(&self) -> String {
         serde_json::to_string(self).expect("strings and numbers serialize to JSON") + "\n"
     }
@@ -306,6 +324,7 @@ impl Row {
     }
 }
 
+/// Measures one member. `before` is its report in the previous sample, which is `seconds` older.
 fn row(report: &ClusterReport, member_report: &MemberReport, before: Option<&MemberReport>, seconds: f64) -> Row {
     let mut row = Row {
         name: name(&member_report.member),
@@ -317,11 +336,13 @@ fn row(report: &ClusterReport, member_report: &MemberReport, before: Option<&Mem
         row.answers = true;
         let before = before.and_then(|member_report| member_report.page.as_ref());
         let interval = Interval { status, newest: report.newest(), page: member_report.page.as_ref(), before, seconds };
-        let thousandth = |value: f64| (value * 1e3).round() / 1e3;
-        let found = COLUMNS
-            .iter()
-            .filter_map(|column| Some((column.name.to_owned(), thousandth((column.measure)(&interval)?).into())));
-        row.figures = found.collect();
+        for column in COLUMNS {
+            if let Some(value) = (column.measure)(&interval) {
+                // Three decimals keep the JSON short. Latencies lose nothing, because they are whole milliseconds.
+                let rounded = (value * 1e3).round() / 1e3;
+                row.figures.insert(column.name.to_owned(), rounded.into());
+            }
+        }
     }
     row
 }

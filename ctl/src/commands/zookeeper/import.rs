@@ -36,7 +36,8 @@ use crate::{
 const BATCH_BYTES: usize = 128 << 10;
 /// An estimate of what the store needs for a znode beyond its record.
 const NODE_OVERHEAD_BYTES: usize = 128;
-/// The last step gets one more command timeout for this many znodes, because it can build the whole tree.
+/// The last step of a staged import builds the whole tree, which can take longer than `--command-timeout`. The step is
+/// therefore retried once for every this many znodes.
 const ZNODES_PER_ATTEMPT: u64 = 20_000;
 
 pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
@@ -165,6 +166,7 @@ fn report(tree: &SourceTree, args: &ZookeeperImport, format: Format) -> String {
     )
 }
 
+/// Sends the steps of one import, which `id` identifies to the cluster.
 struct Upload {
     client: Client,
     id: u64,
@@ -215,7 +217,8 @@ impl Upload {
             failure.hint(hint)
         };
         // The staged copy and the subtree that is built from it exist at the same time.
-        self.check_fit(&batches, 2).await.map_err(with_feature_level_hint)?;
+        let copies = 2;
+        self.check_fit(&batches, copies).await.map_err(with_feature_level_hint)?;
 
         let begun = self.send(Step::BeginSubtree(ZnodeImportBeginSubtree { chroot: chroot.to_owned() })).await;
         begun.map_err(|failure| explain(failure, "Nothing was imported. --chroot needs a finalized cluster."))?;

@@ -47,15 +47,19 @@ struct Node {
     services: BTreeMap<String, Value>,
     #[serde(skip)]
     checks: Vec<Value>,
+    /// Whether the node runs a Consul server or a Conclave member.
     #[serde(skip)]
     is_server: bool,
+    /// Whether Consul reports the node's agent as dead.
     #[serde(skip)]
     has_failed: bool,
 }
 
 impl Node {
     async fn read(api: &Api, name: &str) -> Result<Self, ApiError> {
-        // Checks are read before and after, so that an instance that comes or goes in between is not seen without them.
+        // The instances and their checks take separate requests, and an instance without checks counts as healthy. So
+        // the checks are read both before and after the instances, and merged. If an instance registers just before the
+        // instances are read, the later read has its checks. If it deregisters just after, the earlier read does.
         let health = format!("health/node/{}?consistent", encoded(name));
         let earlier: Vec<Value> = api.get(&health).await?;
         let mut node: Self = api.get(&format!("catalog/node/{}?consistent", encoded(name))).await?;

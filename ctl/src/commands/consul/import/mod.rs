@@ -130,7 +130,10 @@ impl Import<'_> {
         if self.source.has_hidden_results() { self.report_hidden_entries() } else { Ok(()) }
     }
 
-    /// Consul omits what a token may not read, and `--prune` would take that for deleted.
+    /// Handles the discovery that the token may not read everything in the source.
+    ///
+    /// Consul omits unreadable entries from its lists. `--prune` would conclude that they were deleted, and delete them
+    /// in the cluster, so it is refused. So is an import without any token. Any other import continues with a note.
     fn report_hidden_entries(&self) -> Result<(), Failure> {
         if !self.source.has_token() {
             return Err(Failure::new(code::ERROR, "the source uses ACLs; set CONSUL_HTTP_TOKEN to a management token"));
@@ -143,6 +146,7 @@ impl Import<'_> {
         Ok(())
     }
 
+    /// Notes in the report that an entry is not copied, and why.
     fn leave_out(&self, kind: &'static str, name: &str, reason: &str) {
         self.report.borrow_mut().leave_out(kind, name, reason);
     }
