@@ -1,4 +1,12 @@
 //! The connection state machine and stream lifecycle (RFC 9113, 5.1), without I/O or timers.
+//!
+//! `receive` parses the client's frames, and calls a method here for each, such as [`Connection::headers`]. `driver`
+//! then calls [`Connection::run`] to poll the handlers, and writes the output. A *call* is one request with its
+//! response. An `ends` argument is the frame's `END_STREAM` flag.
+//!
+//! A method that returns an error ends the whole connection. An error of one stream only resets that stream. Resets are
+//! cheap for a client to cause, so their number is limited in each *period*, which the driver restarts every ten
+//! seconds.
 
 use std::task::Context;
 

@@ -34,17 +34,28 @@ pub fn frames(mut input: &[u8]) {
         && let Some(payload) = input.split_off(..usize::from(length))
     {
         // Spare bits of `kind`: 0x80 runs the server before this frame, and 0x40 repeats the payload 64 times.
-        inputs.extend((kind & 0x80 != 0).then(Vec::new));
+        if kind & 0x80 != 0 {
+            inputs.push(Vec::new());
+        }
         let payload = payload.repeat(if kind & 0x40 != 0 { 64 } else { 1 });
         let head = Head { length: payload.len(), kind: kind & 0x0f, flags, stream: stream.into() };
         inputs.last_mut().expect("the input is not empty").extend([&head.bytes()[..], &payload].concat());
     }
-    let (whole, cut) = (exchange(&inputs, usize::MAX), exchange(&inputs, 7));
-    // SETTINGS frames in one read are applied together, which can reorder blocked output.
-    assert!(whole == cut || check(&whole).max(check(&cut)) > 2, "the result depends on how the input is split");
+
+    let whole = exchange(&inputs, usize::MAX);
+    // Seven bytes are less than a frame header, so every frame spans several reads.
+    let fragmented = exchange(&inputs, 7);
+    // SETTINGS frames in one read are applied together, which can reorder blocked output. So the outputs may differ if
+    // the fuzzer has sent any. Otherwise the server sends two: its own settings and one acknowledgement.
+    assert!(
+        whole == fragmented || check(&whole).max(check(&fragmented)) > 2,
+        "the result depends on how the input is split"
+    );
     check(&whole);
 }
 
+/// Feeds each input to a new echo server in reads of `chunk_size` bytes, and polls the streams after each input.
+/// Returns everything that the server sent.
 fn exchange(inputs: &[Vec<u8>], chunk_size: usize) -> Vec<u8> {
     let echo = |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
@@ -67,15 +78,16 @@ fn exchange(inputs: &[Vec<u8>], chunk_size: usize) -> Vec<u8> {
 }
 
 /// Validates the output and returns its number of SETTINGS frames.
-fn check(mut declared: &[u8]) -> usize {
-    let (mut ended, mut settings) = (BTreeSet::new(), 0);
-    while !declared.is_empty() {
-        let head = Head::read(declared).expect("a complete frame header");
+fn check(mut output: &[u8]) -> usize {
+    let mut ended = BTreeSet::new();
+    let mut settings = 0;
+    while !output.is_empty() {
+        let head = Head::read(output).expect("a complete frame header");
         head.check().expect("a valid frame");
-        declared = &declared[HEAD_BYTES + head.length..];
-        let other_scheme = matches!(head.kind, kind::DATA | kind::HEADERS);
-        assert!(!other_scheme || !ended.contains(&head.stream), "{head:?} after the end");
-        if head.kind == kind::RST_STREAM || (other_scheme && head.has(flag::END_STREAM)) {
+        output = &output[HEAD_BYTES + head.length..];
+        let is_part_of_response = matches!(head.kind, kind::DATA | kind::HEADERS);
+        assert!(!is_part_of_response || !ended.contains(&head.stream), "{head:?} after the end");
+        if head.kind == kind::RST_STREAM || (is_part_of_response && head.has(flag::END_STREAM)) {
             ended.insert(head.stream);
         }
         settings += usize::from(head.kind == kind::SETTINGS);

@@ -1,4 +1,10 @@
-//! The write buffer and send windows.
+//! A connection's write buffer and send window.
+//!
+//! The connection and its streams append encoded frames to one [`Output`]. The driver writes [`Output::unwritten`] to
+//! the socket, and reports its progress with [`Output::advance`].
+//!
+//! An idle connection keeps only a small buffer. For a large response it takes a large buffer from a shared pool, and
+//! returns that buffer once everything is written.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -15,12 +21,13 @@ use crate::{
 const BUFFER_BYTES: usize = 128 << 10;
 /// Only replies to client frames fill the buffer past `BUFFER_BYTES`. At this size, reading stops.
 const BACKPRESSURE_BYTES: usize = BUFFER_BYTES + (64 << 10);
-/// Buffer capacity kept between turns. Small, because idle connections are numerous.
+/// Buffer capacity kept once all output is written. Small, because idle connections are numerous.
 const RETAINED_BYTES: usize = 4 << 10;
 
 const MAX_SPARE_BUFFERS: usize = 16;
 
-/// Empty buffers of [`BACKPRESSURE_BYTES`]. Threads share them, because an allocator keeps freed memory for each thread.
+/// The pool of empty buffers of [`BACKPRESSURE_BYTES`]. If they were freed instead, the allocator would cache the
+/// memory separately for each thread.
 fn spare_buffers() -> MutexGuard<'static, Vec<Vec<u8>>> {
     static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
     SPARE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -116,6 +123,7 @@ impl Output {
         self.written == 0 && self.bytes.len() == HEAD_BYTES + 8 && Head::read(&self.bytes).is_some_and(is_pong)
     }
 
+    /// Records that the socket has accepted `written` more bytes.
     pub(crate) fn advance(&mut self, written: usize) {
         self.written += written;
         if self.written == self.bytes.len() {
@@ -127,6 +135,7 @@ impl Output {
         }
     }
 
+    /// Moves the output to a large buffer, from the pool if possible.
     fn enlarge(&mut self) {
         let mut large = spare_buffers().pop().unwrap_or_default();
         large.reserve_exact(BACKPRESSURE_BYTES);
@@ -134,7 +143,7 @@ impl Output {
         self.bytes = large;
     }
 
-    /// The buffer must be empty.
+    /// Replaces the buffer, which must be empty, with a small one, and offers the large one to the pool.
     fn shrink(&mut self) {
         let large = std::mem::replace(&mut self.bytes, Vec::with_capacity(RETAINED_BYTES));
         if large.capacity() == BACKPRESSURE_BYTES {

@@ -1,4 +1,11 @@
-//! Stores and schedules a connection's open streams.
+//! Stores a connection's open streams, and chooses which to poll next. It is a small executor inside the connection's
+//! task.
+//!
+//! Each time the task runs, it calls [`Streams::begin_poll`], polls the streams that [`Streams::next`] returns, and
+//! calls [`Streams::end_poll`] before it sleeps. That is one *turn*. A stream waits for its poll in one of two queues:
+//!
+//! - `woken`, if its waker was called, which any thread may do.
+//! - `blocked`, if it has data to send, but the connection's send window or write buffer was full.
 //!
 //! Each stream occupies a slot whose waker is reused, so calls allocate no waker. A wake meant for a slot's previous
 //! stream causes a spurious poll, which futures must tolerate.
@@ -144,7 +151,8 @@ impl<T> Streams<T> {
             return Some(slot);
         }
         let slot = lock(&self.woken).slots.pop_front()?;
-        // Swap rather than store, to synchronize with wakers that found the flag already set.
+        // A thread that wakes a queued stream only touches this flag, and takes no lock. A swap, unlike a store,
+        // acquires that thread's writes, so the coming poll sees the data that the wake was for.
         self.slots[slot].stream_waker.queued.swap(false, AcqRel);
         Some(slot)
     }

@@ -1,4 +1,7 @@
 //! The input and output of a diagnosis.
+//!
+//! `conclavectl` or the server queries the members and fills in a [`ClusterReport`]. The rules turn that into
+//! [`Finding`]s, each of which describes one problem and its remedy.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -71,7 +74,8 @@ pub struct MemberReport {
     pub certificate: Option<Validity>,
 }
 
-/// Results of the deep inspection. Fields are empty if not collected.
+/// The results of the checks that go beyond each member's status, such as sampling keys. A field is empty if its check
+/// did not run.
 #[derive(Debug, Default)]
 pub struct DeepInspection {
     /// Now, in seconds since 1970.
@@ -111,7 +115,9 @@ pub struct Users {
 /// Keys that were read to see how large they are.
 #[derive(Debug, Default)]
 pub struct Keys {
+    /// The number of keys in the sample.
     pub read: u64,
+    /// The number of keys in the store.
     pub all: u64,
     /// The largest, with the size of their values in bytes.
     pub largest: Vec<(Vec<u8>, u64)>,
@@ -129,7 +135,7 @@ pub enum Severity {
     Note,
 }
 
-/// A diagnosed problem or note.
+/// A diagnosed problem or note. The field names are part of the JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Stable rule ID, for programs.

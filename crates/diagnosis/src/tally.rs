@@ -1,4 +1,4 @@
-//! Counts changes by key.
+//! Counts the changes that a watch sees during a short sample, to find the most frequently written keys and prefixes.
 
 use std::collections::HashMap;
 
@@ -12,6 +12,7 @@ const MAX_KEYS: usize = 100_000;
 pub struct Tally {
     /// Duration of the sample.
     pub seconds: f64,
+    /// The total number of changes.
     pub all: u64,
     /// Revision of the latest change.
     pub revision: i64,
@@ -42,10 +43,10 @@ impl Tally {
     }
 }
 
-/// Breaks ties by name, to keep a live view stable.
+/// Returns the `max` highest counts. Ties are broken by key, so that a display that refreshes keeps its order.
 fn top(counts: impl IntoIterator<Item = (Bytes, u64)>, max: usize) -> Vec<(Bytes, u64)> {
     let mut counts: Vec<_> = counts.into_iter().collect();
-    counts.sort_unstable_by(|(a, x), (b, y)| y.cmp(x).then_with(|| a.cmp(b)));
+    counts.sort_unstable_by(|(key_a, count_a), (key_b, count_b)| count_b.cmp(count_a).then_with(|| key_a.cmp(key_b)));
     counts.truncate(max);
     counts
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-/// `%q` of bytes.
+/// Puts bytes in double quotes, and escapes unprintable characters and invalid UTF-8, as Go's `%q` does.
 pub fn quote(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -51,7 +51,7 @@ pub fn shell_word(bytes: &[u8]) -> String {
     }
 }
 
-/// Text within a line of our own output, with every character escaped that could end the line or control a terminal.
+/// Escapes every character that could end a line or control a terminal, so that untrusted text is safe to print.
 pub fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -64,7 +64,7 @@ pub fn escaped(text: &str) -> String {
     out
 }
 
-/// The same for one line of JSON, which stays valid and keeps its meaning.
+/// Like [`escaped`] for one line of JSON. It uses JSON's own escapes, so the line stays valid and keeps its meaning.
 pub fn escaped_json(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {

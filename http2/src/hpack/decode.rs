@@ -1,4 +1,8 @@
-//! Decodes header blocks.
+//! Decodes HPACK header blocks. Section numbers refer to RFC 7541.
+//!
+//! A field is sent either as a literal, or as an index into two tables: the *static* table of the RFC, followed by a
+//! *dynamic* table of fields that the client sent earlier. The high bits of a field's first byte select its form. The
+//! remaining low bits, the *prefix*, begin an integer.
 
 use std::collections::VecDeque;
 
@@ -7,8 +11,9 @@ use bytes::Bytes;
 use super::{FIRST_DYNAMIC, Field, TABLE_BYTES, field::STATIC, huffman};
 
 pub(crate) struct Decoder {
-    /// Newest first.
+    /// The dynamic table, newest entry first.
     table: VecDeque<Field>,
+    /// The size of its entries in bytes (section 4.1). Old entries are evicted to keep this within `capacity`.
     size: usize,
     capacity: usize,
 }
@@ -88,7 +93,7 @@ pub(super) fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
     None
 }
 
-/// Section 5.2.
+/// Decodes a string: a flag for Huffman coding, a length and the bytes (section 5.2).
 pub(super) fn string(block: &mut &[u8]) -> Option<Bytes> {
     let is_huffman = *block.first()? >= 0x80;
     let length = integer(block, 7)?;

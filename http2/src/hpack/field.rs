@@ -9,6 +9,9 @@ use http::{
     uri::{Authority, PathAndQuery, Scheme},
 };
 
+/// Added to the length of a field's name and value to get its size (RFC 7541, 4.1).
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+
 pub(crate) struct Field {
     pub(super) name: Bytes,
     /// Size as defined in RFC 7541, 4.1.
@@ -29,7 +32,7 @@ pub(crate) enum FieldKind {
 
 impl Field {
     pub(super) fn new(name: Bytes, value: Bytes) -> Self {
-        Self { size: name.len() + value.len() + 32, meaning: meaning(&name, value), name }
+        Self { size: name.len() + value.len() + ENTRY_OVERHEAD_BYTES, meaning: meaning(&name, value), name }
     }
 }
 
@@ -43,6 +46,7 @@ fn meaning(name: &[u8], value: Bytes) -> Option<FieldKind> {
         _ => {
             let name = HeaderName::from_lowercase(name).ok()?;
             if is_connection_specific(&name) || (name == TE && value != "trailers") {
+                // HTTP/2 forbids all of these, but grpc-go rejects only `connection`.
                 return (name != CONNECTION).then_some(FieldKind::GrpcOnly);
             }
             FieldKind::Header(name, HeaderValue::from_maybe_shared(value).ok()?)

@@ -20,7 +20,7 @@ const LENGTHS: [u8; 257] = [
 ];
 
 /// The codes of one length.
-struct Rank {
+struct CodeGroup {
     bits: u32,
     first_code: u32,
     /// `symbols[i]` has the code `first_code + i`. A symbol is a byte, or 256 for EOS (end of string).
@@ -28,15 +28,15 @@ struct Rank {
 }
 
 /// Shortest first.
-static RANKS: LazyLock<Vec<Rank>> = LazyLock::new(|| {
+static CODE_GROUPS: LazyLock<Vec<CodeGroup>> = LazyLock::new(|| {
     let mut next_code = 0;
-    let rank = |bits: u32| {
+    let group = |bits: u32| {
         let symbols: Vec<_> = (0..LENGTHS.len()).filter(|symbol| u32::from(LENGTHS[*symbol]) == bits).collect();
         let first_code = next_code << 1;
         next_code = first_code + symbols.len() as u32;
-        (!symbols.is_empty()).then_some(Rank { bits, first_code, symbols })
+        (!symbols.is_empty()).then_some(CodeGroup { bits, first_code, symbols })
     };
-    (1..=30).filter_map(rank).collect()
+    (1..=30).filter_map(group).collect()
 });
 
 /// Returns `None` if the input contains EOS, or its padding is not at most seven one bits (section 5.2).
@@ -54,9 +54,9 @@ pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
         }
 
         // Try each length, shortest first, until the leading bits of the buffer are one of that length's codes.
-        let found = RANKS.iter().take_while(|rank| rank.bits <= buffered_bits).find_map(|rank| {
-            let code = (buffer >> (64 - rank.bits)) as u32;
-            Some((rank.bits, *rank.symbols.get((code - rank.first_code) as usize)?))
+        let found = CODE_GROUPS.iter().take_while(|group| group.bits <= buffered_bits).find_map(|group| {
+            let code = (buffer >> (64 - group.bits)) as u32;
+            Some((group.bits, *group.symbols.get((code - group.first_code) as usize)?))
         });
         let Some((bits, symbol)) = found else {
             // No whole code is left, so the remaining bits must be padding.

@@ -59,7 +59,8 @@ pub(super) fn hot(report: &ClusterReport) -> Vec<Finding> {
     let hot = changes.keys(3).into_iter().filter(|(_, count)| rate(*count) >= HOT_CHANGES_PER_S);
     hot.map(|(key, count)| {
         let mut remedy = "write it less often, or spread it over keys".to_owned();
-        // No quoting makes an argument of such a key.
+        // Suggest a command only if the key can be its argument. However it is quoted, a leading dash would be read as
+        // a flag, and an argument cannot contain a zero byte.
         if !key.starts_with(b"-") && !key.contains(&0) {
             remedy += &format!("; `conclavectl watch {}` shows what is written", shell_word(&key));
         }

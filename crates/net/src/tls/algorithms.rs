@@ -1,4 +1,10 @@
-//! The signature algorithms that Go verifies: ring's, plus P-521, ECDSA with SHA-512, and RSA keys of 1024 to 2047 bits.
+//! The signature algorithms accepted in certificates and TLS handshakes.
+//!
+//! Certificates that work with etcd must work here, but Go verifies more algorithms than the `ring` crate does. So
+//! [`SUPPORTED`], which is given to rustls, lists ring's algorithms (`stock`) and adds two implementations:
+//!
+//! - [`Ecdsa`], for the curve P-521, and for SHA-512 with any curve.
+//! - [`Rsa`], for keys of 1024 to 2047 bits.
 
 use ring::digest::{self, SHA256, SHA384, SHA512, digest};
 use rustls::{
@@ -13,6 +19,9 @@ use super::{der, ecdsa::Curve};
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 type Hash = &'static digest::Algorithm;
+
+/// The last byte of every PSS encoding.
+const PSS_TRAILER: u8 = 0xbc;
 
 static P256_SHA512: Algorithm = &Ecdsa { curve: Curve::P256, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
 static P384_SHA512: Algorithm = &Ecdsa { curve: Curve::P384, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
@@ -140,7 +149,8 @@ impl SignatureVerificationAlgorithm for Rsa {
     }
 }
 
-/// RFC 8017, section 9.2.
+/// Returns the `length` bytes, as a number, that a valid PKCS #1 v1.5 signature of `hash` decodes to (RFC 8017, section
+/// 9.2): `00 01`, `ff` as padding, `00`, and then the hash with its algorithm in DER.
 fn pkcs1_encoding(hash_arc: u8, hash: &[u8], length: usize) -> BigUint {
     // The object identifier 2.16.840.1.101.3.4.2.`hash_arc`, followed by NULL parameters.
     let algorithm = der::encode(der::SEQUENCE, &[6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, hash_arc, 5, 0]);
@@ -148,7 +158,8 @@ fn pkcs1_encoding(hash_arc: u8, hash: &[u8], length: usize) -> BigUint {
     BigUint::from_bytes_be(&[vec![0, 1], vec![0xff; length - info.len() - 3], vec![0], info].concat())
 }
 
-/// RFC 8017, section 9.1.2, with a salt as long as the hash.
+/// Returns whether `encoded` is a PSS encoding of `hash` in `bits` bits, with a salt as long as the hash (RFC 8017,
+/// section 9.1.2).
 fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> bool {
     let algorithm = hash.algorithm();
     let length = bits.div_ceil(8);
@@ -169,10 +180,13 @@ fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> boo
         let mask = digest(algorithm, &[&*seed, &counter.to_be_bytes()].concat());
         chunk.iter_mut().zip(mask.as_ref()).for_each(|(byte, mask)| *byte ^= mask);
     }
+    // Clear the leading bits that are not part of the encoding.
     block[0] &= 0xff >> (8 * length - bits);
 
+    // The unmasked block is zeros, a 1 and the salt. The seed must be the digest of eight zeros, the hash and the salt.
     let (padding, salt) = block.split_at(block.len() - hash_length);
-    trailer == Some(0xbc)
-        && matches!(padding, [zeros @ .., 1] if zeros.iter().all(|byte| *byte == 0))
+    let is_padding_valid = matches!(padding, [zeros @ .., 1] if zeros.iter().all(|byte| *byte == 0));
+    trailer == Some(PSS_TRAILER)
+        && is_padding_valid
         && digest(algorithm, &[&[0; 8], hash.as_ref(), salt].concat()).as_ref() == seed
 }

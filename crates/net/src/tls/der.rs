@@ -1,10 +1,16 @@
-//! The little DER and PEM that loading keys and rewriting certificates need.
+//! A minimal reader and writer of DER and PEM, for loading keys and rewriting certificates.
+//!
+//! A DER value is a tag byte, a length and the content. A length below 128 takes one byte. A longer one is written as
+//! `0x80 + n`, followed by `n` big-endian bytes. The content of a `SEQUENCE` is further values, so a parser calls
+//! `take` once for each field. The readers return `None` for malformed input.
 
 pub(crate) const INTEGER: u8 = 0x02;
+/// ASN.1's `BIT STRING`.
 pub(crate) const BITS: u8 = 0x03;
+/// ASN.1's `OCTET STRING`.
 pub(crate) const BYTES: u8 = 0x04;
 pub(crate) const SEQUENCE: u8 = 0x30;
-/// Context-specific tags.
+/// The context-specific tags `[0]` and `[1]`, which mark optional fields.
 pub(crate) const FIELD_0: u8 = 0xa0;
 pub(crate) const FIELD_1: u8 = 0xa1;
 
@@ -17,7 +23,8 @@ pub fn pem(file: &str, label: &str) -> Option<(String, Vec<u8>)> {
     Some((block.tag().to_owned(), block.into_contents()))
 }
 
-/// Takes the next value off `rest`, if it is of this type.
+/// Returns the content of the next value and advances `rest` past it. If the value has another tag, returns `None` and
+/// leaves `rest` unchanged, so a caller can skip an optional field by ignoring the result.
 pub(crate) fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&found, after) = rest.split_first()?;
     let (&first, after) = after.split_first()?;
@@ -79,7 +86,7 @@ pub(super) fn integer_pair(der: &[u8]) -> Option<[&[u8]; 2]> {
 pub fn subject_key(der: &[u8]) -> Option<Vec<u8>> {
     let mut rest = der;
     let mut info = take(&mut rest, SEQUENCE)?;
-    take(&mut info, SEQUENCE)?;
+    let _algorithm = take(&mut info, SEQUENCE)?;
     // The first byte counts unused bits and must be 0.
     take(&mut info, BITS)?.strip_prefix(&[0]).map(<[u8]>::to_vec)
 }
@@ -90,7 +97,7 @@ pub fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
     let mut certificate = take(&mut rest, SEQUENCE)?;
     let mut body = take(&mut certificate, SEQUENCE)?;
     let _version = take(&mut body, FIELD_0);
-    take(&mut body, INTEGER)?;
+    let _serial_number = take(&mut body, INTEGER)?;
     for _algorithm_issuer_validity_subject in 0..4 {
         take(&mut body, SEQUENCE)?;
     }
@@ -101,7 +108,7 @@ pub fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
 pub fn ec_pair(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let mut rest = der;
     let mut key = take(&mut rest, SEQUENCE)?;
-    take(&mut key, INTEGER)?;
+    let _version = take(&mut key, INTEGER)?;
     if take(&mut key, SEQUENCE).is_some() {
         // Only PKCS #8 has an algorithm identifier here. The EC key follows it.
         return ec_pair(take(&mut key, BYTES)?);

@@ -16,13 +16,21 @@ pub fn certificates(input: &[u8]) {
         1 => pem_encode("CERTIFICATE", rest),
         _ => pem_encode("X509 CRL", rest),
     };
+
+    // The loaders need a path, so put the bytes in an in-memory file.
     let memory = memfd_create("certificates", MemfdFlags::CLOEXEC).expect("a file in memory");
     rustix::io::write(&memory, &file).expect("memory takes it");
     let file = File::new("--file", &PathBuf::from(format!("/proc/self/fd/{}", memory.as_raw_fd())));
+
     let chain = file.certificates().unwrap_or_else(|_| vec![CertificateDer::from(rest)]);
     let readable = chain.iter().all(|one| CertificateInfo::read(one).is_ok());
     assert_eq!(file.describe_cas().is_ok(), readable && file.certificates().is_ok());
-    let _ = (super::leaf::Leaf::new(rest), super::der::integer_pair(rest), file.ca_certificates(), file.common_name());
+
+    // These may fail, but must not panic.
+    let _ = super::leaf::Leaf::new(rest);
+    let _ = super::der::integer_pair(rest);
+    let _ = file.ca_certificates();
+    let _ = file.common_name();
     if let Ok(revoked) = Revoked::load(&file) {
         let _ = revoked.check(&chain);
     }

@@ -65,6 +65,7 @@ impl Certificates {
     }
 }
 
+/// Lists the certificates of one listener's configuration, each with the error of the last reload.
 pub(super) fn at<Config>(listener: &'static str, state: &State<BuiltConfig<Config>>) -> Vec<Loaded> {
     let error = state.error.clone().unwrap_or_default();
     let describe =

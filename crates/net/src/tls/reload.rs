@@ -1,4 +1,8 @@
-//! Values loaded from files and reloaded when the files change.
+//! Reloads TLS configuration when its files change, so that certificates can be rotated without a restart.
+//!
+//! Each handshake calls [`Live::current`]. That compares each file's metadata, its *stamp*, with the stamp from the
+//! last load, and loads the files again if any differs. If the load fails, as when a certificate was replaced but its
+//! key not yet, the previous value is kept together with the error.
 
 use std::{
     fs,
@@ -25,7 +29,8 @@ pub(super) struct Live<T> {
 
 /// The result of the latest load.
 pub(super) struct State<T> {
-    /// `None` forces a reload.
+    /// One entry for each file, which is `None` if the file was missing. The whole field is `None` if a file had
+    /// changed too recently to rely on its stamp, which forces a reload.
     stamps: Option<Vec<Option<Stamp>>>,
     /// The last successfully loaded value.
     pub(super) value: Arc<T>,

@@ -1,9 +1,13 @@
-//! Builds a data directory from a snapshot, or rebootstraps one as a new cluster.
+//! The file operations of the two offline commands that make a data directory the start of a new cluster.
 //!
-//! A rebootstrap (`conclavectl recover --new-cluster`) keeps a member's store, and gives it a new log and a new
-//! identity, its *successor*. It runs from [`DataDir::begin_recovery`] to [`DataDir::succeed`].
+//! - A *restore* builds a directory from a snapshot. The caller starts with [`RestoreDir::begin`], fills the store and
+//!   the log, and ends with [`RestoreDir::finish`].
+//! - A *rebootstrap* (`conclavectl recover --new-cluster`) keeps a member's store, and gives the member a new log and a
+//!   new identity, its *successor*. The caller starts with [`DataDir::begin_recovery`], writes the new log in
+//!   [`DataDir::make_successor_log`], and switches to both with [`DataDir::succeed`].
 //!
-//! The `unfinished` marker exists from the first change to the last, so each step only needs to be repeatable.
+//! Both create a marker file, `unfinished`, before their first change, and remove it after their last. No member starts
+//! while the marker exists. After a crash the user runs the command again, so each step must be safe to repeat.
 
 use std::{
     fs::{self, DirBuilder},
@@ -106,7 +110,8 @@ impl RestoreDir {
     pub fn record_conversion_attempt(&self, attempt: u64) -> Result<(), DataDirError> {
         let dir = &self.dir;
         let mut peers = known::KnownPeers::open(RealIo::new(&dir.path)).map_err(|error| error.at(&dir.path))?;
-        // Members compare their cohorts in every handshake, and reject a peer whose entry differs.
+        // The cohort normally lists the data directories that created the cluster. Members compare it in every
+        // handshake, so storing the attempt there makes them reject a peer of another attempt.
         let cohort = [(known::CONVERSION_ATTEMPT, attempt)].into();
         peers.set_cohort(cohort).map_err(|error| dir.failed("write its `known-peers` file", error))
     }
@@ -231,7 +236,8 @@ impl DataDir {
     /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn succeed(self, identity: &Identity) -> Result<(), DataDirError> {
         let dir = &self.dir;
-        // If they are equal, an interrupted attempt has done everything but remove the marker.
+        // The incarnation is the random ID in an identity. If the directory already has the successor's, an interrupted
+        // attempt has done everything but remove the marker.
         if self.identity.incarnation != identity.incarnation {
             let failed = |error| dir.failed("replace its log", error);
             let log = self.log_dir();

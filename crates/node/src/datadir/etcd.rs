@@ -1,4 +1,9 @@
-//! Keeps etcd's and Conclave's files apart in one data directory, and keeps etcd from starting on outdated ones.
+//! Manages a data directory that holds the files of both etcd and Conclave.
+//!
+//! Started on an etcd member's directory, Conclave *converts* the data: it builds its own files next to etcd's `member`
+//! directory, and leaves that in place. etcd's files are outdated after Conclave's first write, so [`block`] creates a
+//! file that keeps etcd from starting. [`hand_back`] undoes a conversion: it deletes Conclave's files, and that file
+//! last.
 
 use std::{
     fs::{self, File},

@@ -2,6 +2,9 @@
 //!
 //! The format number covers the whole data directory and is read first, so that an older version stops before it
 //! misreads a newer layout.
+//!
+//! A directory starts in format 1, which older versions can open. It is *raised* to format 2 when the store first needs
+//! an optional column family. The store requests that through its [`FormatGuard`].
 
 use std::{
     io,
@@ -45,7 +48,7 @@ pub struct Identity {
     pub incarnation: u64,
     /// The version of Conclave that created the directory.
     pub created_by: String,
-    /// Log and state exist.
+    /// Whether the first start has created the log and the store. From then on, their absence means that data was lost.
     pub initialised: bool,
     /// Where the data came from; None: the cluster began empty.
     pub origin: Option<Origin>,
@@ -135,7 +138,7 @@ fn write_in_format(io: &impl LogIo, identity: &Identity, is_raised: bool) -> Res
     file.write(io, &Stored::of(identity)).map_err(failed)
 }
 
-/// Whether the stored format is above 1, which shows in a reader of format 1 rejecting the file.
+/// Returns whether the stored format is above 1. It reads the file as format 1, which fails with `Newer` in that case.
 fn is_raised(io: &impl LogIo) -> Result<bool, IdentityError> {
     match FORMAT_1_FILE.read::<Stored>(io) {
         Err(SealError::Failed(source)) => Err(IdentityError::Failed("read its identity file", source)),

@@ -6,6 +6,10 @@
 //! A member that returns with a different incarnation has lost its data directory, including its votes and
 //! acknowledgements. Each peer durably records the incarnation before accepting any of those, so every peer that could
 //! be misled detects the loss.
+//!
+//! The file also holds two facts that keep a cluster from being created twice (`peers::bootstrap`): the *cohort*, which
+//! lists the members that created the cluster with their incarnations, and whether this member saw an existing cluster
+//! before it first ran.
 
 use std::{collections::BTreeMap, io};
 
@@ -114,7 +118,10 @@ impl<Io: LogIo> KnownPeers<Io> {
         &self.content.cohort
     }
 
-    /// Durably records the cohort, which only ever grows. It overrides the directories that this member met before it had any data.
+    /// Durably records the cohort. Callers only ever add members to it.
+    ///
+    /// A peer may have been wiped after this member met it, but before the cluster was created. Nothing was lost
+    /// then, so the incarnation in the cohort overrides the recorded one.
     ///
     /// # Errors
     /// Fails if the file cannot be written, or if the cohort is too large for it.

@@ -1,6 +1,13 @@
-//! Estimates how long a command will take to apply, so that expensive ones can take turns (`raft::turns`).
+//! Estimates how long a command will take to apply.
 //!
-//! A request does not show how many keys its ranges or its lease hold, so the first few are counted in the store.
+//! All writes share one apply thread, so a client that sends many expensive commands could delay every other client.
+//! Expensive commands therefore wait in a queue in which clients take *turns* (`raft::turns`). `Handle` calls
+//! [`demand`] for each proposal, to tell that queue the client and the cost.
+//!
+//! A request does not show how many keys its ranges or its lease hold, so they are counted in the store. Counting gives
+//! up once it has used [`COUNTING_BUDGET_US`]. All times here are computed from the constants below, not measured.
+//!
+//! The apply stage calls [`weight`], a cruder estimate that reads nothing, to divide a batch's time among its entries.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -22,7 +29,9 @@ use conclave_wire::{
     etcdserverpb::{self as pb, request_op::Request},
 };
 
+/// Writing or deleting one key.
 const WRITE_US: u64 = 10;
+/// Finding one key, or the start of a range.
 const LOOKUP_US: u64 = 4;
 /// Reading the next key of a range.
 const STEP_US: u64 = 1;
@@ -39,6 +48,7 @@ const SCAN_WEIGHT: u32 = 256;
 pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Option<Demand> {
     let mut estimator =
         Estimator { published, counting_budget_us: Some(COUNTING_BUDGET_US), signature: DefaultHasher::new() };
+    // Only a ZooKeeper command has an `order`: its session, and its position among that session's writes.
     let (work_us, order) = match command {
         Kind::DeleteRange(delete) => (estimator.delete(delete), None),
         Kind::Txn(txn) | Kind::EssentialTxn(txn) => (estimator.txn(txn), None),
@@ -95,7 +105,7 @@ fn connection_id() -> u64 {
     hasher.finish()
 }
 
-/// Its methods return microseconds.
+/// Walks the operations of one command. Each method returns the estimated microseconds to apply its argument.
 struct Estimator<'a> {
     published: &'a Published,
     /// The time left for counting, or `None` once that has given up.

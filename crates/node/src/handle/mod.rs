@@ -1,4 +1,8 @@
-//! The only async interface to a member.
+//! [`Handle`], the only async interface to a member. The API's handlers call it to write, read and get status.
+//!
+//! A write is checked and encoded here, and then waits for its result in the *mailbox*: the table of pending requests
+//! that each tokio runtime has. A read uses the *published view*, the store as of the last applied batch. The modules
+//! `leases`, `level` and `zookeeper` add further methods.
 //!
 //! A proposal that exceeds the quota or the agreed feature level is rejected before it reaches the log.
 //! The *feature level* says which commands all members understand. A new cluster starts at level 1. An upgrade is
@@ -24,6 +28,7 @@
 pub(crate) mod cost;
 pub mod encode;
 pub mod leases;
+mod level;
 pub mod mailbox;
 pub(crate) mod timeout_error;
 mod unconfirmed;
@@ -74,10 +79,8 @@ use crate::{
 /// Shorter than `etcdctl`'s five-second timeout.
 const DEFRAGMENT_WAIT: Duration = Duration::from_secs(2);
 
-/// How long requests wait for a new cluster to agree on its feature level.
-const FIRST_LEVEL_WAIT_MS: u64 = 1_500;
-
-/// Lets the driver discard a proposal that found no leader, which is a definite failure, before its handler times out.
+/// Added to a proposal's deadline. The Raft stage discards a proposal that has found no leader in time, and reports
+/// that it had no effect. The extra time lets that definite error arrive before a timeout, whose outcome is unknown.
 const DISCARD_GRACE_MS: u64 = 5 * TICK_MS;
 
 /// A generous bound on the bytes that the request ID, term and clock add to a command.
@@ -136,26 +139,6 @@ impl Handle {
             level_deadline_ms: Arc::default(),
         };
         Some((handle, dispatcher))
-    }
-
-    /// Returns whether the cluster has agreed on `level`. Reads the store only until it has.
-    fn is_at_level(&self, level: u32) -> bool {
-        if self.known_level.load(Relaxed) >= level {
-            return true;
-        }
-        let agreed = self.agreed_versions().level;
-        self.known_level.fetch_max(agreed, Relaxed);
-        agreed >= level
-    }
-
-    /// Returns whether the cluster is at this version's level. Reads the store at most once a second.
-    fn is_finalized(&self) -> bool {
-        if self.known_level.load(Relaxed) >= state::LEVEL {
-            return true;
-        }
-        let now_s = self.shared.coarse_ms() / 1_000;
-        let last_checked_s = self.finalization_checked_s.swap(now_s, Relaxed);
-        last_checked_s != now_s && self.is_at_level(state::LEVEL)
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -218,28 +201,6 @@ impl Handle {
 
         self.check_quota(cost).await?;
         self.propose_unchecked(call_ended, caller, command, idempotency).await
-    }
-
-    /// A new cluster serves requests a moment before it has agreed on its feature level, and then on its version. Requests that
-    /// depend on the level wait for that. If a member is absent they stop waiting, and are proposed at level 1.
-    async fn wait_for_first_level(&self) {
-        let shared = &self.shared;
-        // The simulator has no timers for tasks.
-        if shared.host.simulator.is_some() {
-            return;
-        }
-        let until_ms = *self.level_deadline_ms.get_or_init(|| shared.now_ms() + FIRST_LEVEL_WAIT_MS);
-        while shared.now_ms() < until_ms && self.agreed_versions() == version::AgreedVersions::FIRST {
-            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
-        }
-    }
-
-    /// Returns whether the cluster has agreed on a feature level. Waits briefly in a new cluster.
-    pub async fn has_level(&self, level: u32) -> bool {
-        if !self.is_at_level(level) {
-            self.wait_for_first_level().await;
-        }
-        self.is_at_level(level)
     }
 
     /// Completes when an entry has been applied since the last call. Only one task of a member may use this.
@@ -352,16 +313,20 @@ impl Handle {
         })
     }
 
-    /// Looks up a token by the hash of its first half and the index in its second. Returns `None` if this member does
-    /// not know it.
+    /// Looks up an authentication token. `hash` is the hash of the token's first half, and `index` is the log index in
+    /// its second half. Returns `None` if this member does not know the token.
     #[must_use]
     #[inline]
     pub fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         self.shared.use_token(hash, index)
     }
 
-    /// Whether this member was cut off during a request of this age. Its client may then have given up unnoticed and written
-    /// through another member, so the request must not propose again. As in Raft's queues, a short delay does not count.
+    /// Returns whether this member was cut off from the cluster at some time during a request that began `age` ago. If
+    /// so, the request must not propose anything.
+    ///
+    /// For example, a request to write `a` waits here during a partition. Its client gives up, unnoticed by this
+    /// member, and writes `b` through another member. Proposing `a` after the partition would overwrite the newer
+    /// value. A short loss of contact does not count.
     #[must_use]
     pub fn may_be_overtaken(&self, age: Duration) -> bool {
         let started_ms = self.shared.now_ms().saturating_sub(age.as_millis() as u64);
@@ -515,29 +480,6 @@ impl Handle {
         self.shared.draining()
     }
 
-    /// Rejects clients, transfers leadership and flushes the state. Waits a limited time for the transfer. With `undo`,
-    /// resumes serving clients instead.
-    pub async fn drain(&self, undo: bool) {
-        self.shared.set_draining(!undo);
-        if undo {
-            return;
-        }
-        if self.shared.leading() && !self.shared.is_sole() {
-            self.events.push(Event::StepDown);
-            let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
-            while (self.shared.leading() || !self.shared.has_leader()) && self.shared.now_ms() < until_ms {
-                tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
-            }
-        }
-
-        let engine = self.engine.clone();
-        // A flush blocks on the disk and must not stall this runtime.
-        let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
-        if let Err(error) = flushed {
-            tracing::error!(target: "conclave", %error, "flush failed while draining");
-        }
-    }
-
     /// Bytes of the store.
     #[must_use]
     #[inline]
@@ -577,11 +519,33 @@ impl Handle {
         self.propose_unchecked(pending(), None, proposer::raise(alarm), Bytes::new()).await.map(drop)
     }
 
-    /// Returns the cluster's agreed version and feature level, as of this member's applied index.
     #[must_use]
     #[inline]
-    pub fn agreed_versions(&self) -> version::AgreedVersions {
-        version::cluster(&self.read_view().view)
+    pub fn watch_inbox(&self) -> &Inbox {
+        &self.shared.inbox
+    }
+
+    /// Rejects clients, transfers leadership and flushes the state. Waits a limited time for the transfer. With `undo`,
+    /// resumes serving clients instead.
+    pub async fn drain(&self, undo: bool) {
+        self.shared.set_draining(!undo);
+        if undo {
+            return;
+        }
+        if self.shared.leading() && !self.shared.is_sole() {
+            self.events.push(Event::StepDown);
+            let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
+            while (self.shared.leading() || !self.shared.has_leader()) && self.shared.now_ms() < until_ms {
+                tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+            }
+        }
+
+        let engine = self.engine.clone();
+        // A flush blocks on the disk and must not stall this runtime.
+        let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
+        if let Err(error) = flushed {
+            tracing::error!(target: "conclave", %error, "flush failed while draining");
+        }
     }
 
     /// Starts a full background compaction and waits for at most [`DEFRAGMENT_WAIT`]. A small store finishes by then,
@@ -600,12 +564,6 @@ impl Handle {
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
         Ok(())
-    }
-
-    #[must_use]
-    #[inline]
-    pub fn watch_inbox(&self) -> &Inbox {
-        &self.shared.inbox
     }
 
     /// Transfers leadership to `to` and waits until it leads. Rejects a member that cannot take over immediately, since
@@ -643,6 +601,7 @@ impl Handle {
                 Err(error) => return Err(error),
             }
         }
+
         // Raft aborts after one election timeout. Allow another to learn of the new leader.
         let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
         while self.status().leader != Some(to) {

@@ -1,5 +1,12 @@
-//! Alarms that need no administrator. The leader keeps [`Alarm::DISKS_FULL`] up to date, and clears the alarms of
-//! members that were removed or have no vote.
+//! Raises and clears the alarms that need no administrator.
+//!
+//! An alarm stops writes on all members, so it must not outlast its cause. The Raft stage calls `update_alarms`
+//! periodically, and on the leader that does two things:
+//!
+//! - It raises [`Alarm::DISKS_FULL`], a NOSPACE alarm, while the voters with free disk space are no quorum, and clears
+//!   the alarm once they are.
+//! - It clears an alarm that names a removed member or a member without a vote, because the voters do not depend on
+//!   those.
 
 use conclave_replica::{housekeeping::proposer, raft::driver::Input};
 use conclave_state::{

@@ -1,10 +1,16 @@
-//! Continuously compares the results of apply between members.
+//! Detects a member whose state has diverged, by continuously comparing the results of apply between members.
 //!
-//! Applying an entry yields a digest of the data written and replaced (`state::Applied::digest`). Each member keeps
-//! running sums ([`Digests`]) and requests its peers' sums for the range not yet compared ([`DigestComparison`]). Range sums
-//! need no common origin, so nothing is persisted, and a member can take part right after a restart or snapshot.
+//! Applying an entry yields a *digest*, a checksum of the data written and replaced. Each member keeps running sums of
+//! its recent digests ([`Digests`]). The Raft stage compares them in *rounds* ([`DigestComparison`]):
 //!
-//! A member checks only itself, and has diverged only if a majority of voters agree on a different sum. A majority
+//! 1. The member picks the entries that it has not compared yet, say 101 to 150, and asks every other voter for the sum
+//!    of their digests.
+//! 2. Each voter answers with its running sum at 150 minus its running sum at 100. The difference does not depend on
+//!    where the voter began to count, so nothing is persisted, and a member can take part right after a restart.
+//! 3. The round ends when a majority agrees on a sum, all voters have answered, or it times out. `integrity` acts on
+//!    the result.
+//!
+//! A member judges only itself, and has diverged only if a majority of voters agree on a different sum. A majority
 //! therefore never discards its state. Data that no entry touches is left to `scrub` and `--corrupt-check-time`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,7 +31,7 @@ const HEALTHY_WINDOW_MS: u64 = 4 * REQUEST_INTERVAL_MS;
 #[derive(Debug)]
 pub(crate) struct Digests {
     last: LogIndex,
-    /// The last one is as of `last`. Never empty.
+    /// One running sum for each consecutive index, ending with the sum at `last`. Never empty.
     sums: VecDeque<u64>,
 }
 
@@ -88,6 +94,7 @@ pub(crate) enum RoundResult {
     Outvoted,
 }
 
+/// The comparison of the entries above `after`, up to and including `last`.
 #[derive(Debug)]
 struct Round {
     after: LogIndex,

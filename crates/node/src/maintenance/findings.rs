@@ -1,4 +1,8 @@
-//! What apply and the scrubber have learned about this member's data. `integrity` acts on it.
+//! The evidence about the health of this member's data.
+//!
+//! The apply stage records a *digest*, a checksum of the changes, for each entry. The scrub thread, which periodically
+//! reads all files, records any corruption. The Raft stage reads both (`integrity`): it compares the digests with those
+//! of its peers, and decides whether the member needs repair.
 
 use std::sync::{Mutex, MutexGuard, atomic::AtomicBool};
 

@@ -26,10 +26,12 @@ pub struct AuditCounters {
 }
 
 impl AuditCounters {
+    /// Counts a line that was written.
     pub fn written(&self) {
         self.written.fetch_add(1, Relaxed);
     }
 
+    /// Counts a line that was dropped.
     pub fn missing(&self, reason: DropReason) {
         self.missing[reason as usize].fetch_add(1, Relaxed);
     }
@@ -39,7 +41,7 @@ impl AuditCounters {
         self.written.load(Relaxed)
     }
 
-    /// In the order of [`DropReason::ALL`].
+    /// Returns the number of dropped lines for each reason, in the order of [`DropReason::ALL`].
     #[must_use]
     pub fn read_missing(&self) -> [u64; DropReason::ALL.len()] {
         self.missing.each_ref().map(|count| count.load(Relaxed))

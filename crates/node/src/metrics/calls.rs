@@ -1,6 +1,9 @@
-//! Calls started and handled, by method and code.
+//! Counts gRPC calls, their status codes and their durations.
 //!
-//! In `Durations<FIRST_US, BUCKETS>`, the first bucket ends at `FIRST_US` microseconds, and each further bound doubles.
+//! Each tokio runtime has its own [`Calls`], which only its thread may update. A scrape adds up those of all runtimes.
+//!
+//! `Durations<FIRST_US, BUCKETS>` is a histogram whose first bucket ends at `FIRST_US` microseconds. Each further bound
+//! doubles.
 
 use std::time::Duration;
 
@@ -29,7 +32,7 @@ pub const API_VERSIONS: [&str; 11] = ["unknown", "3.0", "3.1", "3.2", "3.3", "3.
 pub struct MethodCounts {
     pub messages_received: Counter,
     pub messages_sent: Counter,
-    /// Failed and successful calls.
+    /// Durations of failed calls at index 0, and of successful calls at index 1.
     pub durations: [Durations<1_000, 14>; 2],
 }
 
@@ -41,13 +44,17 @@ pub struct Calls {
     pub by_api_version: [[Counter; API_VERSIONS.len()]; 2],
     /// Range calls and read-only transactions that succeeded.
     pub reads: Counter,
+    /// Successful lease renewals.
     pub renewals: Counter,
-    /// Failed and successful calls.
+    /// Durations of failed Range calls at index 0, and of successful ones at index 1.
     pub ranges: [Durations<100, 20>; 2],
+    /// Durations of successful Hash calls. The next two fields are for HashKV and Snapshot.
     pub hashes: Durations<10_000, 15>,
     pub kv_hashes: Durations<10_000, 15>,
     pub snapshots: Durations<10_000, 17>,
+    /// How long clients waited for a lock.
     pub lock_waits: Durations<1_000, 24>,
+    /// How long clients held a lock.
     pub lock_holds: Durations<1_000, 24>,
     started: Vec<Counter>,
     handled: Vec<[Counter; CODES]>,
@@ -92,25 +99,25 @@ impl Calls {
         Some((std::array::from_fn(|bucket| times.buckets[bucket].get()), times.sum_us.get()))
     }
 
-    /// Only the thread of the runtime that owns these counts may call it.
+    /// Counts the start of a call.
     #[inline]
     pub fn started(&self, method: usize) {
         self.started[method].add(1);
     }
 
-    /// Only the thread of the runtime that owns these counts may call it.
+    /// Counts the end of a call, by its status code.
     #[inline]
     pub fn handled(&self, method: usize, code: Code) {
         self.handled[method][code as usize].add(1);
     }
 
-    /// Only the thread of the runtime that owns these counts may call it.
+    /// Counts message bytes from a client.
     #[inline]
     pub fn received(&self, bytes: usize) {
         self.received_bytes.add(bytes as u64);
     }
 
-    /// Only the thread of the runtime that owns these counts may call it.
+    /// Counts message bytes to a client.
     #[inline]
     pub fn sent(&self, bytes: usize) {
         self.sent_bytes.add(bytes as u64);

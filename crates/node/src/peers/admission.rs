@@ -1,12 +1,26 @@
 //! Peer admission. A peer is validated and recorded on disk before its messages are accepted.
 //!
-//! The dialing member sends [`Gate::hello`]. Its peer answers with [`Gate::validate_hello`], and the dialer checks that
-//! answer with [`Gate::validate_reply`]. Both ends decide in [`Gate::admit`].
+//! The danger is a member whose disk was wiped. It has forgotten its votes and its log, so it could vote twice in one
+//! term, or create the cluster a second time together with other empty members.
 //!
-//! - An *incarnation* is the random ID of a data directory. A member that returns with another one has lost its data.
-//! - A *cohort* lists the incarnations that created the cluster (`bootstrap`). Cohorts that disagree about a member
-//!   *conflict*: the cluster was created twice.
-//! - A member is *undecided* while it may still create a cluster, and *late* if its cohort does not list it.
+//! The server's `peer` module uses one [`Gate`] for all its connections:
+//!
+//! 1. The dialing member sends [`Gate::hello`].
+//! 2. Its peer checks the hello and builds a reply with [`Gate::validate_hello`].
+//! 3. The dialer checks the reply with [`Gate::validate_reply`]. Both checks decide in [`Gate::admit`].
+//! 4. At its first start, an initial member runs Raft only once [`Gate::try_start`] finds that enough peers accept it.
+//!
+//! # Terms
+//!
+//! - An *incarnation* is the random ID of a data directory. A member that returns with a new incarnation has lost its
+//!   data, and is *emptied*.
+//! - A *cohort* lists the members that created the cluster, with their incarnations (`bootstrap`). Each member stores
+//!   the cohort and sends it in every handshake.
+//! - A member is *undecided* while it has no cohort and has seen no sign of a cluster, so that it may still create one.
+//! - A member is *late* if its cohort does not list it: the cluster was created without it.
+//! - Two cohorts *conflict* if they list different incarnations for one member. For example, A and B create a cluster
+//!   while C is down. B is wiped, and creates the cluster again with C while A is down. When A and C meet, their
+//!   cohorts disagree about B, and they reject each other with [`Rejection::History`].
 //!
 //! Each `mutants::is` marks a defect that is planted to check the tests. It is always false in a release.
 
@@ -55,7 +69,7 @@ struct GateState<Io: LogIo> {
     /// respond to a leader that was added in the meantime.
     advertised: BTreeMap<MemberId, Vec<String>>,
     known: KnownPeers<Io>,
-    /// The directories that accepted a hello of this process.
+    /// The peers that accepted a hello of this process, with their incarnations.
     accepted: BTreeMap<MemberId, u64>,
     /// The first refused handshake with a peer that has data.
     objection: Option<Objection>,
@@ -64,8 +78,11 @@ struct GateState<Io: LogIo> {
 }
 
 impl<Io: LogIo> GateState<Io> {
-    /// Classifies a peer. A removed member keeps voting until it is notified, so only a voter may notify it: the other
-    /// voters may not know of the removal yet, and learn of it only from voters.
+    /// Classifies a peer as a current, removed or unknown member. With `may_be_new`, an unlisted peer counts as
+    /// current.
+    ///
+    /// A learner never tells a peer that it was removed. The peer would exit, but the remaining voters may not know of
+    /// the removal yet, and may need the peer's vote to elect a leader. A learner cannot pass the removal on to them.
     fn belongs(&self, local_id: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
         let MemberList { members, learners, removed } = &self.member_list;
         if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
@@ -228,8 +245,9 @@ impl<Io: LogIo> Gate<Io> {
         let mut state = self.lock();
         let PeerIdentity { member, incarnation, .. } = *other;
         let conflicts = theirs.conflicts(&self.identity, self.role, &state.known);
-        // A member of an abandoned conversion from etcd knows outdated incarnations, and must not make their owners
-        // exit.
+        // A cluster that was converted from etcd stores the ID of that attempt as its cohort. This peer belongs to
+        // another attempt. Reject it before comparing incarnations: a member left over from an abandoned attempt would
+        // otherwise tell a healthy peer that it was emptied, and the peer would exit.
         if conflicts && other.cluster == self.identity.cluster && theirs.cohort.contains_key(&CONVERSION_ATTEMPT) {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known: None });
         }
@@ -315,8 +333,11 @@ impl<Io: LogIo> Gate<Io> {
         Bootstrap::of(self.role, &self.lock().known)
     }
 
-    /// Returns false if the connection must repeat its handshake: this member has since chosen a cohort without the peer,
-    /// which may have chosen another, or has added itself to its cohort.
+    /// Returns whether a connection's handshake is still valid. It must be repeated in two cases:
+    ///
+    /// - The peer was undecided at the handshake, and this member has since stored a cohort without the peer. The peer
+    ///   may have chosen a conflicting cohort meanwhile, which only a new handshake would show.
+    /// - This member was late at the handshake, and has since added itself to its cohort. The peer must learn of that.
     #[must_use]
     pub fn is_current(&self, peer: Admitted) -> bool {
         let allows = |cohort: &Cohort| cohort.is_empty() || cohort.get(&peer.member) == Some(&peer.incarnation);
@@ -444,6 +465,7 @@ impl<Io: LogIo> Gate<Io> {
                 Err(HandshakeFailure::Rejected(Rejection::Incarnation))
             }
             Some(rejection) => Err(HandshakeFailure::RejectedByPeer(rejection)),
+            // This member dialed the peer, so the peer cannot be new to it.
             None => match self.admit(&peer, &theirs, false) {
                 Ok(admitted) => {
                     self.lock().accepted.insert(target, peer.incarnation);

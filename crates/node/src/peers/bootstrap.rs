@@ -6,6 +6,13 @@
 //!
 //! An *incarnation* is the random ID of a data directory. An initial member is *late* if the cohort does not list it. A
 //! *witness* of a directory is a member that has recorded its incarnation, and so would reject any other.
+//!
+//! For example, take the initial members A, B and C. If only A and B start, they wait for [`GRACE_PERIOD`] and become
+//! the cohort. C starts an hour later, adopts their cohort in its first handshake, and is late. It runs Raft once both
+//! A and B have accepted it. If B is down, A needs C for a quorum, so after [`LATE_GRACE_PERIOD`] C adds itself to the
+//! cohort and starts with A as its only witness.
+//!
+//! `admission::Gate` runs the handshakes, and calls [`try_start`] with their results.
 
 use std::{collections::BTreeSet, io, time::Duration};
 

@@ -1,4 +1,8 @@
-//! The peer handshake. Both ends validate each other with the same pure function.
+//! The messages of the peer handshake, and the check of a peer's identity.
+//!
+//! The dialing member sends a [`hello`], and its peer sends a [`reply`]. Each end then checks the other with
+//! [`validate`]. These functions keep no state: `admission::Gate` calls them with the membership and the records on
+//! disk.
 
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::{

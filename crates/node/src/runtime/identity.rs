@@ -15,7 +15,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The clients of this process, whose responses may hold `max_bytes` of key-values.
+    /// Tells the state machine that only the entries proposed by this process have a client that waits for the
+    /// response. `max_bytes` limits the key-values in the responses to one batch.
     pub(crate) fn recipients(self, max_bytes: usize) -> Recipients {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         let now_ms = || u64::try_from(START.elapsed().as_millis()).unwrap_or(u64::MAX);

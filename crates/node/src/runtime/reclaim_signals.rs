@@ -1,4 +1,9 @@
-//! Lets apply and the API wake the reclaim stage, and wait for its full compactions.
+//! Lets the apply stage and the API send work to the reclaim thread, which frees disk space in the background.
+//!
+//! - Apply reports each *compaction* in etcd's sense, so that the thread can drop the history below that revision.
+//! - The API requests a *full compaction*, in which the storage engine rewrites all its files, as for `Defragment`.
+//!   Requests are numbered from 1. One rewrite satisfies all requests made before it began, and a requester polls
+//!   [`ReclaimSignals::is_done`] with its number.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -69,7 +74,8 @@ impl ReclaimSignals {
         self.changed.notify_one();
     }
 
-    /// Waits for a stop, the timeout, or a compaction or request other than the given ones, which the caller has seen.
+    /// Blocks the reclaim thread until there is new work, a stop or the timeout. `compacted` and `requested` are the
+    /// values that the thread saw last, so any other value means new work.
     pub(crate) fn wait(
         &self,
         timeout: std::time::Duration,

@@ -1,4 +1,14 @@
-//! State and channels shared between the node's threads and handles.
+//! [`Shared`], the state through which a member's threads and request handlers communicate.
+//!
+//! A member runs as *stages*, such as Raft, log and apply, each on its own thread. They and every `Handle` hold the
+//! same `Arc<Shared>`, which has two main jobs:
+//!
+//! - It publishes status. One stage writes a value, such as the leader or the applied index, and the others read it.
+//!   The fields are grouped by writer or purpose.
+//! - It routes results to waiting requests. Each tokio runtime has a *mailbox*, its table of pending requests, and a
+//!   [`RequestToken`] names the mailbox and the slot of a request ([`Shared::deliver`]).
+//!
+//! Times ending in `_ms` count from the start of this member.
 
 use std::{
     path::PathBuf,
@@ -110,17 +120,20 @@ pub(crate) struct Shared {
     elected_ms: AtomicU64,
     lost_ms: AtomicU64,
     connected_since_ms: AtomicU64,
-    /// See `Handle::may_be_overtaken`. Stored before the reads that such calls wait for are confirmed.
+    /// A call that began before this time has waited through a partition, and must not propose: its client may have
+    /// written through another member since. Stored before reads are confirmed, so that a call sees it on waking.
     pub(crate) calls_overtaken_before_ms: AtomicU64,
     /// On the leader, a recent copy of each member's progress.
     progress: Mutex<Option<Survey>>,
 
     // Published by the apply stage.
+    /// The latest view of the store, for reads.
     pub(crate) published: Published,
     applied: AtomicU64,
     pub(crate) applied_more: Notify,
     pub(crate) member_list: Arc<MemberListPublisher>,
     read_replica: AtomicBool,
+    /// The lease timers, which run only on the leader.
     pub(crate) lessor: Lessor,
     pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
     pub(crate) compaction_hashes: Arc<CompactionHashes>,
@@ -140,6 +153,7 @@ pub(crate) struct Shared {
     last_backup_read: Mutex<Option<(LogIndex, u64)>>,
 
     // Whether clients are served.
+    /// The results of the checks for corruption and divergence.
     pub(crate) findings: Findings,
     pub(crate) readiness: ReadinessGate,
     stopping: AtomicBool,
@@ -420,8 +434,10 @@ impl Shared {
         Some(mailbox)
     }
 
-    /// Delivers results with one wake-up per runtime. Confirmed rounds of lease queries complete those queries, whose
-    /// responses go to the Raft thread. `by_runtime` is scratch space.
+    /// Delivers results to their mailboxes, with one wake-up per runtime. `by_runtime` is scratch space.
+    ///
+    /// Some tokens belong to no mailbox. A leader confirms its leadership before it answers lease queries, and uses a
+    /// linearizable read with a special token for that. Such a token releases the answers, which go to the Raft thread.
     pub(crate) fn deliver(
         &self,
         outcomes: impl IntoIterator<Item = (RequestToken, Outcome)>,

@@ -1,4 +1,13 @@
 //! Coordinates snapshots on the Raft thread. It handles only metadata; other threads read and write the data.
+//!
+//! The *driver*, the state machine that wraps Raft, returns [`Effects`] from each step. The Raft stage passes them
+//! here.
+//!
+//! - On the leader, the driver first asks for a snapshot for a follower. This module *opens* one, which holds a view of
+//!   the store, and reports it back. In a later step Raft emits its snapshot message, and the transfer starts.
+//! - A *recovering* member has lost data and does not run Raft, so its snapshot is opened and sent in one step.
+//! - On a follower, a received snapshot is *staged*: complete on disk, but not yet in use. The driver decides whether
+//!   the apply thread installs or discards it.
 
 use conclave_replica::raft::{
     catch_up::SnapshotDecision,

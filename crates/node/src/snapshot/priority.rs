@@ -19,6 +19,7 @@ pub(super) enum Priority {
 impl Priority {
     pub(super) fn of(member: MemberId, view: &View) -> Self {
         match members::get(view, member) {
+            // The mutant is a defect planted for tests, which gives all members the same priority.
             _ if mutants::is(Mutant::NonVotersKeepSnapshotSlots) => Self::Voter,
             Some(member) if member.votes() => Self::Voter,
             Some(member) if !member.read_replica => Self::Learner,

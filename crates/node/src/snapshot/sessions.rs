@@ -1,19 +1,31 @@
-//! Manages the snapshots open for followers.
+//! Tracks the snapshots that a leader sends to followers, and keeps the data that they need from being deleted.
 //!
-//! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
-//! [`STALL_MS`] without progress, or when this member loses leadership.
+//! # Life cycle
+//!
+//! 1. Raft requests a snapshot. [`OpenSnapshots::open`] takes the *published view*, the store as of the last applied
+//!    batch.
+//! 2. Raft emits its snapshot message. [`OpenSnapshots::send`] hands an [`Outgoing`] to a transfer thread.
+//! 3. The snapshot is closed when the follower has it, after [`STALL_MS`] without progress, or when this member loses
+//!    leadership.
+//!
+//! # Priorities
 //!
 //! Voters have the highest [`Priority`], then learners, then read replicas. A follower's snapshot is not opened while
-//! [`SLOTS`] transfers of its own or a higher priority are making progress. A transfer of a lower priority never blocks
-//! it. That transfer stays open, but pauses after each chunk to free the bandwidth.
+//! [`SLOTS`] transfers of its own or a higher priority are making progress. A transfer of a lower priority does not
+//! count. It stays open, but pauses after each chunk to free the bandwidth.
 //!
-//! An open snapshot pins its view's history, which the view alone does not protect. Within limits, it also pins the log
-//! after its index, or the follower would immediately need another snapshot. That log stays pinned until the follower
-//! catches up, since the writes made during transfer and install may exceed normal log retention.
+//! # Pins
 //!
-//! The view is loaded under the same lock that the reclaim thread takes to learn how much history it may drop. It drops
-//! only durably compacted history, which later views do not need. Earlier views stay registered here until their last
-//! reader finishes.
+//! The reclaim thread deletes compacted key history and old Raft log entries. A [`Pin`] makes it keep both:
+//!
+//! - The history that the snapshot contains. History is deleted in whole files, which holding a view does not prevent.
+//! - Within limits, the log after the snapshot's index, until the follower has caught up. Without those entries, the
+//!   follower would immediately need another snapshot.
+//!
+//! A view is loaded and pinned under the lock that the reclaim thread takes in [`OpenSnapshots::floor`]. Suppose that
+//! the thread is about to drop the history below revision 100. If the snapshot takes the lock first, the thread sees
+//! its pin. If the thread is first, the snapshot gets a view that is already compacted at 100, and needs no older
+//! history.
 
 use std::{
     collections::BTreeMap,

@@ -9,6 +9,10 @@
 //!    registered before they are returned. The ZooKeeper front end receives the view with its events.
 //! 5. The applied index advances, releasing the reads that waited for it.
 //! 6. Responses are sent, with one delivery and wake-up per runtime. Every acknowledged write is readable by then.
+//!
+//! A *view* is the store at one moment, for reading. The *hub* holds this member's watchers. The *lessor* runs the
+//! lease timers, and is *promoted* to do so when this member becomes leader. `peer` is the server's module for
+//! connections between members.
 
 use std::{
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
@@ -215,8 +219,11 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.lessor.promote(term, &self.state.read_view(), self.shared.now_ms());
     }
 
-    /// Whether the state has leases, but is too new to have a cluster version. After a conversion from etcd, the first commit
-    /// waits for a snapshot transfer, during which clients cannot renew them.
+    /// Returns whether the state has leases that predate the cluster. A cluster sets its version soon after its first
+    /// election, so leases without a cluster version are taken to be imported.
+    ///
+    /// Their timers must not start at the election. After a conversion from etcd, the leader can commit nothing until
+    /// it has sent its followers a snapshot. Clients cannot renew during that transfer, so their leases would expire.
     fn has_imported_leases(&self) -> bool {
         let view = &self.state.read_view().view;
         self.shared.stats.leases.load(Relaxed) > 0 && version::cluster(view).cluster.is_none()
@@ -424,7 +431,8 @@ fn is_housekeeping(committed: &Committed) -> bool {
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
 }
 
-/// Excludes revision 0, which means the current revision to HashKV.
+/// Returns whether the entry is a compaction whose hash may be kept for HashKV. A compaction at revision 0 is not:
+/// HashKV takes 0 to mean the current revision, so no client could ask for that hash.
 fn is_compaction(committed: &Committed) -> bool {
     let kind = committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
     matches!(kind, Some(Kind::Compact(compact)) if compact.revision > 0)

@@ -1,4 +1,8 @@
 //! Names the log entry that was being applied when the process died.
+//!
+//! A committed entry that crashes apply does so on every member and after every restart. To skip the entry, an operator
+//! needs its index and term. Start-up therefore installs [`observer`] in the state machine, which calls it with the
+//! entry that is being applied, or with `None` if there is none.
 
 use std::{cell::Cell, panic, sync::Once};
 

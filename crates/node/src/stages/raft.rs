@@ -7,6 +7,11 @@
 //! While it sleeps, the producer of a proposal, message or sync report runs the step inline (`queue`).
 //!
 //! An idle member *rests*: its thread sleeps through several ticks, and the next step gives them to Raft late (`rest`).
+//!
+//! The [`Driver`] is the state machine that wraps Raft. It takes [`Input`]s and returns [`Effects`], such as messages
+//! to send and entries to sync or apply. *Housekeeping* means the proposals that no client makes, such as automatic
+//! compactions. [`RaftStage`] has further methods in `write_turns`, `snapshot::coordinator`, `maintenance::integrity`
+//! and `maintenance::auto_alarms`.
 
 use std::{
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},

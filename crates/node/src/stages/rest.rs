@@ -2,6 +2,8 @@
 //!
 //! No tick is lost. The next step gives Raft the missed ticks before any event, so Raft sees the same sequence of inputs.
 //! A rest ends before a heartbeat, an election or a lease expiry is due, and with any event but a periodic message.
+//!
+//! The Raft stage shows every event to [`Rest::observe`], and asks [`Rest::until_ms`] how long it may sleep.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -41,7 +43,8 @@ impl Rest {
         now_ms >= self.last_work_ms + IDLE_AFTER_MS
     }
 
-    /// Returns the time until which no tick is urgent. `heartbeat_sent_ms` is `None` if this member sends no heartbeats.
+    /// Returns the time until which the thread may sleep, or `None` if it needs every tick. `heartbeat_sent_ms` is when
+    /// this member last sent heartbeats, if it leads.
     pub(super) fn until_ms(&self, now_ms: u64, shared: &Shared, heartbeat_sent_ms: Option<u64>) -> Option<u64> {
         if !self.is_idle(now_ms) || !shared.has_leader() {
             return None;
@@ -50,12 +53,14 @@ impl Rest {
         // A longer gap between steps would look like a suspended process.
         let longest_ms = now_ms + MAX_REST_MS.min(self.election_ms / 8);
         if !shared.leading() {
+            // If heartbeats stop, a follower is awake well before its election timeout.
             return Some(longest_ms.min(self.heartbeat_received_ms + self.election_ms / 2));
         }
         if shared.stats.leases.load(Relaxed) > MAX_LEASES {
             return None;
         }
 
+        // A leader wakes for the next lease that is due, and for its next heartbeat.
         let expiry_ms = shared.lessor.with(shared.term(), |expiry| expiry.next_due_ms()).ok()?;
         let heartbeat_ms = heartbeat_sent_ms.map(|sent_ms| sent_ms + self.heartbeat_ms);
         [Some(longest_ms), expiry_ms, heartbeat_ms].into_iter().flatten().min()

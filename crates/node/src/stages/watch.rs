@@ -1,6 +1,11 @@
-//! The watch thread. Steps the hub when input arrives, and periodically for progress notifications.
+//! The watch thread, which sends changes to watchers.
 //!
-//! Waking this thread takes longer than delivering a small revision, so apply delivers a lone write itself.
+//! The [`Hub`] holds all watchers of this member. Its input, the *inbox*, receives changes from the apply stage and
+//! requests from watch streams. This thread steps the hub when input arrives, and periodically for progress
+//! notifications.
+//!
+//! Waking this thread takes longer than delivering a small revision. So if a batch has only one entry, the apply stage
+//! first tries to deliver its changes itself ([`deliver_now`]).
 
 use std::{
     sync::{Arc, Mutex},

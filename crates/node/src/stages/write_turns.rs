@@ -1,4 +1,8 @@
-//! Connects the Raft stage to the queue in which expensive writes take turns (`raft::turns`).
+//! Connects the Raft stage to the queue in which expensive writes wait (`raft::turns`).
+//!
+//! A write that takes long to apply, such as a large range delete, delays every write behind it. So it is not proposed
+//! at once: clients take *turns* with such writes. The Raft stage calls `release_writes` in every step, and
+//! `expire_writes` periodically.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,7 +13,8 @@ use conclave_storage::fs::LogIo;
 use super::raft::RaftStage;
 use crate::{handle::mailbox::Outcome, runtime::stats::Stats};
 
-/// A write that has waited this long fails while its outcome is still certain. Requests time out two elections later.
+/// A write that has waited this long is rejected. It was never proposed, so its client learns that it had no effect.
+/// The request's own timeout comes two election timeouts later, and would leave the outcome unknown.
 const MAX_WAIT_MS: u64 = 5_000;
 
 impl<Io: LogIo> RaftStage<Io> {

@@ -1,4 +1,8 @@
-//! Passes the effects of applied ZooKeeper commands to the lessor and the front end.
+//! Passes on the effects of applied ZooKeeper commands.
+//!
+//! The apply stage collects the effects of a batch in a [`ZnodeFeed`], and then calls `publish`. That reports the
+//! written bytes to the storage quota, and session changes to the *lessor*, which runs the timers of leases and
+//! sessions. Last, it gives the new tree and its changes to the *subscriber*, the ZooKeeper front end.
 
 use std::sync::Arc;
 
@@ -17,7 +21,8 @@ pub(super) struct ZnodeFeed {
 }
 
 impl ZnodeFeed {
-    /// Ends a batch whose view is published. The subscriber gets every view, because an old one would pin deleted data.
+    /// Ends a batch, once reads can see it. The subscriber gets a new view of the store even if no znode has changed,
+    /// because its old view would keep deleted data on disk.
     pub(super) fn publish(&mut self, shared: &Shared) {
         let changes = std::mem::take(&mut self.changes);
         if changes.version_bytes > 0 {

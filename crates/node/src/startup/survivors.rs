@@ -1,4 +1,8 @@
 //! Checks that a cluster is dead before one of its members is made into a new cluster.
+//!
+//! `conclavectl recover --new-cluster` is meant for a cluster that has lost its quorum for good. If the old cluster
+//! could still run, two clusters would accept writes to the same data. The caller passes what status requests have
+//! shown about the other members to [`ensure_cluster_is_dead`], which tries the peer URLs of the rest.
 
 use std::{
     collections::BTreeMap,

@@ -12,7 +12,7 @@ pub(super) struct Floors {
     /// The full size of the ballast.
     pub(super) ballast: u64,
     /// Below this much free space, the ballast is deleted.
-    pub(super) last: u64,
+    pub(super) release_ballast_below: u64,
 }
 
 /// Maximum bytes written after writes start being rejected: in-flight proposals, a log segment (64 MiB), a flush of all
@@ -27,7 +27,12 @@ impl Floors {
     /// Scales the thresholds down on a small file system, to leave space for data.
     pub(super) fn of(total: u64) -> Self {
         let low = (total / 8).min(MAX_RESERVE_BYTES);
-        Self { low, resume_at: low + low / 4, ballast: (total / 10).min(MAX_RESERVE_BYTES), last: low / 8 }
+        Self {
+            low,
+            resume_at: low + low / 4,
+            ballast: (total / 10).min(MAX_RESERVE_BYTES),
+            release_ballast_below: low / 8,
+        }
     }
 
     /// Returns the size that the ballast should have, if it has `current_bytes` now.
@@ -59,15 +64,21 @@ mod tests {
     #[test]
     fn thresholds_scale_with_disk_size() {
         let large = Floors::of(100 << 30);
-        assert_eq!(large, Floors { low: 256 << 20, resume_at: 320 << 20, ballast: 256 << 20, last: 32 << 20 });
+        assert_eq!(
+            large,
+            Floors { low: 256 << 20, resume_at: 320 << 20, ballast: 256 << 20, release_ballast_below: 32 << 20 }
+        );
         let small = Floors::of(800 << 20);
-        assert_eq!(small, Floors { low: 100 << 20, resume_at: 125 << 20, ballast: 80 << 20, last: 100 << 17 });
+        assert_eq!(
+            small,
+            Floors { low: 100 << 20, resume_at: 125 << 20, ballast: 80 << 20, release_ballast_below: 100 << 17 }
+        );
         for floors in [large, small] {
             assert!(!floors.is_low(floors.low, false) && floors.is_low(floors.low - 1, false));
             assert!(!floors.is_low(floors.resume_at, true) && floors.is_low(floors.resume_at - 1, true));
-            assert!(floors.last < floors.low && floors.low < floors.resume_at);
+            assert!(floors.release_ballast_below < floors.low && floors.low < floors.resume_at);
         }
-        assert_eq!(Floors::of(0), Floors { low: 0, resume_at: 0, ballast: 0, last: 0 });
+        assert_eq!(Floors::of(0), Floors { low: 0, resume_at: 0, ballast: 0, release_ballast_below: 0 });
         assert!(!Floors::of(0).is_low(0, false), "a file system that has no size never fills");
     }
 }

@@ -106,7 +106,8 @@ impl SpaceMonitor {
     /// to keep that out of start-up. `None` disables the ballast.
     pub(crate) fn measured(dir: PathBuf, ballast: Option<Ballast>, status: Arc<SpaceStatus>) -> Self {
         let mut monitor = Self { dir, ballast, status, error_logged: false };
-        monitor.poll(false);
+        let may_create_ballast = false;
+        monitor.poll(may_create_ballast);
         monitor
     }
 
@@ -123,7 +124,7 @@ impl SpaceMonitor {
         let previous = self.status.read();
         if let Some(ballast) = &self.ballast {
             let bytes = floors.ballast_for(free, ballast.bytes());
-            let is_nearly_full = free < floors.last;
+            let is_nearly_full = free < floors.release_ballast_below;
             // `release` and `make` return whether they deleted or created the file.
             if is_nearly_full && ballast.release() {
                 tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
@@ -143,6 +144,7 @@ impl SpaceMonitor {
         }
     }
 
+    /// Returns the free and the total bytes, or `None` if they cannot be measured.
     fn measure(&mut self) -> Option<(u64, u64)> {
         match measure(&self.dir) {
             Ok(found) => Some(found),
@@ -166,7 +168,7 @@ fn measure(dir: &Path) -> std::io::Result<(u64, u64)> {
 /// Deletes the ballast if the disk is nearly full. Call before start-up opens anything, since it writes.
 pub(crate) fn free_space_for_start(dir: &Path) {
     if let Ok((free, total)) = measure(dir)
-        && free < Floors::of(total).last
+        && free < Floors::of(total).release_ballast_below
         && Ballast::of(dir).release()
     {
         tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file in order to start");
