@@ -16,6 +16,10 @@ import (
 var ErrNamespace = errors.New("conclave: the client's KV is wrapped in a namespace; set Options.Namespace to the same prefix")
 
 // keyspace relates a session's namespace to the keys that its client sees.
+//
+// Lock requests bypass client.KV, so the member reports a lock's full key, such as shop/jobs/7/1. If the application
+// has wrapped client.KV in the namespace shop/, its transactions must name that key jobs/7/1. The wrapper hides the
+// prefix. With a plain KV, or a wrapper that only traces calls, nothing is hidden.
 type keyspace struct {
 	client *clientv3.Client
 	prefix string
@@ -32,13 +36,14 @@ func newKeyspace(client *clientv3.Client, prefix string) *keyspace {
 		k.kv = namespace.NewKV(plain, prefix)
 	}
 	if reflect.TypeOf(client.KV) == reflect.TypeOf(plain) {
+		// The KV is not wrapped.
 		k.hidden.Store(new(string))
 	}
 	return k
 }
 
-// clientKey returns the key of a held lock as the client sees it. A wrapper may only trace
-// calls and has no way to report a prefix, so the first lock is looked up through it.
+// clientKey returns the key of a held lock as the client sees it. A wrapper cannot be asked for its prefix, so the
+// first lock's key is read through the wrapper in both forms: without the session's namespace, and in full.
 func (k *keyspace) clientKey(ctx context.Context, stored string) (string, error) {
 	if hidden := k.hidden.Load(); hidden != nil {
 		return strings.TrimPrefix(stored, *hidden), nil
@@ -55,6 +60,7 @@ func (k *keyspace) clientKey(ctx context.Context, stored string) (string, error)
 		}
 	}
 
+	// Neither form was found. Either the key is gone, or the wrapper adds a different prefix.
 	found, err := get(ctx, clientv3.NewKV(k.client), stored)
 	if err != nil {
 		return "", err

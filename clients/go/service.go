@@ -36,6 +36,7 @@ type Registration struct {
 	stale chan struct{}
 
 	// writing is a mutex that guards session, and keeps an older record from overtaking a newer one.
+	// It is a channel so that a caller can stop waiting: a send locks it, and a receive unlocks it.
 	writing chan struct{}
 	session *Session
 }
@@ -80,6 +81,7 @@ func NewRegistration(ctx context.Context, client *clientv3.Client, service strin
 	r.record.Store(&record)
 	r.ctx, r.stop = context.WithCancel(client.Ctx())
 	for err := r.publish(ctx); err != nil; err = r.publish(ctx) {
+		// These errors can pass: a lost session or lease, a full quota, and an alarm.
 		canClear := err == ErrLost || code(err) == codes.NotFound || code(err) == codes.ResourceExhausted || code(err) == codes.DataLoss
 		if !canClear || !r.backOff(ctx, err) {
 			// If this fails, the session expires.
@@ -122,6 +124,7 @@ func (r *Registration) Close() error {
 	return r.session.Close()
 }
 
+// publish writes the latest record. It first opens a session if there is no live one.
 func (r *Registration) publish(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -151,6 +154,7 @@ func (r *Registration) publish(ctx context.Context) error {
 	return err
 }
 
+// keep publishes the record again whenever stale is signalled, until the registration is closed.
 func (r *Registration) keep() {
 	for {
 		select {

@@ -52,16 +52,17 @@ type Session struct {
 	keys    *keyspace
 	table   *lockTable
 	id      int64
-	// The cause of ctx is always ErrLost or the client's, because callers compare it. That of failure has the details.
+	// end cancels both contexts. The contexts of locks derive from ctx, and callers compare their cause with ErrLost,
+	// so the cause of ctx is exactly ErrLost unless the client was closed. The cause of failure is the actual reason.
 	ctx     context.Context
 	failure context.Context
 	end     func(cause error)
 
-	// Used by one goroutine at a time.
-	streams       uint64
-	lastHeard     time.Time
+	// Used by NewSession, and afterwards only by the goroutine that runs keep.
+	streams       uint64    // the number of the latest stream
+	lastHeard     time.Time // when the last request that got a status was sent
 	nextEndpoint  int
-	hasMetSilence bool
+	hasMetSilence bool // a stream has timed out at least once
 }
 
 // NewSession opens a session. ctx limits only the opening; call Close to end the session.
@@ -130,6 +131,7 @@ func thisProcess() *pb.ClientProcess {
 	return &pb.ClientProcess{Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()), Program: strings.ToValidUTF8(program, "?")}
 }
 
+// open starts a LockSession/Run stream. If the member lacks that call, an adapter emulates it with older calls.
 func (s *Session) open(attempt context.Context) (*stream, error) {
 	opened, err := s.start(attempt, false)
 	if code(err) == codes.Unimplemented {
@@ -140,9 +142,13 @@ func (s *Session) open(attempt context.Context) (*stream, error) {
 
 func (s *Session) start(attempt context.Context, useAdapter bool) (*stream, error) {
 	opened := newStream(s.ctx, s.table)
-	// etcd's client keeps a silent connection, and would spread the adapter's calls over members that get no heartbeat.
-	// Before the session exists, that connection may only be slow to open, so it gets every other attempt.
-	conn, err := s.connect(opened.ctx, useAdapter || s.hasMetSilence && (s.id != 0 || s.streams%2 == 1))
+
+	// The connection of etcd's client spreads calls over all members. Two cases need a connection to a single member:
+	//  - The adapter's calls must go to the member that gets the heartbeats, because only heartbeats detect a hang.
+	//  - After a timeout, etcd's client would keep using the silent member. But before the session exists, the client's
+	//    connection may only be slow to open, so attempts then alternate between the two kinds.
+	avoidsSilentMember := s.hasMetSilence && (s.id != 0 || s.streams%2 == 1)
+	conn, err := s.connect(opened.ctx, useAdapter || avoidsSilentMember)
 	if err != nil {
 		opened.close(err)
 		return nil, err
@@ -181,7 +187,8 @@ func (s *Session) connect(ctx context.Context, dedicated bool) (*grpc.ClientConn
 	return conn, err
 }
 
-// awaitStatus records the promise in the response to a request.
+// awaitStatus waits for the response to a heartbeat or to the start of a stream. That status promises that the
+// session will not expire for SafeMs, counted from the time at which the request was sent.
 func (s *Session) awaitStatus(attempt context.Context, on *stream, sent time.Time) error {
 	select {
 	case <-attempt.Done():
@@ -203,14 +210,14 @@ func (s *Session) responseTimeout() time.Duration {
 	return min(s.options.Grace/4, attemptTimeout) + time.Duration(s.table.size())*allowancePerLock
 }
 
-// keep returns why the session ended.
+// keep sends heartbeats and replaces each stream that fails, until the session ends. It returns the reason.
 func (s *Session) keep(current *stream) error {
 	for {
 		next, err := s.resume(s.sendHeartbeats(current))
 		if err != nil {
 			return err
 		}
-		// Closing it earlier would start the grace period.
+		// Closing the old stream before its replacement is open would start the grace period.
 		current.close(nil)
 		current = next
 	}

@@ -19,11 +19,11 @@ const eventBytes = 128
 
 // acquisition is one wait for a lock, and the time for which it is then held.
 type acquisition struct {
-	// ctx ends when it fails, is released or stops being protected.
+	// ctx ends when the acquisition fails, is released or stops being protected.
 	ctx     context.Context
 	stop    context.CancelCauseFunc
 	granted chan *pb.LockEvent
-	// gone is closed when it has no key.
+	// gone is closed when the acquisition no longer has a key in the store.
 	gone chan struct{}
 
 	// Guarded by the table's mutex.
@@ -33,6 +33,13 @@ type acquisition struct {
 }
 
 // lockTable has the locks that a session holds or waits for. No method waits for the network.
+//
+// acquire and release queue requests on the session's current stream, which passes the member's events to handle.
+// When the session replaces a failed stream, attach sends the whole table again. Each request then carries its latest
+// event (request.Last), so that the acquisition keeps its key.
+//
+// The response to a heartbeat promises that the session will not expire before safeUntil. Until then, its locks are
+// protected. If that time passes without a new promise, the protection lapses, and a timer cancels the holders.
 type lockTable struct {
 	session context.Context
 
@@ -87,7 +94,9 @@ func (t *lockTable) release(entry *acquisition) {
 	}
 }
 
-// attach resumes on a stream, and ignores all earlier ones from now on. It returns whether the session ever asked for a lock.
+// attach resumes on a stream, and ignores all earlier ones from now on.
+// keepsWaiters is false for a stream that cannot resume a wait. Waiters then join their queues again.
+// It returns whether the session ever asked for a lock.
 func (t *lockTable) attach(on *stream, start *pb.StartSession, keepsWaiters bool) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -168,8 +177,9 @@ func (t *lockTable) send(entry *acquisition) {
 	t.stream.requests.push(request)
 }
 
+// grant gives a lock that the member has granted to the waiting caller.
 func (t *lockTable) grant(entry *acquisition) {
-	// Just after an outage, the grant can arrive before the next heartbeat.
+	// After an outage, the grant can arrive while the session is not protected. extend then calls this again.
 	if !entry.isGranted && entry.request.Last.GetState() == pb.LockEvent_HELD && time.Now().Before(t.safeUntil) {
 		entry.isGranted = true
 		entry.granted <- entry.request.Last

@@ -9,11 +9,14 @@ use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
 use crate::{Keys, txn};
 
 /// Returns the key on which all additions are conditional.
+///
+/// A client whose addition got no response writes this key, so that the addition can no longer be applied.
 pub(super) fn fence(name: &str) -> String {
     format!("{name}/fence")
 }
 
 /// Returns operations that write one key per set bit of `amount`, then read all keys.
+/// `marker` is a random value by which the client can recognize this addition in the history.
 pub(super) fn addition(name: &str, amount: i64, marker: &Bytes) -> Vec<RequestOp> {
     let sign = if amount < 0 { "minus" } else { "plus" };
     let size = amount.unsigned_abs();

@@ -1,4 +1,8 @@
 //! Decides a member's next step from the shared state. Performs no I/O.
+//!
+//! A double barrier lets a fixed number of members start and finish a *round* together. A member arrives by creating
+//! `NAME/members/ID`, and leaves by deleting that key. Once enough have arrived and the previous round is over, the IDs
+//! of the earliest are written to `NAME/round`. These are the round's *participants*, and it ends when all have left.
 
 use std::collections::BTreeSet;
 

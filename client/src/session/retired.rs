@@ -1,4 +1,9 @@
 //! Deletes a key again if an abandoned write creates it after its deletion.
+//!
+//! For example, a member of a double barrier sends the put of its key, gets no response, and repeats the put at another
+//! server. Later it leaves the barrier and deletes the key. If the first put arrives only now, the key is back, and the
+//! other members wait for it until the session ends. So the member *retires* the key: a task watches the key, and
+//! deletes it whenever it reappears.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +18,7 @@ use crate::{
     txn,
 };
 
-/// A key that reappears later stays until the session ends.
+/// The longest that a write is assumed to be in transit. A key that reappears later stays until the session ends.
 pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_secs(15 * 60);
 const MAX_RETIRED: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_secs(1);

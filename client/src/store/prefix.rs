@@ -1,4 +1,7 @@
 //! The key prefix of a queue, topic or ring, and key operations shared by all recipes.
+//!
+//! A *recipe* is a coordination tool that this library builds from the keys under `NAME/`. *Declaring* a recipe writes
+//! `NAME/about`, which records its kind, the version of its key layout, and its settings.
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 

@@ -109,6 +109,7 @@ class Client:
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         self._tls = tls
         self._login = etcd.AuthenticateRequest(name=user, password=password)
+        # None until the client has logged in, and empty if authentication is disabled.
         self._token: str | None = None
         self._timeout = min(timeout, threading.TIMEOUT_MAX)
         self._namespace = as_bytes(namespace)
@@ -137,6 +138,7 @@ class Client:
 
     @property
     def _is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that created the client."""
         return os.getpid() != self._pid
 
     def _check_process(self) -> None:
@@ -166,12 +168,16 @@ class Client:
         return (("hasleader", "true"), ("token", token)) if token else (("hasleader", "true"),)
 
     def _leave(self, connection: Connection, *, is_silent: bool) -> None:
-        """Use this endpoint last from now on. Behind a balancer, only a new connection reaches another member."""
+        """Move a failed connection to the end of the list, so that the next attempt uses another endpoint.
+
+        A connection that timed out (`is_silent`) is also replaced. Its endpoint may be a load balancer, through which
+        only a new connection can reach another member.
+        """
         with self._mutex:
             if self._is_closed or connection not in self._connections:
                 return
             others = [other for other in self._connections if other is not connection]
-            # One that has never responded may still be connecting.
+            # Keep a connection that has never responded, because it may only be slow to open.
             if is_silent and connection.has_responded:
                 self._replaced.add(connection)
                 connection = Connection(connection.endpoint, self._tls)

@@ -1,4 +1,15 @@
-"""The steps of a lock that do not wait, which threads and asyncio share."""
+"""The steps of a lock that do not wait, which threads and asyncio share.
+
+`conclave.Lock` and `conclave.aio.Lock` add the waiting. Their `acquire` calls `_prepare` and `_enqueue`, waits for the
+grant, and calls `_give_up` after a timeout. It returns a *guard*: a second lock object for just that acquisition.
+
+Several threads or tasks may use one lock object. For an acquisition that holds the lock, each of them has a role:
+
+- The *owner* asked for it, or took it over in a `with` block.
+- A *rival* tried to acquire the same object meanwhile, and failed. For a rival, the lock counts as not acquired.
+  Otherwise, its `finally: lock.release()` would release the owner's lock.
+- Any other caller is taken for a worker of the owner, and may read the token and write under the lock.
+"""
 
 import math
 import threading
@@ -25,7 +36,7 @@ class LockBase(ABC):
         self._table = session._table
         self._name = name
         self._value = as_bytes(value)
-        # Both are in order of arrival.
+        # This object's acquisitions, and those whose `with` block is still open. Both are in order of arrival.
         self._acquisitions: list[Acquisition] = []
         self._blocks: list[Acquisition] = []
 
@@ -55,10 +66,11 @@ class LockBase(ABC):
         """Return the caller's acquisition. A holder's workers get the holder's, but its rivals do not."""
         caller = self._caller()
         granted = [entry for entry in self._acquisitions.copy() if entry.token and not self._is_rival(caller, entry)]
+        # Prefer an acquisition that is not released, and among those the caller's own.
         return min(granted, key=lambda entry: (entry.is_released, entry.owner is not caller), default=None)
 
     def _is_rival(self, caller: object, entry: Acquisition) -> bool:
-        # A guard has its own list, and serves whoever was given it.
+        # A guard has its own list of acquisitions, so the first test fails, and any caller may use the guard.
         return entry.siblings is self._acquisitions and entry.owner is not caller and caller in entry.rivals
 
     def _held(self) -> Acquisition:
@@ -90,7 +102,11 @@ class LockBase(ABC):
             self._table.acquire(entry)
 
     def _give_up(self, entry: Acquisition) -> float:
-        """Leave the queue. Return how long to wait for a sign of whether the lock or the cluster is at fault."""
+        """Leave the queue after a timeout. Return how many seconds the caller should wait for the confirmation.
+
+        If the member has not yet responded to the request, the cause may be a held lock or an outage. A confirmation
+        of the release rules out the outage, so that `_timeout_error` can choose the right error.
+        """
         self._table.release(entry)
         is_known = entry.request.no_wait or entry.request.HasField("last") or not self._session._is_connected
         return 0 if is_known else min(ATTEMPT_TIMEOUT_S, self._client._timeout)
@@ -125,9 +141,10 @@ class LockBase(ABC):
             self._blocks.append(entry)
 
     def _leave_block(self) -> tuple[Acquisition, LostError | None]:
-        """Start the release. Also return an error if the block may not have been alone."""
+        """Start the release. Also return an error if another client may have held the lock during the block."""
         with self._table.mutex:
             own = [entry for entry in self._blocks if entry.owner is self._caller()]
+            # A block can end in another thread or task than it began in, for example inside a generator.
             block = own[-1] if own else self._blocks[0]
             self._blocks.remove(block)
             # The block may have released the lock and acquired it again.

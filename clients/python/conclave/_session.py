@@ -1,4 +1,11 @@
-"""Opens a session, sends its heartbeats and resumes it at another member."""
+"""Opens a session, sends its heartbeats and resumes it at another member.
+
+A session uses one stream at a time: LockSession/Run, or an `Adapter` if the member lacks that call. The member answers
+the start of the stream and each heartbeat with a *status*, which says for how long the session cannot expire.
+
+One thread (`_keep`) sends the heartbeats, and replaces a stream that fails or falls silent. Another tells lock holders
+when the promised time has passed, even while the first thread waits for the network.
+"""
 
 import itertools
 import os
@@ -48,10 +55,12 @@ class Session:
         self._client = client
         self._table = LockTable()
         self._stream_numbers = itertools.count(1)
+        # When the last request that got a status was sent.
         self._last_heard = 0.0
         self._response_timeout = ATTEMPT_TIMEOUT_S
         self._is_connected = True
         self._is_closed = False
+        # Set if the session ended because a member refused the client's credentials or permissions.
         self._denial: DeniedError | None = None
 
         self._stream = client._retry(self._open)
@@ -145,7 +154,7 @@ class Session:
 
     def _send_heartbeats(self, stream: Stream) -> None:
         for number in itertools.count(1):
-            # Between heartbeats, only the end of the stream or of the session arrives.
+            # Pause until the next heartbeat is due. Unlike a sleep, this raises at once if the stream or session ends.
             with suppress(TimeoutError):
                 stream.next_status(max(0, self._last_heard + min(self._grace / 4, 1.0) - time.monotonic()))
             if self.ended:

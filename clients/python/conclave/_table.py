@@ -1,4 +1,12 @@
-"""The locks that a session holds or waits for, and the time until which they are safe."""
+"""The locks that a session holds or waits for, and the time until which they are safe.
+
+Lock objects call `acquire` and `release`, which queue requests on the session's current stream. The stream passes the
+member's events to `handle`. When the session replaces a failed stream, `attach` sends the whole table again. Each
+request then carries its latest event (`request.last`), so that the acquisition keeps its key.
+
+The response to a heartbeat promises that the session will not expire before a certain time (`extend`). Until then, its
+locks are *protected*. If that time passes without a new promise, the protection *lapses*, and the holders are told.
+"""
 
 import threading
 import time
@@ -34,16 +42,16 @@ class Acquisition:
     rivals: WeakSet[object] = field(default_factory=WeakSet)
     # Nonzero once the lock was granted.
     token: int = 0
-    # Why it is over.
+    # Why the acquisition has ended: it failed, was lost or was released.
     error: ConclaveError | None = None
     is_sent: bool = False
     is_released: bool = False
     is_in_block: bool = False
-    # It was granted, or is over.
+    # Set when the lock is granted or the acquisition ends.
     settled: Signal = field(default_factory=Signal)
-    # Its protection has lapsed, or it is over.
+    # Set when the protection lapses or the acquisition ends.
     lost: Signal = field(default_factory=Signal)
-    # It has no key, or the session has ended.
+    # Set when the acquisition no longer has a key in the store, or the session has ended.
     gone: Signal = field(default_factory=Signal)
 
     def local_holder(self) -> "Acquisition | None":
@@ -104,7 +112,10 @@ class LockTable:
                 holder.rivals.add(entry.owner)
 
     def attach(self, stream: Stream, start: StartSession, *, keeps_waiters: bool) -> None:
-        """Resume on `stream`, and ignore all earlier streams from now on."""
+        """Resume on `stream`, and ignore all earlier streams from now on.
+
+        `keeps_waiters` is false for a stream that cannot resume a wait. Waiters then join their queues again.
+        """
         with self.mutex:
             self._stream = stream
             start.resumed = sum(not entry.is_released for entry in self._entries.values())
@@ -174,9 +185,11 @@ class LockTable:
             self._stream.send(LockSessionRequest(acquire=entry.request))
 
     def _grant(self, entry: Acquisition) -> None:
-        # Just after an outage, the grant can arrive before the next heartbeat.
+        """Give a lock that the member has granted to the waiting caller, unless the caller must wait longer."""
+        # After an outage, the grant can arrive while the session is not protected. `extend` then calls this again.
         is_due = not entry.settled.is_set() and entry.request.last.state == LockEvent.HELD and self.protected
-        # A holder that lost the lock would otherwise write with its successor's token.
+        # Suppose that threads A and B share a Lock object, A's key is deleted, and the member grants the lock to B.
+        # B waits until A has released, so that work begun under A's lock cannot write with B's valid token.
         if is_due and not entry.local_holder():
             entry.token = entry.request.last.token
             entry.settled.set()
@@ -186,7 +199,7 @@ class LockTable:
             entry.request.last.CopyFrom(event)
             return self._grant(entry)
         if event.message.endswith("too many requests") and not entry.settled.is_set():
-            # It is sent again after the next heartbeat.
+            # The member is overloaded. Give the request a new ID, and let `extend` send it after the next heartbeat.
             return self._insert(self._entries.pop(event.id))
 
         if event.state == LockEvent.BUSY:

@@ -1,4 +1,8 @@
-"""Follows a range of keys."""
+"""Follows a range of keys.
+
+A `Mirror` lists the range and then watches it, in a background thread. Whenever the watch ends, the mirror lists the
+range again. A `Watch` is the public iterator. Its `view` function turns the mirror's keys into a value.
+"""
 
 import threading
 import time
@@ -54,7 +58,8 @@ class Mirror:
     def _read_and_follow(self) -> None:
         kvs, revision = self.client._list(self._first, self._end)
         self._publish(kvs)
-        # If the cause lasts, the next read reports it.
+        # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
+        # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
             self.client._retry(lambda connection: self._follow(connection, kvs, revision), timeout=0)
 
@@ -98,7 +103,7 @@ class Watch(Generic[T]):
         self._mirror = Mirror(client, keys, Signal())
         self._view = view
         self._seen: list[KeyValue] | None = None
-        # Empty before the first value.
+        # The latest value, or empty before the first. It is a list because None can be a value.
         self._last: list[T] = []
         weakref.finalize(self, self._mirror.close)
 

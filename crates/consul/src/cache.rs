@@ -2,6 +2,8 @@
 //!
 //! The catalog replaces a service's `Arc` on every change. A cached reply is therefore current exactly if it was made
 //! from the `Arc` that the query has found, and nothing needs to be invalidated.
+//!
+//! Each reply that is being sent holds a *charge*: a reservation from the member's memory budget, released on drop.
 
 use std::{
     cell::RefCell,
@@ -15,7 +17,7 @@ use conclave_state::memory::{Budget, Charge, Exhausted, Pool, attach};
 use quick_cache::{Weighter, unsync::Cache};
 
 use crate::{
-    listing::{Filter, ServiceView},
+    listing::{Criteria, ServiceView},
     sieve::Sieve,
 };
 
@@ -29,7 +31,7 @@ const OVERHEAD_BYTES: usize = 512;
 struct Key {
     service: String,
     view: ServiceView,
-    filter: Filter,
+    criteria: Criteria,
 }
 
 struct Entry {
@@ -47,7 +49,7 @@ struct BySize;
 impl Weighter<Key, Entry> for BySize {
     fn weight(&self, key: &Key, entry: &Entry) -> u64 {
         let tags: usize =
-            key.filter.tags.iter().chain(&key.filter.node_meta).map(|tag| size_of::<String>() + tag.len()).sum();
+            key.criteria.tags.iter().chain(&key.criteria.node_meta).map(|tag| size_of::<String>() + tag.len()).sum();
         (OVERHEAD_BYTES + tags + entry.body.len()) as u64
     }
 }
@@ -67,10 +69,10 @@ impl ReplyCache {
         &self,
         service: &Arc<Service>,
         view: ServiceView,
-        filter: &Filter,
+        criteria: &Criteria,
         datacenter: &str,
     ) -> Result<Bytes, Exhausted> {
-        let key = Key { service: service.name().to_owned(), view, filter: filter.clone() };
+        let key = Key { service: service.name().to_owned(), view, criteria: criteria.clone() };
         let mut entries = self.entries.borrow_mut();
         let snapshot = Arc::downgrade(service);
         if let Some(entry) = entries.get(&key).filter(|entry| entry.snapshot.ptr_eq(&snapshot)) {
@@ -84,7 +86,7 @@ impl ReplyCache {
         }
 
         let (body, charge) =
-            JsonReply::build(&self.memory, |out| view.write(out, service, filter, &Sieve::default(), datacenter))?;
+            JsonReply::build(&self.memory, |out| view.write(out, service, criteria, &Sieve::default(), datacenter))?;
         let charge = Arc::new(charge);
         entries.insert(key, Entry { snapshot, body: body.clone(), charge: Arc::downgrade(&charge).into() });
         Ok(attach(body, charge))

@@ -66,15 +66,15 @@ impl Consul {
         let datacenter = &self.options.datacenter;
         let body = match service {
             None => Bytes::from_static(b"[]"),
-            // `sieve` is the `?filter` expression, and only replies without one are cached. `params.filter` holds the
+            // `sieve` is the `?filter` expression, and only replies without one are cached. `params.criteria` holds the
             // simple selectors, such as `?tag`, and is part of the cache key.
             Some(service) if sieve.keeps_all() => {
-                self.access.retry_for_memory(|| self.cache.get(&service, view, &params.filter, datacenter)).await?
+                self.access.retry_for_memory(|| self.cache.get(&service, view, &params.criteria, datacenter)).await?
             }
             Some(service) => {
-                let filter = params.filter.clone();
+                let criteria = params.criteria.clone();
                 let datacenter = datacenter.clone();
-                self.sieved(sieve, move |out, sieve| view.write(out, &service, &filter, sieve, &datacenter)).await?
+                self.sieved(sieve, move |out, sieve| view.write(out, &service, &criteria, sieve, &datacenter)).await?
             }
         };
         Ok(self.indexed(body, index))
@@ -109,8 +109,12 @@ impl Consul {
         services.retain(|service| principal.may_read(service.name()));
         services.sort_by(|a, b| a.name().cmp(b.name()));
 
-        let listing =
-            Listing { services, argument, filter: params.filter.clone(), datacenter: self.options.datacenter.clone() };
+        let listing = Listing {
+            services,
+            argument,
+            criteria: params.criteria.clone(),
+            datacenter: self.options.datacenter.clone(),
+        };
         let body = self.sieved(sieve, move |out, sieve| listing.write(list, out, sieve)).await?;
         Ok(self.indexed(body, index))
     }

@@ -1,6 +1,6 @@
 //! Selects and encodes the results of catalog and health queries.
 //!
-//! A [`Filter`] holds the simple selectors, such as `?tag`, and applies to instances. A [`Sieve`] holds the `?filter`
+//! [`Criteria`] are the simple selectors, such as `?tag`, and apply to instances. A [`Sieve`] holds the `?filter`
 //! expression, and applies to the JSON entries. A node's record is stored as an [`Instance`] too (`is_node`).
 
 use std::{
@@ -16,16 +16,16 @@ use crate::{
     sieve::Sieve,
 };
 
-/// Selects instances of a service.
+/// The parameters `?tag`, `?passing` and `?node-meta`, which select instances.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Filter {
+pub(crate) struct Criteria {
     pub(crate) tags: Vec<String>,
     pub(crate) passing: bool,
     /// `NAME:VALUE` pairs that the instance's node must have.
     pub(crate) node_meta: Vec<String>,
 }
 
-impl Filter {
+impl Criteria {
     fn selects_node(&self, instance: &Instance) -> bool {
         let meta = instance.described_node().map_or(&[][..], |node| &node.meta);
         let mut wanted = self.node_meta.iter().map(|pair| pair.split_once(':').unwrap_or((pair, "")));
@@ -46,15 +46,15 @@ impl ServiceView {
         self,
         out: &mut JsonReply,
         service: &Service,
-        filter: &Filter,
+        criteria: &Criteria,
         sieve: &Sieve,
         datacenter: &str,
     ) {
-        let all = service.instances().iter().map(Arc::as_ref).filter(|instance| filter.selects_node(instance));
-        let tagged = all.clone().filter(|instance| filter.tags.iter().all(|tag| instance.has_tag(tag)));
+        let all = service.instances().iter().map(Arc::as_ref).filter(|instance| criteria.selects_node(instance));
+        let tagged = all.clone().filter(|instance| criteria.tags.iter().all(|tag| instance.has_tag(tag)));
         match self {
             Self::Health => {
-                let selected = tagged.filter(|instance| !filter.passing || instance.health() == Health::Passing);
+                let selected = tagged.filter(|instance| !criteria.passing || instance.health() == Health::Passing);
                 out.encode(&Array(
                     selected.map(|instance| HealthEntry::of(instance, datacenter)).filter(|entry| sieve.keeps(entry)),
                 ));
@@ -84,7 +84,7 @@ pub(crate) struct Listing {
     pub(crate) services: Vec<Arc<Service>>,
     /// The node or the state, if the query has one.
     pub(crate) argument: String,
-    pub(crate) filter: Filter,
+    pub(crate) criteria: Criteria,
     pub(crate) datacenter: String,
 }
 
@@ -107,11 +107,11 @@ impl Listing {
     }
 
     pub(crate) fn write(&self, list: List, out: &mut JsonReply, sieve: &Sieve) {
-        let Self { services, argument, filter, datacenter } = self;
+        let Self { services, argument, criteria, datacenter } = self;
         let node_name = self.node_named_by_id(list).unwrap_or_else(|| argument.clone());
 
         // These are lazy, and each list uses only some of them.
-        let selected = self.instances().filter(|instance| filter.selects_node(instance));
+        let selected = self.instances().filter(|instance| criteria.selects_node(instance));
         let on_node = self.instances().filter(|instance| instance.node_name().eq_ignore_ascii_case(&node_name));
         let node = || nodes(on_node.clone()).first().map(|instance| Node::of(instance, datacenter));
         let node_services = on_node
@@ -122,7 +122,7 @@ impl Listing {
 
         match list {
             // Both arms map service names to tags. With a filter, only the tags of the matching instances count.
-            List::Services if sieve.keeps_all() && filter.node_meta.is_empty() => {
+            List::Services if sieve.keeps_all() && criteria.node_meta.is_empty() => {
                 out.encode(&Object(services.iter().map(|service| (service.name(), service.tags()))));
             }
             List::Services => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_net::value;
 
-use crate::{listing::Filter, reply::Error};
+use crate::{listing::Criteria, reply::Error};
 
 const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 const MAX_WAIT: Duration = Duration::from_secs(600);
@@ -18,7 +18,7 @@ pub(crate) struct Params {
     pub(crate) index: i64,
     pub(crate) wait: Duration,
     pub(crate) stale: bool,
-    pub(crate) filter: Filter,
+    pub(crate) criteria: Criteria,
     /// The oldest data that a stale read accepts.
     pub(crate) max_stale: Option<Duration>,
     /// `?filter`. It is parsed only for a caller that was admitted.
@@ -48,7 +48,7 @@ impl Params {
                     stale_name = "cached";
                 }
                 "consistent" => consistent = true,
-                "passing" => params.filter.passing = text.is_empty() || boolean()?,
+                "passing" => params.criteria.passing = text.is_empty() || boolean()?,
                 "replace-existing-checks" => params.replace_checks = text.is_empty() || boolean()?,
                 // The switches above need no value. Any other parameter is ignored without one.
                 _ if text.is_empty() => {}
@@ -63,11 +63,11 @@ impl Params {
                     params.max_stale = Some(limit).filter(|limit| !limit.is_zero());
                     params.stale |= !limit.is_zero();
                 }
-                "tag" | "node-meta" if params.filter.tags.len() + params.filter.node_meta.len() == MAX_TAGS => {
+                "tag" | "node-meta" if params.criteria.tags.len() + params.criteria.node_meta.len() == MAX_TAGS => {
                     return Err(Error::invalid(format!("?{name} may be given at most {MAX_TAGS} times")));
                 }
-                "tag" => params.filter.tags.push(text.into_owned()),
-                "node-meta" => params.filter.node_meta.push(text.into_owned()),
+                "tag" => params.criteria.tags.push(text.into_owned()),
+                "node-meta" => params.criteria.node_meta.push(text.into_owned()),
                 "token" => params.token = text.into_owned(),
                 "enable" => {
                     params.enable =

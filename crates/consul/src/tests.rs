@@ -9,7 +9,7 @@ use crate::{
     cache::ReplyCache,
     caller::Caller,
     fuzzing,
-    listing::{Filter, ServiceView},
+    listing::{Criteria, ServiceView},
     params::Params,
     registration::agent_service,
     route,
@@ -150,8 +150,8 @@ fn localhost_in_a_check_means_the_callers_machine() {
 #[test]
 fn parameters_are_parsed_or_rejected_by_name() {
     let params = Params::parse("passing&tag=a+b&tag=c%2C&wait=1h&index=7&dc=DC1&filter=&near=_agent", "dc1").unwrap();
-    assert_eq!((params.filter.passing, params.wait.as_secs(), params.index), (true, 600, 7));
-    assert_eq!(params.filter.tags, ["a b", "c,"]);
+    assert_eq!((params.criteria.passing, params.wait.as_secs(), params.index), (true, 600, 7));
+    assert_eq!(params.criteria.tags, ["a b", "c,"]);
     for query in ["index=-1", "wait=5", "passing=yes", "max_stale=a", "dc=dc2", "ns=team", "consistent=&stale"] {
         let error = Params::parse(query, "dc1").err().unwrap();
         assert!(error.text.contains(query.split('=').next().unwrap()), "{query}: {error:?}");
@@ -182,7 +182,7 @@ fn snapshot(body: &str) -> Arc<Service> {
 fn watchers_share_one_reply_and_one_charge_until_the_service_changes() {
     let memory = Budget::unlimited();
     let (cache, service) = (ReplyCache::new(memory.clone()), snapshot(FULL));
-    let get = |service: &Arc<Service>| cache.get(service, ServiceView::Health, &Filter::default(), "dc1").unwrap();
+    let get = |service: &Arc<Service>| cache.get(service, ServiceView::Health, &Criteria::default(), "dc1").unwrap();
     let replies = [get(&service), get(&service)];
     assert_eq!((replies[0].as_ptr(), memory.used()), (replies[1].as_ptr(), replies[0].len()));
     assert_ne!(get(&snapshot(r#"{"Name":"web"}"#)), replies[0]);
@@ -194,7 +194,7 @@ fn watchers_share_one_reply_and_one_charge_until_the_service_changes() {
 fn a_reply_beyond_the_memory_budget_is_an_error_and_is_not_cached() {
     let memory = Budget::new(1 << 20, 1 << 20, 1 << 16);
     let (cache, service) = (ReplyCache::new(memory.clone()), snapshot(FULL));
-    let get = || cache.get(&service, ServiceView::Health, &Filter::default(), "dc1");
+    let get = || cache.get(&service, ServiceView::Health, &Criteria::default(), "dc1");
     let held = memory.force(Pool::Replies, 1 << 16);
     assert!(conclave_api::Status::from(get().unwrap_err()).text.contains("--max-reply-bytes"));
     drop(held);

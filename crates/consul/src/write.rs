@@ -1,4 +1,8 @@
 //! The routes that change the registry. Consul names an instance by ID alone, so most look up its service first.
+//!
+//! The routes under `agent/` act on the caller's *node*, which is derived from its source address ([`Caller`]). A
+//! node's own checks and maintenance are stored in its *record*, an [`Instance`] of the hidden service [`NODES`].
+//! Lookups use the *catalog*, this member's in-memory copy of all services. A *heartbeat* updates a TTL check.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -43,6 +47,8 @@ impl<'a> Writer<'a> {
     /// Serves a write. `id` is the service ID or check ID in the path, if the route has one.
     pub(crate) async fn run(mut self, route: WriteRoute, id: &str, params: &Params, body: &[u8]) -> Reply {
         let catalog = self.catalog_for(route, id).await?;
+        // Fail if this member was cut off from the leader during the request. The client may have continued at
+        // another member, and this write could undo its later ones.
         self.consul.access.check_not_overtaken()?;
         // The caller's node was first looked up in a catalog that may have been stale.
         self.caller = self.caller.identify(Some(catalog));

@@ -1,4 +1,8 @@
 //! Keeps a session alive with `Session.Hold`, or with lease keep-alives if the server has no sessions.
+//!
+//! The emulation of `LockSession.Run`, for servers that lack that call, sends its heartbeats through this type. Both
+//! variants answer with a *status*, a `HoldResponse` that names the heartbeat and says for how long the session cannot
+//! expire.
 
 use std::collections::VecDeque;
 

@@ -74,6 +74,8 @@ impl Consul {
                 None => return Ok((outcome, charge)),
             };
 
+            // Fail if this member was cut off from the leader during the request. The client may have continued at
+            // another member, and this write could undo its later ones.
             self.access.check_not_overtaken()?;
             if !is_rate_charged {
                 is_rate_charged = true;

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use conclave_state::auth::Access;
 
+/// Consul's name for the kind of an operation. A number is the `ModifyIndex` that the key must have. A string is a
+/// session ID, except in `Unknown`, where it is the verb as the client sent it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Set,

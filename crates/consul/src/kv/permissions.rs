@@ -24,7 +24,8 @@ pub(crate) enum Permissions {
 impl Permissions {
     /// Reads the permissions from the view that they protect.
     pub(crate) fn load(view: &ReadView, principal: &Principal) -> Result<Self, Error> {
-        if !view.guarded {
+        let is_auth_enabled = view.guarded;
+        if !is_auth_enabled {
             return Ok(Self::All);
         }
 
@@ -36,7 +37,8 @@ impl Permissions {
         Ok(Self::Limited { user: name.to_owned(), account: auth::account(&view.view, name) })
     }
 
-    /// Callers for which this is equal get the same replies.
+    /// Returns the user's name, or `None` if the caller may access everything. Callers with the same result may read
+    /// the same keys, so they can share a reply.
     pub(super) fn limited_user(&self) -> Option<&str> {
         match self {
             Self::All => None,
@@ -44,6 +46,7 @@ impl Permissions {
         }
     }
 
+    /// Returns the permitted key ranges, or `None` if there is no limit.
     fn ranges(&self, access: Access) -> Option<&PermittedRanges> {
         match self {
             Self::All => None,

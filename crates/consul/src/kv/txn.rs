@@ -1,4 +1,7 @@
 //! The route `txn`.
+//!
+//! A request is a JSON array of operations on keys, which take effect together or not at all. `parse` reads it, and
+//! `Consul::transaction` runs it. The reply lists either the results, or with status 409 the operations that failed.
 
 use std::sync::Arc;
 

@@ -27,8 +27,10 @@ pub(crate) fn check(id: &str) -> Result<(), InvalidId> {
     Err(InvalidId { reason })
 }
 
-/// The lease follows from the ID, so that a member can renew a session that it has not applied yet. The hash keeps callers from
-/// choosing a lease.
+/// Derives the ID of a session's lease, a positive number, from the session's ID.
+///
+/// A lagging member can thus renew a session that is not yet in its store. It cannot check the session's owner at that
+/// point, so the derivation is a hash: a caller cannot construct a session ID that renews a lease of its choice.
 pub(super) fn lease(id: &str) -> LeaseId {
     let hash = digest(&SHA256, id.as_bytes());
     let first = hash.as_ref().first_chunk().expect("a digest has 32 bytes");

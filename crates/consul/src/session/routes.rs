@@ -1,4 +1,8 @@
 //! The routes that create, renew and destroy a session.
+//!
+//! A session is stored as *rows*, which are etcd keys under the prefix of a [`Table`]. Its row in `Sessions` holds its
+//! settings. It is valid while it has a row in `Alive`, which is attached to a lease if the session has a TTL. A row in
+//! `Checked` tells the leader that the session must end when one of its health checks fails.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
