@@ -1,7 +1,7 @@
 //! Tests reconciliation of users and roles against a map that stands in for the cluster.
 
 use conclave_operator::{
-    access::{Change, DesiredAccess, ObservedAccess, ZOOKEEPER_ROLE, changes, keep_restored_users},
+    access::{Change, DesiredAccess, ObservedAccess, ZOOKEEPER_ROLE, changes, keep_restored_users, recreate_user},
     manifest::Names,
     resource::{Access, Auth, ConclaveUser, time},
 };
@@ -26,7 +26,9 @@ fn apply(current: &mut ObservedAccess, change: Change) {
         }
         Change::Permit { role, range, access } => drop(current.roles.get_mut(&role).unwrap().insert(range, access)),
         Change::Forbid { role, range } => drop(current.roles.get_mut(&role).unwrap().remove(&range).unwrap()),
-        Change::AddUser(user) => assert!(current.users.insert(user, Default::default()).is_none()),
+        Change::AddUser(user) | Change::AddUserWithRandomPassword(user) => {
+            assert!(current.users.insert(user, Default::default()).is_none())
+        }
         Change::DeleteUser(user) => drop(current.users.remove(&user).unwrap()),
         Change::GrantRole { user, role } => {
             assert!(role == "root" || current.roles.contains_key(&role));
@@ -165,4 +167,38 @@ fn similar_user_names_get_different_secrets() {
     let [plain, first, second] = ["app-user", "app_user", "App/user"].map(|user| Names::of(&cluster).user_secret(user));
     assert_eq!(plain, "orders-user-app-user");
     assert!(first != second && first.starts_with(&format!("{plain}-")) && second.starts_with(&format!("{plain}-")));
+}
+
+#[test]
+fn an_interrupted_recreation_of_a_user_loses_no_role() {
+    let wanted = DesiredAccess::declared(Auth::Enabled, &[user("billing", &json!([]))]);
+    let mut before = ObservedAccess::default();
+    settle(&mut before, &wanted);
+    apply(&mut before, Change::AddRole("audit team".to_owned()));
+    for role in ["audit team", "root"] {
+        apply(&mut before, Change::GrantRole { user: "billing".to_owned(), role: role.to_owned() });
+    }
+    let roles: Vec<_> = before.users["billing"].iter().cloned().collect();
+    let steps = recreate_user("billing", &roles);
+
+    for completed in 0..=steps.len() {
+        let mut interrupted = before.clone();
+        for step in &steps[..completed] {
+            apply(&mut interrupted, step.clone());
+        }
+
+        let mut resumed = interrupted.clone();
+        settle(&mut resumed, &wanted);
+        assert_eq!(resumed, before, "after {completed} steps");
+
+        // A role that was deleted meanwhile is skipped.
+        let mut without_role = interrupted.clone();
+        apply(&mut without_role, Change::DeleteRole("audit team".to_owned()));
+        settle(&mut without_role, &wanted);
+        assert_eq!(without_role.roles.len(), before.roles.len() - 1, "after {completed} steps");
+
+        // A user whose resource was deleted meanwhile keeps no access.
+        settle(&mut interrupted, &DesiredAccess::declared(Auth::Enabled, &[]));
+        assert!(interrupted.users.get("billing").is_none_or(|roles| roles.is_empty()), "after {completed} steps");
+    }
 }

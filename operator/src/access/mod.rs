@@ -14,6 +14,11 @@
 //!
 //! User certificates are in `certificates`, and cluster requests in `members`.
 
+mod recreation;
+
+pub(crate) use recreation::Reminder;
+pub use recreation::recreate_user;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::resource::{Access, Auth, ConclaveUser, Permission, declared_users};
@@ -27,6 +32,8 @@ pub const MEMBERS: &str = "members";
 pub const ZOOKEEPER_ROLE: &str = "conclave.dev-zookeeper";
 /// A role without permissions. It marks the users from a backup that have never been declared for this cluster.
 pub const RESTORED_ROLE: &str = "conclave.dev-restored";
+/// A role without permissions. It marks users whose password the operator set, and must therefore revoke.
+pub const PASSWORD_ROLE: &str = "conclave.dev-password";
 /// Name prefix of operator-managed roles.
 const ROLE_PREFIX: &str = "conclave.dev/";
 
@@ -52,7 +59,8 @@ pub struct ObservedAccess {
     pub auth_enabled: bool,
     /// All users, with their roles.
     pub users: BTreeMap<String, BTreeSet<String>>,
-    /// Operator-managed roles.
+    /// Operator-managed roles. After an interrupted [`recreate_user`], also the roles that the user must get back.
+    /// Permissions are read only for the roles named `conclave.dev/NAME`.
     pub roles: BTreeMap<String, Permissions>,
 }
 
@@ -104,6 +112,8 @@ pub enum Change {
     },
     /// Without a password.
     AddUser(String),
+    /// Creates a user whose password can be set later.
+    AddUserWithRandomPassword(String),
     DeleteUser(String),
     GrantRole {
         user: String,
@@ -181,6 +191,8 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
         sync_permissions(&mut changes, current, &role, permissions);
         ensure_user_with_role(&mut changes, current, user, &role);
     }
+
+    recreation::finish_interrupted(&mut changes, desired, current);
 
     // A declared user no longer counts as restored, and has the ZooKeeper role only if its resource allows that.
     let users = || desired.users.keys();

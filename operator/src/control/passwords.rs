@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use kube::ResourceExt;
 
 use crate::{
-    access::{ObservedAccess, ROOT},
+    access::{ObservedAccess, PASSWORD_ROLE, ROOT},
     manifest::CLUSTER,
-    members::{Credentials, PASSWORD_ROLE, set_password},
+    members::{Credentials, set_password},
     observe::Objects,
     resource::{SecretKey, declared_users},
 };

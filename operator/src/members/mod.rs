@@ -17,7 +17,7 @@ mod unreachable;
 pub use change::{Change, change};
 pub use credentials::Credentials;
 pub use loaded::{Loaded, loaded};
-pub use passwords::{PASSWORD_ROLE, set_password};
+pub use passwords::set_password;
 pub use permissions::{change_access, permissions};
 pub use query::{LeaderView, MemberResponses, QuorumChecks, query_members};
 pub use unreachable::UnreachableSince;

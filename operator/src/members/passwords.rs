@@ -1,13 +1,13 @@
 //! Sets and revokes the passwords that come from Secrets.
 
-use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
-use tonic::{Code, Status, transport::Channel};
+use conclave_wire::etcdserverpb as pb;
+use tonic::{Code, Status};
 
-use super::{Credentials, permissions::auth_client};
-use crate::access::ROOT;
-
-/// A role without permissions. It marks users whose password the operator set, and must therefore revoke.
-pub const PASSWORD_ROLE: &str = "conclave.dev-password";
+use super::{
+    Credentials,
+    permissions::{auth_client, change_access},
+};
+use crate::access::{PASSWORD_ROLE, ROOT, recreate_user};
 
 /// A password that is never shown or stored in clear.
 pub(super) fn unguessable() -> String {
@@ -46,26 +46,19 @@ pub async fn set_password(
 
     // Logging in shows whether the password is already correct. A wrong one is an invalid argument.
     match client.authenticate(pb::AuthenticateRequest { name: name(), password: password.to_owned() }).await {
-        Err(status) if status.message().contains("no password user") => recreate(&mut client, user, roles).await?,
+        Err(status) if status.message().contains("no password user") => recreate(leader_url, tls, user, &roles).await?,
         Err(status) if status.code() == Code::InvalidArgument => {}
         result => return result.map(drop),
     }
     client.user_change_password(change(password.to_owned())).await.map(drop)
 }
 
-/// As in etcd, a user that was created without a password can never get one.
-async fn recreate(client: &mut AuthClient<Channel>, user: &str, roles: Vec<String>) -> Result<(), Status> {
+/// Deletes the user and creates it again. As in etcd, a user that was created without a password can never get one.
+async fn recreate(leader_url: &str, tls: Option<&Credentials>, user: &str, roles: &[String]) -> Result<(), Status> {
     if user == ROOT {
         return Err(Status::failed_precondition(
             "root was created without a password; set `auth: Disabled`, run `conclavectl user delete root`, then set `auth: Enabled`",
         ));
     }
-    client.user_delete(pb::AuthUserDeleteRequest { name: user.to_owned() }).await?;
-    client
-        .user_add(pb::AuthUserAddRequest { name: user.to_owned(), password: unguessable(), ..Default::default() })
-        .await?;
-    for role in roles {
-        client.user_grant_role(pb::AuthUserGrantRoleRequest { user: user.to_owned(), role }).await?;
-    }
-    Ok(())
+    change_access(leader_url, tls, recreate_user(user, roles)).await
 }

@@ -12,7 +12,9 @@ use super::{
     query::{DEADLINE, connect},
 };
 use crate::{
-    access::{Change, ObservedAccess, Permissions, RESTORED_ROLE, ROOT, Range, ZOOKEEPER_ROLE, is_managed_role},
+    access::{
+        Change, ObservedAccess, Permissions, RESTORED_ROLE, ROOT, Range, Reminder, ZOOKEEPER_ROLE, is_managed_role,
+    },
     resource::Access,
 };
 
@@ -33,7 +35,17 @@ pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<
         let user = client.user_get(pb::AuthUserGetRequest { name: name.clone() }).await?.into_inner();
         current.users.insert(name, user.roles.into_iter().collect());
     }
-    for role in client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles {
+
+    let roles = client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles;
+    // A reminder is left by an interrupted recreation of a user. It names a role to grant again, if that still exists.
+    for name in &roles {
+        let Some(reminder) = Reminder::parse(name) else { continue };
+        current.roles.insert(name.clone(), Permissions::new());
+        if roles.iter().any(|role| role == reminder.role) {
+            current.roles.insert(reminder.role.to_owned(), Permissions::new());
+        }
+    }
+    for role in roles {
         if is_managed_role(&role) {
             let permits = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
             current.roles.insert(role, permits.into_iter().map(range_and_access).collect::<Permissions>());
@@ -87,6 +99,10 @@ pub async fn change_access(leader_url: &str, tls: Option<&Credentials>, changes:
                 let password = if name == ROOT { unguessable() } else { String::new() };
                 let options = Some(authpb::UserAddOptions { no_password: password.is_empty() });
                 let user = pb::AuthUserAddRequest { name, password, options, ..pb::AuthUserAddRequest::default() };
+                client.user_add(user).await.map(drop)?;
+            }
+            Change::AddUserWithRandomPassword(name) => {
+                let user = pb::AuthUserAddRequest { name, password: unguessable(), ..Default::default() };
                 client.user_add(user).await.map(drop)?;
             }
             Change::DeleteUser(name) => client.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop)?,
