@@ -7,13 +7,16 @@ use std::{fs::File, io, io::Write, path::PathBuf};
 
 use conclave_operator::{control::Observation, manifest::Names};
 use flate2::{Compression, write::GzEncoder};
-use k8s_openapi::api::{
-    core::v1::{Event, Pod, Service},
-    policy::v1::PodDisruptionBudget,
+use k8s_openapi::{
+    api::{
+        core::v1::{Event, Pod, Service},
+        policy::v1::PodDisruptionBudget,
+    },
+    jiff::Timestamp,
 };
 use kube::{
     ResourceExt,
-    api::{ListParams, LogParams},
+    api::{ListParams, LogParams, ObjectList},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -22,7 +25,9 @@ use crate::{Done, status, target::TargetCluster};
 
 const LOG_LINES: i64 = 10_000;
 const LOG_BYTES: i64 = 4 << 20;
-const MAX_EVENTS: u32 = 1_000;
+/// The report keeps this many of the cluster's newest events.
+const MAX_EVENTS: usize = 1_000;
+const EVENTS_PER_PAGE: u32 = 500;
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// A file's name and contents.
@@ -70,8 +75,9 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
         let name = event.involved_object.name.as_deref().unwrap_or_default();
         name == target.name || names.member_called(name).is_some()
     };
-    let events = target.api::<Event>().list(&ListParams::default().limit(MAX_EVENTS)).await;
-    parts.push(list_part("events", events.map(|list| list.items.into_iter().filter(is_affected).collect())));
+    let events = target.api::<Event>();
+    let fetch_page = async |params: ListParams| events.list(&params).await;
+    parts.push(list_part("events", newest_events(fetch_page, is_affected).await));
 
     for pod in &observation.objects.pods {
         // `previous` selects the log from before the container's last restart.
@@ -90,6 +96,40 @@ async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<P
         }
     }
     parts
+}
+
+/// Returns the newest [`MAX_EVENTS`] events that `is_wanted` accepts, oldest first.
+///
+/// Reads every page, because the API server lists all events of the namespace, and sorts them by name.
+///
+/// # Errors
+/// Fails if a page cannot be fetched.
+pub(crate) async fn newest_events(
+    fetch_page: impl AsyncFn(ListParams) -> Result<ObjectList<Event>, kube::Error>,
+    is_wanted: impl Fn(&Event) -> bool,
+) -> Result<Vec<Event>, kube::Error> {
+    let mut events: Vec<Event> = Vec::new();
+    let mut params = ListParams::default().limit(EVENTS_PER_PAGE);
+    loop {
+        let page = fetch_page(params.clone()).await?;
+        events.extend(page.items.into_iter().filter(&is_wanted));
+        events.sort_by_key(last_seen);
+        let surplus = events.len().saturating_sub(MAX_EVENTS);
+        events.drain(..surplus);
+
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(events);
+        }
+    }
+}
+
+/// Returns when an event last occurred. Kubernetes has two event APIs, which record a repetition in different fields.
+fn last_seen(event: &Event) -> Option<Timestamp> {
+    let in_series = event.series.as_ref().and_then(|series| series.last_observed_time.as_ref()).map(|time| time.0);
+    let repeated = event.last_timestamp.as_ref().map(|time| time.0);
+    let created = event.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    in_series.or(repeated).or(created)
 }
 
 fn list_part<T: Serialize>(name: &str, list: Result<Vec<T>, kube::Error>) -> Part {

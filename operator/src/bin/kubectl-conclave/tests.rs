@@ -15,13 +15,15 @@ use conclave_operator::{
     members::{LeaderView, MemberResponses, UnreachableSince},
     observe::Objects,
     plan::{ClusterId, MemberId, Serial},
-    resource::ConclaveCluster,
+    resource::{ConclaveCluster, time},
 };
 use conclave_wire::{
     conclave::admin::v1::{InfoResponse, MemberProgress},
     etcdserverpb::Member,
 };
 use flate2::read::GzDecoder;
+use k8s_openapi::api::core::v1::Event;
+use kube::api::{ListParams, ObjectList};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
@@ -170,4 +172,27 @@ fn a_report_has_no_secret() {
 #[test]
 fn the_command_tree_is_valid() {
     Cli::command().debug_assert();
+}
+
+#[tokio::test]
+async fn a_report_has_the_newest_events_of_all_pages() {
+    let event = |name: &str, seconds: u64| {
+        let mut event = Event { last_timestamp: time(seconds), ..Event::default() };
+        event.involved_object.name = Some(name.to_owned());
+        event
+    };
+    let mut all = vec![event("neighbour", 9_000); 1_100];
+    all.extend((0..1_200).rev().map(|seconds| event("orders", seconds)));
+    let fetch_page = async |params: ListParams| {
+        let from: usize = params.continue_token.map_or(0, |token| token.parse().unwrap());
+        let to = all.len().min(from + params.limit.unwrap() as usize);
+        let mut page =
+            ObjectList { types: Default::default(), metadata: Default::default(), items: all[from..to].to_vec() };
+        page.metadata.continue_ = Some(if to < all.len() { to.to_string() } else { String::new() });
+        Ok::<_, kube::Error>(page)
+    };
+
+    let is_wanted = |event: &Event| event.involved_object.name.as_deref() == Some("orders");
+    let kept = report::newest_events(fetch_page, is_wanted).await.unwrap();
+    assert_eq!(kept, (200..1_200).map(|seconds| event("orders", seconds)).collect::<Vec<_>>());
 }
