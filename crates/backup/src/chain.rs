@@ -22,7 +22,7 @@ use ring::digest::{SHA256, digest};
 
 use super::{BackupError, Base, Location, Manifest, store_error::Operation};
 
-const DIR: &str = "increments";
+pub(super) const INCREMENTS_DIR: &str = "increments";
 /// Maximum concurrent requests. Increments are small and numerous.
 const CONCURRENCY: usize = 8;
 
@@ -95,7 +95,7 @@ impl Increment {
 
     /// Uploads the entries of `response` under this name, encrypted if the location has keys.
     pub async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), BackupError> {
-        let location = location.subdirectory(DIR);
+        let location = location.subdirectory(INCREMENTS_DIR);
         let name = self.to_string();
         let sealed = location.keys.sealer().seal_whole(encode_increment(response).into());
         let stored = location.create(&name, sealed.into()).await;
@@ -106,7 +106,7 @@ impl Increment {
 
     /// Deletes the increment, and returns whether it existed.
     pub(super) async fn delete(&self, location: &Location) -> Result<bool, BackupError> {
-        location.subdirectory(DIR).delete(&self.to_string()).await
+        location.subdirectory(INCREMENTS_DIR).delete(&self.to_string()).await
     }
 
     /// Returns the index of the first entry, and the decrypted contents. `location` is the `increments` directory.
@@ -138,7 +138,7 @@ pub struct Chains(Vec<Increment>);
 
 impl Chains {
     pub async fn list(location: &Location) -> Result<Self, BackupError> {
-        let listed = location.subdirectory(DIR).list(Increment::parse).await?;
+        let listed = location.subdirectory(INCREMENTS_DIR).list(Increment::parse).await?;
         Ok(Self::new(listed.into_iter().map(|(increment, _)| increment).collect()))
     }
 
@@ -229,7 +229,8 @@ pub async fn read_increments<E: From<BackupError>>(
     mut consume: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     // Reads start lazily, so that only `CONCURRENCY` of them are ahead of the consumer.
-    let mut reads = increments.iter().map(|increment| tokio::spawn(increment.read(location.subdirectory(DIR))));
+    let mut reads =
+        increments.iter().map(|increment| tokio::spawn(increment.read(location.subdirectory(INCREMENTS_DIR))));
     let mut in_progress = VecDeque::from_iter(reads.by_ref().take(CONCURRENCY));
     let mut reached_index = backup.index;
     for increment in increments {

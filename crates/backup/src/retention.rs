@@ -11,6 +11,7 @@ use conclave_storage::mutants::{self, Mutant};
 
 use super::{
     BackupError, Increment, Inventory,
+    chain::INCREMENTS_DIR,
     inventory::{Base, History},
     location::Location,
     name::{Name, Part},
@@ -183,7 +184,8 @@ pub async fn sweep<E: From<BackupError>>(
             on_deleted(name.to_string())?;
         }
     }
-    location.remove_stale_temporary_files().await;
+    location.remove_stale_temporary_files(|object| Name::of_object(object).is_some());
+    location.subdirectory(INCREMENTS_DIR).remove_stale_temporary_files(|object| Increment::parse(object).is_some());
 
     let mut count = 0;
     for increment in &plan.increments {
@@ -194,16 +196,18 @@ pub async fn sweep<E: From<BackupError>>(
 }
 
 impl Location {
-    /// Removes stale temporary files (`NAME#NUMBER`) from a local directory; the store does not list them. Failures are
-    /// retried on the next prune.
-    async fn remove_stale_temporary_files(&self) {
+    /// Removes the files that interrupted uploads left in a local directory. Failures are retried on the next prune.
+    ///
+    /// `object_store` writes an object to `NAME#NUMBER` first, and does not list those files. A file is removed only if
+    /// `is_our_object` accepts its `NAME` and it has not changed for [`ABANDONED_AFTER`].
+    fn remove_stale_temporary_files(&self, is_our_object: fn(&str) -> bool) {
         let Some(dir) = &self.dir else { return };
         let Ok(entries) = std::fs::read_dir(dir) else { return };
         for entry in entries.flatten() {
             let file = entry.file_name();
             let Some((object, number)) = file.to_str().and_then(|file| file.split_once('#')) else { continue };
             let is_numbered = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
-            let is_ours = is_numbered && Name::of_object(object).is_some();
+            let is_ours = is_numbered && is_our_object(object);
 
             let changed = entry.metadata().and_then(|meta| meta.modified());
             if is_ours && changed.is_ok_and(|changed| Utc::now() - DateTime::<Utc>::from(changed) >= ABANDONED_AFTER) {
@@ -216,6 +220,8 @@ impl Location {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use std::{fs::File, time::SystemTime};
 
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
@@ -281,6 +287,29 @@ mod tests {
         let changed = [time(NOW), time(NOW - DAY + 1), time(NOW - DAY)];
         let catalog = Catalog { unfinished: names.iter().cloned().zip(changed).collect(), ..Catalog::default() };
         assert_eq!(plan(&catalog, Rules::default(), time(NOW)).unfinished, names[2..]);
+    }
+
+    #[tokio::test]
+    async fn abandoned_temporary_files_of_increments_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let increments = dir.path().join(INCREMENTS_DIR);
+        std::fs::create_dir(&increments).unwrap();
+        let create = |name: &str, modified: SystemTime| {
+            let path = increments.join(name);
+            File::create(&path).unwrap().set_modified(modified).unwrap();
+            path
+        };
+        let name = format!("{:016x}-{:020}-1000-5-{:016x}.increment", 1, 2, 3);
+        let complete = create(&name, SystemTime::UNIX_EPOCH);
+        let abandoned = create(&format!("{name}#1"), SystemTime::UNIX_EPOCH);
+        let in_progress = create(&format!("{name}#2"), SystemTime::now());
+        let foreign = create("notes#1", SystemTime::UNIX_EPOCH);
+
+        let location = Location::open(dir.path().to_str().unwrap(), &crate::Access::default()).unwrap();
+        sweep(&location, &Plan::default(), |_| Ok::<_, BackupError>(())).await.unwrap();
+
+        assert!(!abandoned.exists());
+        assert!(complete.exists() && in_progress.exists() && foreign.exists());
     }
 
     #[test]
