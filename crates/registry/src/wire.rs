@@ -294,7 +294,7 @@ fn build_check(given: &pb::InstanceCheck, kind: CheckKind) -> Result<Check> {
 }
 
 fn probe_kind(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
-    probe.validate().map_err(invalid)?;
+    probe.validate().map_err(|error| invalid(error.to_string()))?;
     // `Probe::Http` itself distinguishes GET from HEAD, so the options hold only other methods.
     let method = match given.method.to_ascii_uppercase().as_str() {
         "" | "GET" | "HEAD" => Box::default(),

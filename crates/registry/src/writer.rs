@@ -98,7 +98,7 @@ impl Registry {
             for spec in change.new_checks().iter().filter_map(Check::probe) {
                 Guard::strict(&self.options, view)
                     .admit(&spec.probe, &spec.options)
-                    .map_err(RegistryError::Rejected)?;
+                    .map_err(|error| RegistryError::Rejected(error.to_string()))?;
             }
             if next.needs_level_4() && !handle.has_level(NODES_LEVEL).await {
                 return Err(Error::UpgradeNotFinalized.into());

@@ -157,8 +157,8 @@ impl Job {
     async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // Another member accepted the check. This member's settings say nothing about the instance's health.
-        if let Err(reason) = guard().admit(&spec.probe, &spec.options) {
-            return tracing::warn!(key = %self.key, reason, "cannot run health check");
+        if let Err(error) = guard().admit(&spec.probe, &spec.options) {
+            return tracing::warn!(key = %self.key, reason = error.to_string(), "cannot run health check");
         }
 
         let _counted = leader.probe_counters.begin();

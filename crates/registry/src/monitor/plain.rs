@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::{IDLE_TICK, Leadership, Running, prober::Prober, publication::Publication, slots::Slots};
 use crate::{
     CHECKS_PREFIX, Opinion, Question,
-    probe::{Definition, Outcome},
+    probe::{Definition, InvalidCheck, Outcome},
 };
 
 /// Beyond this number, only the first checks in key order run.
@@ -61,7 +61,10 @@ impl PlainJobs {
         Running::spawn(async move {
             match PlainCheck::parse(&stored) {
                 Ok(check) => check.run(&leader, &slots).await,
-                Err(reason) => tracing::warn!(key = %stored.key.escape_ascii(), reason, "cannot run health check"),
+                Err(error) => {
+                    let reason = error.to_string();
+                    tracing::warn!(key = %stored.key.escape_ascii(), reason, "cannot run health check");
+                }
             }
         })
     }
@@ -95,7 +98,7 @@ struct PlainCheck {
 }
 
 impl PlainCheck {
-    fn parse(stored: &KeyValue) -> Result<Self, String> {
+    fn parse(stored: &KeyValue) -> Result<Self, InvalidCheck> {
         let key = String::from_utf8_lossy(&stored.key).into_owned();
         Ok(Self {
             definition: Definition::parse(&stored.value)?,

@@ -26,7 +26,9 @@ use conclave_wire::{
 };
 use serde::Deserialize;
 
-use crate::{CHECKS_PREFIX, Registry, checked_record, is_reserved, propose_essential, system_caller};
+use crate::{
+    CHECKS_PREFIX, Registry, checked_record, is_reserved, probe::InvalidCheck, propose_essential, system_caller,
+};
 
 /// A leader of an older level would never withdraw the record.
 const REQUIRED_LEVEL: u32 = 2;
@@ -48,19 +50,15 @@ pub(super) struct Publication {
 
 impl Publication {
     /// Returns `None` for a check that only renews its lease.
-    pub(super) fn parse(definition: &KeyValue) -> Result<Option<Self>, String> {
+    pub(super) fn parse(definition: &KeyValue) -> Result<Option<Self>, InvalidCheck> {
         let Some(record) = checked_record(&definition.value) else {
-            return if definition.lease == 0 {
-                Err("the check has neither a record nor a lease".to_owned())
-            } else {
-                Ok(None)
-            };
+            return if definition.lease == 0 { Err(InvalidCheck::NoRecordOrLease) } else { Ok(None) };
         };
         let key = definition.key.slice(CHECKS_PREFIX.len()..);
         if key.is_empty() || key.starts_with(CHECKS_PREFIX) || is_reserved(&key) {
-            return Err("the check's key must be conclave/checks/SERVICE/ADDRESS".to_owned());
+            return Err(InvalidCheck::Key);
         }
-        let limits = serde_json::from_slice(&definition.value).map_err(|error| error.to_string())?;
+        let limits = serde_json::from_slice(&definition.value)?;
         Ok(Some(Self { definition: definition.clone(), key, record, limits }))
     }
 

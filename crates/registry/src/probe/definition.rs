@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Guard, Outcome, Probe, ProbeOptions, Tls};
+use super::{Guard, InvalidCheck, Outcome, Probe, ProbeOptions, Tls};
 use crate::Options;
 
 /// A probe definition, stored as JSON in the check's key.
@@ -38,10 +38,10 @@ const TIMES_MS: std::ops::RangeInclusive<u64> = 100..=3_600_000;
 impl Definition {
     /// # Errors
     /// Fails if the definition is invalid.
-    pub fn parse(json: &[u8]) -> Result<Self, String> {
-        let definition: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    pub fn parse(json: &[u8]) -> Result<Self, InvalidCheck> {
+        let definition: Self = serde_json::from_slice(json)?;
         if !TIMES_MS.contains(&definition.every_ms) || !TIMES_MS.contains(&definition.timeout_ms) {
-            return Err("every_ms and timeout_ms must be from 100 to 3600000".to_owned());
+            return Err(InvalidCheck::TimeOutOfRange);
         }
         definition.probe().address()?;
         Ok(definition)
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn probe_definitions_are_validated() {
-        let probe = |json: &str| Definition::parse(json.as_bytes());
+        let probe = |json: &str| Definition::parse(json.as_bytes()).map_err(|error| error.to_string());
         let default = Definition { kind: ProbeKind::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
         assert_eq!(probe(r#"{"tcp":"a:1"}"#), Ok(default.clone()));
         assert_eq!(

@@ -23,7 +23,7 @@ pub(super) async fn connect(target: &str, guard: &Guard<'_>) -> Result<TcpStream
     for address in found {
         match guard.permit(address).await {
             Ok(()) => permitted.push(address),
-            Err(reason) => refusal = refusal.or(Some(Outcome::Unanswered(reason))),
+            Err(reason) => refusal = refusal.or(Some(Outcome::Unanswered(reason.to_string()))),
         }
     }
 

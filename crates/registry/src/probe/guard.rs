@@ -9,7 +9,7 @@ use conclave_net::{network::Network, url::Url};
 use conclave_state::{members, mvcc::ReadView};
 use tokio::net::lookup_host;
 
-use super::{Probe, ProbeOptions};
+use super::{InvalidTargets, Probe, ProbeOptions, error::GuardError};
 use crate::{Host, Options};
 
 /// An entry of `--health-checks-targets`: a network, optionally restricted to one port.
@@ -20,17 +20,15 @@ pub struct Targets {
 }
 
 impl FromStr for Targets {
-    type Err = String;
+    type Err = InvalidTargets;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidTargets> {
         // Only a colon after the slash starts a port. Earlier ones belong to an IPv6 address.
         let parse = || match text.rsplit_once(':').filter(|(network, _)| network.contains('/')) {
             Some((network, port)) => Some(Self { network: network.parse().ok()?, port: Some(port.parse().ok()?) }),
             None => Some(Self { network: text.parse().ok()?, port: None }),
         };
-        parse().ok_or_else(|| {
-            format!("{text:?} is not of the form ADDRESS/BITS or ADDRESS/BITS:PORT, such as 10.0.0.0/8:8080")
-        })
+        parse().ok_or_else(|| InvalidTargets(text.to_owned()))
     }
 }
 
@@ -73,16 +71,12 @@ impl<'a> Guard<'a> {
     }
 
     /// Rejects a probe that can be seen to be forbidden without resolving a name.
-    pub(crate) fn admit(&self, probe: &Probe, ProbeOptions { method, .. }: &ProbeOptions) -> Result<(), String> {
+    pub(crate) fn admit(&self, probe: &Probe, ProbeOptions { method, .. }: &ProbeOptions) -> Result<(), GuardError> {
         if self.options.targets.is_empty() {
-            return Err(
-                "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check".to_owned()
-            );
+            return Err(GuardError::Disabled);
         }
         if !method.is_empty() && !self.options.methods.iter().any(|allowed| **allowed == **method) {
-            return Err(format!(
-                "an HTTP check's method must be GET or HEAD, unless --health-checks-methods lists {method}"
-            ));
+            return Err(GuardError::Method(method.clone()));
         }
         match Host::parse_with_port(&probe.address()?) {
             Some((Host::Ip(ip), port)) => self.check(SocketAddr::new(ip, port)),
@@ -91,31 +85,29 @@ impl<'a> Guard<'a> {
     }
 
     /// Applies the rules that need no name resolution.
-    fn check(&self, address: SocketAddr) -> Result<(), String> {
+    fn check(&self, address: SocketAddr) -> Result<(), GuardError> {
         let ip = address.ip().to_canonical();
         let narrowest =
             self.options.targets.iter().filter(|entry| entry.allow(address)).map(|entry| entry.network.bits()).max();
-        let Some(bits) = narrowest else { return Err(format!("{address} is not among --health-checks-targets")) };
+        let Some(bits) = narrowest else { return Err(GuardError::NotListed(address)) };
 
         if self.strict && (ip.is_unspecified() || ip.is_multicast()) {
-            return Err(format!("{address} is not the address of one host"));
+            return Err(GuardError::NotUnicast(address));
         }
         // A wider entry, such as 0.0.0.0/0, does not allow a local range that it happens to contain.
         if self.strict && bits < local_range_bits(ip) {
-            return Err(format!(
-                "{address} is loopback or link-local, and needs its own entry in --health-checks-targets"
-            ));
+            return Err(GuardError::LocalAddress(address));
         }
         if self.cluster_ports.contains(&address.port())
             && (ip.is_loopback() || self.cluster_hosts.contains(&Host::Ip(ip)))
         {
-            return Err(own_port(address));
+            return Err(GuardError::ClusterPort(address));
         }
         Ok(())
     }
 
     /// Checks the address that a probe is about to connect to.
-    pub(super) async fn permit(&self, address: SocketAddr) -> Result<(), String> {
+    pub(super) async fn permit(&self, address: SocketAddr) -> Result<(), GuardError> {
         self.check(address)?;
         if !self.cluster_ports.contains(&address.port()) {
             return Ok(());
@@ -127,15 +119,11 @@ impl<'a> Guard<'a> {
                 && let Ok(mut found) = lookup_host((&**name, address.port())).await
                 && found.any(|own| own.ip().to_canonical() == address.ip().to_canonical())
             {
-                return Err(own_port(address));
+                return Err(GuardError::ClusterPort(address));
             }
         }
         Ok(())
     }
-}
-
-fn own_port(address: SocketAddr) -> String {
-    format!("{address} is a port of this cluster, which checks may not probe")
 }
 
 /// The prefix length of the loopback or link-local range that contains `ip`, or 0 for any other address.

@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use tokio::time::timeout_at;
 use url::{Position, Url};
 
-use super::{Attempt, Connection, Outcome, Probe, Tls, tolerant::TolerantStream};
+use super::{Attempt, Connection, ExchangeError, InvalidCheck, Outcome, Probe, Tls, tolerant::TolerantStream};
 use crate::model::Pairs;
 
 const MAX_REDIRECTS: usize = 10;
@@ -20,12 +20,12 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 /// The body is read and discarded, so that the application sees no reset.
 const MAX_BODY_BYTES: usize = 4 << 20;
 
-pub(super) fn parse_url(text: &str) -> Result<Url, String> {
+pub(super) fn parse_url(text: &str) -> Result<Url, InvalidCheck> {
     // `Url` alone would drop line breaks, and guess at a missing host.
     let needs_escape = |letter: char| !letter.is_ascii() || " \"<>^`{|}".contains(letter);
     let is_strict = text.replace(needs_escape, "%20").parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some());
     let url = Url::parse(text).ok().filter(|url| is_strict && is_http(url));
-    url.ok_or_else(|| format!("{text}: not a URL of the form http://host:port/path"))
+    url.ok_or_else(|| InvalidCheck::Url(text.to_owned()))
 }
 
 fn is_http(url: &Url) -> bool {
@@ -37,7 +37,7 @@ pub(super) fn address(url: &Url) -> String {
     format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default())
 }
 
-pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, String> {
+pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, InvalidCheck> {
     let framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::UPGRADE];
     let mut map = HeaderMap::new();
     for (name, value) in headers {
@@ -46,7 +46,7 @@ pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, String> {
             _ => false,
         };
         if !is_added {
-            return Err(format!("the header {name:?} is invalid or not allowed in a check"));
+            return Err(InvalidCheck::Header(name.clone()));
         }
     }
     Ok(map)
@@ -131,7 +131,7 @@ pub(super) async fn probe(
     let options = attempt.options;
     // A check that named a local host, such as `localhost`, was pointed at the instance's machine. The probe connects
     // to that machine, but its request keeps the original name.
-    let machine_url = parse_url(url).map_err(Outcome::Failed)?;
+    let machine_url = parse_url(url)?;
     let mut request_url = machine_url.clone();
     if !options.local_name.is_empty() {
         request_url.set_host(Some(&options.local_name)).map_err(|error| Outcome::Failed(error.to_string()))?;
@@ -139,7 +139,7 @@ pub(super) async fn probe(
     let mut hop = Hop {
         url: request_url.clone(),
         method: options.method(head),
-        headers: header_map(headers).map_err(Outcome::Failed)?,
+        headers: header_map(headers)?,
         body: Bytes::copy_from_slice(options.body.as_bytes()),
     };
 
@@ -179,7 +179,6 @@ async fn exchange(
     stream: Box<dyn Connection>,
     request: Request<Full<Bytes>>,
 ) -> Result<response::Parts, Outcome> {
-    let invalid = |error: hyper::Error| format!("invalid HTTP response: {error}");
     let handshake = http1::Builder::new()
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
@@ -188,10 +187,11 @@ async fn exchange(
         .max_buf_size(MAX_HEAD_BYTES)
         .handshake(TokioIo::new(TolerantStream::new(stream)))
         .await;
-    let (mut sender, connection) = handshake.map_err(invalid).map_err(Outcome::Unanswered)?;
+    let (mut sender, connection) = handshake.map_err(ExchangeError::Http)?;
 
     let respond = async {
-        let response = attempt.in_time(async { sender.send_request(request).await.map_err(invalid) }).await?;
+        let response =
+            attempt.in_time(async { sender.send_request(request).await.map_err(ExchangeError::Http) }).await?;
         let (head, body) = response.into_parts();
         let mut body = Limited::new(body, MAX_BODY_BYTES);
         // The status counts even if the body is endless or breaks off.

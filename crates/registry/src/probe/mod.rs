@@ -8,6 +8,7 @@
 
 mod definition;
 mod dial;
+mod error;
 mod guard;
 mod http;
 mod tolerant;
@@ -18,7 +19,7 @@ use std::{
 };
 
 use conclave_net::{
-    tls::{self, TlsFlags, TrustPolicy},
+    tls::{self, TlsError, TlsFlags, TrustPolicy},
     unary,
 };
 use conclave_wire::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
@@ -39,8 +40,10 @@ use crate::{
     Host,
     model::{Pairs, is_default},
 };
+use error::ExchangeError;
 
 pub use definition::Definition;
+pub use error::{InvalidCheck, InvalidTargets};
 pub use guard::{Guard, Targets};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -138,6 +141,18 @@ impl Outcome {
     }
 }
 
+impl From<InvalidCheck> for Outcome {
+    fn from(error: InvalidCheck) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<ExchangeError> for Outcome {
+    fn from(error: ExchangeError) -> Self {
+        Self::Unanswered(error.to_string())
+    }
+}
+
 trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
@@ -168,7 +183,7 @@ impl Probe {
     ///
     /// # Errors
     /// Fails if the URL is invalid.
-    pub fn address(&self) -> Result<String, String> {
+    pub fn address(&self) -> Result<String, InvalidCheck> {
         match self {
             Self::Http { url, .. } => Ok(http::address(&http::parse_url(url)?)),
             Self::Tcp { address } | Self::H2Ping { address, .. } => Ok(address.to_string()),
@@ -176,14 +191,14 @@ impl Probe {
         }
     }
 
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), InvalidCheck> {
         if let Self::Http { headers, .. } = self {
             http::header_map(headers)?;
         }
         let address = self.address()?;
         match Host::parse_with_port(&address) {
             Some((_, 1..)) => Ok(()),
-            _ => Err(format!("the check's target {address:?} is not of the form HOST:PORT")),
+            _ => Err(InvalidCheck::Target(address)),
         }
     }
 
@@ -200,7 +215,7 @@ impl Probe {
             Self::Http { url, head, headers, tls } => http::probe(attempt, url, *head, headers, *tls).await,
             Self::H2Ping { address, tls } => {
                 let stream = attempt.open(address, local_name, *tls, Some("h2")).await?;
-                attempt.in_time(async { ping(stream).await.ok_or_else(|| "HTTP/2 ping failed".to_owned()) }).await
+                attempt.in_time(async { ping(stream).await.ok_or(ExchangeError::Ping) }).await
             }
             Self::Grpc { target, tls } => {
                 let (address, service) = split_grpc_target(target);
@@ -224,12 +239,13 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    fn timed_out(&self) -> String {
-        format!("no response within {} ms", self.time_limit.as_millis())
+    fn timed_out(&self) -> ExchangeError {
+        ExchangeError::Timeout(self.time_limit)
     }
 
-    async fn in_time<T>(&self, step: impl Future<Output = Result<T, String>>) -> Result<T, Outcome> {
-        timeout_at(self.deadline, step).await.unwrap_or_else(|_| Err(self.timed_out())).map_err(Outcome::Unanswered)
+    /// Runs a step on an open connection. If it fails or misses the deadline, the probe is [`Outcome::Unanswered`].
+    async fn in_time<T>(&self, step: impl Future<Output = Result<T, ExchangeError>>) -> Result<T, Outcome> {
+        timeout_at(self.deadline, step).await.unwrap_or_else(|_| Err(self.timed_out())).map_err(Outcome::from)
     }
 
     /// Connects to `address`, and starts TLS if `tls` is set. `host` is the TLS name, or empty for the address's.
@@ -241,7 +257,7 @@ impl Attempt<'_> {
         alpn: Option<&str>,
     ) -> Result<Box<dyn Connection>, Outcome> {
         let connected = timeout_at(self.deadline, dial::connect(address, self.guard)).await;
-        let stream = connected.map_err(|_| Outcome::Unreachable(self.timed_out()))??;
+        let stream = connected.map_err(|_| Outcome::Unreachable(self.timed_out().to_string()))??;
         let Some(tls) = tls else { return Ok(Box::new(stream)) };
 
         let name = match (&*self.options.server_name, host) {
@@ -249,7 +265,7 @@ impl Attempt<'_> {
             ("", host) => host,
             (configured, _) => configured,
         };
-        let mut config = tls_config(tls, self.guard.options.trust.as_ref()).map_err(Outcome::Unanswered)?;
+        let mut config = tls_config(tls, self.guard.options.trust.as_ref()).map_err(ExchangeError::TlsConfig)?;
         config.alpn_protocols = alpn.into_iter().map(Vec::from).collect();
         self.in_time(start_tls(stream, name, config)).await
     }
@@ -261,9 +277,9 @@ fn split_grpc_target(target: &str) -> (&str, &str) {
 }
 
 /// A probe never presents the member's certificate.
-fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfig, String> {
-    static VERIFYING: OnceLock<Result<ClientConfig, String>> = OnceLock::new();
-    let build = |trust| tls::client_config(&TlsFlags::default(), &trust, None).map_err(String::from);
+fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfig, Arc<TlsError>> {
+    static VERIFYING: OnceLock<Result<ClientConfig, Arc<TlsError>>> = OnceLock::new();
+    let build = |trust| tls::client_config(&TlsFlags::default(), &trust, None).map_err(Arc::new);
     match (tls, configured) {
         (Tls::Verify, Some(config)) => Ok(config.clone()),
         (Tls::Verify, None) => VERIFYING.get_or_init(|| build(TrustPolicy::System)).clone(),
@@ -271,18 +287,17 @@ fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfi
     }
 }
 
-async fn start_tls(stream: TcpStream, name: &str, config: ClientConfig) -> Result<Box<dyn Connection>, String> {
-    let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned()).map_err(|_| "invalid TLS server name")?;
+async fn start_tls(stream: TcpStream, name: &str, config: ClientConfig) -> Result<Box<dyn Connection>, ExchangeError> {
+    let name =
+        ServerName::try_from(name.trim_matches(['[', ']']).to_owned()).map_err(|_| ExchangeError::TlsServerName)?;
     match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(error) => Err(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidCertificate(_)) => {
-                "TLS certificate is untrusted, expired or for another host".to_owned()
-            }
-            Some(rustls::Error::PeerIncompatible(_) | rustls::Error::AlertReceived(HandshakeFailure | ProtocolVersion)) => {
-                "TLS handshake failed; the target must offer TLS 1.3, or ECDHE with AES-GCM or ChaCha20, and need no client certificate".to_owned()
-            }
-            _ => "TLS handshake failed".to_owned(),
+            Some(rustls::Error::InvalidCertificate(_)) => ExchangeError::TlsCertificate,
+            Some(
+                rustls::Error::PeerIncompatible(_) | rustls::Error::AlertReceived(HandshakeFailure | ProtocolVersion),
+            ) => ExchangeError::TlsIncompatible,
+            _ => ExchangeError::TlsHandshake,
         }),
     }
 }
@@ -299,13 +314,13 @@ async fn ping(stream: Box<dyn Connection>) -> Option<()> {
     }
 }
 
-async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Result<ServingStatus, String> {
+async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Result<ServingStatus, ExchangeError> {
     let request = HealthCheckRequest { service: service.to_owned() };
     let path = "/grpc.health.v1.Health/Check";
     let response = unary::call(async { Ok(stream) }, Duration::MAX, server, "", path, &request).await;
     // Cut the error at the colon, because the target's own message follows it.
     let response: HealthCheckResponse = response
-        .map_err(|error| format!("gRPC call failed: {}", error.to_string().split(':').next().unwrap_or_default()))?;
+        .map_err(|error| ExchangeError::Grpc(error.to_string().split(':').next().unwrap_or_default().to_owned()))?;
     Ok(response.status())
 }
 

@@ -33,7 +33,7 @@ fn probes_are_confined_to_the_allowed_targets() {
         let guard = Guard::for_cluster(&options, ["http://10.0.0.1:2380", "https://[fd00::1]:2379"]);
         match (guard.admit(&Probe::Tcp { address: address.into() }, &Default::default()), rejection) {
             (Ok(()), None) => {}
-            (Err(reason), Some(expected)) if reason.contains(expected) => {}
+            (Err(reason), Some(expected)) if reason.to_string().contains(expected) => {}
             (outcome, _) => panic!("{address}: {outcome:?}"),
         }
     }
