@@ -33,8 +33,10 @@ pub struct Increment {
     chain: u64,
     /// Index of its last entry.
     pub last: u64,
-    /// With this increment, the chain has all writes acknowledged up to `time` and `revision`. An increment that
-    /// holds only a part of the member's backlog repeats those of its predecessor.
+    /// The chain up to this increment holds every write that was acknowledged up to `time` and `revision`.
+    ///
+    /// A member may have more new entries than fit in one response. The increment then does not reach the member's
+    /// current state, so it repeats the time and revision of the increment before it.
     pub time: DateTime<Utc>,
     pub revision: i64,
     /// Hash of the last entry.
@@ -54,18 +56,14 @@ fn entry_hash(entry: &LogEntry) -> u64 {
 
 impl Increment {
     pub(super) fn parse(name: &str) -> Option<Self> {
-        let [chain, last, time, revision, hash] = name.strip_suffix(".increment")?.split('-').collect::<Vec<_>>()[..]
-        else {
-            return None;
-        };
-        let [chain, hash] = [chain, hash].map(|hex| u64::from_str_radix(hex, 16).ok());
-        let time = DateTime::from_timestamp_millis(time.parse().ok()?)?;
+        let fields: Vec<_> = name.strip_suffix(".increment")?.split('-').collect();
+        let [chain, last, time, revision, hash] = fields[..] else { return None };
         let parsed = Self {
-            chain: chain?,
+            chain: u64::from_str_radix(chain, 16).ok()?,
             last: last.parse().ok()?,
-            time,
+            time: DateTime::from_timestamp_millis(time.parse().ok()?)?,
             revision: revision.parse().ok()?,
-            last_entry_hash: hash?,
+            last_entry_hash: u64::from_str_radix(hash, 16).ok()?,
         };
         // Reject other spellings of the numbers, because reads and deletions derive the name from the fields.
         (parsed.to_string() == name).then_some(parsed)
@@ -165,7 +163,7 @@ impl Chains {
         &from[..from.partition_point(|increment| Some(increment.chain) == chain)]
     }
 
-    /// Returns the increments that lead from `backup` to `until`. The last one may also hold entries after `until`.
+    /// Returns the increments to apply on top of `backup` to reach `until`. The last may also hold later entries.
     /// The caller must choose a backup that is not later than `until` ([`Manifest::is_before`]).
     ///
     /// # Errors

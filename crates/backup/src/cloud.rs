@@ -116,7 +116,10 @@ impl Access {
     }
 }
 
-/// `object_store` stops at whichever limit comes first, so the count must be out of reach within the budget.
+/// Retries a request for [`RETRY_BUDGET`].
+///
+/// `object_store` also limits the number of retries, and stops at whichever limit comes first. So that number is
+/// set higher than the retries that fit in the budget with the shortest back-off.
 fn retry() -> RetryConfig {
     let out_of_reach = RETRY_BUDGET.div_duration_f64(MIN_BACKOFF) as usize + 1;
     RetryConfig {

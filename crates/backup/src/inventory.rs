@@ -6,7 +6,13 @@
 //!
 //! A backup continues a history if it has the same cluster ID and lineage, and the cluster has not gone back to an
 //! earlier state. For example, successive backups at the indexes 100, 200, 150 and 300 form two histories: 100 and 200,
-//! then 150 and 300. A backup may also name a *chain* of increments, which hold the log entries written after it.
+//! then 150 and 300.
+//!
+//! - A *history* is the set of backups that come from one Raft log.
+//! - A backup's *lineage* lists random fingerprints of the cluster's data directories. A cluster that is bootstrapped
+//!   again can have the same ID, but has other fingerprints.
+//! - A *chain* is a series of *increments*, objects that hold the log entries written after a full backup. That backup
+//!   is a *base* of the chain.
 //!
 //! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
@@ -140,8 +146,8 @@ impl History {
 fn time_of_first_missing(chain: &[Increment], backup: &Manifest) -> Option<DateTime<Utc>> {
     let is_included = |increment: &Increment| increment.last <= backup.index && increment.revision <= backup.revision;
     let (included, missing) = chain.split_at(chain.partition_point(is_included));
-    // An increment that holds only part of a backlog repeats its predecessor's time. Its writes may be much later than
-    // that, so use the first missing increment that has a new time.
+    // A member may have more new entries than fit in one increment. That increment repeats its predecessor's time,
+    // although its writes may be much later. So use the first missing increment that has a new time.
     missing.iter().map(|increment| increment.time).find(|time| included.last().is_none_or(|last| last.time != *time))
 }
 

@@ -1,4 +1,9 @@
 //! Reports over HTTP which span a running `backup run` has made restorable. The operator shows it in a schedule's status.
+//!
+//! `conclavectl backup run` stores full backups, and a *chain* of *increments* that hold the Raft log entries in
+//! between. The *span* runs from the chain's oldest full backup to its last increment, and any point in it can be
+//! restored. The command sends updates through the sender from [`Progress::publish`], and every request gets the latest
+//! as JSON.
 
 use std::{
     convert::Infallible,

@@ -3,6 +3,9 @@
 //! A location can hold several histories, each with the backups of one Raft log. A restore uses one of them. An
 //! *omission* is other data that the user may have meant, and fails the restore unless it is allowed. A *warning* is
 //! only shown.
+//!
+//! A restore starts from a full backup, its [`Base`]. It then applies *increments* from that backup's *chain*, which
+//! hold the later entries of the Raft log, up to the requested point ([`Until`]).
 
 use std::collections::BTreeSet;
 
@@ -97,16 +100,18 @@ impl Inventory {
         });
         // Each of these ends before `until`, so `Chains::leading` fails with an error that says how far it reaches.
         // Report that error for the most recent history.
-        let Some(failure) = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err()) else {
+        let failure = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err());
+        let Some(mut failure) = failure else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };
             return BackupError::new(format!("the location holds no backup that {which}")).hint(LIST_HINT);
         };
 
         // That error advises a restore by name, which does not warn about other histories. So list them here.
-        closest.fold(failure, |failure, (history, base)| {
-            failure.hint(format!("That leaves out {}.", describe(history, base, Until::End)))
-        })
+        for (history, base) in closest {
+            failure = failure.hint(format!("That leaves out {}.", describe(history, base, Until::End)));
+        }
+        failure
     }
 
     /// The histories of one or all clusters, the most recently written first.

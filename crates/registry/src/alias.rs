@@ -1,4 +1,9 @@
 //! Alias checks, which take the status of another instance or of a node.
+//!
+//! The leader calls [`Alias::evaluate`] after the catalog changes, and stores the result if it differs.
+//!
+//! A *node* is a machine that instances run on, as in Consul. Its *record* holds its own address and checks, and is
+//! stored like an instance.
 
 use std::sync::Arc;
 
@@ -13,7 +18,8 @@ pub struct Alias {
     pub node: Box<str>,
     /// Empty if the check follows the node itself.
     pub instance_id: Box<str>,
-    /// The only service that counts, if set. The ID may later pass to one that the check's author may not read.
+    /// If set, only an instance of this service can be the target. Another service may later register the same
+    /// instance ID, and the alias would reveal its health to an author who may not read that service.
     #[serde(default, skip_serializing_if = "is_default")]
     pub service: Option<Box<str>>,
 }
@@ -28,8 +34,9 @@ impl Alias {
         if found.is_empty() {
             found = catalog.on_node(&self.node);
         }
-        found.retain(|one| self.instance_id.is_empty() || (!one.is_node() && one.id == self.instance_id));
-        found.retain(|one| self.service.as_ref().is_none_or(|service| *service == one.service));
+        found
+            .retain(|instance| self.instance_id.is_empty() || (!instance.is_node() && instance.id == self.instance_id));
+        found.retain(|instance| self.service.as_ref().is_none_or(|service| *service == instance.service));
         found
     }
 

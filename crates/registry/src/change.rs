@@ -1,4 +1,9 @@
 //! The state transitions of a managed instance, without I/O.
+//!
+//! A *managed* instance was registered through the registry. `Registry::plan` reads it from the store and calls
+//! [`Change::apply`], and the writer commits the result. Changes come from clients, and from the leader's health
+//! checks. The *endpoint record*, the key from which etcd clients learn the instance's address, is derived from the
+//! result.
 
 use crate::{Alias, Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
 
@@ -159,7 +164,8 @@ impl Instance {
 fn inherit(next: &mut Instance, current: &Instance, keep_other_checks: bool) {
     let named = next.checks.iter().map(|check| with_status_of(check, current.check(&check.id).unwrap_or(check)));
     let others = current.checks.iter().filter(|check| keep_other_checks && next.check(&check.id).is_none());
-    // An imported instance has copies of its checks, which nothing updates. The real ones replace them.
+    // An import from Consul copies each check with its last status, and the leader does not run the copies. Drop them
+    // when the instance registers checks of its own, or a copy that was critical would keep it out of service.
     let has_own_checks = !next.is_node() && next.checks.iter().any(|check| !is_set_externally(check));
     let others = others.filter(|check| !has_own_checks || !is_set_externally(check));
     next.checks = named.chain(others.cloned()).collect();

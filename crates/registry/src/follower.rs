@@ -1,7 +1,16 @@
-//! Keeps the catalog equal to the store.
+//! Keeps the catalog, a member's in-memory copy of all services, equal to the store.
 //!
-//! The follower scans the store once, and then reads the change log to learn which instances to read again. If the log
-//! has a gap it scans again, while the previous catalog is still served. It needs no watcher and no leader.
+//! Every member runs [`run`] as a background task. It follows the local store, and is unrelated to Raft's followers.
+//!
+//! 1. Wait until something needs the catalog.
+//! 2. Scan the store for all instances ([`load`]).
+//! 3. Read the change log, the history of the keys, to learn which instances to read again ([`advance`]). If the log
+//!    has a gap, scan again while the previous catalog is still served.
+//! 4. Return to step 1 once the catalog is no longer needed.
+//!
+//! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
+//! registered through the registry, which writes that record. A *plain* record was defined by a client directly. An
+//! *exposed* prefix is a key prefix besides `SERVICE/` that holds records of a service.
 
 use std::{
     collections::BTreeMap,
@@ -138,7 +147,9 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
     let first = Revision(catalog.revision()).next();
     let mut changed = changed_instances(&view, sources, first, registry.options.max_instances).await?;
     add_instances_of_nodes(catalog, &mut changed);
-    // A compaction drops history even under an open view, including the previous values of its own revision.
+    // An open view does not protect history from a compaction, so `changed` is incomplete if one has reached `first`.
+    // A compaction at exactly `first` counts too: it drops the values that `first` overwrote or deleted, and those
+    // values tell which instances have disappeared.
     if handle.read_view().position.compacted >= first {
         return None;
     }

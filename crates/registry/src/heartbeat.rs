@@ -1,7 +1,12 @@
 //! Keeps a TTL check alive while apply is too busy to give its heartbeat a current view.
 //!
-//! A heartbeat that repeats the check's status only has to renew a lease. An outdated view cannot show that the status
-//! is the same, but the leader can: it answers renewals without waiting for apply, and the lease's ID shows the status.
+//! A TTL check stays healthy while heartbeats renew its lease. A heartbeat normally starts with a linearizable read,
+//! which waits until this member has applied all committed entries. If that takes longer than the TTL, a healthy
+//! instance would expire. So `Registry::write` runs [`Registry::renew_while_waiting`] at the same time.
+//!
+//! A heartbeat that repeats the check's status only has to renew the lease. This member's outdated view cannot prove
+//! that the status is still the same. The leader can, because it answers renewals without waiting for apply, and the ID
+//! of the existing lease tells the status.
 //!
 //! A check has a pair of lease IDs ([`paired_lease`]), one for passing and one for warning. A change between the two
 //! grants the new lease first, and revokes the old one last. So the heartbeat tries to renew both:
@@ -29,7 +34,7 @@ use crate::{Change, NODES_LEVEL, Registry, Write, store, transaction::running_tt
 /// that the leader adds to every lease by default.
 pub const HEARTBEAT_VIEW_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The lease that a check has in its other healthy status.
+/// Maps the lease ID that a check has while passing to the ID that it has while warning, and the reverse.
 pub(crate) fn paired_lease(lease: LeaseId) -> LeaseId {
     LeaseId(lease.0 ^ 1)
 }
@@ -55,7 +60,7 @@ impl Registry {
             let view = handle.read_view();
             authorize(&view).ok()?;
             let current = store::registration(&view, key)?;
-            let next = change.apply(key, Some(&current)).ok()??;
+            let Ok(Some(next)) = change.apply(key, Some(&current)) else { return None };
             let (id, ttl_ms) = running_ttls(Some(&next)).find(|(id, _)| change.renews(id))?;
             let check = current.check(id)?;
             let stored_lease = LeaseId(mvcc::get(&view.view, &key.heartbeat(id))?.lease);

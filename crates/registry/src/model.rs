@@ -1,4 +1,12 @@
 //! Instances and their checks. The JSON form of these types is the stored registration.
+//!
+//! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
+//! registered through the registry, which writes that record. A *plain* record was defined by a client directly.
+//!
+//! A *node* is a machine that instances run on, as in Consul. Its *record* holds its own address and checks, and is
+//! stored like an instance.
+//!
+//! A *feature level* numbers the stored formats that all members of a cluster support.
 
 use std::{borrow::Cow, sync::Arc};
 

@@ -1,6 +1,10 @@
 //! Lets the other voters repeat a probe that got no answer, because the fault may be the leader's own.
 //!
 //! A question names a stored check, so it cannot make a member connect anywhere else.
+//!
+//! The leader calls [`Registry::ask_others`], which sends a [`Question`] to each connected voter. The voter runs the
+//! probe in [`Registry::answer`] and returns its [`Opinion`]. The best opinion wins, so an instance stays healthy if
+//! any voter can reach it.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -58,9 +62,11 @@ pub trait PeerClient: Send + Sync {
 
 pub(crate) struct Opinions {
     peers: Option<Arc<dyn PeerClient>>,
+    /// Limits the questions that this member has open as the leader. Holding a permit is called a *turn*.
     asking: Semaphore,
     /// A share of `asking`. Dead targets hold their turns for a whole timeout, and must leave some for healthy checks.
     asking_about_critical: Semaphore,
+    /// Limits the probes that this member runs for the leader.
     answering: Semaphore,
 }
 

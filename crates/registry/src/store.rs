@@ -1,6 +1,9 @@
 //! Reads instances from a view of the store.
 //!
 //! `keys` has the layout. An *exposed* prefix is one besides `SERVICE/` that holds endpoint records of a service.
+//!
+//! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
+//! registered through the registry, which writes that record. A *plain* record was defined by a client directly.
 
 use std::sync::Arc;
 

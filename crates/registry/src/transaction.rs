@@ -2,6 +2,10 @@
 //!
 //! A healthy TTL check has a heartbeat key on a lease. A transaction cannot grant or revoke leases, so new ones are
 //! granted before it, and those left without a key are revoked after it.
+//!
+//! `Registry::write` builds one [`Transaction`] for each attempt, and retries if a compared key has changed. An
+//! instance has three kinds of keys: its registration, its heartbeat keys, and its *endpoint record*, from which etcd
+//! clients learn its address.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
@@ -193,7 +197,8 @@ impl<'a> Transaction<'a> {
     }
 
     async fn propose(&self, command: Kind) -> Result<ProposalResult, Error> {
-        // A late deregistration would remove an instance that has since registered through another member.
+        // The client may have given up on a write that has waited for long. For example, it deregisters through this
+        // member, times out, and registers again through another. Proposing now would remove the new registration.
         if self.handle.may_be_overtaken(self.started.elapsed()) {
             return Err(Error::NoLeader);
         }

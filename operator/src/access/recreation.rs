@@ -1,15 +1,16 @@
 //! Deletes a user and creates it again, without losing its roles if the operator is interrupted.
 //!
 //! As in etcd, a user that was created without a password can never get one. So `members::set_password` recreates the
-//! user when its resource first declares a password. That takes several requests, and deleting the user drops its roles.
+//! user when its resource first declares a password. That takes several requests, and deleting the user drops its
+//! roles.
 //!
 //! The next reconciliation derives the operator's own roles from the resource. It cannot derive a role that an
 //! administrator granted, so each of those is first recorded in the cluster as a *reminder*: a role without permissions
 //! or users, named `conclave.dev-regrant USER ROLE`. A declared user's name contains no space.
 //!
-//! For example, an administrator gave `billing` the role `audit`. The operator adds `conclave.dev-regrant billing audit`,
-//! deletes `billing` and crashes. Its successor creates `billing`, finds the reminder, grants `audit`, and deletes the
-//! reminder.
+//! For example, an administrator gave `billing` the role `audit`. The operator adds `conclave.dev-regrant billing
+//! audit`, deletes `billing` and crashes. Its successor creates `billing`, finds the reminder, grants `audit`, and
+//! deletes the reminder.
 
 use super::{Change, DesiredAccess, ObservedAccess, PASSWORD_ROLE, RESTORED_ROLE, ROLE_PREFIX, ROOT, ZOOKEEPER_ROLE};
 

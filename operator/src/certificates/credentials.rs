@@ -24,12 +24,16 @@ pub fn credentials(objects: &Objects, now_s: u64) -> Option<Credentials> {
     Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).shared_member_host() })
 }
 
+/// Returns the trusted CAs in PEM format, and the certificate and key, from the Secret that clients share.
 fn from_client_secret(objects: &Objects) -> Option<(String, Pair)> {
     let secret = objects.secret(&Names::of(&objects.cluster).client_secret())?;
     Some((text(secret, TRUSTED)?, Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? }))
 }
 
-/// Issues a certificate from the CA that all members trust, whichever bundle they have loaded.
+/// Returns the CAs that members trust, in PEM format, and a new certificate for the operator.
+///
+/// During a rotation, some members may not trust the new CA yet. All of them trust the CA that issued their own
+/// certificate, so that CA issues the operator's too.
 fn issue_for_operator(objects: &Objects, now_s: u64) -> Option<(String, Pair)> {
     let names = Names::of(&objects.cluster);
     let cas = StoredCas::read(objects.secret(&names.ca_secret())?).ok()?;

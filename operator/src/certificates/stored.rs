@@ -1,4 +1,6 @@
 //! The CA Secret, which only the operator needs.
+//!
+//! It holds the certificate and key of the *desired* CA and, during a rotation, those of the *former* CA.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +27,7 @@ pub(super) struct StoredCas {
     pub(super) desired: CertificateAuthority,
     /// The previous CA, kept until it is no longer trusted.
     pub(super) former: Option<CertificateAuthority>,
+    /// The UID of the last `ConclaveOperation` that started a rotation.
     pub(super) request: Option<String>,
 }
 
@@ -39,14 +42,21 @@ impl StoredCas {
     }
 
     pub(super) fn write(&self, secret: &mut Secret) {
-        let desired = Some((&self.desired, CERTIFICATE, KEY));
-        let former = self.former.as_ref().map(|former| (former, FORMER_CERTIFICATE, FORMER_KEY));
-        let pairs = desired.into_iter().chain(former).flat_map(|(ca, certificate, key)| {
-            let Pair { certificate: public, key: private } = ca.pair.clone();
-            [(certificate, public), (key, private)]
-        });
-        secret.data = Some(pairs.map(|(name, text)| (name.to_owned(), ByteString(text.into_bytes()))).collect());
-        secret.annotations_mut().extend(self.request.clone().map(|uid| (REQUEST.to_owned(), uid)));
+        let mut data = BTreeMap::new();
+        let mut insert = |name: &str, pem: &str| {
+            data.insert(name.to_owned(), ByteString(pem.as_bytes().to_vec()));
+        };
+        insert(CERTIFICATE, &self.desired.pair.certificate);
+        insert(KEY, &self.desired.pair.key);
+        if let Some(former) = &self.former {
+            insert(FORMER_CERTIFICATE, &former.pair.certificate);
+            insert(FORMER_KEY, &former.pair.key);
+        }
+        secret.data = Some(data);
+
+        if let Some(uid) = &self.request {
+            secret.annotations_mut().insert(REQUEST.to_owned(), uid.clone());
+        }
     }
 
     /// Returns the default CA bundle.

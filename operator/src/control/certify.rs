@@ -1,4 +1,7 @@
 //! Writes the Secrets that [`certificates`](crate::certificates) chooses, one at a time.
+//!
+//! Every reconciliation of a cluster with TLS starts here. Each round asks [`next`] what to do: write a Secret, ask the
+//! members which certificates they have loaded, or stop.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt, api::PostParams, runtime::events::EventType};
@@ -39,8 +42,10 @@ impl Operator {
                         Some(_) => api.replace(&name, &PostParams::default(), &secret).await,
                         None => api.create(&PostParams::default(), &secret).await,
                     };
+                    // The members' responses say nothing about the new contents.
                     loaded_by_members = None;
                     let written = match check_name_conflict(&self.client, &*secret, CLUSTER, written).await {
+                        // The cached Secrets were outdated. Read them from the API server, and decide again.
                         Err(error) if error.is_stale() => {
                             objects.secrets = live::secrets(&self.client, objects).await?;
                             continue;

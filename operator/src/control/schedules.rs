@@ -1,4 +1,9 @@
 //! Creates a `ConclaveBackup` whenever a schedule is due. The backup controller then runs it.
+//!
+//! The schedule controller calls [`reconcile`] when a `ConclaveBackupSchedule` or one of its backups changes, and after
+//! the delay that the last call returned. [`advance`] does the work and returns a [`Report`], which becomes the
+//! schedule's conditions and metrics. A continuous schedule has a long-running Pod instead of `ConclaveBackup`s
+//! (`continuous`).
 
 use std::time::Duration;
 
@@ -123,7 +128,8 @@ async fn advance(
     let now_s = now_s();
     let since = status.last_time.clone().or_else(|| schedule.creation_timestamp());
     let mut due_s = times.due(since.as_ref().map_or(0, seconds), now_s);
-    // A corrected schedule does not wait for its next time, which may be days away.
+    // If the newest backup is failing and the user has since changed the schedule's settings, retry with those in the
+    // current minute. The next scheduled time may be days away.
     if let Some(newest) = created.last().filter(|newest| is_superseded(newest, schedule)) {
         cancel(&backups.client, newest).await?;
         due_s = Some(now_s - now_s % 60);

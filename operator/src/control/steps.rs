@@ -2,6 +2,10 @@
 //!
 //! A *revision* is a set of Pod settings. A new Pod gets the *working* revision, the last one on which all voters were
 //! ready, until a rollout *moves* its member to the desired one (`plan::rollout`).
+//!
+//! `pass` calls [`Observation::execute`] after it has read the cluster again and checked the step's preconditions. A
+//! *serial* is the sequence number that names a member's Pod and disk. A *stamp* is an object's UID and resource
+//! version, which make a write fail if the object has changed.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::{
@@ -65,8 +69,8 @@ impl Observation {
             }
             Step::CreatePod { serial, mode } => {
                 let created = self.create_pod(client, platform, serial, mode, &create).await;
-                // A policy may have begun to reject the working revision. The planner cannot see that, as there is no
-                // Pod. So move the member here, and its next Pod gets the desired revision.
+                // An admission policy may now reject the working revision, for example its image. The planner moves a
+                // member whose Pod fails, but there is no Pod. So move it here, to try the desired revision next.
                 if created.as_ref().is_err_and(ReconcileError::is_rejection)
                     && let Some(status) = self.observed.status_after_moving(serial)
                     && status != self.observed.status

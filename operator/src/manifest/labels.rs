@@ -1,4 +1,7 @@
-//! Names and labels.
+//! The names and labels of a cluster's Kubernetes objects.
+//!
+//! Names derive from the name of the `ConclaveCluster`. A *serial* is the sequence number that names a member's Pod and
+//! disk. For example, the member of `orders` with serial 2 has the Pod and volume claim `orders-2`.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -66,8 +69,10 @@ impl<'c> Names<'c> {
         format!("{}-zk{number}", self.0.name_any())
     }
 
-    /// Returns the names of the Services for ZooKeeper connect strings. The first three exist at every cluster size.
-    /// A published name outlives scaling down, because some clients fail if any of their hosts does not resolve.
+    /// Returns the names of the Services in the ZooKeeper connect string: one for each voter, and at least three.
+    ///
+    /// The list never gets shorter than the connect string that the status has published. Clients may still use that
+    /// string after the cluster has scaled down, and some fail if any of its hosts does not resolve.
     #[must_use]
     pub fn zookeeper_services(self) -> Vec<String> {
         let published = self.0.status.as_ref().and_then(|status| status.zookeeper_connect.as_ref());

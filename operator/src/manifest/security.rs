@@ -41,7 +41,8 @@ pub fn omit_default_ids(cluster: &ConclaveCluster, pod: &mut Pod) {
     share_secrets(spec);
 }
 
-/// Without an `fsGroup` the certificate files belong to root, so any user inside the container must be able to read them.
+/// Makes the certificate files readable by every user in the container, if the Pod has no `fsGroup`. The files then
+/// belong to root and its group, and the unprivileged server could not read them otherwise.
 pub(super) fn share_secrets(spec: &mut PodSpec) {
     if spec.security_context.as_ref().is_some_and(|context| context.fs_group.is_some()) {
         return;

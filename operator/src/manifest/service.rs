@@ -79,8 +79,11 @@ pub fn read_service(cluster: &ConclaveCluster) -> Option<Service> {
         .then(|| internal_service(cluster, name, READ_REPLICA, ports.map(Port::in_service).collect()))
 }
 
-/// Returns every possible name of a Service for ZooKeeper connect strings, with the Service if it should exist. Each
-/// selects one voter, so that a client's next address is another member. Pod names would change with each replacement.
+/// Returns the names `NAME-zk0` to `NAME-zk8`, each with the Service to apply, or `None` if it should not exist.
+///
+/// A ZooKeeper client has a fixed list of addresses, and tries the next when its connection fails. Pod names change
+/// when members are replaced, so the list names these Services instead. Each selects one voter, so that the next
+/// address leads to another member.
 #[must_use]
 pub fn zookeeper_services(cluster: &ConclaveCluster, voters: &BTreeSet<Serial>) -> Vec<(String, Option<Service>)> {
     let names = Names::of(cluster);

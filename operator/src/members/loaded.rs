@@ -1,4 +1,7 @@
 //! Queries the certificates that members will use in their next handshakes.
+//!
+//! During a CA rotation, the kubelet delivers a changed Secret to each Pod after a delay. The operator uses these
+//! responses to wait until every member has loaded one change before it makes the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,26 +38,35 @@ pub async fn loaded(
         });
     }
     while let Some(response) = calls.join_next().await {
-        responses.extend(response.ok().flatten().map(|(serial, loaded)| (serial, Some(loaded))));
+        if let Ok(Some((serial, loaded))) = response {
+            responses.insert(serial, Some(loaded));
+        }
     }
     responses
+}
+
+/// The certificates of one port. The fields are those of [`Loaded`].
+#[derive(Default, PartialEq)]
+struct PortCertificates {
+    presented: Option<[u8; 32]>,
+    trusted: BTreeSet<CaFingerprint>,
 }
 
 /// Returns `None` unless all ports have loaded the same files without an error.
 fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
     // The response has one entry for each port (`door`) and certificate. Group them into the certificate that each
     // port presents and the CAs that it trusts. `trouble` is set if the member could not load its current files.
-    let mut listeners: BTreeMap<&str, (Option<[u8; 32]>, BTreeSet<CaFingerprint>)> = BTreeMap::new();
+    let mut listeners: BTreeMap<&str, PortCertificates> = BTreeMap::new();
     for certificate in certificates {
         if !certificate.trouble.is_empty() {
             return None;
         }
         let fingerprint = <[u8; 32]>::try_from(&certificate.sha256[..]).ok()?;
-        let (presented, trusted) = listeners.entry(&certificate.door).or_default();
+        let port = listeners.entry(&certificate.door).or_default();
         if certificate.authority {
-            trusted.insert(CaFingerprint(fingerprint));
+            port.trusted.insert(CaFingerprint(fingerprint));
         } else {
-            *presented = Some(fingerprint);
+            port.presented = Some(fingerprint);
         }
     }
 
@@ -63,8 +75,7 @@ fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
     if by_port.any(|other| other != first) {
         return None;
     }
-    let (presented, trusted) = first;
-    Some(Loaded { presented: presented?, trusted })
+    Some(Loaded { presented: first.presented?, trusted: first.trusted })
 }
 
 #[cfg(test)]

@@ -122,7 +122,8 @@ async fn query_leader(
 ) -> Result<Option<LeaderView>, Status> {
     let mut client = AdminClient::new(channel.clone());
     let listed = ClusterClient::new(channel.clone()).member_list(pb::MemberListRequest { linearizable: true }).await?;
-    // After the member list, so that no listed replica is mistaken for a leftover learner.
+    // The member list shows a read replica as a learner, so the replicas must be fetched second. In the other order, a
+    // replica that is added between the two calls would look like a leftover learner, and the planner would remove it.
     let read_replicas = match client.read_replicas(admin::ReadReplicasRequest { linearizable: false }).await {
         // An older server has no read replicas.
         Err(status) if status.code() == Code::Unimplemented => BTreeSet::new(),

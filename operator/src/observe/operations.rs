@@ -1,4 +1,11 @@
 //! Converts one-off operations into planner input, and computes their status.
+//!
+//! A user creates a `ConclaveOperation`, for example to restart a member. Each reconciliation calls [`progress_of`],
+//! which moves it from `Pending` to `Running` once it can start. [`requests`] then passes it to the planner as a
+//! [`Request`], until `progress_of` sees its result.
+//!
+//! A quorum recovery differs: [`recovery`] passes it on while it is still pending, and the planner decides when it
+//! starts. CA rotations are handled in `certificates`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;

@@ -1,4 +1,10 @@
 //! Bootstraps a cluster, exactly once, from one seed member.
+//!
+//! The *seed* is the first member, which starts as a cluster of one. The planner takes one step in each reconciliation:
+//!
+//! 1. [`begin`] records the seed's *serial*, the number that names its Pod and disk.
+//! 2. [`advance`] creates the disk and the Pod, and waits for the seed to lead.
+//! 3. [`record_cluster`] labels the disk and records the cluster ID. The other members are added after that.
 
 use super::{
     maintenance,

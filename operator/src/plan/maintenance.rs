@@ -1,4 +1,11 @@
 //! Routine fixes: recreates missing Pods, labels disks, and cleans up after removed members.
+//!
+//! `running` tries these rules in each reconciliation. A rule returns one step, or `None` if it has nothing to do.
+//!
+//! - A *serial* is the sequence number that names a member's Pod and disk.
+//! - A *retained* disk is kept for administrators, and no member runs on it.
+//! - A *revision* is a set of Pod settings. The *working* revision is the last on which all voters were ready.
+//! - A *delayed call* is a request of an earlier reconciliation, or of a crashed operator, that takes effect late.
 
 use super::{
     observed::{DiskState, MemberList, Mode, Observed, OperationKind, PodState, Retention, Serial},
@@ -12,18 +19,28 @@ use super::{
 ///
 /// Other Pods are created by later rules, so that a quota that rejects them blocks nothing more urgent.
 pub(super) fn ensure_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
-    let voters = observed.disks.iter().filter(|(serial, disk)| match member_list {
-        Some(member_list) => member_list.find(**serial).is_some_and(|(_, member)| member.voter),
-        None => !disk.read_replica,
-    });
+    if let Some(plan) = delete_ended(observed) {
+        return Some(plan);
+    }
 
-    // During a rollout, some members get new Pod settings, and the others the last revision that worked. The API server
-    // may keep rejecting the new settings, and a pass takes only one step. So handle the other members first.
-    let steps = voters.filter_map(|(serial, _)| Some((*serial, ensure_pod(observed, *serial)?)));
-    let gets_new_revision =
-        |(serial, _): &(Serial, Plan)| Some(observed.revision_for(*serial)) != observed.status.working;
-    // `false` sorts first, so a Pod of the working revision is chosen if there is one.
-    delete_ended(observed).or_else(|| steps.min_by_key(gets_new_revision).map(|(_, plan)| plan))
+    // During a rollout, some members get a new revision, and the API server may keep rejecting their Pods. A pass takes
+    // only one step, so trying such a Pod first would keep the members on the working revision down too.
+    let mut first_on_new_revision = None;
+    for (&serial, disk) in &observed.disks {
+        let is_voter = match member_list {
+            Some(member_list) => member_list.find(serial).is_some_and(|(_, member)| member.voter),
+            None => !disk.read_replica,
+        };
+        if !is_voter {
+            continue;
+        }
+        let Some(plan) = ensure_pod(observed, serial) else { continue };
+        if Some(observed.revision_for(serial)) == observed.status.working {
+            return Some(plan);
+        }
+        first_on_new_revision.get_or_insert(plan);
+    }
+    first_on_new_revision
 }
 
 /// Ensures that a member with a usable disk has a Pod.

@@ -1,9 +1,15 @@
-//! Continues the recorded operation; no other starts meanwhile. Progress is observed, not stored: each function plans
-//! the first missing step.
+//! Continues the *operation* that the status records: adding, removing or restarting one member.
+//!
+//! No other operation starts meanwhile. The status does not record how far the operation has come, so each function
+//! looks at the cluster and plans the first step that is missing. A *serial* is the sequence number that names a
+//! member's Pod and disk.
 //!
 //! A call from a crashed operator can arrive late, but not after `lost_after_s`. An operation that is older than that
 //! is *overdue*. If it cannot proceed and a late call could still do harm, it is *abandoned*: the operation `Quiet`
-//! takes its place and blocks others for that long again.
+//! takes its place and blocks others for another `lost_after_s`.
+//!
+//! For example, an operator sends the deletion of member 1's Pod and crashes. If its successor dropped that restart and
+//! restarted member 2 at once, the deletion could still arrive, and two of three voters would be down.
 
 use super::{
     maintenance,

@@ -5,6 +5,9 @@
 //!
 //! Instead, separate rules each take one step: [`grow`] adds the replica to the membership, [`ensure_disks`] reserves
 //! its serial and creates its disk, and [`ensure_pods`] starts it.
+//!
+//! A *serial* is the sequence number that names a member's Pod and disk. A *delayed call* is a request of an earlier
+//! reconciliation, or of a crashed operator, that takes effect late.
 
 use super::{
     adoption, maintenance,

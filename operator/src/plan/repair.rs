@@ -1,5 +1,9 @@
 //! Detects lost members and replaces them, using a new serial and disk. The old member stays a voter until the new one
 //! has caught up, so the replacement never weakens the quorum.
+//!
+//! A *serial* is the sequence number that names a member's Pod and disk. A [`Loss`] is either proven or suspected. A
+//! voter with a proven loss is replaced at once. A voter that is only unreachable is replaced at most once an hour, and
+//! only if the Pod settings are known to work, because a new member with broken settings would fail too.
 
 use super::{
     observed::{DiskState, ListedMember, MemberId, OperationKind, PodState, Serial, Status},

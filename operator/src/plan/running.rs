@@ -1,4 +1,11 @@
 //! Plans for an existing cluster by applying rules in priority order.
+//!
+//! [`advance`] runs once in each reconciliation. If the cluster has a leader, it creates the voters' missing Pods and
+//! then tries the [`RULES`]. Without a leader, it only repairs Pods or starts a requested recovery. If there is no step
+//! to take, it explains what the cluster is waiting for.
+//!
+//! An *operation* adds, removes or restarts one member over several steps, and is recorded in the status before the
+//! first. A *serial* is the sequence number that names a member's Pod and disk.
 
 use super::{
     adoption, maintenance,

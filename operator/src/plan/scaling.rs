@@ -1,4 +1,7 @@
 //! Adds and removes voters until their number matches the spec.
+//!
+//! `running` tries these rules in each reconciliation. A rule returns one step, or `None` if it has nothing to do. The
+//! step only records the addition or removal in the status, and `operation` carries it out.
 
 use super::{
     observed::{ListedMember, Mode, OperationKind},
@@ -16,10 +19,12 @@ pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
     let zone = |member: &ListedMember| context.pod_of(member).map_or("", |pod| pod.zone.as_str());
     let voters_in_zone =
         |member: &ListedMember| context.member_list.voters().filter(|(_, other)| zone(other) == zone(member)).count();
+    // A member without a serial number was not added by the operator, and is left alone.
     let removable = context
         .member_list
         .voters()
         .filter(|(id, member)| member.serial.is_some() && context.member_list.may_remove(*id).is_ok());
+    // The largest key wins, and `true` sorts last.
     let (id, _) = removable.max_by_key(|&(id, member)| {
         (
             !context.is_serving(member),

@@ -3,6 +3,9 @@
 //!
 //! Files reach members after a delay, so each phase starts only when all members report that they have loaded the
 //! previous one.
+//!
+//! A *bundle* is the list of trusted CAs in a Secret. `certificates::next` calls [`rotate`], and turns its result into
+//! the next Secret to write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,12 +38,14 @@ pub enum Rotation {
     Trust(CaFingerprint),
     /// Reissue all certificates from this CA.
     Sign(CaFingerprint),
+    /// Remove this CA from all bundles.
     Forget(CaFingerprint),
     /// Wait for this member to load its certificates.
     Await(Serial),
     Done,
 }
 
+/// Returns the next step of the rotation.
 #[must_use]
 pub fn rotate(trust: &Trust) -> Rotation {
     let Trust { desired, provided, loaded } = trust;

@@ -1,4 +1,8 @@
 //! The part of a cluster's spec that a rollout applies to one Pod at a time.
+//!
+//! Once all voters are ready with these settings, the operator copies them to `status.workingTemplate`. If the spec
+//! then changes, a member that the rollout has not reached yet is recreated from that copy. So an eviction cannot
+//! spread a broken change to more members.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -7,7 +11,7 @@ use super::{
     ClientCertificates, ClusterSpec, ConclaveCluster, Console, Discovery, Image, PodSpecPart, ServerSpec, ZooKeeper,
 };
 
-/// It must include every input of [`template`](crate::manifest::template).
+/// The settings of a member's Pod. They must include every input of [`template`](crate::manifest::template).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodTemplate {

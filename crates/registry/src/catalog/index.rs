@@ -37,15 +37,26 @@ pub(super) struct NodeIndex {
 impl NodeIndex {
     /// Returns the key in `entries` for each of the instance's terms.
     fn keys(&self, instance: &Arc<Instance>) -> Vec<(u64, usize)> {
-        // Only a managed instance, one that was registered through the registry, can be found by ID.
-        let ids = instance.checks.iter().map(|check| &check.id).chain([&instance.id]).filter(|_| instance.managed);
+        let key_of = |term: Term<'_>| (self.hasher.hash_one(term), Arc::as_ptr(instance).addr());
         let address =
             if instance.is_node() { Term::NodeAddress(&instance.host) } else { Term::InstanceAddress(&instance.host) };
-        let terms = ids
-            .map(|id| Term::Id { node: &instance.node, id })
-            .chain([Term::Node(instance.node_name().to_ascii_lowercase()), address])
-            .chain(instance.node_uuid().map(|id| Term::NodeId(id.to_ascii_lowercase())));
-        terms.map(|term| (self.hasher.hash_one(term), Arc::as_ptr(instance).addr())).collect()
+
+        // There is at most one key for each check, and one each for the address, node name, node ID and instance ID.
+        let mut keys = Vec::with_capacity(instance.checks.len() + 4);
+        keys.push(key_of(address));
+        keys.push(key_of(Term::Node(instance.node_name().to_ascii_lowercase())));
+        if let Some(id) = instance.node_uuid() {
+            keys.push(key_of(Term::NodeId(id.to_ascii_lowercase())));
+        }
+
+        // Only a managed instance, one that was registered through the registry, can be found by ID.
+        if instance.managed {
+            keys.push(key_of(Term::Id { node: &instance.node, id: &instance.id }));
+            for check in &instance.checks {
+                keys.push(key_of(Term::Id { node: &instance.node, id: &check.id }));
+            }
+        }
+        keys
     }
 
     pub(super) fn add(&mut self, instance: &Arc<Instance>) {

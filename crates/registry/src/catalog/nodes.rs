@@ -1,4 +1,8 @@
 //! Lookups by node. A node exists if it has a record or an instance. The case of its name does not matter.
+//!
+//! A *node* is a machine that instances run on, as in Consul. Its *record* holds its own address and checks, and is
+//! stored like an instance. A *managed* instance was registered through the registry, and not by writing its key
+//! directly.
 
 use std::sync::Arc;
 
@@ -9,13 +13,17 @@ impl Catalog {
     /// The managed instances with this ID on `node`, in any service.
     #[must_use]
     pub fn find_instances(&self, node: &str, id: &str) -> Vec<Arc<Instance>> {
-        self.read().by_node.find(&Term::Id { node, id }, |one| *one.node == *node && *one.id == *id && !one.is_node())
+        self.read().by_node.find(&Term::Id { node, id }, |instance| {
+            *instance.node == *node && *instance.id == *id && !instance.is_node()
+        })
     }
 
     /// The managed instances on `node` that have this check, and the node's record if that has it.
     #[must_use]
     pub fn find_by_check(&self, node: &str, id: &str) -> Vec<Arc<Instance>> {
-        self.read().by_node.find(&Term::Id { node, id }, |one| *one.node == *node && one.check(id).is_some())
+        self.read()
+            .by_node
+            .find(&Term::Id { node, id }, |instance| *instance.node == *node && instance.check(id).is_some())
     }
 
     /// The records of all nodes.
@@ -32,20 +40,24 @@ impl Catalog {
     /// The records of the nodes that have this address.
     #[must_use]
     pub fn nodes_at(&self, address: &Host) -> Vec<Arc<Instance>> {
-        self.read().by_node.find(&Term::NodeAddress(address), |one| one.is_node() && one.host == *address)
+        self.read()
+            .by_node
+            .find(&Term::NodeAddress(address), |instance| instance.is_node() && instance.host == *address)
     }
 
     /// The records of the nodes that were registered with this UUID.
     #[must_use]
     pub fn nodes_with_id(&self, id: &str) -> Vec<Arc<Instance>> {
-        let has_id = |one: &Instance| one.node_uuid().is_some_and(|own| own.eq_ignore_ascii_case(id));
+        let has_id = |instance: &Instance| instance.node_uuid().is_some_and(|own| own.eq_ignore_ascii_case(id));
         self.read().by_node.find(&Term::NodeId(id.to_ascii_lowercase()), has_id)
     }
 
     /// The instances that have this address, in any service.
     #[must_use]
     pub fn instances_at(&self, address: &Host) -> Vec<Arc<Instance>> {
-        self.read().by_node.find(&Term::InstanceAddress(address), |one| !one.is_node() && one.host == *address)
+        self.read()
+            .by_node
+            .find(&Term::InstanceAddress(address), |instance| !instance.is_node() && instance.host == *address)
     }
 
     /// A node's instances and its record.
@@ -53,12 +65,12 @@ impl Catalog {
     pub fn on_node(&self, name: &str) -> Vec<Arc<Instance>> {
         self.read()
             .by_node
-            .find(&Term::Node(name.to_ascii_lowercase()), |one| one.node_name().eq_ignore_ascii_case(name))
+            .find(&Term::Node(name.to_ascii_lowercase()), |instance| instance.node_name().eq_ignore_ascii_case(name))
     }
 
     /// Whether anything was registered under exactly this node name.
     #[must_use]
     pub fn has_node(&self, name: &str) -> bool {
-        self.read().by_node.candidates(&Term::Node(name.to_ascii_lowercase())).any(|one| *one.node == *name)
+        self.read().by_node.candidates(&Term::Node(name.to_ascii_lowercase())).any(|instance| *instance.node == *name)
     }
 }

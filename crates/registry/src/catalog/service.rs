@@ -11,7 +11,8 @@ use tokio::sync::Notify;
 
 use crate::{Health, Instance};
 
-/// Clients choose the cache keys, for example by asking for different tags.
+/// The most values that [`Service::cached`] keeps. A limit is needed because clients choose the cache keys, for
+/// example by asking for different tags.
 const MAX_CACHED: usize = 8;
 
 struct Cached {

@@ -1,4 +1,9 @@
 //! The work that the leader does for one check of a managed instance.
+//!
+//! A *managed* instance was registered through the registry. Each [`Job`] runs as its own task, and does one kind of
+//! [`Work`]: it repeats a probe, copies the status of an alias's target, or waits and then writes one change. The
+//! *endpoint record* is the key from which etcd clients learn the instance's address, and exists only while the
+//! instance is healthy.
 
 use std::{
     rc::Rc,
@@ -103,7 +108,11 @@ impl Job {
         }
     }
 
-    /// Most programs register only once, so a removal needs more than the stored status, which may be outdated.
+    /// Returns whether an instance that has been critical for too long may really be removed.
+    ///
+    /// Most programs register only once, so an instance that is removed by mistake does not come back. The stored
+    /// status can be wrong in two ways: a full store may have rejected the write of a recovery, or only this leader may
+    /// be unable to reach the instance. Both are ruled out here.
     async fn is_removal_confirmed(&self, leader: &Leadership) -> bool {
         let Some(instance) = leader.registry.catalog.instance(&self.key) else { return false };
         if !leader.registry.can_store_recovery(&leader.handle) {
@@ -137,7 +146,9 @@ impl Job {
             let index = catalog.index();
             let (status, output) = alias.evaluate(catalog, &self.key, &self.check);
             let is_current = |check: &Check| check.status == status && *check.output == *output;
-            if catalog.instance(&self.key).is_none_or(|instance| instance.check(&self.check).is_none_or(is_current)) {
+            let needs_no_write =
+                catalog.instance(&self.key).is_none_or(|instance| instance.check(&self.check).is_none_or(is_current));
+            if needs_no_write {
                 catalog.changed(Catalog::index, index).await;
             } else {
                 let change = Change::Aliased {
@@ -149,14 +160,16 @@ impl Job {
                 leader.write(Write { key: self.key.clone(), change }).await;
             }
 
-            // In step with each other, two checks that alias each other would swap their statuses forever.
+            // The pause is random. If two checks alias each other and always ran at the same moment, each would copy
+            // the other's status, and they would swap statuses forever.
             sleep(ALIAS_INTERVAL.mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 
     async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
-        // Another member accepted the check. This member's settings say nothing about the instance's health.
+        // The member that accepted the check may allow targets that this leader does not. That says nothing about the
+        // instance's health, so the check keeps its status.
         if let Err(error) = guard().admit(&spec.probe, &spec.options) {
             return tracing::warn!(key = %self.key, reason = error.to_string(), "cannot run health check");
         }

@@ -1,6 +1,12 @@
-//! The checks of plain records, which clients define as keys under [`CHECKS_PREFIX`].
+//! Runs the health checks that clients define directly, as keys under [`CHECKS_PREFIX`].
 //!
-//! A check with a record publishes it while the instance is healthy. A check without one renews the lease of its key.
+//! The leader calls [`PlainJobs::reconcile`] on every tick, and runs one task for each definition. The task probes the
+//! target repeatedly. What it does with the result depends on the definition:
+//!
+//! - The definition may contain a *plain record*: the value from which etcd clients learn the instance's address. The
+//!   task *publishes* (puts) the record while the probe passes, and *withdraws* (deletes) it after a time of failures.
+//! - Without a record, each passed probe renews the lease of the definition's key. When probes fail, the lease expires
+//!   along with all its keys.
 
 use std::{
     collections::HashMap,

@@ -1,6 +1,8 @@
 //! Limits the probes in flight, so that targets that do not respond cannot hold up the checks of other services.
 //!
 //! There is one pool of slots for fast targets and one for slow ones. In each pool, the waiting services take turns.
+//!
+//! A *slot* is the permission to run one probe. The leader has one [`Pools`], and one [`Slots`] for each service.
 
 use std::{rc::Rc, time::Duration};
 
@@ -30,6 +32,7 @@ impl Default for Pools {
 /// One service's use of one pool.
 struct Share {
     pool: Rc<Semaphore>,
+    /// Limits the service to [`SERVICE_SLOTS`] of the pool.
     own: Semaphore,
     /// Held while waiting for the pool, so that a service has only one place in its queue.
     turn: Mutex<()>,
@@ -40,6 +43,7 @@ impl Share {
         Self { pool: Rc::clone(pool), own: Semaphore::new(SERVICE_SLOTS), turn: Mutex::new(()) }
     }
 
+    /// Waits for a slot, which consists of one permit of `own` and one of `pool`.
     async fn acquire(&self) -> [SemaphorePermit<'_>; 2] {
         let _turn = self.turn.lock().await;
         let own = self.own.acquire().await.expect("the semaphore is never closed");
@@ -75,6 +79,8 @@ impl Slots {
                 *is_slow = false;
                 return outcome;
             }
+
+            // The probe is slow. It may keep its slot only if that is from the slow pool.
             if *is_slow {
                 return running.await;
             }

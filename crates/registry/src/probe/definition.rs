@@ -62,7 +62,8 @@ impl Definition {
 
     /// Runs the probe once.
     pub async fn check(&self, options: &Options) -> Outcome {
-        // This guard does not protect the member's own machine, so the target must not choose the next address.
+        // `Guard::listed` has no special rules for loopback addresses or the cluster's own ports. Redirects are
+        // disabled so that the target cannot send the probe there.
         let probe_options = ProbeOptions { disable_redirects: true, ..ProbeOptions::default() };
         self.probe().run(&probe_options, &Guard::listed(options), self.time_limit()).await
     }

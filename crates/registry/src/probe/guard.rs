@@ -1,4 +1,12 @@
 //! Decides which addresses a probe may connect to.
+//!
+//! Any client that may register a check can make a member open connections, so the administrator lists the allowed
+//! networks in `--health-checks-targets`. A probe is checked at two points:
+//!
+//! - [`Guard::admit`] runs when a check is registered, and before a member starts probing it. It resolves no names.
+//! - [`Guard::permit`] runs before every connection, on the resolved address.
+//!
+//! A check that a client defines directly under `conclave/checks/` passes only through `permit`.
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -97,7 +97,8 @@ impl ProbeOptions {
         }
     }
 
-    /// Whether an older leader, which ignores all options, would run a check that it would have rejected.
+    /// Whether these options need feature level 4. A leader of an older release ignores all options, and would run
+    /// another probe than the one requested, such as a GET instead of a POST.
     pub(crate) fn need_level_4(&self) -> bool {
         !self.method.is_empty() || !self.body.is_empty() || !self.server_name.is_empty() || self.tcp_tls.is_some()
     }
