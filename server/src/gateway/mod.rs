@@ -35,10 +35,10 @@ pub(crate) mod fuzzing;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-use std::{rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use conclave_api::{Api, InFlightWrites, Protocol, Readers, Shape, Status};
+use conclave_api::{Api, InFlightWrites, Protocol, Readers, ReceivedAt, Shape, Status};
 use conclave_net::tls;
 use conclave_state::{
     error::Code,
@@ -126,6 +126,8 @@ impl Gateway {
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
+        // The call starts only after its body has been read, which can include a long wait for memory.
+        let received_at = ReceivedAt(Instant::now());
         let route = route.ok_or(Status::new(Code::NotFound, "Not Found"))?;
         if parts.method != Method::POST {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
@@ -156,8 +158,9 @@ impl Gateway {
             (Body::full(first.unwrap_or_else(|| framed(&()))), Some(request_body))
         };
 
-        let response =
-            transport::serve(Rc::clone(&self.api), grpc_request(route, parts, messages), in_flight_writes).await;
+        let mut request = grpc_request(route, parts, messages);
+        request.extensions_mut().insert(received_at);
+        let response = transport::serve(Rc::clone(&self.api), request, in_flight_writes).await;
         if response.status() == StatusCode::BAD_REQUEST {
             // An invalid timeout is the only gRPC request error that the gateway can cause.
             let given = parts.headers.get(TIMEOUT).map_or(&b""[..], HeaderValue::as_bytes);

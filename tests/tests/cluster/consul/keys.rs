@@ -1,9 +1,20 @@
 //! Keys, transactions and blocking queries.
 
-use std::{sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    sync::atomic::Ordering::SeqCst,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
-use conclave_tests::{cluster::Cluster, consul_keys::KeyClient, delay::delay, drop_in::retry_until_ok, process::Kind};
+use conclave_tests::{
+    cluster::Cluster,
+    consul_keys::KeyClient,
+    delay::delay,
+    drop_in::retry_until_ok,
+    process::{Kind, metric},
+};
 use serde_json::{Value, json};
 
 use super::Member;
@@ -236,5 +247,39 @@ async fn a_write_that_waited_for_its_login_on_a_cut_off_member_does_not_replace_
 
     let reply = abandoned.receive()?;
     assert_eq!(retry_until_ok(|| clients[leader].call("GET", "kv/key?raw", "")?.ok())?.body, "new", "{reply:?}");
+    Ok(())
+}
+
+/// A late body delays the call at the same point as a wait for memory: between its headers and its message.
+#[tokio::test]
+#[ignore = "long: waits for a member to lose its leader"]
+async fn a_json_write_whose_body_is_read_after_a_partition_is_refused() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    cluster.start_members(&[0, 1, 2])?;
+    let leader = cluster.leader().await?;
+    let follower = &cluster.members[(leader + 1) % 3];
+    let wait_for_leader = |expected: bool| {
+        retry_until_ok(|| {
+            let has_leader = metric(follower.client, "etcd_server_has_leader")? > 0.0;
+            (has_leader == expected).then_some(()).context("the follower has not noticed yet")
+        })
+    };
+    wait_for_leader(true)?;
+
+    let body = r#"{"key":"a2V5","value":"b2xk"}"#;
+    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+    let mut socket = TcpStream::connect(follower.client)?;
+    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n", body.len())?;
+
+    follower.proxy.faults.black_hole.store(true, SeqCst);
+    wait_for_leader(false)?;
+    follower.proxy.faults.heal();
+    wait_for_leader(true)?;
+
+    socket.write_all(body.as_bytes())?;
+    let mut reply = String::new();
+    socket.read_to_string(&mut reply)?;
+    assert!(reply.contains("etcdserver: no leader"), "{reply}");
     Ok(())
 }
