@@ -1,6 +1,9 @@
 //! Tests that procedures run by root keep the owner of a data directory. Only root can run these tests.
 
-use std::os::unix::fs::{MetadataExt, chown, symlink};
+use std::{
+    io::Write,
+    os::unix::fs::{MetadataExt, chown, symlink},
+};
 
 use conclave_node::startup::survivors::PeerState;
 use rustix::process::geteuid;
@@ -10,6 +13,21 @@ use crate::owner::OwnerGuard;
 
 const SERVICE_UID: u32 = 1234;
 const SERVICE_GID: u32 = 2345;
+
+/// Returns whether the test must be skipped. A skip is printed past the output capture, and added to the list that
+/// `.ci/run` checks.
+fn skip_without_root() -> bool {
+    if geteuid().is_root() {
+        return false;
+    }
+
+    let line = b"skipped: no root: the ownership of restored files is not tested\n";
+    std::io::stderr().write_all(line).unwrap();
+    if let Some(list) = std::env::var_os("CONCLAVE_SKIPS") {
+        fs::OpenOptions::new().create(true).append(true).open(list).unwrap().write_all(line).unwrap();
+    }
+    true
+}
 
 /// Returns `path` and everything below it.
 fn tree(path: &Path) -> Vec<PathBuf> {
@@ -35,7 +53,7 @@ fn assert_owned_by_service(dir: &Path) {
 
 #[test]
 fn a_recovery_by_root_keeps_the_owner() {
-    if !geteuid().is_root() {
+    if skip_without_root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -56,7 +74,7 @@ fn a_recovery_by_root_keeps_the_owner() {
 
 #[test]
 fn a_restore_by_root_keeps_the_owner() {
-    if !geteuid().is_root() {
+    if skip_without_root() {
         return;
     }
     let bench = Bench::new();
@@ -70,7 +88,7 @@ fn a_restore_by_root_keeps_the_owner() {
 
 #[test]
 fn linked_and_unrelated_files_keep_their_owner() {
-    if !geteuid().is_root() {
+    if skip_without_root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
