@@ -142,11 +142,10 @@ fn with_state(
     run: impl FnOnce(&inspect::State) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // Keep RocksDB's info logs out of the data directory.
-    let log_dir = std::env::temp_dir().join(format!("conclavectl-{}", std::process::id()));
-    std::fs::create_dir_all(&log_dir).map_err(|error| failed(format!("{}: {error}", log_dir.display())))?;
-    let result = stopped.state(&log_dir).map_err(failed).and_then(|state| run(&state));
-    let _ = std::fs::remove_dir_all(&log_dir);
-    result
+    let log_dir = tempfile::TempDir::with_prefix("conclavectl-")
+        .map_err(|error| failed(format!("cannot create a temporary directory: {error}")))?;
+    let state = stopped.state(log_dir.path()).map_err(failed)?;
+    run(&state)
 }
 
 fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> Result<(), Failure> {
