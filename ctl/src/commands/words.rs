@@ -76,6 +76,10 @@ fn unquote(text: &[u8]) -> Option<Vec<u8>> {
         // An escape is a letter, `\xHH`, three octal digits, `\uHHHH` or `\UHHHHHHHH`.
         let number = |from: usize, digits: usize, radix: u32| {
             let text = inner.get(from..from + digits)?;
+            // `from_str_radix` alone would also accept a sign.
+            if !text.iter().all(u8::is_ascii_hexdigit) {
+                return None;
+            }
             u32::from_str_radix(std::str::from_utf8(text).ok()?, radix).ok()
         };
         let (byte, escape_length): (u32, usize) = match *inner.get(at + 1)? {
@@ -123,6 +127,13 @@ mod tests {
         assert_eq!(words(r#""open"#), [b"open".to_vec()]);
         assert_eq!(words("''"), [b"".to_vec()]);
         assert!(split(br#""\q""#).is_err());
+    }
+
+    #[test]
+    fn an_escape_takes_no_sign() {
+        for word in [r#""\x+1""#, r#""\u+041""#, r#""\U+0000041""#] {
+            assert_eq!(unquote(word.as_bytes()), None, "{word}");
+        }
     }
 
     #[test]
