@@ -68,7 +68,7 @@ pub(crate) async fn resign(api: &Api, message: Bytes, metadata: Metadata) -> Res
 
 pub(crate) async fn leader(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LeaderRequest = codec::decode(message)?;
-    let view = api.handle.linearizable().await.map_err(etcd_status)?;
+    let view = waiter_key::permit_queue_read(api, &metadata, &request.name).await.map_err(etcd_status)?;
     let header = api.header(view.position.revision, api.handle.status().term);
     let kv = waiter_key::head(api, &metadata, view, &request.name)
         .await

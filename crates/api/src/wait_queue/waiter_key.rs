@@ -268,6 +268,14 @@ pub(crate) async fn authorize_queue(api: &Api, metadata: Metadata, name: &[u8]) 
     api.permit_and_remember(metadata, &request).await
 }
 
+/// Authorizes a read of the queue of `name`, charges it to the caller's rate limit, and returns a linearizable view.
+pub(crate) async fn permit_queue_read(api: &Api, metadata: &Metadata, name: &[u8]) -> Result<Arc<ReadView>, Error> {
+    let queue = prefix_range(&queue_prefix(name));
+    let request = state::Request::Range { key: &queue.key, range_end: &queue.range_end };
+    let serializable = false;
+    api.permit_read(metadata, serializable, &request).await
+}
+
 /// Returns the key range of the queue of `name`.
 pub(crate) fn queue_range(name: &[u8]) -> KeyRange {
     all_below(&queue_prefix(name))
