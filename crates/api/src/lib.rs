@@ -58,6 +58,7 @@ pub use admission::{
     Outcome, Principal, Protocol, ReadMeter, Sender,
 };
 pub use call::{Call, ReceivedAt, check_headers, is_grpc, is_watch, within};
+pub use conclave_diagnosis::ProbeError;
 pub use inspect::{
     Inspector,
     lock_clients::{LockDirectory, LockKeyId},
@@ -69,7 +70,7 @@ pub use pipeline::status::{Status, ok_trailers};
 pub use pipeline::streams::{Part, Responses, SmallMessage};
 pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
 pub use policy::fairness::InFlightWrites;
-pub use policy::jwt::{Jwt, JwtConfig};
+pub use policy::jwt::{Jwt, JwtConfig, JwtError};
 pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;

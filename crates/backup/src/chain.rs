@@ -168,7 +168,7 @@ impl Chains {
     ///
     /// # Errors
     /// Fails if the chain ends earlier.
-    pub fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], BackupError> {
+    pub fn increments_to_reach(&self, backup: &Manifest, until: Until) -> Result<&[Increment], BackupError> {
         let chain = self.of(backup);
         let after = &chain[chain.partition_point(|increment| increment.last <= backup.index)..];
         let last_needed = match until {

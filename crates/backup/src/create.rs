@@ -110,7 +110,7 @@ impl BackupUpload {
         // The snapshot must be the one that the first message of the stream announced.
         if (meta.cluster.0, meta.revision.0) != (self.source.cluster, self.source.revision) {
             self.upload.abort().await;
-            return Err(invalid_snapshot(InvalidSnapshot::Another));
+            return Err(invalid_snapshot(InvalidSnapshot::NotAsAnnounced));
         }
 
         self.upload.finish().await?;

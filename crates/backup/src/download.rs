@@ -65,7 +65,7 @@ pub async fn read<E: From<BackupError>>(
     let declared = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
     let cluster = format!("{:016x}", meta.cluster.0);
     if declared != (cluster.as_str(), meta.revision.0, meta.index.0, meta.term.0, census.keys) {
-        return Err(damaged(&InvalidSnapshot::Another).into());
+        return Err(damaged(&InvalidSnapshot::NotAsAnnounced).into());
     }
     Ok(census.counts())
 }

@@ -88,7 +88,7 @@ impl Inventory {
         history
             .bases
             .iter()
-            .rfind(|base| base.backup.is_before(until) && self.chains.leading(&base.backup, until).is_ok())
+            .rfind(|base| base.backup.is_before(until) && self.chains.increments_to_reach(&base.backup, until).is_ok())
     }
 
     /// Explains why no backup reaches `until`.
@@ -98,9 +98,9 @@ impl Inventory {
             let early_enough = history.bases.iter().filter(|base| base.backup.is_before(until));
             Some((history, early_enough.max_by_key(|base| base.end().index)?))
         });
-        // Each of these ends before `until`, so `Chains::leading` fails with an error that says how far it reaches.
-        // Report that error for the most recent history.
-        let failure = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err());
+        // Each of these ends before `until`, so `Chains::increments_to_reach` fails with an error that says how far it
+        // reaches. Report that error for the most recent history.
+        let failure = closest.next().and_then(|(_, base)| self.chains.increments_to_reach(&base.backup, until).err());
         let Some(mut failure) = failure else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };

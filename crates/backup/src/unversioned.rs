@@ -68,7 +68,7 @@ impl Inventory {
             None => read(location, backup, |_, _| Ok::<_, BackupError>(())).await?,
         });
 
-        read_increments(location, backup, self.chains.leading(backup, Until::End)?, |mut bytes| {
+        read_increments(location, backup, self.chains.increments_to_reach(backup, Until::End)?, |mut bytes| {
             let entries = decode_increment(&mut bytes).expect("the increment was verified").entries;
             entries.into_iter().filter(|entry| !entry.membership).for_each(|entry| found.add(entry));
             Ok::<_, BackupError>(())

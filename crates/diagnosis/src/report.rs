@@ -102,7 +102,7 @@ pub struct EndpointProbe {
     /// The scheme that the endpoint uses, if it differs from the configured one.
     pub other_scheme: Option<&'static str>,
     /// The endpoint has `http://` although certificates were given.
-    pub bare: bool,
+    pub ignores_certificates: bool,
 }
 
 #[derive(Debug)]
@@ -128,24 +128,28 @@ pub struct Keys {
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Service is impaired now.
-    Wrong,
+    #[serde(rename = "wrong")]
+    Error,
     /// Service will be impaired without action.
-    Soon,
+    #[serde(rename = "soon")]
+    Warning,
     /// Informational.
     Note,
 }
 
-/// A diagnosed problem or note. The field names are part of the JSON output.
+/// A diagnosed problem or note. The serialized names are part of the JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Stable rule ID, for programs.
     pub rule: &'static str,
-    pub weight: Severity,
+    #[serde(rename = "weight")]
+    pub severity: Severity,
     /// The evidence.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub description: String,
     pub consequence: String,
-    /// The remedy.
-    pub todo: String,
+    #[serde(rename = "todo")]
+    pub remedy: String,
 }
 
 /// Returns the member's name, or its ID if it has never started.

@@ -5,7 +5,10 @@
 
 use std::path::{Path, PathBuf};
 
-use conclave_storage::engine::{Family, OpenError, backend::Scrub};
+use conclave_storage::engine::{
+    Family, OpenError,
+    backend::{Scrub, SuspectedDamage},
+};
 use rocksdb::{BlockBasedOptions, DB, ErrorKind, Options, ReadOptions};
 use rustix::fs::{Mode, OFlags};
 
@@ -35,13 +38,13 @@ impl Scrub for RocksScrub {
 
     /// Fails only for apparent corruption, and the next step then reads the same data again. After any other error, the
     /// rest of the family is skipped.
-    fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
+    fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), SuspectedDamage> {
         let problem = match stores::current_dir(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
-            Err(OpenError::Corrupt(damage)) => return Err(damage),
+            Err(OpenError::Corrupt(damage)) => return Err(SuspectedDamage(damage)),
             Err(other) => other.to_string(),
             Ok(path) => match self.read(&path, pause) {
                 Ok(()) => return Ok(()),
-                Err(error) if is_damage(&error) => return Err(error.to_string()),
+                Err(error) if is_damage(&error) => return Err(SuspectedDamage(error.to_string())),
                 Err(other) => other.to_string(),
             },
         };

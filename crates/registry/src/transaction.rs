@@ -228,7 +228,7 @@ impl<'a> Transaction<'a> {
     async fn revoke_unused(&self, leases: &[LeaseId]) {
         for &id in leases {
             let view = self.handle.read_view();
-            let has_no_keys = lease::held(&view.view, &[id], &[], 1).is_empty();
+            let has_no_keys = lease::attached_keys(&view.view, &[id], &[], 1).is_empty();
             if has_no_keys {
                 let revoke = Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
                 // If this fails, the lease expires by itself.

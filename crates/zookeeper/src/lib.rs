@@ -32,7 +32,7 @@ mod options;
 mod watches;
 
 pub use admission::{Admission, Permit, Record};
-pub use auth::{Peer, Users, certificate_subject};
+pub use auth::{Peer, Users, UsersError, certificate_subject};
 pub use close::Close;
 pub use commands::COMMANDS;
 pub use connection::Connection;

@@ -51,20 +51,20 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
 
 /// Returns whether no finding requires action.
 fn is_healthy(findings: &[Finding]) -> bool {
-    findings.iter().all(|finding| finding.weight == Severity::Note)
+    findings.iter().all(|finding| finding.severity == Severity::Note)
 }
 
 fn report(report: &ClusterReport, findings: &[Finding]) -> String {
     let mut out = if report.members.is_empty() { "No member responds.\n".to_owned() } else { report.headline() };
     for finding in findings {
-        let label = match finding.weight {
-            Severity::Wrong => "ERROR",
-            Severity::Soon => "WARN",
+        let label = match finding.severity {
+            Severity::Error => "ERROR",
+            Severity::Warning => "WARN",
             Severity::Note => "NOTE",
         };
-        let description = escaped(&finding.what);
+        let description = escaped(&finding.description);
         let consequence = escaped(&finding.consequence);
-        let remedy = escaped(&finding.todo);
+        let remedy = escaped(&finding.remedy);
         out += &format!("\n{label:5}  {description}\n       {consequence}\n     → {remedy}\n");
     }
 
@@ -75,8 +75,8 @@ fn report(report: &ClusterReport, findings: &[Finding]) -> String {
         out += &format!("  - {}\n", escaped(unseen));
     }
 
-    let count = |weight| findings.iter().filter(|finding| finding.weight == weight).count();
-    out += &match (count(Severity::Wrong), count(Severity::Soon), count(Severity::Note)) {
+    let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
+    out += &match (count(Severity::Error), count(Severity::Warning), count(Severity::Note)) {
         (0, 0, 0) => "\nNo problems found.\n".to_owned(),
         (0, 0, notes) => format!("\nNo action needed. Notes: {notes}.\n"),
         (wrong, soon, notes) => format!("\nErrors: {wrong}, warnings: {soon}, notes: {notes}.\n"),

@@ -27,7 +27,7 @@ pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
 
     let findings = findings(&report);
     emit(screen(&report, &releases, &findings).as_bytes())?;
-    let has_errors = findings.iter().any(|finding| finding.weight == Severity::Wrong);
+    let has_errors = findings.iter().any(|finding| finding.severity == Severity::Error);
     if has_errors { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
@@ -41,13 +41,13 @@ fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[
     let header = ["NAME", "ID", "ROLE", "VERSION", "TERM", "APPLIED", "LAG", "SIZE", "IN USE", "CLIENT URLS"];
     out += &draw(&header, &rows);
 
-    for (severity, title) in [(Severity::Wrong, "Errors"), (Severity::Soon, "Warnings"), (Severity::Note, "Notes")] {
-        let mut findings = findings.iter().filter(|finding| finding.weight == severity).peekable();
+    for (severity, title) in [(Severity::Error, "Errors"), (Severity::Warning, "Warnings"), (Severity::Note, "Notes")] {
+        let mut findings = findings.iter().filter(|finding| finding.severity == severity).peekable();
         if findings.peek().is_some() {
             out += &format!("\n{title}:\n");
         }
         for finding in findings {
-            out += &format!("  - {}\n    → {}\n", escaped(&finding.what), escaped(&finding.todo));
+            out += &format!("  - {}\n    → {}\n", escaped(&finding.description), escaped(&finding.remedy));
         }
     }
     if findings.is_empty() {

@@ -9,7 +9,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
-use conclave_api::{LockKeyId, MemberProbe, Probed};
+use conclave_api::{LockKeyId, MemberProbe, ProbeError, Probed};
 use conclave_net::tls::Dialer;
 use conclave_node::handle::Handle;
 use conclave_state::members::Member;
@@ -84,7 +84,7 @@ impl MemberProbe for StatusProbe {
             if member.id == local.member {
                 return Ok(Some(local_sample(handle, &self.shared)));
             }
-            self.get(member, &format!("{PATH}?{}", query_for(local.cluster, member.id))).await
+            self.get(member, &format!("{PATH}?{}", query_for(local.cluster, member.id))).await.map_err(ProbeError::new)
         })
     }
 

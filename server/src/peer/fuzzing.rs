@@ -1,7 +1,7 @@
 //! Fuzzes the hellos and frames of peer connections.
 
 use bytes::{Bytes, BytesMut};
-use conclave_node::peers::handshake::{self, Belongs, LocalIdentity};
+use conclave_node::peers::handshake::{self, LocalIdentity, Membership};
 use conclave_replica::{raft::driver::Input, tests::group::Group};
 use conclave_storage::types::{ClusterId, MemberId};
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
@@ -69,7 +69,7 @@ fn validate_handshake(payload: &[u8]) {
     let hello = pb::Hello::decode(payload.clone()).map(|hello| handshake::read_hello(&hello).0);
     let reply = pb::HelloReply::decode(payload).map(|reply| handshake::read_reply(&reply, local_id.member).0);
     for peer in [hello, reply].into_iter().flatten() {
-        let decision = conclave_node::peers::handshake::validate(&local_id, &peer, Belongs::Now, Some(4));
+        let decision = conclave_node::peers::handshake::validate(&local_id, &peer, Membership::Current, Some(4));
         assert!(decision.is_err() || (peer.cluster, peer.incarnation) == (local_id.cluster, 4));
         let response = handshake::reply(&local_id, peer.last, decision, Some(4));
         assert_eq!(handshake::read_reply(&response, peer.member).1, decision.err());

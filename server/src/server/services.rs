@@ -249,7 +249,7 @@ impl Services {
             front_ends: front_ends::metrics(config),
         });
 
-        let jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
+        let jwt = config.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?.map(Arc::new);
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let common = Common {
             limits: api_limits(config),

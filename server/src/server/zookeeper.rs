@@ -112,7 +112,9 @@ fn reader_pool(common: &Common) -> ReaderPool {
 
 fn load_users(config: &ZooKeeperConfig) -> Result<Users, String> {
     let Some(path) = &config.users_file else { return Ok(Users::default()) };
-    let users = fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|text| Users::parse(&text));
+    let users = fs::read_to_string(path)
+        .map_err(|error| error.to_string())
+        .and_then(|text| Users::parse(&text).map_err(|error| error.to_string()));
     users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))
 }
 

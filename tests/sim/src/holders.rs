@@ -141,7 +141,7 @@ impl Holder {
         let lease = self.session.map_or(0, |session| session.0);
         let put = pb::PutRequest { key: self.key(), lease, ..Default::default() };
         let prefix = &Bytes::from_static(QUEUE_PREFIX.as_bytes());
-        Kind::Txn(Enter { prefix, put, is_retry: true, check_empty: releases.is_empty(), releases }.request())
+        Kind::Txn(Enter { prefix, put, rewrite_if_exists: true, check_empty: releases.is_empty(), releases }.request())
     }
 }
 
@@ -399,7 +399,7 @@ impl World {
                 self.write_as_holder(at, enter);
             }
             Lock::Waits(token) => match self.wait_outcome(at, token) {
-                Some((WaitOutcome::Now, revision, early)) => {
+                Some((WaitOutcome::Granted, revision, early)) => {
                     self.counts.locks_early += u64::from(early);
                     self.observe(&Observation::Acquired { key: key.clone(), token, revision });
                     let until_us = now_us + self.rng.random_range(0..1_000_000);
@@ -409,8 +409,8 @@ impl World {
                     self.check_holders();
                     self.write_as_holder(at, write_fenced(&key, token));
                 }
-                Some((WaitOutcome::Never, ..)) => self.abandon(at),
-                Some((WaitOutcome::NotYet, ..)) | None => {}
+                Some((WaitOutcome::KeyDeleted, ..)) => self.abandon(at),
+                Some((WaitOutcome::Blocked, ..)) | None => {}
             },
             Lock::Held { until_us, .. } if now_us < until_us => {}
             // All its writes were acknowledged.

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use conclave_diagnosis::ProbeError;
 use conclave_node::handle::Handle;
 use conclave_state::members::{self, Member};
 use conclave_storage::types::MemberId;
@@ -19,7 +20,7 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member's status, `None` if the member responds but does not share it, or the reason that it did not respond.
-pub type Probed = Result<Option<MemberSample>, String>;
+pub type Probed = Result<Option<MemberSample>, ProbeError>;
 
 /// Reads the status of a member, which may be the local one. The server implements it, because it owns the sockets.
 pub trait MemberProbe: Send + Sync {
@@ -74,7 +75,7 @@ impl Samples {
     async fn probe(&self, handle: &Handle, member: Member) -> (Member, Probed) {
         let Some(probe) = &self.probe else { return (member, Ok(None)) };
         let probed = timeout(TIMEOUT, probe.sample(handle, &member)).await;
-        (member, probed.unwrap_or_else(|_| Err("request timed out".to_owned())))
+        (member, probed.unwrap_or_else(|_| Err(ProbeError::new("request timed out"))))
     }
 }
 

@@ -4,9 +4,7 @@
 //! which the rules of `conclavectl doctor` find the problems.
 
 use bytes::Bytes;
-use conclave_diagnosis::{
-    ClusterReport, DeepInspection, Finding, LONG_HISTORY, MemberReport, Page, ProbeError, Severity, Users,
-};
+use conclave_diagnosis::{ClusterReport, DeepInspection, Finding, LONG_HISTORY, MemberReport, Page, Severity, Users};
 use conclave_state::{
     auth::{self, Access, PermittedRanges},
     members::Member,
@@ -140,7 +138,7 @@ fn member_reports(sample: &ClusterSample) -> Vec<MemberReport> {
 fn member_report(member: etcdserverpb::Member, probed: &Probed, cluster: &ClusterSample) -> MemberReport {
     match probed {
         // The member did not respond.
-        Err(reason) => MemberReport::new(member, Err(ProbeError::new(reason.clone()))),
+        Err(reason) => MemberReport::new(member, Err(reason.clone())),
         // The member responded, but does not share its status. This placeholder causes no finding, such as one about lag.
         Ok(None) => {
             let status = StatusResponse {
@@ -208,11 +206,11 @@ fn timings(metrics: &Page, histogram: &str, series: &[Labels]) -> pb::Timings {
     pb::Timings { count: total("count") as u64, seconds: total("sum") }
 }
 
-fn encode_finding(Finding { rule, weight, what, consequence, todo }: Finding) -> pb::Finding {
-    let severity = match weight {
-        Severity::Wrong => finding::Severity::Error,
-        Severity::Soon => finding::Severity::Warning,
+fn encode_finding(Finding { rule, severity, description, consequence, remedy }: Finding) -> pb::Finding {
+    let severity = match severity {
+        Severity::Error => finding::Severity::Error,
+        Severity::Warning => finding::Severity::Warning,
         Severity::Note => finding::Severity::Note,
     };
-    pb::Finding { rule: rule.to_owned(), severity: severity.into(), evidence: what, consequence, remedy: todo }
+    pb::Finding { rule: rule.to_owned(), severity: severity.into(), evidence: description, consequence, remedy }
 }

@@ -230,7 +230,7 @@ impl Acquisition {
             outcome = retry_transient(async || api.wait_queues.wait(&api, waiter, options, wait_mode).await) => outcome?,
         };
 
-        if outcome == WaitOutcome::NotYet {
+        if outcome == WaitOutcome::Blocked {
             // The client asked not to wait. It never held the lock, so it has no writes in flight under it.
             let writes_completed = true;
             self.delete(waiter, writes_completed).await?;
@@ -238,7 +238,7 @@ impl Acquisition {
         }
         self.authorize().await?;
         let view = api.handle.read_view();
-        if outcome == WaitOutcome::Never || !waiter.exists_in(&view) {
+        if outcome == WaitOutcome::KeyDeleted || !waiter.exists_in(&view) {
             return Ok(Some(State::Lost));
         }
         self.grant(waiter, view.position.revision);

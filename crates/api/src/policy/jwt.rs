@@ -15,6 +15,7 @@ mod keys;
 mod tests;
 
 use std::{
+    fmt,
     path::PathBuf,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -23,7 +24,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use conclave_wire::conclave::raft::v1::Caller;
 use serde::{Deserialize, Serialize};
 
-use keys::Keys;
+use keys::{KeyError, Keys};
 
 /// Settings for signing and verifying JWTs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +36,18 @@ pub struct JwtConfig {
     pub private_key: Option<PathBuf>,
     pub ttl: Duration,
 }
+
+/// The keys or the signing method in `--auth-token` are invalid.
+#[derive(Debug)]
+pub struct JwtError(KeyError);
+
+impl fmt::Display for JwtError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--auth-token: {}", self.0)
+    }
+}
+
+impl std::error::Error for JwtError {}
 
 pub struct Jwt {
     keys: Keys,
@@ -71,8 +84,8 @@ impl Jwt {
     ///
     /// # Errors
     /// Fails if a key file or the signing method is invalid.
-    pub fn load(config: &JwtConfig) -> Result<Self, String> {
-        let keys = Keys::load(config).map_err(|error| format!("--auth-token: {error}"))?;
+    pub fn load(config: &JwtConfig) -> Result<Self, JwtError> {
+        let keys = Keys::load(config).map_err(JwtError)?;
         Ok(Self { keys, ttl: config.ttl })
     }
 

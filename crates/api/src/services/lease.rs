@@ -147,7 +147,7 @@ fn with_keys(
     let mut charge = memory.empty(Pool::Replies);
     let mut from = Vec::new();
     loop {
-        let keys = lease::held(&view.view, &[LeaseId(response.id)], &from, KEYS_PER_READ);
+        let keys = lease::attached_keys(&view.view, &[LeaseId(response.id)], &from, KEYS_PER_READ);
         let Some((_, last)) = keys.last() else { break };
         // Continue at the smallest key after `last`.
         from = [&last[..], &[0]].concat();

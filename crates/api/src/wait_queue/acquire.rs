@@ -252,7 +252,7 @@ async fn wait_for_grant(
         return Ok(None);
     }
 
-    if is_etcd && outcome == WaitOutcome::Never {
+    if is_etcd && outcome == WaitOutcome::KeyDeleted {
         // etcd reports a lost key only when its turn would have come.
         outcome = api.wait_queues.wait(api, waiter, options, WaitMode::Endless).await.map_err(to_status)?;
     }
@@ -262,17 +262,17 @@ async fn wait_for_grant(
     waiter.check_permissions(api, metadata, &view).map_err(to_status)?;
     match outcome {
         // The client asked not to wait.
-        WaitOutcome::NotYet => return Err(Error::LockHeld.into()),
+        WaitOutcome::Blocked => return Err(Error::LockHeld.into()),
         // `LockOfTheDead` is a defect planted for tests: it grants the lock although the key is gone.
-        WaitOutcome::Now if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        WaitOutcome::Granted if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
         // In the remaining cases the key is gone. A candidate whose lease still exists has lost the election.
-        WaitOutcome::Now if options.kind == AcquireKind::Proclaim && has_lease() => {
+        WaitOutcome::Granted if options.kind == AcquireKind::Proclaim && has_lease() => {
             return Err(etcd_status(Error::ElectionNotLeader));
         }
         // As in etcd, a candidate whose lease has ended succeeds here, and finds out when it proclaims.
-        WaitOutcome::Now if options.kind == AcquireKind::Proclaim => {}
-        WaitOutcome::Now if options.kind == AcquireKind::Lock => return Err(Error::SessionExpired.into()),
-        WaitOutcome::Now | WaitOutcome::Never => return Err(Error::PlaceLost.into()),
+        WaitOutcome::Granted if options.kind == AcquireKind::Proclaim => {}
+        WaitOutcome::Granted if options.kind == AcquireKind::Lock => return Err(Error::SessionExpired.into()),
+        WaitOutcome::Granted | WaitOutcome::KeyDeleted => return Err(Error::PlaceLost.into()),
     }
     granted(api.header(view.position.revision, api.handle.status().term))
 }

@@ -119,8 +119,8 @@ fn notify(notifications: Vec<(Notifier, WaitOutcome)>) {
 impl WaitQueues {
     /// Waits until the queue's rule admits `waiter`.
     ///
-    /// There is no timeout. The task that watches the queue sends the outcome: `Now` at the waiter's turn, `NotYet` if
-    /// a try-lock is blocked, or `Never` if the waiter's key is gone.
+    /// There is no timeout. The task that watches the queue sends the outcome: `Granted` at the waiter's turn,
+    /// `Blocked` if a try-lock is blocked, or `KeyDeleted` if the waiter's key is gone.
     ///
     /// # Errors
     /// Returns `RequestTooManyRequests` if the key or watcher limit is reached.
@@ -142,7 +142,7 @@ impl WaitQueues {
         notify(already_decided);
         let _guard = WaiterGuard { followed: &followed, waiter_id };
         let outcome = receiver.await.unwrap_or(Err(Error::Stopped))?;
-        if outcome == WaitOutcome::Now && !options.client_cleans_up {
+        if outcome == WaitOutcome::Granted && !options.client_cleans_up {
             // The turn may have come from a release that was only announced, so the old holder's key may still be
             // stored. If the client sent this acquisition twice and cancelled one call, that call's clean-up would see
             // the old key, conclude that the lock was never granted, and delete the waiter's key. So wait for the

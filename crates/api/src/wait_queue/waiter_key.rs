@@ -103,7 +103,8 @@ impl Entry {
         let put = pb::PutRequest { key: key.clone(), value: options.value.clone(), lease, ..Default::default() };
         let has_suffix = matches!(options.kind, AcquireKind::WaiterKey { .. });
         let txn =
-            Enter { prefix: &prefix, put, is_retry: has_suffix, check_empty, releases: &options.releases }.request();
+            Enter { prefix: &prefix, put, rewrite_if_exists: has_suffix, check_empty, releases: &options.releases }
+                .request();
         let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         Self { prefix, key, lease, has_suffix, txn, releases: options.releases.clone(), idempotency_key }
     }

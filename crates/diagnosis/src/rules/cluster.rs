@@ -30,7 +30,7 @@ pub(super) fn leader(report: &ClusterReport) -> Vec<Finding> {
     };
     vec![finding(
         "no-leader",
-        Severity::Wrong,
+        Severity::Error,
         format!("no leader with a quorum: {responding} of {voters} voters respond, {} are needed", voters / 2 + 1),
         "writes and linearizable reads fail",
         remedy,
@@ -45,14 +45,14 @@ pub(super) fn alarms(report: &ClusterReport) -> Vec<Finding> {
         match pb::AlarmType::try_from(alarm.alarm) {
             Ok(pb::AlarmType::Nospace) => finding(
                 "alarm-nospace",
-                Severity::Wrong,
+                Severity::Error,
                 format!("alarm NOSPACE of {member}: writes are rejected"),
                 "writes fail until space is freed and the alarm is cleared",
                 format!("{}, then `conclavectl alarm disarm`", free_space(report)),
             ),
             Ok(pb::AlarmType::Corrupt) => finding(
                 "alarm-corrupt",
-                Severity::Wrong,
+                Severity::Error,
                 format!("alarm CORRUPT of {member}: its data differs"),
                 "members may return different results for the same read",
                 "compare `conclavectl endpoint hashkv --cluster`, replace the member that differs, then \
@@ -60,7 +60,7 @@ pub(super) fn alarms(report: &ClusterReport) -> Vec<Finding> {
             ),
             _ => finding(
                 "alarm",
-                Severity::Wrong,
+                Severity::Error,
                 format!("alarm {} of {member}", alarm.alarm),
                 "the cluster may reject requests",
                 "see the release notes of the server's version",
@@ -139,7 +139,7 @@ pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {
     }
     vec![finding(
         "clocks",
-        Severity::Soon,
+        Severity::Warning,
         format!("the clocks of {} and {} are {apart:.0} s apart, or more", name(fastest), name(slowest)),
         "clock skew affects certificate and token expiry, and makes logs hard to correlate",
         "enable NTP on both machines, and check it with `timedatectl`",

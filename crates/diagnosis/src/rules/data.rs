@@ -19,7 +19,7 @@ pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
     };
     vec![finding(
         "compaction",
-        Severity::Soon,
+        Severity::Warning,
         format!("revision {old}, from {} changes ago, is still readable: history is not being compacted", newest - old),
         "the store grows with every write until it reaches its quota",
         needing_quorum(

@@ -52,7 +52,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
 
         // A member has no name until its first start.
         if member.name.is_empty() {
-            let severity = if member.is_learner { Severity::Note } else { Severity::Wrong };
+            let severity = if member.is_learner { Severity::Note } else { Severity::Error };
             let description =
                 format!("{member_name} was registered and has never started ({})", member.peer_ur_ls.join(","));
             let remedy = if report.has_quorum() {
@@ -76,7 +76,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
         let endpoint = member.client_ur_ls.join(",");
         let endpoint = if endpoint.is_empty() { endpoint } else { format!(" at {endpoint}") };
         let description = format!("{member_name} does not respond{endpoint}: {reason}");
-        Some(finding("silent", Severity::Wrong, description, consequence, remedy))
+        Some(finding("silent", Severity::Error, description, consequence, remedy))
     })
 }
 
@@ -88,7 +88,7 @@ pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
         if lag > MAX_LAG {
             return Some(finding(
                 "lag",
-                if awaits_promotion { Severity::Note } else { Severity::Wrong },
+                if awaits_promotion { Severity::Note } else { Severity::Error },
                 format!("{member_name} is {lag} entries behind"),
                 if awaits_promotion { "it cannot be promoted yet" } else { "its serializable reads return stale data" },
                 "wait if it has just started; otherwise check its disk, network and log",
@@ -132,7 +132,7 @@ pub(super) fn quota(report: &ClusterReport) -> Vec<Finding> {
                 free_space(report)
             )
         };
-        Some(finding("quota", Severity::Soon, description, "at 100% all writes are rejected", remedy))
+        Some(finding("quota", Severity::Warning, description, "at 100% all writes are rejected", remedy))
     })
 }
 
@@ -144,7 +144,7 @@ pub(super) fn member_errors(report: &ClusterReport) -> Vec<Finding> {
         let member_name = name(&member.member);
         own.map(move |error| {
             let description = format!("{member_name} reports: {error}");
-            finding("complaint", Severity::Wrong, description, "the member may reject requests", "check its log")
+            finding("complaint", Severity::Error, description, "the member may reject requests", "check its log")
         })
     };
     report.members.iter().flat_map(findings_of).collect()
@@ -161,7 +161,7 @@ pub(super) fn disk_speed(report: &ClusterReport) -> Vec<Finding> {
 
         Some(finding(
             "slow-disk",
-            if p99_s > TOO_SLOW_SYNC_S { Severity::Soon } else { Severity::Note },
+            if p99_s > TOO_SLOW_SYNC_S { Severity::Warning } else { Severity::Note },
             format!(
                 "the disk of {member_name} is slow: its 99th percentile log sync latency since startup is up to {:.0} ms",
                 p99_s * 1e3
@@ -186,7 +186,7 @@ pub(super) fn disk_space(report: &ClusterReport) -> Vec<Finding> {
         let remaining = humanize(free as u64);
         Some(finding(
             "disk-full",
-            if is_scarce { Severity::Wrong } else { Severity::Soon },
+            if is_scarce { Severity::Error } else { Severity::Warning },
             format!("the disk of {member_name} has {remaining} left, {:.0}% of it", free * 100.0 / total.max(1.0)),
             if is_scarce {
                 "it exits when the disk is full, and writes that add data are rejected unless a majority has space"
@@ -243,7 +243,7 @@ pub(super) fn certificates(report: &ClusterReport) -> Vec<Finding> {
             };
             finding(
                 "certificate",
-                if not_after <= now { Severity::Wrong } else { Severity::Soon },
+                if not_after <= now { Severity::Error } else { Severity::Warning },
                 format!("the certificate that {member_name} presents on its {listener} port {when}"),
                 "clients and peers reject an expired certificate",
                 "replace the certificate file; `conclavectl cluster certificates` shows its path and whether the new \

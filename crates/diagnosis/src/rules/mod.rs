@@ -36,7 +36,7 @@ const RULES: &[Rule] = &[
 /// Returns all findings, most severe first.
 pub fn findings(report: &ClusterReport) -> Vec<Finding> {
     let mut found: Vec<_> = RULES.iter().flat_map(|rule| rule(report)).collect();
-    found.sort_by_key(|finding| finding.weight);
+    found.sort_by_key(|finding| finding.severity);
     found
 }
 
@@ -57,10 +57,10 @@ fn free_space(report: &ClusterReport) -> String {
 
 pub fn finding(
     rule: &'static str,
-    weight: Severity,
+    severity: Severity,
     description: impl Into<String>,
     consequence: impl Into<String>,
-    todo: impl Into<String>,
+    remedy: impl Into<String>,
 ) -> Finding {
-    Finding { rule, weight, what: description.into(), consequence: consequence.into(), todo: todo.into() }
+    Finding { rule, severity, description: description.into(), consequence: consequence.into(), remedy: remedy.into() }
 }

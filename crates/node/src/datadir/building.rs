@@ -4,7 +4,7 @@
 //!   the log, and ends with [`RestoreDir::finish`].
 //! - A *rebootstrap* (`conclavectl recover --new-cluster`) keeps a member's store, and gives the member a new log and a
 //!   new identity, its *successor*. The caller starts with [`DataDir::begin_recovery`], writes the new log in
-//!   [`DataDir::make_successor_log`], and switches to both with [`DataDir::succeed`].
+//!   [`DataDir::make_successor_log`], and switches to both with [`DataDir::finish_recovery`].
 //!
 //! Both create a marker file, `unfinished`, before their first change, and remove it after their last. No member starts
 //! while the marker exists. After a crash the user runs the command again, so each step must be safe to repeat.
@@ -199,7 +199,7 @@ impl DataDir {
         }
     }
 
-    /// Marks the directory as unfinished, so that no member starts in it until [`DataDir::succeed`].
+    /// Marks the directory as unfinished, so that no member starts in it until [`DataDir::finish_recovery`].
     ///
     /// # Errors
     /// Fails if the marker cannot be written. Recovery has then not begun.
@@ -234,7 +234,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if a file cannot be written. The directory then stays unfinished.
-    pub fn succeed(self, identity: &Identity) -> Result<(), DataDirError> {
+    pub fn finish_recovery(self, identity: &Identity) -> Result<(), DataDirError> {
         let dir = &self.dir;
         // The incarnation is the random ID in an identity. If the directory already has the successor's, an interrupted
         // attempt has done everything but remove the marker.

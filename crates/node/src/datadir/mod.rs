@@ -32,7 +32,7 @@
 //! # First start
 //!
 //! 1. [`DataDir::open`] creates the directory (mode 0700), locks it and returns [`Opened::Fresh`].
-//! 2. The caller chooses the IDs and a random incarnation, and calls [`FreshDir::found`].
+//! 2. The caller chooses the IDs and a random incarnation, and calls [`FreshDir::initialize`].
 //! 3. The log and state are created. A crash up to here leaves the identity not `initialised`, and the next start
 //!    creates the missing parts.
 //! 4. After [`DataDir::mark_initialised`], a missing part is an error.
@@ -88,6 +88,7 @@ const NOT_OURS_TO_SYNC: [io::ErrorKind; 4] = [
     io::ErrorKind::Unsupported,
 ];
 /// Names that a member writes; one that ends in a dash is a prefix. Without an identity they are lost data or another program's.
+/// A name that offline procedures write must also be in `MEMBER_FILES` of `conclave-offline`.
 const RESERVED: &[&str] = &[
     LOG,
     "log.new",
@@ -400,7 +401,7 @@ impl FreshDir {
     ///
     /// # Errors
     /// [`DataDirError::Failed`] if a file or directory cannot be created.
-    pub fn found(self, identity: Identity) -> Result<DataDir, DataDirError> {
+    pub fn initialize(self, identity: Identity) -> Result<DataDir, DataDirError> {
         self.dir.sync_ancestors()?;
         if let Some(log_at) = &self.dir.log_at {
             self.dir.check_log_dir_is_empty(log_at)?;

@@ -14,7 +14,7 @@ fn identity() -> Identity {
 
 fn found(path: &Path) -> DataDir {
     match DataDir::open(path).unwrap() {
-        Opened::Fresh(fresh) => fresh.found(identity()).unwrap(),
+        Opened::Fresh(fresh) => fresh.initialize(identity()).unwrap(),
         Opened::Existing(dir) => panic!("already initialized: {dir:?}"),
     }
 }
@@ -211,7 +211,7 @@ fn the_log_can_use_a_separate_directory() {
     let (data, log) = (temp.path().join("data"), temp.path().join("fast/log"));
     let open = |data: &Path| DataDir::open_with_log(data, Some(&log)).unwrap();
     let Opened::Fresh(fresh) = open(&data) else { panic!("it is empty") };
-    let mut dir = fresh.found(identity()).unwrap();
+    let mut dir = fresh.initialize(identity()).unwrap();
     assert_eq!(dir.log_dir().canonicalize().unwrap(), log.canonicalize().unwrap());
     dir.mark_initialised().unwrap();
     fs::write(dir.log_dir().join("hard-state"), "x").unwrap();
@@ -220,7 +220,7 @@ fn the_log_can_use_a_separate_directory() {
     assert!(existing(&data).log_dir().join("hard-state").is_file());
     let other = temp.path().join("other");
     let Opened::Fresh(fresh) = open(&other) else { panic!("it is empty") };
-    let text = fresh.found(identity()).unwrap_err().to_string();
+    let text = fresh.initialize(identity()).unwrap_err().to_string();
     assert!(text.contains("Set --wal-dir to an empty directory"), "{text}");
     assert!(names(&other).is_empty(), "nothing was made");
     // A missing log disk is data loss, not a first start.

@@ -139,7 +139,7 @@ impl<Io: LogIo> Scrubber<Io> {
                 }
             }
             if repeated_errors.len() == CONFIRMATIONS {
-                return Ok(repeated_errors.pop());
+                return Ok(repeated_errors.pop().map(|damage| damage.0));
             }
             self.pause(PAUSE)?;
         }

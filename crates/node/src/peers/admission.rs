@@ -41,7 +41,7 @@ use conclave_wire::conclave::peer::v1 as pb;
 
 use super::{
     bootstrap::{self, Bootstrap, Objection},
-    handshake::{self, Belongs, LocalIdentity, PeerIdentity, Purpose, Rejection, validate},
+    handshake::{self, LocalIdentity, Membership, PeerIdentity, Purpose, Rejection, validate},
 };
 use crate::{
     datadir::{CONVERSION_ATTEMPT, Cohort, KnownPeers},
@@ -83,16 +83,16 @@ impl<Io: LogIo> GateState<Io> {
     ///
     /// A learner never tells a peer that it was removed. The peer would exit, but the remaining voters may not know of
     /// the removal yet, and may need the peer's vote to elect a leader. A learner cannot pass the removal on to them.
-    fn belongs(&self, local_id: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
+    fn membership(&self, local_id: MemberId, member: MemberId, may_be_new: bool) -> Membership {
         let MemberList { members, learners, removed } = &self.member_list;
         if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
-            // `Once` makes the reply say that the peer was removed.
-            return if learners.contains(&local_id) { Belongs::Unknown } else { Belongs::Once };
+            // `Removed` makes the reply say that the peer was removed.
+            return if learners.contains(&local_id) { Membership::Unknown } else { Membership::Removed };
         }
         // A guest is an admitted peer that this member's table does not list yet.
         let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
         let known = members.contains_key(&member) || self.advertised.contains_key(&member);
-        if known || (may_be_new && guests() < MAX_GUESTS) { Belongs::Now } else { Belongs::Unknown }
+        if known || (may_be_new && guests() < MAX_GUESTS) { Membership::Current } else { Membership::Unknown }
     }
 }
 
@@ -259,7 +259,7 @@ impl<Io: LogIo> Gate<Io> {
         // A handshake without a cohort on either side may have to be repeated once one is chosen (`is_current`).
         let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
         let known = cohort.get(&member).copied().or(state.known.get(member));
-        validate(&self.identity, other, state.belongs(self.identity.member, member, may_be_new), known)
+        validate(&self.identity, other, state.membership(self.identity.member, member, may_be_new), known)
             .map_err(|rejection| AdmissionError::Rejected { rejection, known })?;
         // Planted defect: admits a member that has lost its data.
         if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {

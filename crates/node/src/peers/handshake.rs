@@ -64,11 +64,11 @@ pub enum Rejection {
 
 /// The peer's membership status, as known locally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Belongs {
+pub enum Membership {
     /// The peer counts as a current member.
-    Now,
+    Current,
     /// The peer was removed.
-    Once,
+    Removed,
     /// The peer is unknown, but may have been added recently.
     Unknown,
 }
@@ -114,7 +114,7 @@ impl Rejection {
 pub fn validate(
     local: &LocalIdentity,
     other: &PeerIdentity,
-    belongs: Belongs,
+    membership: Membership,
     known: Option<u64>,
 ) -> Result<(), Rejection> {
     if other.protocol != PROTOCOL {
@@ -129,10 +129,10 @@ pub fn validate(
     if other.member == local.member {
         return Err(Rejection::SameId);
     }
-    match belongs {
-        Belongs::Now => {}
-        Belongs::Once => return Err(Rejection::Removed),
-        Belongs::Unknown => return Err(Rejection::UnknownMember),
+    match membership {
+        Membership::Current => {}
+        Membership::Removed => return Err(Rejection::Removed),
+        Membership::Unknown => return Err(Rejection::UnknownMember),
     }
     // 0 means that the field was omitted. Real incarnations are drawn from 2^64 values.
     if other.incarnation == 0 || other.level == 0 {

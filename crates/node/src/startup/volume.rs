@@ -77,7 +77,7 @@ impl Volume for LocalVolume {
     type Empty = (FreshDir, &'static dyn Opener);
 
     fn create((empty, opener): Self::Empty, identity: Identity) -> Result<Self, DataDirError> {
-        Ok(Self { dir: empty.found(identity)?, opener })
+        Ok(Self { dir: empty.initialize(identity)?, opener })
     }
 
     fn identity(&self) -> &Identity {

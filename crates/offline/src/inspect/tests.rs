@@ -17,7 +17,7 @@ use super::*;
 fn make_data_dir() -> tempfile::TempDir {
     let temp_dir = tempfile::tempdir().unwrap();
     let Opened::Fresh(fresh) = DataDir::open(&temp_dir.path().join("data")).unwrap() else { panic!("it is empty") };
-    let mut dir = fresh.found(Identity::new(ClusterId(0xc1), MemberId(0xa), 7)).unwrap();
+    let mut dir = fresh.initialize(Identity::new(ClusterId(0xc1), MemberId(0xa), 7)).unwrap();
     let (mut log, _) = LogStore::open(RealIo::new(&dir.log_dir()), dir.log_options()).unwrap();
     let entry = |index: u64| LogEntry {
         index: LogIndex(index),

@@ -43,7 +43,7 @@ impl BadFile {
     /// Returns whether the file is neither a Conclave nor an etcd snapshot.
     #[must_use]
     pub fn is_unknown_format(&self) -> bool {
-        matches!(self, Self::Broken { reason: InvalidSnapshot::NotOne, .. })
+        matches!(self, Self::Broken { reason: InvalidSnapshot::NotASnapshot, .. })
     }
 }
 

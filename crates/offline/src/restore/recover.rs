@@ -311,7 +311,7 @@ fn finish(
         });
     }
 
-    dir.succeed(&identity)?;
+    dir.finish_recovery(&identity)?;
     let origin = identity.origin.expect("it was recovered");
     Ok(Recovered { cluster: successor.cluster, member: successor.member, origin })
 }

@@ -409,7 +409,7 @@ fn an_unfinished_restore_cannot_start_and_can_be_redone() {
 fn stopped(path: &Path) -> Identity {
     let Opened::Fresh(fresh) = DataDir::open(path).unwrap() else { panic!("it is empty") };
     let identity = Identity::new(OLD, MemberId(0xa), 77);
-    let mut dir = fresh.found(identity.clone()).unwrap();
+    let mut dir = fresh.initialize(identity.clone()).unwrap();
     let mut state = State::open(conclave_disk::open(&dir.kv_dir(), &EngineOptions::default()).unwrap());
     bootstrap(&mut state);
     let (mut log, _) = LogStore::open(RealIo::new(&dir.log_dir()), dir.log_options()).unwrap();
@@ -517,7 +517,7 @@ fn a_member_that_never_ran_is_not_recovered() {
     }
     let path = dir.path().join("data");
     let Opened::Fresh(fresh) = DataDir::open(&path).unwrap() else { panic!("it is empty") };
-    fresh.found(Identity::new(OLD, MemberId(0xa), 7)).unwrap();
+    fresh.initialize(Identity::new(OLD, MemberId(0xa), 7)).unwrap();
     assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Empty)));
 }
 

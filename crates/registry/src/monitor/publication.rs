@@ -126,7 +126,8 @@ impl Publication {
         // The deletion aborts the check's own task, so the revocation needs a separate one.
         let removal = tokio::task::spawn_local(async move {
             propose(&handle, deletion).await?;
-            let is_unused = id != 0 && lease::held(&handle.read_view().view, &[LeaseId(id)], &[], 1).is_empty();
+            let is_unused =
+                id != 0 && lease::attached_keys(&handle.read_view().view, &[LeaseId(id)], &[], 1).is_empty();
             if is_unused { propose(&handle, Kind::LeaseRevoke(LeaseRevoke { id })).await } else { Ok(()) }
         });
         removal.await.unwrap_or(Err(Error::Stopped))

@@ -252,7 +252,7 @@ impl LeaseOp {
             Self::Nothing => {}
             Self::Renew { stream } => {
                 expiry.renew(id, now_ms);
-                expiry.held(id, stream);
+                expiry.record_stream(id, stream);
             }
             Self::RenewZooKeeper => {
                 expiry.renew(id, now_ms);

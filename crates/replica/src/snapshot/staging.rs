@@ -200,7 +200,7 @@ impl<I: LogIo> Staging<I> {
         }
         let meta = checker.meta().expect("a complete snapshot has a header").clone();
         let is_expected = meta.cluster == self.cluster && matches_header(&meta, checker.applied());
-        Ok(if is_expected { Ok(meta) } else { Err(InvalidSnapshot::Another) })
+        Ok(if is_expected { Ok(meta) } else { Err(InvalidSnapshot::NotAsAnnounced) })
     }
 
     fn read(&self, file: &I::File, name: &'static str, offset: u64, length: u64) -> Result<Vec<u8>, StagingFailed> {
@@ -350,7 +350,7 @@ impl<I: LogIo> Staging<I> {
             Ok(ChunkAction::Duplicate) => return Ok(ToSender::Have(receiver.have())),
             Ok(ChunkAction::Write { offset }) => (offset, false),
             Ok(ChunkAction::Last { offset }) if matches_header(receiver.meta(), receiver.applied()) => (offset, true),
-            Ok(ChunkAction::Last { .. }) => return self.abort(&InvalidSnapshot::Another, Rejection::Broken),
+            Ok(ChunkAction::Last { .. }) => return self.abort(&InvalidSnapshot::NotAsAnnounced, Rejection::Broken),
             Err(broken) => return self.abort(&broken, Rejection::Broken),
         };
 

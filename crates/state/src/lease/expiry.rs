@@ -81,7 +81,7 @@ struct Lease {
     checkpoint: CheckpointState,
     /// It was taken for expiry, so it is listed in `retries` instead of `due`.
     expiring: bool,
-    /// For a session, the latest stream on which it was renewed. See [`Expiry::held`].
+    /// For a session, the latest stream on which it was renewed. See [`Expiry::record_stream`].
     stream: u64,
     /// Until this time the holder may rely on a renewal by an earlier leader, on a stream unknown to this one.
     promised_until: u64,
@@ -245,7 +245,7 @@ impl Expiry {
     }
 
     /// Records that a session was renewed on `stream`. Later streams have higher numbers.
-    pub fn held(&mut self, id: LeaseId, stream: u64) {
+    pub fn record_stream(&mut self, id: LeaseId, stream: u64) {
         if let Some(lease) = self.0.as_mut().and_then(|deadlines| deadlines.leases.get_mut(&id)) {
             lease.stream = lease.stream.max(stream);
         }

@@ -79,7 +79,7 @@ pub fn detach(batch: &mut Batch, id: LeaseId, key: &[u8]) {
 /// Returns the keys attached to the lease, in order.
 #[must_use]
 pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
-    held(read, &[id], &[], usize::MAX).into_iter().map(|(_, key)| key).collect()
+    attached_keys(read, &[id], &[], usize::MAX).into_iter().map(|(_, key)| key).collect()
 }
 
 /// Returns up to `max` keys attached to `leases`, ordered by lease and key, starting at `from` in the first lease.
@@ -87,7 +87,7 @@ pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
 ///
 /// Uses a single cursor, because creating one costs more than reading a lease's keys.
 #[must_use]
-pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
+pub fn attached_keys(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
     let (Some(first), Some(last)) = (leases.first(), leases.last()) else { return Vec::new() };
     let from = Key::LeaseKey { lease: *first, key: from }.encode();
     let to = last.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());

@@ -66,7 +66,7 @@ fn adjacent_leases_keep_separate_keys() {
     assert_eq!(table::keys(&view, LeaseId(3)).len(), 0);
     let held = |leases: &[i64], from: &[u8], max| {
         let leases: Vec<_> = leases.iter().copied().map(LeaseId).collect();
-        let held = table::held(&view, &leases, from, max);
+        let held = table::attached_keys(&view, &leases, from, max);
         held.into_iter().map(|(id, key)| (id.0, key.to_vec())).collect::<Vec<_>>()
     };
     let key = |id: i64, key: &[u8]| (id, key.to_vec());
@@ -372,7 +372,7 @@ fn a_broken_stream_shortens_only_its_own_session() {
     expiry.promote(std::iter::empty(), 0, 0, 0);
     expiry.granted(id, grant_with_ttl(5_000), 0);
     expiry.renew(id, 1_000);
-    expiry.held(id, 2);
+    expiry.record_stream(id, 2);
     let remaining = |expiry: &Expiry, now_ms| expiry.remaining(id, now_ms).map(|(remaining_ms, _)| remaining_ms);
     for stream in [0, 1, 3] {
         expiry.shorten(id, stream, 600, 1_000);
@@ -393,7 +393,7 @@ fn an_earlier_leaders_renewal_is_honoured() {
     expiry.promote(std::iter::once((id, with_full_ttl(5_000))), 10_000, 2_000, 0);
     // A long-delayed renewal from the older stream.
     expiry.renew(id, 10_100);
-    expiry.held(id, 2);
+    expiry.record_stream(id, 2);
     expiry.shorten(id, 2, 600, 10_200);
     assert_eq!(expiry.take_expired(15_004, 9), []);
     assert_eq!(expiry.take_expired(15_005, 9).len(), 1);

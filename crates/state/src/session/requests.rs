@@ -22,9 +22,10 @@ pub struct Enter<'a> {
     pub prefix: &'a Bytes,
     /// The put that creates the waiter's key.
     pub put: pb::PutRequest,
-    /// The client may have sent this request before and lost the response. If the key exists, it is then written again.
-    /// That changes its mod revision, so the earlier call's clean-up, which deletes only an unchanged key, leaves it.
-    pub is_retry: bool,
+    /// If the key exists, write it again. Set this if the client may have sent the request before and lost the
+    /// response. The earlier call's clean-up deletes the key only if its mod revision is unchanged, so the rewrite
+    /// keeps that clean-up from deleting a key that this call now waits with.
+    pub rewrite_if_exists: bool,
     /// Also find out whether the queue has other keys. [`Enter::was_alone`] reads the answer from the response.
     pub check_empty: bool,
     /// Waiter keys, of this queue or others, that the client gives up in the same transaction.
@@ -38,7 +39,7 @@ impl Enter<'_> {
     /// if the key does not exist:
     ///     put the key
     /// else:
-    ///     put the key, keeping its value     (only with `is_retry`)
+    ///     put the key, keeping its value     (only with `rewrite_if_exists`)
     ///     get the key, to learn its token
     /// in both cases, for each of `releases`:
     ///     if its token matches: delete its key
@@ -52,7 +53,7 @@ impl Enter<'_> {
     /// ```
     #[must_use]
     pub fn request(&self) -> pb::TxnRequest {
-        let Self { prefix, put, is_retry, check_empty, releases } = self;
+        let Self { prefix, put, rewrite_if_exists, check_empty, releases } = self;
         let get = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
         let enter = if *check_empty {
             Request::RequestTxn(pb::TxnRequest {
@@ -65,7 +66,7 @@ impl Enter<'_> {
         };
 
         // Keep the stored value: this request may be a late duplicate, and an election's leader may have changed it.
-        let rewrite = is_retry
+        let rewrite = rewrite_if_exists
             .then(|| Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() }));
 
         // Release after the put, so that a watcher that reaches this revision has already seen the new key.

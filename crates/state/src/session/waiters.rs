@@ -28,11 +28,11 @@ pub enum WaitMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitOutcome {
     /// It is the waiter's turn.
-    Now,
+    Granted,
     /// A try-lock is blocked by older keys.
-    NotYet,
+    Blocked,
     /// The waiter's key is gone.
-    Never,
+    KeyDeleted,
 }
 
 /// A waiter ID, used to cancel. Within a rule, older waiters sort first.
@@ -122,7 +122,7 @@ impl<W> Waiters<W> {
             .filter(|(waiter_id, waiter)| self.must_report_deletion(**waiter_id, waiter))
             .map(|(waiter_id, _)| *waiter_id)
             .collect();
-        let mut notifications = self.end_waits(gone, WaitOutcome::Never);
+        let mut notifications = self.end_waits(gone, WaitOutcome::KeyDeleted);
         self.grant_eligible(&mut notifications);
         notifications
     }
@@ -163,7 +163,7 @@ impl<W> Waiters<W> {
                     .filter(|(waiter_id, waiter)| self.must_report_deletion(**waiter_id, waiter))
             });
             let gone = gone.map(|(waiter_id, _)| *waiter_id).collect();
-            notifications = self.end_waits(gone, WaitOutcome::Never);
+            notifications = self.end_waits(gone, WaitOutcome::KeyDeleted);
         }
         self.grant_eligible(&mut notifications);
         notifications
@@ -186,7 +186,8 @@ impl<W> Waiters<W> {
             self.try_locks.insert(waiter_id);
         }
 
-        let mut notifications = if gone { self.end_waits(vec![waiter_id], WaitOutcome::Never) } else { Vec::new() };
+        let mut notifications =
+            if gone { self.end_waits(vec![waiter_id], WaitOutcome::KeyDeleted) } else { Vec::new() };
         self.grant_eligible(&mut notifications);
         (waiter_id, notifications)
     }
@@ -231,7 +232,7 @@ impl<W> Waiters<W> {
         rules
     }
 
-    /// Grants the lock to eligible waiters, and reports `NotYet` to those that will not wait.
+    /// Grants the lock to eligible waiters, and reports `Blocked` to those that will not wait.
     fn grant_eligible(&mut self, notifications: &mut Vec<(W, WaitOutcome)>) {
         let Some(seen) = self.seen else { return };
         for rule in self.rules() {
@@ -243,14 +244,14 @@ impl<W> Waiters<W> {
                 && waiter_id.created <= seen
                 && self.queue.admits(waiter_id.created, rule)
             {
-                notifications.extend(self.end_waits(vec![waiter_id], WaitOutcome::Now));
+                notifications.extend(self.end_waits(vec![waiter_id], WaitOutcome::Granted));
                 from = waiter_id;
             }
         }
 
         // `end_waits` skips the try-locks that were just granted.
         let blocked = self.try_locks.extract_if(.., |waiter_id| waiter_id.created <= seen).collect();
-        notifications.extend(self.end_waits(blocked, WaitOutcome::NotYet));
+        notifications.extend(self.end_waits(blocked, WaitOutcome::Blocked));
     }
 }
 
@@ -275,9 +276,9 @@ mod tests {
             let mut waiters = Waiters::default();
             fill_queue(&mut waiters, 1..5);
             assert_eq!(waiters.wait(waiter_key(3), rule, WaitMode::WhileKeyExists, 'a').1, []);
-            assert_eq!(waiters.wait(waiter_key(4), rule, WaitMode::None, 'b').1, [('b', WaitOutcome::NotYet)]);
+            assert_eq!(waiters.wait(waiter_key(4), rule, WaitMode::None, 'b').1, [('b', WaitOutcome::Blocked)]);
             assert_eq!(waiters.wait(waiter_key(9), rule, WaitMode::None, 'c').1, [], "its key has not been seen");
-            assert_eq!(waiters.put(waiter_key(9).0, Revision(9), Revision(9)), [('c', WaitOutcome::NotYet)]);
+            assert_eq!(waiters.put(waiter_key(9).0, Revision(9), Revision(9)), [('c', WaitOutcome::Blocked)]);
             assert_eq!(waiters.waiters(), 1);
         }
     }
@@ -288,8 +289,8 @@ mod tests {
         fill_queue(&mut waiters, 1..4);
         assert_eq!(waiters.wait(waiter_key(3), ONE, WaitMode::WhileKeyExists, 'c').1, []);
         assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, []);
-        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(5)), [('b', WaitOutcome::Now)]);
-        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(6)), [('c', WaitOutcome::Now)]);
+        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(5)), [('b', WaitOutcome::Granted)]);
+        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(6)), [('c', WaitOutcome::Granted)]);
         assert!(waiters.is_idle());
     }
 
@@ -301,22 +302,22 @@ mod tests {
             assert_eq!(waiters.wait(waiter_key(number), ONE, WaitMode::WhileKeyExists, handle).1, []);
         }
         assert_eq!(waiters.release(&waiter_key(1).0, Revision(9)), [], "another one of that name");
-        assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [('b', WaitOutcome::Now)]);
+        assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [('b', WaitOutcome::Granted)]);
         assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [], "it was given back already");
         // The release survives a late put and a reread of the queue.
         assert_eq!(waiters.put(waiter_key(1).0, Revision(1), Revision(6)), []);
         assert_eq!(waiters.read((1..5).map(waiter_key), Revision(7)), []);
-        assert_eq!(waiters.release(&waiter_key(2).0, Revision(2)), [('c', WaitOutcome::Now)]);
+        assert_eq!(waiters.release(&waiter_key(2).0, Revision(2)), [('c', WaitOutcome::Granted)]);
         assert_eq!(waiters.delete(&waiter_key(1).0, Revision(8)), []);
         // A recreated key joins the queue again.
         assert_eq!(waiters.put(waiter_key(1).0, Revision(9), Revision(9)), []);
         assert_eq!(
             waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1,
-            [('a', WaitOutcome::Never)],
+            [('a', WaitOutcome::KeyDeleted)],
             "that is another place"
         );
         assert_eq!(waiters.delete(&waiter_key(2).0, Revision(10)), []);
-        assert_eq!(waiters.delete(&waiter_key(3).0, Revision(11)), [('d', WaitOutcome::Now)]);
+        assert_eq!(waiters.delete(&waiter_key(3).0, Revision(11)), [('d', WaitOutcome::Granted)]);
     }
 
     #[test]
@@ -326,7 +327,7 @@ mod tests {
         assert_eq!(waiters.read([], Revision(5)), [], "there may be others in front of it that were not seen");
         assert_eq!(waiters.put(waiter_key(8).0, Revision(8), Revision(8)), []);
         assert_eq!(waiters.put(waiter_key(9).0, Revision(9), Revision(9)), []);
-        assert_eq!(waiters.delete(&waiter_key(8).0, Revision(10)), [('a', WaitOutcome::Now)]);
+        assert_eq!(waiters.delete(&waiter_key(8).0, Revision(10)), [('a', WaitOutcome::Granted)]);
     }
 
     #[test]
@@ -340,21 +341,21 @@ mod tests {
             [],
             "etcd's clients learn it when it would be their turn"
         );
-        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(7)), [('b', WaitOutcome::Never)]);
-        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, [('b', WaitOutcome::Never)]);
-        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(8)), [('c', WaitOutcome::Now)]);
+        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(7)), [('b', WaitOutcome::KeyDeleted)]);
+        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, [('b', WaitOutcome::KeyDeleted)]);
+        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(8)), [('c', WaitOutcome::Granted)]);
         // Rereading the queue detects missed deletes.
         waiters.wait(waiter_key(5), ONE, WaitMode::WhileKeyExists, 'd');
         waiters.wait(waiter_key(5), Rule::Shared, WaitMode::WhileKeyExists, 'e');
-        assert_eq!(waiters.read([], Revision(20)), [('d', WaitOutcome::Never), ('e', WaitOutcome::Never)]);
+        assert_eq!(waiters.read([], Revision(20)), [('d', WaitOutcome::KeyDeleted), ('e', WaitOutcome::KeyDeleted)]);
     }
 
     #[test]
     fn a_non_blocking_acquire_returns_immediately() {
         let mut waiters = Waiters::default();
         fill_queue(&mut waiters, 1..4);
-        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::None, 'b').1, [('b', WaitOutcome::NotYet)]);
-        assert_eq!(waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1, [('a', WaitOutcome::Now)]);
+        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::None, 'b').1, [('b', WaitOutcome::Blocked)]);
+        assert_eq!(waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1, [('a', WaitOutcome::Granted)]);
         let (waiter_id, _) = waiters.wait(waiter_key(3), Rule::Holders(2), WaitMode::WhileKeyExists, 'c');
         waiters.cancel(waiter_id);
         assert_eq!(waiters.delete(&waiter_key(1).0, Revision(9)), [], "it gave up");

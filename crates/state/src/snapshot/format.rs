@@ -61,7 +61,7 @@ pub(super) fn version_of(head: &[u8]) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSnapshot {
     #[error("not a Conclave snapshot")]
-    NotOne,
+    NotASnapshot,
     #[error("the snapshot has format version {0}, but this program supports versions up to {VERSION}")]
     Version(u32),
     #[error("checksum mismatch at byte {0}")]
@@ -73,7 +73,7 @@ pub enum InvalidSnapshot {
     #[error("the trailer does not match the contents")]
     End,
     #[error("the snapshot differs from the announced one")]
-    Another,
+    NotAsAnnounced,
     #[error("unexpected end of file")]
     Short,
 }
@@ -159,7 +159,7 @@ pub(super) fn write_head(version: u32, meta: &SnapshotMeta, out: &mut Vec<u8>) {
 /// Parses the header and returns it with its length, or `None` if more bytes are needed.
 pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, InvalidSnapshot> {
     if !bytes.starts_with(&MAGIC[..bytes.len().min(8)]) {
-        return Err(InvalidSnapshot::NotOne);
+        return Err(InvalidSnapshot::NotASnapshot);
     }
     if bytes.len() < HEAD_FIXED {
         return Ok(None);
@@ -171,7 +171,7 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
 
     let conf_state_bytes = u32_at(bytes, 12) as usize;
     if conf_state_bytes > MAX_CONF_STATE_BYTES {
-        return Err(InvalidSnapshot::NotOne);
+        return Err(InvalidSnapshot::NotASnapshot);
     }
     let crc_offset = HEAD_FIXED + conf_state_bytes;
     let length = crc_offset + size_of::<u32>();
@@ -186,7 +186,7 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
         cluster: ClusterId(u64_at(bytes, 16)),
         index: LogIndex(u64_at(bytes, 24)),
         term: Term(u64_at(bytes, 32)),
-        revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| InvalidSnapshot::NotOne)?),
+        revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| InvalidSnapshot::NotASnapshot)?),
         conf_state: Bytes::copy_from_slice(&bytes[HEAD_FIXED..crc_offset]),
     };
     Ok(Some((meta, length)))

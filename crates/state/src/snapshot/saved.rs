@@ -78,7 +78,7 @@ impl SavedValidator {
     /// Fails if the trailer is invalid.
     pub fn new(length: u64, trailer: &[u8; SAVED_TAIL_BYTES]) -> Result<Self, InvalidSnapshot> {
         if !trailer.starts_with(MAGIC) {
-            return Err(InvalidSnapshot::NotOne);
+            return Err(InvalidSnapshot::NotASnapshot);
         }
 
         let snapshot_remaining = u64_at(trailer, MAGIC.len());
@@ -194,7 +194,7 @@ impl StreamValidator {
         let trailer = self.held_back.last_chunk().ok_or(InvalidSnapshot::Short)?;
         let whole_file = SavedValidator::new(self.bytes, trailer).map_err(|reason| match reason {
             // The header was valid, so the file is truncated.
-            InvalidSnapshot::NotOne if self.saved.checker.meta().is_some() => InvalidSnapshot::Short,
+            InvalidSnapshot::NotASnapshot if self.saved.checker.meta().is_some() => InvalidSnapshot::Short,
             reason => reason,
         })?;
 

@@ -297,7 +297,7 @@ fn transfers_complete_despite_disconnects() {
                 14..19 if !responses.is_empty() => match sender.handle_response(responses.remove(0)) {
                     TransferState::InProgress => {}
                     TransferState::Done => break 'transfer,
-                    TransferState::Finished => panic!("a valid response"),
+                    TransferState::Failed => panic!("a valid response"),
                 },
                 19 => {
                     cuts += 1;
@@ -343,7 +343,7 @@ fn mismatched_chunks_are_rejected() {
         chunks.iter().try_for_each(|chunk| receiver.chunk(chunk, &mut drop).map(drop))
     };
     assert_eq!(expect(meta(), &chunks), Ok(()));
-    assert_eq!(expect(SnapshotMeta { term: Term(4), ..meta() }, &chunks), Err(InvalidSnapshot::Another));
+    assert_eq!(expect(SnapshotMeta { term: Term(4), ..meta() }, &chunks), Err(InvalidSnapshot::NotAsAnnounced));
     assert_eq!(expect(meta(), &chunks[1..]), Err(InvalidSnapshot::Short), "one is missing");
     let short = Chunk { bytes: chunks[1].bytes.slice(1..), ..chunks[1].clone() };
     assert_eq!(expect(meta(), &[chunks[0].clone(), short]), Err(InvalidSnapshot::Short));
@@ -361,14 +361,10 @@ fn invalid_responses_end_the_transfer() {
     sender.begin(Term(9));
     assert_eq!(sender.handle_response(ToSender::Have(0)), TransferState::InProgress);
     while sender.next_chunk().is_some() {}
-    assert_eq!(
-        sender.handle_response(ToSender::Have(WINDOW_CHUNKS + 1)),
-        TransferState::Finished,
-        "more than was sent"
-    );
+    assert_eq!(sender.handle_response(ToSender::Have(WINDOW_CHUNKS + 1)), TransferState::Failed, "more than was sent");
     assert_eq!(sender.handle_response(ToSender::Have(3)), TransferState::InProgress);
-    assert_eq!(sender.handle_response(ToSender::Have(2)), TransferState::Finished, "fewer than before");
-    assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Busy)), TransferState::Finished);
+    assert_eq!(sender.handle_response(ToSender::Have(2)), TransferState::Failed, "fewer than before");
+    assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Busy)), TransferState::Failed);
     assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Unwanted)), TransferState::Done, "it has as much");
     sender.begin(Term(9));
     assert_eq!(sender.handle_response(ToSender::Have(u64::MAX)), TransferState::InProgress);

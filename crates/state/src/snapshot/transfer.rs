@@ -57,7 +57,7 @@ pub enum TransferState {
     InProgress,
     Done,
     /// The response is a rejection or invalid, so the connection is unusable.
-    Finished,
+    Failed,
 }
 
 /// Produces chunks as fast as the receiver acknowledges them.
@@ -121,7 +121,7 @@ impl Sender {
             // `Unwanted` counts as success. The receiver may have installed this snapshot from an earlier connection,
             // and the Raft response that said so may have been lost.
             (ToSender::Staged | ToSender::Rejected(Rejection::Unwanted), _) => TransferState::Done,
-            (ToSender::Have(_) | ToSender::Rejected(_), _) => TransferState::Finished,
+            (ToSender::Have(_) | ToSender::Rejected(_), _) => TransferState::Failed,
         }
     }
 }
@@ -192,7 +192,7 @@ impl Receiver {
         let offset = self.next * self.chunk_bytes as u64;
         self.checker.push(&chunk.bytes, on_block)?;
         if self.checker.meta().is_some_and(|meta| *meta != self.meta) {
-            return Err(InvalidSnapshot::Another);
+            return Err(InvalidSnapshot::NotAsAnnounced);
         }
         self.next += 1;
 

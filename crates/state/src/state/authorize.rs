@@ -216,7 +216,7 @@ impl<R: Read> Authorizer<'_, R> {
     fn may_access_lease_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
         let mut from = Vec::new();
         // Take the lease's first key from `from` on, and skip to the end of the permitted range that contains it.
-        while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {
+        while let Some((_, key)) = lease::attached_keys(self.read, &[id], &from, 1).pop() {
             let Some(permitted_until) = self.permissions(access)?.reach(&key) else { return Ok(false) };
             match permitted_until {
                 Some(end) => from = end.to_vec(),

@@ -335,7 +335,7 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
     let mut rest = ids;
     let mut from = Vec::new();
     loop {
-        let attached = lease::held(work.read(), rest, &from, REVOKE_STEP);
+        let attached = lease::attached_keys(work.read(), rest, &from, REVOKE_STEP);
         let is_last = attached.len() < REVOKE_STEP;
         if let Some((id, key)) = attached.last() {
             // The next step continues in the same lease, just after this key.

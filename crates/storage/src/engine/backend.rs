@@ -107,6 +107,11 @@ pub trait RawReplacement: Send + Sync {
     fn commit(self: Box<Self>);
 }
 
+/// Describes apparent corruption. The caller compares successive errors to confirm it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SuspectedDamage(pub String);
+
 /// One pass that verifies all files of a store.
 pub trait Scrub: Send {
     /// Returns a new pass over the same store.
@@ -119,5 +124,5 @@ pub trait Scrub: Send {
     /// # Errors
     /// Returns apparent corruption, which a file that the member just deleted can also cause. The next step retries the
     /// same data.
-    fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String>;
+    fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), SuspectedDamage>;
 }

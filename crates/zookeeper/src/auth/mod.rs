@@ -21,7 +21,7 @@ use subtle::ConstantTimeEq;
 use crate::{Frontend, Options};
 
 pub use subject::certificate_subject;
-pub use users::Users;
+pub use users::{Users, UsersError};
 
 /// Every write carries its connection's identities into the Raft log.
 const MAX_IDENTITIES: usize = 64;

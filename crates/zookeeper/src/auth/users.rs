@@ -8,28 +8,41 @@ use subtle::ConstantTimeEq;
 #[derive(Default)]
 pub struct Users(BTreeMap<String, String>);
 
+/// Why a users file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum UsersError {
+    #[error("line {line} contains a control character")]
+    ControlCharacter { line: usize },
+    #[error("line {line} is not of the form user:password")]
+    Malformed { line: usize },
+    #[error("line {line} repeats the user {user:?}")]
+    RepeatedUser { line: usize, user: String },
+    #[error("the file lists no users")]
+    Empty,
+}
+
 impl Users {
     /// Parses lines of `user:password`, ignoring blank lines and lines that start with `#`.
     ///
     /// # Errors
     /// Names the invalid line by its number, since its text may be a password.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, UsersError> {
         let mut users = BTreeMap::new();
         for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
             if line.contains(char::is_control) {
-                return Err(format!("line {number} contains a control character"));
+                return Err(UsersError::ControlCharacter { line: number });
             }
             let entry = line.split_once(':').filter(|(user, password)| !user.is_empty() && !password.is_empty());
-            let (user, password) = entry.ok_or_else(|| format!("line {number} is not of the form user:password"))?;
+            let (user, password) = entry.ok_or(UsersError::Malformed { line: number })?;
             if users.insert(user.to_owned(), password.to_owned()).is_some() {
-                return Err(format!("line {number} repeats the user {user:?}"));
+                return Err(UsersError::RepeatedUser { line: number, user: user.to_owned() });
             }
         }
         if users.is_empty() {
-            return Err("the file lists no users".to_owned());
+            return Err(UsersError::Empty);
         }
         Ok(Self(users))
     }
@@ -60,7 +73,8 @@ mod tests {
         let users = Users::parse("\u{feff}ann:a:b\r\n\r\n# comment\r\nbob:é").expect("the file is valid");
         assert!(users.accept(b"ann:a:b") && users.accept("bob:é".as_bytes()) && !users.accept(b"ann:a"));
         for text in ["a:b\nsecret", "a:b\na:secret", "a:b\nc:", "a:b\nc:secret\rd:e"] {
-            assert!(Users::parse(text).is_err_and(|error| error.starts_with("line 2") && !error.contains("secret")));
+            let parsed = Users::parse(text).map_err(|error| error.to_string());
+            assert!(parsed.is_err_and(|error| error.starts_with("line 2") && !error.contains("secret")));
         }
     }
 }

@@ -184,7 +184,7 @@ async fn download(
 
 async fn download_increments(location: &Location, backup: &Manifest, destination: &Increments) -> Result<(), Failure> {
     let chains = Chains::list(location).await?;
-    let increments = chains.leading(backup, destination.until)?;
+    let increments = chains.increments_to_reach(backup, destination.until)?;
     let cannot_write =
         |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", destination.file.display()));
     let mut file = File::create_new(&destination.file).map_err(cannot_write)?;

@@ -77,7 +77,7 @@ pub(super) async fn verify_one(
         humanize(archive.bytes)
     );
 
-    let increments = chains.leading(manifest, Until::End)?;
+    let increments = chains.increments_to_reach(manifest, Until::End)?;
     // Include the first increment that reaches `next`.
     let needed = increments.partition_point(|increment| increment.last < next) + 1;
     let increments = &increments[..needed.min(increments.len())];

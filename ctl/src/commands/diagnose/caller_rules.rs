@@ -2,7 +2,7 @@
 //!
 //! Most rules read the report's *probes*: the results of one status request to each of `--endpoints`. The arguments of
 //! `finding` are the rule's ID, the severity, the problem, its consequence and the remedy. `doctor` prints
-//! `Severity::Wrong` as an error, and `Severity::Soon` as a warning.
+//! `Severity::Error` as an error, and `Severity::Warning` as a warning.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ fn clusters(report: &ClusterReport) -> Vec<Finding> {
     let descriptions: Vec<_> = responded.map(|(probe, cluster)| format!("{} {cluster:x}", probe.endpoint)).collect();
     vec![finding(
         "clusters",
-        Severity::Wrong,
+        Severity::Error,
         format!("--endpoints names members of different clusters: {}", descriptions.join(", ")),
         "each command may reach either cluster, and they hold different data",
         "name the members of one cluster only; `conclavectl member list` at each endpoint shows its members",
@@ -59,7 +59,7 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
             let other = if scheme == "https" { "http" } else { "https" };
             return Some(finding(
                 "scheme",
-                Severity::Wrong,
+                Severity::Error,
                 format!("{} uses {scheme}, but was contacted over {other}: {reason}", probe.endpoint),
                 "the endpoint is unreachable with these settings",
                 format!("--endpoints={scheme}://{endpoint}{certificates}"),
@@ -70,9 +70,9 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
             return None;
         }
         let (severity, consequence) = if report.members.is_empty() {
-            (Severity::Wrong, "commands sent to this endpoint fail")
+            (Severity::Error, "commands sent to this endpoint fail")
         } else {
-            (Severity::Soon, "commands that try it first are delayed, and have one endpoint fewer for failover")
+            (Severity::Warning, "commands that try it first are delayed, and have one endpoint fewer for failover")
         };
         Some(finding(
             "endpoint",
@@ -87,8 +87,13 @@ fn unreached(report: &ClusterReport) -> Vec<Finding> {
 
 /// Reports the endpoints that have `http://`, although certificates were given.
 fn unused_certificates(report: &ClusterReport) -> Vec<Finding> {
-    let plaintext: Vec<_> =
-        report.inspection.probes.iter().filter(|probe| probe.bare).map(|probe| probe.endpoint.as_str()).collect();
+    let plaintext: Vec<_> = report
+        .inspection
+        .probes
+        .iter()
+        .filter(|probe| probe.ignores_certificates)
+        .map(|probe| probe.endpoint.as_str())
+        .collect();
     if plaintext.is_empty() {
         return Vec::new();
     }

@@ -91,7 +91,7 @@ async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointPr
             });
             let other_scheme = if response.is_err() { config.detect_other_scheme(&target).await } else { None };
             let ignores_certificates = has_certificates && target.text.starts_with("http://");
-            EndpointProbe { endpoint: target.text, response, other_scheme, bare: ignores_certificates }
+            EndpointProbe { endpoint: target.text, response, other_scheme, ignores_certificates }
         }));
     }
 

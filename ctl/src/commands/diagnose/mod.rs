@@ -28,7 +28,7 @@ pub(super) use traffic::{ALL_KEYS, ChangeStream};
 pub(super) fn findings(report: &ClusterReport) -> Vec<Finding> {
     let mut found = conclave_diagnosis::findings(report);
     found.extend(caller_rules::findings(report));
-    found.sort_by_key(|finding| finding.weight);
+    found.sort_by_key(|finding| finding.severity);
     found
 }
 

@@ -43,9 +43,12 @@ fn after(damage: impl FnOnce(&mut ClusterReport)) -> Vec<(&'static str, Severity
     damage(&mut report);
     let found = findings(&report);
     for finding in &found {
-        assert!(!finding.what.is_empty() && !finding.consequence.is_empty() && !finding.todo.is_empty(), "{finding:?}");
+        assert!(
+            !finding.description.is_empty() && !finding.consequence.is_empty() && !finding.remedy.is_empty(),
+            "{finding:?}"
+        );
     }
-    found.iter().map(|finding| (finding.rule, finding.weight)).collect()
+    found.iter().map(|finding| (finding.rule, finding.severity)).collect()
 }
 
 fn status_mut(report: &mut ClusterReport, member: usize) -> &mut pb::StatusResponse {
@@ -64,7 +67,7 @@ fn findings_include_a_remedy() {
     report.members[2].status = status(3, 2, 10);
     report.alarms.push(pb::AlarmMember { member_id: 2, alarm: pb::AlarmType::Nospace as i32 });
     let found = findings(&report);
-    let texts: Vec<_> = found.iter().map(|finding| finding.what.as_str()).collect();
+    let texts: Vec<_> = found.iter().map(|finding| finding.description.as_str()).collect();
     assert_eq!(
         texts,
         [
@@ -73,7 +76,7 @@ fn findings_include_a_remedy() {
             "alarm NOSPACE of m2: writes are rejected",
         ]
     );
-    assert!(found[2].todo.contains("compaction 7") && found[2].todo.contains("alarm disarm"), "{found:?}");
+    assert!(found[2].remedy.contains("compaction 7") && found[2].remedy.contains("alarm disarm"), "{found:?}");
 }
 
 #[test]
@@ -91,8 +94,8 @@ fn a_missing_leader_is_reported_first() {
     let mut report = report_of(all);
     report.is_linearizable = false;
     let found = findings(&report);
-    assert_eq!((found[0].rule, found[0].weight), ("no-leader", Severity::Wrong));
-    assert!(found[0].what.contains("1 of 3 voters respond, 2 are needed"), "{found:?}");
+    assert_eq!((found[0].rule, found[0].severity), ("no-leader", Severity::Error));
+    assert!(found[0].description.contains("1 of 3 voters respond, 2 are needed"), "{found:?}");
 }
 
 #[test]
@@ -104,7 +107,7 @@ fn membership_problems_are_reported() {
         })
     };
     assert_eq!(register(true), [("never-started", Severity::Note)]);
-    assert_eq!(register(false), [("never-started", Severity::Wrong), ("voters", Severity::Note)]);
+    assert_eq!(register(false), [("never-started", Severity::Error), ("voters", Severity::Note)]);
     let learner = |applied| {
         after(|report| {
             report.members.push(member_report(4, status(4, 2, applied)));
@@ -113,12 +116,12 @@ fn membership_problems_are_reported() {
     };
     assert_eq!((learner(100_000), learner(5)), (vec![("learner", Severity::Note)], vec![("lag", Severity::Note)]));
     assert_eq!(after(|report| status_mut(report, 1).version = "3.6.0".to_owned()), [("versions", Severity::Note)]);
-    assert_eq!(after(|report| status_mut(report, 1).errors = vec!["x".to_owned()]), [("complaint", Severity::Wrong)]);
+    assert_eq!(after(|report| status_mut(report, 1).errors = vec!["x".to_owned()]), [("complaint", Severity::Error)]);
     let reported = ["etcdserver: no leader", "alarm:NOSPACE "].map(str::to_owned).to_vec();
     assert_eq!(after(|report| status_mut(report, 1).errors = reported), [], "other rules tell of these");
     assert_eq!(after(|report| report.members.truncate(2)), [("voters", Severity::Note)]);
     let corrupt = pb::AlarmMember { member_id: 2, alarm: pb::AlarmType::Corrupt as i32 };
-    assert_eq!(after(|report| report.alarms.push(corrupt)), [("alarm-corrupt", Severity::Wrong)]);
+    assert_eq!(after(|report| report.alarms.push(corrupt)), [("alarm-corrupt", Severity::Error)]);
 }
 
 #[test]
@@ -130,9 +133,9 @@ fn a_nearly_full_quota_is_reported() {
     };
     assert_eq!(used(799_999, 0), None);
     let (unused, full) = (used(800_000, 10_000).unwrap(), used(900_000, 900_000).unwrap());
-    assert_eq!((unused.rule, unused.weight), ("quota", Severity::Soon));
-    assert!(unused.todo.starts_with("`conclavectl defrag"), "{unused:?}");
-    assert!(full.todo.contains("compaction 7"), "{full:?}");
+    assert_eq!((unused.rule, unused.severity), ("quota", Severity::Warning));
+    assert!(unused.remedy.starts_with("`conclavectl defrag"), "{unused:?}");
+    assert!(full.remedy.contains("compaction 7"), "{full:?}");
 }
 
 #[test]
@@ -144,7 +147,7 @@ fn clock_skew_is_reported() {
         })
     };
     assert_eq!(apart((0.9, 2.0)), [], "it may be less than a second");
-    assert_eq!(apart((5.0, 6.0)), [("clocks", Severity::Soon)]);
+    assert_eq!(apart((5.0, 6.0)), [("clocks", Severity::Warning)]);
 }
 
 #[test]
@@ -159,13 +162,13 @@ fn slow_or_full_disks_are_reported() {
     };
     assert_eq!(syncs(990, "0.5", 1000), []);
     assert_eq!(syncs(900, "0.032", 1000), [("slow-disk", Severity::Note)]);
-    assert_eq!(syncs(900, "0.512", 1000), [("slow-disk", Severity::Soon)]);
+    assert_eq!(syncs(900, "0.512", 1000), [("slow-disk", Severity::Warning)]);
     assert_eq!(syncs(9, "0.512", 10), [], "ten writes say nothing");
     let with_space = |free: u32, low: u32| {
         page(&format!("conclave_disk_free_bytes {free}\nconclave_disk_total_bytes 1000\nconclave_disk_scarce {low}\n"))
     };
-    assert_eq!((with_space(500, 0), with_space(50, 0)), (vec![], vec![("disk-full", Severity::Soon)]));
-    assert_eq!(with_space(50, 1), [("disk-full", Severity::Wrong)]);
+    assert_eq!((with_space(500, 0), with_space(50, 0)), (vec![], vec![("disk-full", Severity::Warning)]));
+    assert_eq!(with_space(50, 1), [("disk-full", Severity::Error)]);
 }
 
 #[test]
@@ -179,9 +182,9 @@ fn expiring_certificates_are_reported() {
         })
     };
     assert_eq!(lifetime(335, 31), []);
-    assert_eq!(lifetime(340, 25), [("certificate", Severity::Soon)]);
+    assert_eq!(lifetime(340, 25), [("certificate", Severity::Warning)]);
     assert_eq!(lifetime(2, 1), [], "a short one is renewed late");
-    assert_eq!(lifetime(30, -1), [("certificate", Severity::Wrong)]);
+    assert_eq!(lifetime(30, -1), [("certificate", Severity::Error)]);
     let peer = |remaining: i64| {
         let ends = (1_000 + remaining) * DAY;
         let page = Page::parse(&format!("conclave_tls_certificate_not_after_seconds{{door=\"peer\"}} {ends}\n"));
@@ -190,7 +193,7 @@ fn expiring_certificates_are_reported() {
             report.members[0].page = Some(page);
         })
     };
-    assert_eq!((peer(8), peer(6)), (vec![], vec![("certificate", Severity::Soon)]));
+    assert_eq!((peer(8), peer(6)), (vec![], vec![("certificate", Severity::Warning)]));
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn history_size_and_user_problems_are_reported() {
             report.inspection.old_revision = Some(1);
         })
     };
-    assert_eq!((history(10_000), history(10_001)), (vec![], vec![("compaction", Severity::Soon)]));
+    assert_eq!((history(10_000), history(10_001)), (vec![], vec![("compaction", Severity::Warning)]));
     let largest = |size| {
         let largest = vec![(b"/a".to_vec(), size), (b"/b".to_vec(), 10)];
         after(|report| report.inspection.keys = Some(Keys { read: 2, all: 2, largest }))
@@ -228,7 +231,7 @@ fn endpoint_probe(endpoint: &str, response: Result<(u64, u64), &str>) -> Endpoin
         endpoint: endpoint.to_owned(),
         response: response.map_err(ProbeError::new),
         other_scheme: None,
-        bare: false,
+        ignores_certificates: false,
     }
 }
 
@@ -236,15 +239,15 @@ fn endpoint_probe(endpoint: &str, response: Result<(u64, u64), &str>) -> Endpoin
 fn client_setting_problems_are_reported() {
     let send = |all: Vec<EndpointProbe>| after(|report| report.inspection.probes = all);
     let two = |cluster| vec![endpoint_probe("m1:2379", Ok((0xc1, 1))), endpoint_probe("m2:2379", Ok((cluster, 2)))];
-    assert_eq!((send(two(0xc1)), send(two(0xc2))), (vec![], vec![("clusters", Severity::Wrong)]));
+    assert_eq!((send(two(0xc1)), send(two(0xc2))), (vec![], vec![("clusters", Severity::Error)]));
     assert_eq!(send(vec![endpoint_probe("m1:2379", Ok((0xc1, 1)))]), [("one-endpoint", Severity::Note)]);
     assert_eq!(send(vec![endpoint_probe("a-name-for-all:2379", Ok((0xc1, 1)))]), []);
     let with = |more: EndpointProbe| two(0xc1).into_iter().chain([more]).collect();
-    assert_eq!(send(with(endpoint_probe("m9:2379", Err("connection refused")))), [("endpoint", Severity::Soon)]);
+    assert_eq!(send(with(endpoint_probe("m9:2379", Err("connection refused")))), [("endpoint", Severity::Warning)]);
     let other = EndpointProbe { other_scheme: Some("https"), ..endpoint_probe("m3:2379", Err("connection closed")) };
-    assert_eq!(send(with(other)), [("scheme", Severity::Wrong)]);
+    assert_eq!(send(with(other)), [("scheme", Severity::Error)]);
     assert_eq!(
-        send(with(EndpointProbe { bare: true, ..endpoint_probe("http://m3:2379", Ok((0xc1, 3))) })),
+        send(with(EndpointProbe { ignores_certificates: true, ..endpoint_probe("http://m3:2379", Ok((0xc1, 3))) })),
         [("certificates-unused", Severity::Note)]
     );
     assert_eq!(after(|report| report.inspection.unchecked = true), [("unchecked", Severity::Note)]);
@@ -259,9 +262,9 @@ fn findings_are_not_duplicated() {
         report.inspection.probes =
             vec![endpoint_probe("m1:2379", responses[0]), endpoint_probe("m2:2379", responses[1])];
     });
-    assert_eq!(found, [("silent", Severity::Wrong)]);
+    assert_eq!(found, [("silent", Severity::Error)]);
     let mut nobody = ClusterReport::default();
     nobody.inspection.probes = vec![endpoint_probe("m1:2379", Err("connection refused"))];
     let found = findings(&nobody);
-    assert_eq!((found.len(), found[0].rule, found[0].weight), (1, "endpoint", Severity::Wrong), "{found:?}");
+    assert_eq!((found.len(), found[0].rule, found[0].severity), (1, "endpoint", Severity::Error), "{found:?}");
 }

@@ -241,7 +241,7 @@ impl View {
             prefixes.map(prefix).collect()
         });
 
-        let wrong = findings(report).into_iter().filter(|finding| finding.weight != Severity::Note);
+        let wrong = findings(report).into_iter().filter(|finding| finding.severity != Severity::Note);
         let client_problems = now.clients.iter().flat_map(|clients| clients.problems.clone());
         Self {
             cluster: format!("{:x}", report.cluster),
@@ -252,7 +252,7 @@ impl View {
             members: members.collect(),
             prefixes,
             clients: now.clients.as_ref().map(|clients| clients.rows.clone()),
-            wrong: wrong.map(|finding| finding.what).chain(client_problems).collect(),
+            wrong: wrong.map(|finding| finding.description).chain(client_problems).collect(),
         }
     }
 

@@ -8,7 +8,7 @@ use conclave_node::{
         admission::{AdmissionError, Gate, HandshakeStatus, Handshakes},
         bootstrap::Bootstrap,
         handshake::{
-            Belongs, LocalIdentity, PeerIdentity, Purpose, Rejection, hello, read_hello, read_reply, reply, validate,
+            LocalIdentity, Membership, PeerIdentity, Purpose, Rejection, hello, read_hello, read_reply, reply, validate,
         },
         membership::MemberList,
     },
@@ -36,8 +36,8 @@ const OTHER: PeerIdentity = PeerIdentity {
 
 #[test]
 fn each_handshake_mismatch_has_its_own_rejection() {
-    const IS: Belongs = Belongs::Now;
-    const NOT: Belongs = Belongs::Unknown;
+    const IS: Membership = Membership::Current;
+    const NOT: Membership = Membership::Unknown;
     let rejection = |other: PeerIdentity, belongs, known| validate(&LOCAL, &other, belongs, known).err();
     assert_eq!(rejection(OTHER, IS, None), None);
     assert_eq!(rejection(OTHER, IS, Some(0x22)), None);
@@ -55,8 +55,8 @@ fn each_handshake_mismatch_has_its_own_rejection() {
         (PeerIdentity { member: MemberId(1), ..OTHER }, IS, None, Rejection::SameId),
         (OTHER, NOT, None, Rejection::UnknownMember),
         (OTHER, NOT, Some(0x22), Rejection::UnknownMember),
-        (OTHER, Belongs::Once, None, Rejection::Removed),
-        (OTHER, Belongs::Once, Some(0x23), Rejection::Removed),
+        (OTHER, Membership::Removed, None, Rejection::Removed),
+        (OTHER, Membership::Removed, Some(0x23), Rejection::Removed),
         (OTHER, IS, Some(0x23), Rejection::Incarnation),
         (PeerIdentity { incarnation: 0, ..OTHER }, IS, None, Rejection::Malformed),
         (PeerIdentity { incarnation: 0, ..OTHER }, IS, Some(0x22), Rejection::Malformed),

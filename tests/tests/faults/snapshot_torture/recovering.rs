@@ -115,7 +115,7 @@ impl World {
         let ok = match sender.handle_response(response) {
             TransferState::InProgress => return Ok(()),
             TransferState::Done => true,
-            TransferState::Finished => false,
+            TransferState::Failed => false,
         };
         let leader = usize::try_from(from.0 - 1).unwrap();
         faulty.session = None;

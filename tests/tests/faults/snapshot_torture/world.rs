@@ -414,7 +414,7 @@ impl World {
             match sender.handle_response(response) {
                 TransferState::InProgress => {}
                 TransferState::Done => over = Some(true),
-                TransferState::Finished => over = Some(false),
+                TransferState::Failed => over = Some(false),
             }
         }
         victim.inputs.extend(staged.map(Input::SnapshotStaged));

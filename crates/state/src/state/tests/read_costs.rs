@@ -84,7 +84,7 @@ fn listing_lease_keys_is_linear() {
     assert_linear(|world, _, _| {
         let (view, mut from, mut count) = (world.view(), Vec::<u8>::new(), 0_usize);
         loop {
-            let keys = lease::held(&view.view, &[LeaseId(1)], &from, 5);
+            let keys = lease::attached_keys(&view.view, &[LeaseId(1)], &from, 5);
             let Some((_, last)) = keys.last() else { return count };
             from = [&last[..], &[0]].concat();
             count += keys.len();
