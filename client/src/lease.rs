@@ -59,6 +59,7 @@ impl Client {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         let response: pb::LeaseTimeToLiveResponse =
             self.call("/etcdserverpb.Lease/LeaseTimeToLive", Repeat::Yes, request).await?;
+        // The server reports a TTL of -1 for a lease that does not exist.
         let seconds = |ttl| u64::try_from(ttl).ok().map(Duration::from_secs);
         Ok(seconds(response.ttl).zip(seconds(response.granted_ttl)))
     }
@@ -81,6 +82,7 @@ impl Client {
     pub async fn revoke_lease(&self, id: i64) -> Result<(), Error> {
         let request = pb::LeaseRevokeRequest { id };
         match self.call::<_, pb::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", Repeat::Yes, request).await {
+            // `SessionLost` stands for the server's "lease not found".
             Ok(_) | Err(Error::SessionLost) => Ok(()),
             Err(error) => Err(error),
         }

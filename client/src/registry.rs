@@ -135,7 +135,7 @@ pub struct ManagedInstance {
 }
 
 impl ManagedInstance {
-    /// Refers to the instance with the same ID on a node.
+    /// Refers to the instance with this ID on `node`, its machine. Instances on different nodes may share an ID.
     #[must_use]
     pub fn on_node(self, node: &str) -> Self {
         Self { node: node.into(), ..self }

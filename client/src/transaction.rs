@@ -89,6 +89,8 @@ impl Txn {
             Request::RequestDeleteRange(delete) => delete.prev_kv,
             Request::RequestTxn(_) => false,
         };
+        // Decide whether to retry after a lost response. Reads can always be repeated. Writes can only if the server
+        // deduplicates them, by answering the retry with the outcome that it stored for the first attempt.
         let repeat = if requests().all(|request| matches!(request, Request::RequestRange(_))) {
             Repeat::Yes
         } else if requests().any(returns_values) {

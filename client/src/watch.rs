@@ -55,6 +55,7 @@ enum RequestSender {
 struct Stream {
     requests: RequestSender,
     responses: Streaming<WatchResponse>,
+    /// The connection to the member that serves this stream.
     link: Link,
     /// Whether the server is known to have the history that earlier streams delivered.
     is_checked: bool,
@@ -216,7 +217,8 @@ impl Watcher {
         }
     }
 
-    /// Opens the stream and checks its history, unless that is done. A cancelled call repeats its current request.
+    /// Opens a stream if there is none, and checks once per stream that the cluster has the history delivered so far.
+    /// If this future is dropped midway, the next call repeats only the unfinished step.
     pub(crate) async fn connect(&mut self) -> Result<(), Error> {
         if self.stream.is_none() {
             self.open_stream().await?;

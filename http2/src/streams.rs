@@ -115,6 +115,7 @@ impl<T> Streams<T> {
         self.free.push(slot);
         let stream = self.slots[slot].stream.take();
         if self.by_id.is_empty() && self.slots.len() > RETAINED_SLOTS {
+            // The connection is idle, so free the slots that a burst of streams has left.
             *self = Self::new();
         }
         stream

@@ -24,8 +24,8 @@ pub struct OutlierSettings {
     pub interval: Duration,
     /// Calls that an instance needs in an interval to be compared. At least 1.
     pub min_calls: u32,
-    /// Minimum instances needed to compare rates. One bad instance among n is at most (n − 1) / √n deviations below the
-    /// mean, which is less than 1.9 for five.
+    /// Minimum instances needed to compare rates. One bad instance among n is at most √(n − 1) standard deviations
+    /// below the mean. That is 2 for five instances, which barely exceeds the default `deviations` of 1.9.
     pub min_instances: usize,
     /// Standard deviations below the mean success rate at which an instance is ejected. From 0 to 100.
     pub deviations: f64,
@@ -67,7 +67,7 @@ impl Default for OutlierSettings {
 #[derive(Debug)]
 pub struct Outliers {
     settings: OutlierSettings,
-    /// Instances that are eligible unless ejected.
+    /// The *eligible* instances by ID: those that discovery reports as healthy and with a weight, even if ejected.
     records: BTreeMap<String, Record>,
     /// When rates were last compared.
     compared: Instant,

@@ -1,4 +1,4 @@
-//! Assigns slots to weighted nodes. Performs no I/O.
+//! Assigns *slots*, the numbered partitions of the data, to weighted nodes. Performs no I/O.
 //!
 //! An unassigned slot goes to the highest-hashing node with spare capacity: rendezvous hashing (Thaler and Ravishankar,
 //! 1998) with bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018). Unlike in those papers, the previous table is

@@ -1,6 +1,7 @@
 //! Lists a location's valid backups, damaged backups and unfinished uploads.
 //!
-//! A backup consists of two objects: a snapshot, and a manifest that is written after it.
+//! A *location* is a directory or a prefix in an object store. A backup consists of two objects in it: a snapshot, and
+//! a manifest that is written after the snapshot.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Decides which backups and increments to delete, and deletes them.
 //!
+//! An *increment* holds a run of Raft log entries, and consecutive increments form a *chain*. A *schedule* is the
+//! process that keeps storing increments and full backups. A backup's manifest *names* the chain that continues it.
+//!
 //! The rules apply to each history (the backups of one Raft log) separately. A chain of increments is *live* if a
 //! schedule may still be extending it. It can be restored only on top of a full backup, so the newest backup that names
 //! a live chain always stays: it is the *base* of that chain.
@@ -63,6 +66,8 @@ pub enum KeepReason {
     ChainBase,
     Last,
     Recent,
+    /// The first backup after the cluster went back to an earlier state. Without it, the later backups could seem to
+    /// continue the earlier history.
     Boundary,
     OutOfScope,
     Damaged,
@@ -110,7 +115,7 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
         // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
         let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
 
-        // Visit the newest backup first.
+        // Visit the newest backup first. `bases` holds all good backups of the history, not only those of live chains.
         for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_newest_of_chain = seen_chains.insert(&backup.chain);
             let is_chain_base = is_newest_of_chain && chain_end.is_some_and(is_live);

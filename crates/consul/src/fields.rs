@@ -65,7 +65,7 @@ impl Fields {
         Ok(nanoseconds.ok_or_else(invalid)?.div_ceil(1_000_000))
     }
 
-    /// Removes fields that have no effect without agents.
+    /// Removes fields that only matter to Consul's per-machine agents, which Conclave does not have.
     pub(crate) fn ignore(&mut self, names: &[&str]) {
         self.0.retain(|key, _| !names.iter().any(|name| normalized(key).eq(normalized(name))));
     }
@@ -82,6 +82,7 @@ impl Fields {
     }
 
     /// Rejects the remaining fields, except for the zero values that clients send for unused features.
+    /// A `Namespace` or `Partition` of `"default"` is accepted too. `object` names this object in the error.
     pub(crate) fn finish(self, object: &str) -> Result<(), Error> {
         let is_default_tenant = |name: &str, value: &Value| {
             value == "default" && ["Namespace", "Partition"].iter().any(|tenant| tenant.eq_ignore_ascii_case(name))

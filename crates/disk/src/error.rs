@@ -22,7 +22,8 @@ pub(crate) fn open_error(path: &Path, error: &rocksdb::Error) -> OpenError {
             path.display()
         )),
         rocksdb::ErrorKind::InvalidArgument if text.contains("Column families not opened") => {
-            // Not `Corrupt`, which would make the member set a valid store aside.
+            // The store has column families that this version does not know. Reporting it as corrupt would make the
+            // member set a valid store aside.
             OpenError::Io(format!(
                 "{}: a newer version wrote this directory ({text}). Start that version, or a later one",
                 path.display()

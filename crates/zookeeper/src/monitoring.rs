@@ -92,7 +92,9 @@ impl Fields {
         self.add_durations("snapshottime", &stats.flushes);
     }
 
-    /// Adds a summary in milliseconds. The minimum and the maximum are the bounds of the occupied buckets.
+    /// Adds a summary in milliseconds. A histogram has no exact minimum or maximum, so both come from `BUCKETS_US`,
+    /// the buckets' upper bounds. The minimum is the bound of the bucket below the first occupied one. The maximum is
+    /// the bound of the last occupied bucket, or the highest bound if that is the overflow bucket.
     fn add_durations(&mut self, name: &str, histogram: &Histogram) {
         let (buckets, sum_us) = histogram.read();
         let count: u64 = buckets.iter().sum();
@@ -117,7 +119,7 @@ impl Fields {
         self.add("synced_followers", voters);
         self.add("synced_observers", connected().count().saturating_sub(voters));
         self.add("synced_non_voting_followers", 0);
-        // ZooKeeper's leader holds a `sync` until its open proposals commit. Raft's leader holds none for that.
+        // ZooKeeper's leader holds a `sync` until its open proposals commit. Conclave has no such queue.
         self.add("pending_syncs", 0);
     }
 }

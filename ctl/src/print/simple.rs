@@ -100,7 +100,7 @@ pub(super) fn alarm_name(alarm: &pb::AlarmMember) -> String {
     }
 }
 
-/// Go's text form of the message, in the spacing of etcdctl's build.
+/// Formats an alarm as etcdctl does: in protobuf's text format, which omits fields that are 0.
 fn alarm_text(alarm: &pb::AlarmMember) -> String {
     let mut parts = Vec::new();
     if alarm.member_id != 0 {

@@ -25,7 +25,7 @@ impl Encoder {
         Self::Indexing(Vec::new())
     }
 
-    /// The client's `SETTINGS_HEADER_TABLE_SIZE`.
+    /// Applies the client's `SETTINGS_HEADER_TABLE_SIZE`. Any size below [`TABLE_BYTES`] ends indexing for good.
     pub(crate) fn limit(&mut self, bytes: u32) {
         if (bytes as usize) < TABLE_BYTES {
             *self = Self::Shrinking;

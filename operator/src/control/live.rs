@@ -1,4 +1,6 @@
-//! Reads a cluster's objects directly from the API server.
+//! Reads a cluster's objects directly from the API server, because cached copies may be stale.
+//!
+//! The reconcile loop calls [`read`] to check that the preconditions of a planned step still hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +27,8 @@ pub async fn read(client: &Client, namespace: &str, name: &str) -> Result<Option
 /// Reads the cluster's own Secrets, and the labelled ones that it shares with other clusters.
 pub(super) async fn secrets(client: &Client, objects: &Objects) -> Result<Vec<Secret>, kube::Error> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &objects.cluster.namespace().unwrap_or_default());
-    // Most clusters name no Secret, and need not list those of their neighbours.
+    // A Secret that is referred to by name may carry another cluster's label. The bare label name `CLUSTER` selects the
+    // Secrets of all clusters in the namespace. Most clusters refer to none, and select only their own with `query()`.
     let selector =
         if objects.named_secrets().next().is_some() { CLUSTER.to_owned() } else { Names::of(&objects.cluster).query() };
     let mut secrets = api.list(&ListParams::default().labels(&selector)).await?.items;
@@ -47,7 +50,7 @@ pub async fn read_namespaced(client: &Client, namespace: &str, name: &str) -> Re
         Api::namespaced(client.clone(), namespace).list(&ListParams::default()).await?.items;
     operations.retain(|operation| operation.spec.cluster == name);
 
-    // No step depends on users.
+    // The user resources are not read, because none of the planner's steps depends on them.
     let users = Vec::new();
     Ok(Some(Objects { cluster, claims, nodes: BTreeMap::new(), operations, users, pods, secrets: Vec::new() }))
 }

@@ -126,6 +126,7 @@ pub fn progress_of(
     Ok(OperationStatus { revision, ..OperationStatus::at(observed.now_s, phase, message) })
 }
 
+/// Returns the phase and message of a quorum recovery. In a [`Recovery`], `request` is the UID of its operation.
 fn recovery_phase(
     operation: &ConclaveOperation,
     requested: &RecoverQuorum,
@@ -143,9 +144,11 @@ fn recovery_phase(
         return Ok(reported(Phase::Running, "recovering the cluster from the survivor"));
     }
 
+    // The member list is known only if a leader responded.
+    let has_leader = observed.member_list().is_some();
     Ok(if Names::of(cluster).member_called(&requested.survivor).is_none() {
         reported(Phase::Rejected, "the survivor is not a member of this cluster; use the name of its Pod")
-    } else if observed.member_list().is_some() {
+    } else if has_leader {
         reported(Phase::Rejected, "the cluster has a quorum, so there is nothing to recover")
     } else if is_expired(&operation.metadata, observed.now_s) {
         reported(Phase::Rejected, EXPIRED)

@@ -62,6 +62,7 @@ impl RegistryTls {
     }
 }
 
+/// Reads and validates the discovery flags. Returns `None` if they select no kind of discovery.
 pub(super) fn check(values: &Values<'_>) -> Result<Option<Discovery>, String> {
     let domain = values.text("discovery-srv");
     let endpoints = values.text("discovery-endpoints");

@@ -52,7 +52,7 @@ impl ConsoleSettings {
     }
 }
 
-/// The console of one runtime.
+/// The console of one tokio runtime. Each thread that serves clients has its own.
 pub struct Console {
     settings: Arc<ConsoleSettings>,
     gateway: Gateway,

@@ -113,12 +113,14 @@ impl Http {
                 Err("alarm activated: CORRUPT".to_owned())
             }
             Check::DataCorruption => Ok(()),
+            // The argument of `read` says whether the read is serializable.
             Check::SerializableRead => self.read(true).await.map_err(|error| error.to_string()),
             // Without a leader, the read would outlast the probe's timeout.
             Check::LinearizableRead if self.handle.status().leader.is_none() => Err(Error::NoLeader.to_string()),
             // Load balancers that use this check must stop sending clients here.
             Check::LinearizableRead if self.handle.is_draining() => Err(Error::Stopped.to_string()),
             Check::LinearizableRead => self.read(false).await.map_err(|error| error.to_string()),
+            // A read replica is a learner too, but it serves clients and so passes.
             Check::NonLearner if !self.handle.status().serves_clients() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
         }

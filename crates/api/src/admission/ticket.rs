@@ -65,7 +65,10 @@ impl Ticket {
     /// Runs one step of the request, usually one poll of its handler, and adds the work to its cost.
     ///
     /// When the step receives a result from another thread, that thread's work is added to thread-local counters, which
-    /// this reads afterwards. The step itself is short, so it is timed only while a load report is collected.
+    /// this reads afterwards. `work::take` returns the time worked, and `take_jobs_ahead` the number of jobs that the
+    /// request waited behind in the reader pool. Each call resets its counter.
+    ///
+    /// The step itself is short, so it is timed only while a load report is collected (`is_reporting`).
     #[inline]
     pub(crate) fn measure<T>(&self, admission: &Admission, step: impl FnOnce() -> T) -> T {
         let started = admission.is_reporting().then(Instant::now);

@@ -62,7 +62,7 @@ impl Origin {
     }
 }
 
-/// The audit record of one call.
+/// Collects the facts about one call while it runs, and formats the call's lines of the audit log from them.
 pub(crate) struct Record {
     audit: Arc<Audit>,
     member: MemberId,
@@ -106,6 +106,7 @@ impl Record {
     /// Records the presented credentials. Authorization resolves a token's user later.
     pub(crate) fn record_credentials(&self, metadata: &Metadata) {
         let mut details = self.details.borrow_mut();
+        // `certified` is the user that the client's certificate names. A token takes precedence over it.
         (details.by, details.user) = match (&metadata.token, &metadata.certified) {
             (Some(_), _) => (Some("token"), None),
             (None, Some(user)) => (Some("certificate"), Some(user.clone())),
@@ -147,6 +148,7 @@ impl Record {
     /// Logs the end of the call.
     pub(crate) fn end(&self, outcome: Result<(), &Status>) {
         let details = self.details.take();
+        // A failed `Authenticate` is a failed login, so it counts as a rejection whatever its code.
         let is_rejected = outcome.is_err_and(|status| {
             details.denied || status.code == Code::PermissionDenied || self.method == Method::Authenticate
         });

@@ -19,7 +19,8 @@ use crate::{
     },
 };
 
-/// How long a read waits for memory. Stalled connections are closed several times within it.
+/// How long a read waits for memory. Closing the connections of clients that have stopped reading frees memory, and
+/// this is long enough for that to happen several times.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const FIRST_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
@@ -73,12 +74,13 @@ impl<'a> MemoryWait<'a> {
         Self { api, backoff: FIRST_BACKOFF, waited: Duration::ZERO }
     }
 
-    /// Returns `failure` once the read has waited for too long.
+    /// Sleeps before the next attempt. Returns `failure` instead if the read has already waited for [`MAX_WAIT`].
     pub(super) async fn pause(&mut self, failure: Status) -> Result<(), Status> {
         if self.waited >= MAX_WAIT {
             return Err(failure);
         }
 
+        // The request counts as waiting for memory until this guard is dropped.
         let _waiter = self.api.admission.memory_waiter();
         tokio::time::sleep(self.backoff).await;
         self.waited += self.backoff;
@@ -130,6 +132,7 @@ impl Api {
         let build = Arc::new(build);
         let mut wait = MemoryWait::new(self);
         loop {
+            // `attempt` is an `Err` only if the pool of reader threads failed to run the job.
             let attempt = match check_free(&self.memory, needed) {
                 Err(exhausted) => Ok(Attempt::NotStarted(exhausted)),
                 Ok(()) => {

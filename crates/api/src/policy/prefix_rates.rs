@@ -55,7 +55,7 @@ impl Rates {
     ) -> Result<(), Error> {
         let now_ms = u64::try_from(now.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX);
         let due_ms = self.next_poll_ms.load(Relaxed);
-        // Only the thread that advances the time reloads.
+        // Several threads may find the reload due. Only the thread that succeeds in moving `next_poll_ms` performs it.
         if now_ms >= due_ms
             && self.next_poll_ms.compare_exchange(due_ms, now_ms + POLL_INTERVAL_MS, Relaxed, Relaxed).is_ok()
         {

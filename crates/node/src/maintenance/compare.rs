@@ -40,7 +40,8 @@ impl Digests {
         Self { last, sums: [0].into() }
     }
 
-    /// Adds an entry's digest. A gap or a missing digest resets the sums.
+    /// Adds an entry's digest. The sums start again after a gap in the indexes, or if `digest` is `None`, as it is for
+    /// an installed snapshot and for an entry that was resumed after a crash.
     pub(crate) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
         let digest = match digest {
             Some(digest) if index == self.last.next() => digest,
@@ -167,7 +168,8 @@ impl DigestComparison {
         let sum_of = |voter| *round.sums.get(&voter)?;
         let is_finished =
             voters.iter().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
-        let result = match voters.agreed(sum_of) {
+        let majority_sum = voters.agreed(sum_of);
+        let result = match majority_sum {
             Some(sum) if Some(sum) == own_sum => RoundResult::Same,
             Some(_) => RoundResult::Outvoted,
             None if !is_finished => return None,

@@ -14,7 +14,9 @@ use conclave_wire::conclave::peer::v1 as pb;
 /// The type of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
+    /// Votes, heartbeats, acknowledgements and reads.
     Control,
+    /// Replicated entries and forwarded proposals.
     Append,
     Snapshot,
     /// A new member's join request.
@@ -58,7 +60,7 @@ pub enum Rejection {
     Malformed,
     /// The peer was removed. Member IDs are never reused.
     Removed,
-    /// The peer comes from another first start under the same cluster ID.
+    /// The cluster was created twice with the same ID, and the peer belongs to the other one. `admission` detects this.
     History,
 }
 
@@ -229,7 +231,7 @@ pub fn reply(
 /// Parses a reply into the peer's identity and its reason for rejecting this member, if any.
 pub fn read_reply(reply: &pb::HelloReply, local_id: MemberId) -> (PeerIdentity, Option<Rejection>) {
     let rejected = match reply.refusal() {
-        // Only 0 means accepted. An unknown value from a later version is a rejection.
+        // `refusal()` also returns `None` for an unknown code from a later version. Only a raw 0 means accepted.
         pb::Refusal::None if reply.refusal == 0 => None,
         other => Some(
             Rejection::ALL

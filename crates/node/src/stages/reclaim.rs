@@ -8,14 +8,15 @@
 //! - On a leader, it flushes shortly before a mass lease expiry. That fills most of the memtables, and a flush during
 //!   it would leave no core for clients.
 //! - It truncates the log below the flushed index, except for entries that followers may need.
-//! - When the quota is tight, it rewrites the parts of the store that hold enough garbage. It rewrites all of it on
-//!   `Defragment`, and when the quota is exhausted. This runs in chunks, interleaved with the other work.
+//! - When the quota is *tight* (nearly used up), it rewrites the parts of the store that hold enough garbage. It
+//!   rewrites the whole store on `Defragment`, and when the quota is exhausted. This runs in chunks, interleaved with
+//!   the other work.
 //!
 //! A *compaction* is etcd's: it discards old revisions. Their large values are deleted afterwards in several steps, the
 //! *release*. A *rewrite* is the engine's compaction of its files, and a *full compaction* is a rewrite of all of them.
 //!
-//! It does not wait for historical reads or lagging watchers, which check the compacted revision before and after
-//! reading.
+//! The thread drops history without waiting for historical reads or lagging watchers. Those readers detect the loss
+//! themselves, by checking the compacted revision before and after reading.
 
 use std::{
     sync::Arc,
@@ -61,6 +62,7 @@ pub(crate) struct Reclaim<Io: LogIo> {
     reader: LogReader<Io>,
     truncate_below: Arc<TruncationIndex>,
     keep: KeepLog,
+    /// The rate-limited rewrite of the files that still hold dropped history. It is separate from `rewrite`.
     history: ReclaimWork,
     /// The newest compaction that is known.
     compacted: Option<Revision>,
@@ -130,6 +132,7 @@ impl<Io: LogIo> Reclaim<Io> {
         loop {
             let history = self.history.next_delay(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
             let wait = if self.rewrite.in_progress.is_some() { Duration::ZERO } else { history.min(POLL_INTERVAL) };
+            // The wait ends early for a compaction or a request other than the ones that this thread already knows.
             if self.shared.reclaim.wait(wait, self.compacted, self.rewrite.requested).stop {
                 return;
             }
@@ -252,7 +255,7 @@ impl<Io: LogIo> Reclaim<Io> {
     fn begin_rewrite(&mut self, is_full: bool) {
         self.rewrite.compacted = false;
         if is_full {
-            // Writes that arrive during the flush may not be covered.
+            // Tell the quota before flushing, because the rewrite may miss writes that arrive during the flush.
             self.shared.quota.begin_full_compaction(self.engine.logical_bytes());
         }
 
@@ -277,9 +280,11 @@ impl<Io: LogIo> Reclaim<Io> {
         let rewrite_remainder = |floor| self.history.plan(&self.engine, floor);
         // The floor is the revision below which history is dropped. `Revision::NEVER` drops nothing.
         let choose_floor = |compacted| {
-            // Pending hashes read the history that is about to be dropped.
+            // The hash of a compaction is computed lazily, from the history that is about to be dropped.
             self.shared.compaction_hashes.compute_all();
-            // The rewrite is planned once per floor, so it must see all deletes of large values.
+            // `rewrite_remainder` runs only once for each floor, and would miss large values that are deleted later. So
+            // the floor stays until the end of the release is flushed, unless disk space is low. After that,
+            // `snapshots.floor` still keeps the history that open snapshots and backups read.
             let is_releasing = !self.was_low_on_space && self.engine.persisted(MetaKey::Releasing).is_some();
             if is_releasing { Revision::NEVER } else { snapshots.floor(compacted) }
         };
@@ -294,6 +299,8 @@ impl<Io: LogIo> Reclaim<Io> {
 
 /// Drops history up to the flushed compacted revision, unless `dropped` has reached it. Returns the index below which
 /// the log may be truncated: `keep_entries` below the flushed index.
+///
+/// Fault tests call this in place of the reclaim thread.
 pub fn reclaim_history(engine: &Engine, keep_entries: u64, dropped: &mut Revision) -> LogIndex {
     let flushed = drop_history(engine, &|compacted| compacted, dropped, |floor| engine.rewrite_history(floor));
     LogIndex(flushed.0.saturating_sub(keep_entries))
@@ -355,8 +362,8 @@ impl KeepLog {
         Self { bytes: self.bytes.min(LogOptions::SEGMENT_BYTES), ..self }
     }
 
-    /// Returns whether the log after a snapshot has used half the byte limit. The snapshot must arrive before it uses
-    /// all.
+    /// Returns whether the flushed entries after a snapshot take more than half of `bytes`. Sending the snapshot is
+    /// then urgent: beyond `bytes`, these entries are truncated, and the follower would need another snapshot.
     fn is_near_limit(
         &self,
         flushed: LogIndex,

@@ -75,6 +75,7 @@ pub enum RecoverFailed {
 pub struct Recovery {
     progress: Progress,
     members: Vec<Member>,
+    /// The identity found on disk. After a crash within step 5, this is already the new identity.
     old: Identity,
     /// [`Recovery::check_peers`] has passed.
     peers_checked: bool,
@@ -128,6 +129,7 @@ impl Recovery {
                 _owner: owner,
             });
         }
+        // A restored directory, which has an `origin`, holds data even if no member has started in it.
         if !old.initialised && old.origin.is_none() {
             return Err(RecoverFailed::Empty);
         }
@@ -136,6 +138,7 @@ impl Recovery {
         let config = NodeConfig::sole(path.to_owned(), "", "", "", EngineOptions::default());
         let mut offline =
             Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.into_offline()?;
+        // There are no watchers, so apply need not collect events.
         offline.state.set_watched(false);
         let commit = offline.commit;
         apply_to(&mut offline, commit)?;
@@ -150,6 +153,7 @@ impl Recovery {
             None => Progress::NotStarted(offline),
             Some(successor) => Progress::Interrupted(offline, successor),
         };
+        // An interrupted attempt checked the peers before it recorded its successor.
         Ok(Self { progress, members, old, peers_checked: successor.is_some(), _owner: owner })
     }
 
@@ -214,8 +218,8 @@ impl Recovery {
                     return Err(RecoverFailed::Fenced(marker));
                 }
                 let position = offline.state.read_view().position;
-                let bumped = BootstrapParams { members: Vec::new(), bump }.position(position);
-                if bumped.is_none() {
+                let is_bump_too_large = BootstrapParams { members: Vec::new(), bump }.position(position).is_none();
+                if is_bump_too_large {
                     return Err(RestoreFailed::Revision { revision: position.revision, bump }.into());
                 }
                 offline.dir.begin_recovery(new_ids)?;
@@ -266,9 +270,9 @@ fn apply_to(offline: &mut OfflineMember, last: LogIndex) -> Result<(), RecoverFa
     let mut next = offline.state.applied().0.next();
     while next < end {
         let entries = offline.log.read(next, end, BATCH_BYTES)?;
-        let last = entries.last().expect("the log contains its last entry").index;
+        let last_in_batch = entries.last().expect("the log contains its last entry").index;
         offline.state.apply(entries.into_iter().map(decode).collect())?;
-        next = last.next();
+        next = last_in_batch.next();
     }
     Ok(())
 }

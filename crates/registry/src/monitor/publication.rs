@@ -30,7 +30,7 @@ use crate::{
     CHECKS_PREFIX, Registry, checked_record, is_reserved, probe::InvalidCheck, propose_essential, system_caller,
 };
 
-/// A leader of an older level would never withdraw the record.
+/// The feature level needed to publish. Below it, a member that never withdraws records could become the leader.
 const REQUIRED_LEVEL: u32 = 2;
 const DEFAULT_WITHDRAW_AFTER_MS: u64 = 10_000;
 
@@ -98,15 +98,16 @@ impl Publication {
         let command = self.guarded(None, Request::RequestPut(put));
         match propose(handle, command.clone()).await {
             // A recovered instance must return to service even in a full store, so retry as an essential write, which
-            // is exempt from the quota. Each member allows itself a limited number of such bytes (`writer`).
+            // is exempt from the quota. Each member has an *allowance*, a limited number of bytes, for such writes.
             //
-            // A full store accepts no new definitions, which bounds these records. A full prefix does not stop new
-            // definitions, so its error gets no retry.
+            // The exemption is bounded, because each record needs a definition and a full store accepts no new ones.
+            // A full prefix quota gets no exemption: definitions are under another prefix, so clients could add more.
             Err(Error::NoSpace) if registry.has_allowance() => {
                 propose_essential(handle, &handle.read_view(), command).await?;
             }
             outcome => outcome?,
         }
+        // During an alarm, this counts the write against the allowance. Otherwise it restores the whole allowance.
         registry.charge_allowance(handle, self.record.len());
         Ok(())
     }
@@ -123,7 +124,8 @@ impl Publication {
         let deletion = self.guarded(None, delete(&self.definition.key));
         let id = self.definition.lease;
 
-        // The deletion aborts the check's own task, so the revocation needs a separate one.
+        // This method runs in the check's task, which is aborted once the definition is deleted. A separate task
+        // survives to revoke the lease.
         let removal = tokio::task::spawn_local(async move {
             propose(&handle, deletion).await?;
             let is_unused =

@@ -12,6 +12,10 @@
 //!    that the log creates after syncing.
 //! 5. Pass [`Effects::install`] and then [`Effects::committed`] to the apply thread. Raft returns only locally
 //!    persisted entries, and a snapshot is installed only once the restarted log is durable.
+//!
+//! A *round* is one ReadIndex exchange, in which a quorum confirms that the leader still leads. A *lease query* asks
+//! the leader to renew a lease or to report its remaining time. A snapshot is *staged* once its complete file is on
+//! this member's disk. If Raft accepts the snapshot, the log *restarts*: it begins anew after the snapshot's index.
 
 mod deferred_commits;
 mod disk_space;
@@ -71,8 +75,8 @@ const MAX_UNAPPLIED: u64 = 5_000;
 /// uncommitted limit.
 const MAX_UNAPPLIED_BYTES: usize = 128 << 20;
 
-/// With this many reads waiting for a round, peers' lease queries are dropped and must be retried. Twice the limit on
-/// pending lease queries.
+/// With this many reads waiting for a round, peers' lease queries are dropped and must be retried. Each lease query
+/// waits as one read. This is twice `lease::pending_queries::MAX_PENDING`, which leaves room for as many other reads.
 const MAX_READS: usize = 1 << 17;
 
 /// Election options.
@@ -95,6 +99,7 @@ pub struct DriverConfig {
     pub election_ms: u64,
     /// How long a client waits for a proposal. One that finds no leader in this time is dropped.
     pub proposal_timeout_ms: u64,
+    /// Limits on catching up followers from memory and from disk.
     pub feed: FeedConfig,
     pub elections: Elections,
     /// Decides the election timeouts.
@@ -173,6 +178,7 @@ impl Held {
     /// Panics if `persisted` is for an earlier batch, since the messages would acknowledge unsynced data.
     #[must_use]
     pub fn release(self, persisted: &Persisted) -> Vec<Message> {
+        // `ready()` is the number of the last step whose batch the log has synced.
         assert!(self.messages.is_empty() || persisted.ready() >= self.step, "held messages wait for their own sync");
         self.messages
     }
@@ -237,7 +243,8 @@ pub struct Effects {
     /// Since when this member has been continuously connected to its leader or, as leader, to a quorum. `None` if it is
     /// not.
     pub connected_since_ms: Option<u64>,
-    /// A call that began earlier waited while this member was cut off, and must not propose (`raft::isolation`).
+    /// A call that began before this time waited while this member was cut off, and must not propose. Its client may
+    /// have given up and written a newer value through another member, which the call would undo (`raft::isolation`).
     pub calls_overtaken_before_ms: u64,
     /// This leader has started a leadership transfer because its disk is slow.
     pub too_slow: bool,
@@ -255,7 +262,7 @@ pub struct Driver<Io: LogIo> {
     raft_status: RaftStatus,
     /// The status changed after the last step had started its ReadIndex round, so Raft may have dropped that round.
     must_retry_reads: bool,
-    /// First index of the term in which this member leads.
+    /// The end of the log in the step in which this member became leader. All entries of earlier terms are below it.
     term_begins: LogIndex,
 
     // Requests that wait for Raft or for a leader.
@@ -270,6 +277,7 @@ pub struct Driver<Io: LogIo> {
 
     // Progress of the log.
     steps: StepNumbers,
+    /// Remembers which step writes the latest term to disk.
     term_barrier: TermSyncBarrier,
     /// A commit index that is not worth a sync of its own. It is written with the next batch.
     lazy_hard_state: Option<HardState>,
@@ -323,6 +331,7 @@ impl<Io: LogIo> Driver<Io> {
         if core.raft_status().sole {
             core.campaign();
         } else if config.elections.early && config.elections.pre_vote {
+            // Without PreVote, an early campaign would raise the term and depose a working leader.
             core.shorten_first_election();
         }
 
@@ -373,6 +382,7 @@ impl<Io: LogIo> Driver<Io> {
         self.propose_next_change(now_ms, &mut effects);
         self.send_lease_queries(now_ms, &mut effects);
         let status_changed = self.record_status(&mut effects);
+        // Raft may have dropped the open round if the status changed, in this step or at the end of the previous one.
         let retry_reads = self.must_retry_reads || status_changed;
         if let Some(context) = self.reads.begin(now_ms, retry_reads, &mut effects.expired_reads) {
             self.core.read_index(context);
@@ -383,6 +393,7 @@ impl<Io: LogIo> Driver<Io> {
             self.handle_ready(now_ms, ready, &mut effects);
         }
         effects.committed = self.deferred_commits.release(self.steps.durable);
+        // The committed entries can show that a proposal was lost. If it may be submitted again, that needs a new step.
         let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
 
         // Taking the output may have advanced the commit index, so refresh the published status.
@@ -449,6 +460,7 @@ impl<Io: LogIo> Driver<Io> {
             Input::Fetched { fetch, entries } => self.core.fetched(fetch, entries),
             Input::SnapshotOffered { to, snapshot } => self.core.offer_snapshot(to, Some(snapshot)),
             Input::SnapshotSent { to, ok } => {
+                // Withdraw the offer, because the snapshot is closed.
                 self.core.offer_snapshot(to, None);
                 self.core.snapshot_sent(to, ok);
             }
@@ -511,7 +523,7 @@ impl<Io: LogIo> Driver<Io> {
             }
             MessageKind::LeaseQuery => {
                 let status = self.core.raft_status();
-                // Otherwise drop it. The requester retries with the current leader.
+                // A query that is not queued is dropped. The requester retries with the current leader.
                 if status.leading && status.term == message.term && self.reads.pending() < MAX_READS {
                     self.queue_lease_queries(now_ms, message.from, message.lease_queries(), effects);
                 }
@@ -565,7 +577,8 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     fn handle_persisted(&mut self, persisted: &Persisted) {
-        let completed = self.steps.record_sync(persisted.ready());
+        let synced_step = persisted.ready();
+        let completed = self.steps.record_sync(synced_step);
         self.core.persisted(completed);
 
         if let Some(index) = self.snapshot_install.persisted(self.steps.durable) {
@@ -588,7 +601,10 @@ impl<Io: LogIo> Driver<Io> {
         Some(if is_accepted { SnapshotDecision::Accepted(snapshot) } else { SnapshotDecision::Ignored(snapshot) })
     }
 
-    /// Records the Raft status in `effects`. Returns whether previously dropped reads should be retried.
+    /// Copies Raft's status to `self` and `effects`, and sets `term_begins` if this member has just become leader.
+    ///
+    /// Returns whether the leader, the term or `term_committed` has changed since the last call. Raft drops a round
+    /// while there is no leader that has committed an entry in its term, so waiting reads must then be retried.
     fn record_status(&mut self, effects: &mut Effects) -> bool {
         let status = self.core.raft_status();
         let previous = std::mem::replace(&mut self.raft_status, status);

@@ -54,8 +54,8 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// No quorum has free disk space. Its member ID is reserved, so that any leader can tell it from an alarm for the
-    /// quota, which only an administrator clears.
+    /// The alarm for a cluster in which no quorum has free disk space. The leader may clear this alarm, whereas only an
+    /// administrator clears a `NO_SPACE` alarm for the quota. A reserved member ID lets any leader tell the two apart.
     pub const DISKS_FULL: Self = Self { kind: Kind::NO_SPACE, member: MemberId(u64::MAX) };
 }
 

@@ -45,7 +45,7 @@ use crate::{
 /// The newest etcd version whose schema is known.
 const NEWEST: (u32, u32) = (3, 7);
 const DIGEST_BYTES: u64 = 32;
-/// The length before the digest is a multiple of this.
+/// A database's length is a multiple of this, so a remainder of [`DIGEST_BYTES`] shows that a digest follows it.
 const ALIGNMENT: u64 = 512;
 const BATCH_BYTES: usize = 2 << 20;
 
@@ -73,7 +73,7 @@ fn bucket_of(table: Table) -> Option<&'static [u8]> {
 /// An etcd database with a valid digest and header.
 pub struct EtcdFile<R> {
     bolt: Reader<R>,
-    /// Lacks the revision, which is known only after reading the keys.
+    /// The applied index, term and compacted revision. Its `revision` is a placeholder; `visit_items` computes that.
     point: Point,
     /// The file's applied index as stored, which may be 0. `point.index` is at least 1.
     consistent_index: u64,
@@ -304,6 +304,8 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut batch = Batch::new(engine.view());
         let mut keys = KeyImporter::new(self.point.compacted);
         let index = self.point.index;
+        // The file does not say when a lease was granted or a password was set. Leases are dated to its applied index,
+        // and passwords to its auth revision.
         let since = self.auth.revision;
         let revision = self.visit_items(progress, &mut |item| {
             match item {
@@ -326,7 +328,7 @@ impl<R: Read + Seek> EtcdFile<R> {
             }
             if batch.bytes() >= BATCH_BYTES {
                 engine.write(std::mem::replace(&mut batch, Batch::new(engine.view())));
-                // The next batch must read what was just written, so it needs a newer view.
+                // The replacement above is a placeholder whose view predates the write. The next batch must see it.
                 batch = Batch::new(engine.view());
             }
             Ok(())
@@ -418,7 +420,10 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
         }
         schema::LEASE => {
             let lease = schema::Lease::decode(value).ok().filter(|lease| lease.id != 0)?;
-            Some(Item::Lease { id: LeaseId(lease.id), ttl_ms: lease::clamp_ttl(lease.ttl.max(1), 0).ok()? })
+            // The minimum TTL depends on the election timeout. With 0 there is no minimum, so the lease keeps its TTL.
+            let election_ms = 0;
+            let ttl_ms = lease::clamp_ttl(lease.ttl.max(1), election_ms).ok()?;
+            Some(Item::Lease { id: LeaseId(lease.id), ttl_ms })
         }
         schema::USERS => Some(Item::User(name()?, authpb::User::decode(value).ok()?)),
         schema::ROLES => {

@@ -22,6 +22,7 @@ pub(super) struct LastApplied {
     pub(super) index: LogIndex,
     pub(super) term: Term,
     pub(super) position: Position,
+    /// Each stored outcome of a request with an idempotency key has a sequence number, its *age*. This is their range.
     pub(super) window: Window,
     pub(super) conf_state: Bytes,
 }
@@ -75,7 +76,7 @@ impl LastApplied {
 /// the outcome needs. Operations before `op` are fully written. If `op` is a range delete or lease revocation, it may
 /// be partly done; repeating it deletes the remaining keys.
 ///
-/// A version 1 value has varints for index, revision, sub and op, then the outcome as in `requests`.
+/// A version 1 value has varints for index, revision, sub and op, then the encoded [`Outcome`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResumePoint {
     pub(super) index: LogIndex,

@@ -3,10 +3,10 @@
 //! There are three independent values:
 //!
 //! - The *feature level* is Conclave's own, and increases when the log or state gains a feature. Each member publishes
-//!   the highest level that it supports. A new cluster agrees on the lowest of these. An existing cluster keeps its
-//!   level until an administrator finalizes the upgrade, so that its members can return to the previous version. No
-//!   command above the agreed level is proposed. A member below it does not start, because it would stop at the first
-//!   unsupported entry.
+//!   the highest level that it supports. A new cluster agrees on the lowest of these. An existing cluster rises above
+//!   [`LAST_AUTOMATIC_LEVEL`] only when an administrator finalizes the upgrade. Until then, its members can return to
+//!   the previous version. No command above the agreed level is proposed. A member below that level does not start,
+//!   because it would stop at the first unsupported entry.
 //! - The *cluster version* is the major and minor of the lowest etcd version that any member serves. Clients use it to
 //!   select features.
 //! - The *product version* is informational.
@@ -77,7 +77,7 @@ impl Version {
             return None;
         }
 
-        // Two numbers with a suffix are invalid, even with ".0" appended.
+        // etcd accepts "3.6" by appending ".0". For "3.6-rc" that gives "3.6-rc.0", which still lacks a patch number.
         let lacks_patch = numbers.split('.').count() == 2;
         let has_suffix = pre.is_some() || metadata.is_some();
         if lacks_patch && has_suffix {

@@ -108,7 +108,9 @@ async fn choose_by_point(location: &Location, target: &RestoreTarget, unattended
     inventory.check_origin(cluster, unattended)?;
 
     let selection = inventory.select_in(cluster, requested_point(target).unwrap_or(Until::End))?;
-    selection.confirm(target.allow_incomplete)?.iter().for_each(warn);
+    // Fails if the restore would omit data, unless the user has allowed that.
+    let warnings = selection.confirm(target.allow_incomplete)?;
+    warnings.iter().for_each(warn);
     Ok(Choice { backup: selection.base.backup.clone(), furthest: Some(selection.history.furthest().clone()) })
 }
 
@@ -168,6 +170,7 @@ async fn download(
     match input {
         Input::SnapshotFile(name) => location.download_snapshot(name, &options.file).await?,
         Input::Backup(backup, until) => {
+            // Fails if the backup is encrypted and no key was given, or the reverse.
             location.may_read(backup)?;
             // A backup without a chain of increments is its own end, so `Until::End` needs no download.
             if let Some(until) = until
@@ -214,7 +217,7 @@ pub(super) async fn test_restore(location: &Location, backup: &Manifest, within:
     };
     let restore_dir = prepare(&mut options, location, Input::Backup(backup, Some(Until::End))).await?;
 
-    // Use a blocking thread, so that increments are still stored meanwhile.
+    // A backup schedule may be storing increments on this runtime, so the restore must not block it.
     let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
         let origin = options.run_in(restore_dir, &mut |_, _, _| {})?.origin;
         let stopped = StoppedMember::open(&options.data_dir)?;

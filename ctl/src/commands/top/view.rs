@@ -226,6 +226,7 @@ impl View {
     pub(super) fn new(before: &Sample, now: &Sample) -> Self {
         let report = &now.report;
         let seconds = now.at - before.at;
+        // Per second, rounded to one decimal.
         let rate = |count: f64, seconds: f64| if seconds > 0.0 { (count / seconds * 10.0).round() / 10.0 } else { 0.0 };
         let increase = (report.revision() - before.report.revision()).max(0);
         let members = report.members.iter().map(|member_report| {
@@ -307,7 +308,7 @@ impl View {
         out
     }
 
-    /// Returns the number of sort orders.
+    /// Returns the number of sort orders: one for each displayed measurement, and the members' own order.
     pub(super) fn sort_order_count(&self) -> usize {
         self.columns().len() + 1
     }

@@ -117,6 +117,7 @@ async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
         let comparison = Comparison::with_voters(handle, tls, CURRENT_REVISION, REQUEST_TIMEOUT).await;
         match comparison.as_ref().map(Comparison::decision) {
             Some(Decision::Corrupt(members)) if members.contains(&alarm.member) => return,
+            // `Partly` means that only a majority could be compared, and it agrees. `Corrupt` names only others here.
             Some(Decision::Same | Decision::Partly | Decision::Corrupt(_)) => {
                 tracing::warn!("this member was reported as corrupt, but its keys match the majority's");
                 is_suspect = false;

@@ -163,6 +163,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
 
     /// Sets the charges to the current sizes of the buffers, even if the budget is full: these bytes are bounded and
     /// already exist. The connection itself reserves the memory for large requests and replies.
+    ///
+    /// The first [`UNCHARGED_BYTES`] of each buffer are free, so that small requests do not take the budget's lock.
     fn update_charges(&mut self) {
         self.waiting_for_client.set(self.connection.backlog_bytes());
         self.requests.set(self.connection.request_bytes().saturating_sub(UNCHARGED_BYTES));

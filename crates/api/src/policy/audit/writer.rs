@@ -1,4 +1,7 @@
 //! Rate-limits audit lines and passes them through a bounded queue to a writer thread.
+//!
+//! A line is dropped if it exceeds the rate, does not fit the queue or cannot be written. `AuditCounters::missing`
+//! counts such lines, and the writer reports the counts in the audit log itself, in a line with a `missing` field.
 
 use std::{
     io,
@@ -127,6 +130,7 @@ impl Audit {
 
 impl Drop for Audit {
     fn drop(&mut self) {
+        // Closing the channel makes the writer exit once it has written the queued lines.
         self.queue = None;
         if let Some(writer) = self.writer.take() {
             // A panic in the writer has already been reported.

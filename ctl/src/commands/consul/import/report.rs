@@ -73,6 +73,7 @@ impl Report {
         }
     }
 
+    /// Notes something that the import skips on purpose, such as a session. It does not count as a failure.
     pub(super) fn leave_out(&mut self, kind: &'static str, name: &str, reason: &str) {
         self.left_out.insert(Note { kind, name: name.to_owned(), reason: reason.to_owned() });
     }
