@@ -33,7 +33,8 @@ impl Client {
 }
 
 impl Latch {
-    /// Marks a part as done and returns how many remain. A nested latch can make the number too low, but never 0.
+    /// Marks a part as done and returns how many remain. The parts of a nested latch, such as `a/b` within `a`, can
+    /// make the number too low, but 0 always means that all parts are done.
     ///
     /// # Errors
     /// Fails if the request fails. Retrying is safe.

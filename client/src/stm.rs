@@ -41,13 +41,14 @@ pub enum Isolation {
 /// # }
 /// ```
 pub struct Stm {
+    /// Gives access to the store. The prefix is empty, because a transaction may use any key.
     prefix: KeyPrefix,
     /// The revision of the first read, at which all later ones are made. 0 until then.
     revision: i64,
     reads: BTreeMap<Bytes, Option<KeyValue>>,
     /// `None` deletes the key.
     writes: BTreeMap<Bytes, Option<Bytes>>,
-    /// A read found that revision compacted, so the attempt is repeated whatever the body returns.
+    /// A read found `revision` compacted, so the attempt is repeated whatever the body returns.
     is_compacted: bool,
 }
 

@@ -17,7 +17,7 @@ use crate::{
 /// The leader runs the checks that are defined under this prefix.
 const CHECKS_PREFIX: &str = "conclave/checks/";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The leader needs a moment to find a new check.
+/// A registration waits at least this long for its record, because the leader needs a moment to find a new check.
 const MIN_FIRST_WAIT: Duration = Duration::from_secs(3);
 /// The lease only identifies the registration, and must not expire.
 const LEASE_TTL: Duration = Duration::from_secs(50 * 365 * 24 * 3_600);

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::TopicOptions;
 
-/// A segment closes at 1/16 of any limit, so there are at most about fifty.
+/// A segment closes at 1/16 of the limit on records, bytes or age. Each of the three limits accounts for about 16
+/// retained segments at most, so there are no more than about fifty.
 const SEGMENTS: u64 = 16;
 
 /// The retained records of one partition.

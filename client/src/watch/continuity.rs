@@ -19,6 +19,7 @@ pub(super) struct Observed {
     /// The cluster has had this revision, and all changes up to it were delivered.
     revision: i64,
     last_event: Option<Event>,
+    /// Whether the watch omits values. The probe must then omit them too, or its result would differ from `last_event`.
     keys_only: bool,
 }
 
@@ -56,7 +57,8 @@ impl Observed {
         RangeRequest { key, revision: self.revision, keys_only: self.keys_only || last.is_none(), ..Default::default() }
     }
 
-    /// Fails with [`Error::Compacted`] if the probe contradicts the observations.
+    /// Fails with [`Error::Compacted`] if the probe contradicts the observations. The remedy is the same as after a
+    /// compaction: the application must read its keys again.
     pub(super) fn check(&self, probed: Result<RangeResponse, Error>) -> Result<(), Error> {
         let is_same = match probed {
             Ok(response) => self.agrees_with(&response),

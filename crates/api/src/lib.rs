@@ -1,7 +1,8 @@
 //! Implements etcd's v3 services and Conclave's own, independently of the transport.
 //!
-//! Each runtime has one [`Api`]. Its status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It
-//! holds no store state, and uses only [`conclave_node::handle::Handle`] and its views.
+//! The server runs several *runtimes*, which are threads that serve client connections, and each has one [`Api`]. Its
+//! status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It holds no store state, and uses
+//! only [`conclave_node::handle::Handle`] and its views.
 //!
 //! # Invariants
 //!
@@ -105,6 +106,7 @@ pub struct Limits {
     /// Reject membership changes that would leave too few started members for a quorum.
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
+    /// Which clients are served while authentication is off (`--pre-auth-users`).
     pub pre_auth: PreAuth,
     pub znodes: ZnodeRules,
 }
@@ -118,7 +120,7 @@ pub struct Signals {
     pub stopping: Receiver<bool>,
 }
 
-/// The services of one runtime.
+/// The services of one runtime. [`Common`] describes the fields that all runtimes share.
 pub struct Api {
     handle: Handle,
     cluster: ClusterId,
@@ -126,6 +128,7 @@ pub struct Api {
     limits: Limits,
     readers: Arc<Readers>,
     memory: Budget,
+    /// Paces the reads that run on this runtime instead of the pool of `readers`.
     inline_reads: InlineReads,
     /// Lets one large range at a time use a reader to measure its length.
     measuring: Semaphore,
@@ -136,6 +139,7 @@ pub struct Api {
     /// `None` if simple tokens are used.
     jwt: Option<Arc<Jwt>>,
     traces: Option<Arc<Traces>>,
+    /// The metrics of gRPC calls.
     calls: Arc<Calls>,
     signals: Signals,
     busy: Busy,
@@ -156,17 +160,21 @@ pub struct Common {
     pub memory: Budget,
     pub passwords: Arc<Passwords>,
     pub data_dir: std::path::PathBuf,
+    /// The per-user rate limits, audit log and request counts.
     pub admission: Arc<Admission>,
+    /// The write rate limits of key prefixes.
     pub rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     pub jwt: Option<Arc<Jwt>>,
     /// `None` if tracing is disabled.
     pub traces: Option<Arc<Traces>>,
     pub signals: Signals,
+    /// Counts the defragmentations during which the gRPC health service reports not serving.
     pub busy: Busy,
     pub inspector: Arc<Inspector>,
     /// The waiter limit, created by [`waiter_permits`].
     pub waiter_permits: Arc<Semaphore>,
+    /// Tells lock waiters on other runtimes about a release. A follower here watches a wait queue, not a leader.
     pub followers: Arc<Followers>,
     pub registry: Arc<Registry>,
     /// The loaded certificates, reported by the Admin service.

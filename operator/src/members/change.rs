@@ -14,8 +14,9 @@ use tonic::{Code, Status};
 use super::{Credentials, query::connect};
 use crate::plan::MemberId;
 
-/// Allows for replacing a voter, which waits until the old voter learns of its removal. It is far below
-/// [`Desired::lost_after_s`](crate::plan::Desired::lost_after_s), after which a call is assumed to be no longer in flight.
+/// The time limit of a request. The limit allows for replacing a voter, which waits until the old voter learns of its
+/// removal. It must stay far below [`Desired::lost_after_s`](crate::plan::Desired::lost_after_s), after which the
+/// planner assumes that a request is no longer in flight.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -79,7 +79,7 @@ pub fn definitions() -> Vec<CustomResourceDefinition> {
 fn normalize(schema: &mut JSONSchemaProps) {
     // A description from Kubernetes ends a line with `rw-rw----`, which simple tools take for a YAML document separator.
     schema.description = schema.description.take().map(|text| text.replace("---\n", "---.\n"));
-    // The API server warns about unknown formats, and `minimum` says the same.
+    // The API server warns about unknown formats, such as `uint32`. `minimum` already excludes negative numbers.
     schema.format = schema.format.take().filter(|format| !format.starts_with("uint"));
     schema.properties.iter_mut().flat_map(|properties| properties.values_mut()).for_each(normalize);
     if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
@@ -112,7 +112,8 @@ fn set_default_status(schema: &mut JSONSchemaProps) {
     status.default = Some(JSON(default));
 }
 
-/// Applies on creation only, so that an existing resource with such a name can still get a status and be deleted.
+/// Requires that a cluster's name is valid for a Service. The rule applies on creation only, so that an existing
+/// cluster with an invalid name can still get a status and be deleted.
 fn service_name_rule() -> ValidationRule {
     ValidationRule {
         rule: "oldSelf.hasValue() || self.metadata.name.matches('^[a-z][-a-z0-9]*$')".to_owned(),

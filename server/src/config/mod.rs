@@ -126,6 +126,7 @@ pub struct Config {
     pub raft_read_timeout: Duration,
     /// How long data sent to another member may remain unacknowledged.
     pub raft_write_timeout: Duration,
+    /// The file that receives the reason for a fatal exit.
     pub termination_log: PathBuf,
     /// How long a new cluster of one listens for members that it had before losing its data.
     pub bootstrap_delay: Duration,
@@ -244,7 +245,7 @@ pub struct RaftLogConfig {
     pub keep_bytes: u64,
     /// `None` uses the log's default.
     pub keep_entries: Option<u64>,
-    /// Flush after so many entries too.
+    /// Also flushes the store whenever this many entries have been applied since its last flush (`--snapshot-count`).
     pub flush_entries: Option<u64>,
 }
 
@@ -477,7 +478,8 @@ fn is_default(flag: &Flag, provided: &str) -> bool {
     }
 }
 
-/// Conclave's own modes are mutually exclusive. They are explicit where etcd's flags depend on the disk's contents.
+/// Reads the start mode. Conclave's `--bootstrap`, `--join` and `--resume` are mutually exclusive. Without any of them,
+/// etcd's `--initial-cluster-state` decides.
 fn mode(values: &Values<'_>) -> Result<Mode, String> {
     let join = values.endpoints("join")?;
     let bootstrap = values.boolean("bootstrap");

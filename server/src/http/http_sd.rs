@@ -169,6 +169,7 @@ impl Group {
             let name = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
             labels.insert(format!("__meta_conclave_meta_{name}"), value.to_string());
         }
+        // An instance without a port has port 0, and is listed by its host alone.
         Self { targets: [address.strip_suffix(":0").unwrap_or(&address).to_owned()], labels }
     }
 }

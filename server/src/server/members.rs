@@ -41,7 +41,7 @@ const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a waiting first start checks whether it may continue.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay between join attempts: about one election.
+/// Delay between join attempts: about one election. Failed lookups of this member's URLs use the same delay.
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// etcd's delay between a member's removal and its exit.
 const REMOVAL_EXIT_DELAY: Duration = Duration::from_secs(1);
@@ -93,6 +93,8 @@ async fn check_own_urls(config: &Config) -> Result<(), InitialClusterError> {
     }
 }
 
+/// Starts the connections to other members. Their addresses come from the stored member table and, if this member has
+/// just joined, from the newer list in the join response (`PeersConfig::named`).
 pub(super) fn start(
     config: &Config,
     listeners: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
@@ -148,8 +150,9 @@ pub(super) async fn check_first_start(
     if began_empty && let Some(objection) = peers.gate().objection() {
         return Err(causes::cluster_exists(&objection));
     }
-    // A former peer's connection is evidence even without its rejection: the connection back to that member may have
-    // failed, or the member may never have met the old directory.
+    // A new cluster of one has no peers, so any member that connected during the delay also proves that the cluster
+    // exists. Such a member causes no objection if the connection back to it failed, or if it never met the old
+    // directory.
     if let Some(peer) = prepared.former_peer() {
         return Err(causes::rejected(format!(
             "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this member \
@@ -223,6 +226,8 @@ pub(super) async fn wait_until_expelled(peers: &Peers) -> Failure {
     loop {
         let status = handshake.borrow_and_update().clone();
         match status {
+            // `Emptied` means that the peer knows another incarnation of this member, normally because the disk was
+            // wiped. But if this directory's log has held entries, both directories ran Raft in separate clusters.
             HandshakeStatus::Emptied { by, known } if peers.has_history() => return causes::created_twice(by, known),
             HandshakeStatus::Emptied { by, known } => return causes::emptied(by.0, known),
             HandshakeStatus::Removed { by } => {
@@ -282,7 +287,7 @@ pub(super) async fn join(
     let mut own_urls = sorted_urls(&config.advertise_peer);
     let seed_urls = join_urls(config)?;
     let mut logged_reason = String::new();
-    // A member that responds gets the next request too.
+    // Selects the seed URL, so that requests move on to the next member only after a failure.
     let mut failures = 0_usize;
     while let Some(claim) = opening.claim() {
         let url = &seed_urls[failures % seed_urls.len()];

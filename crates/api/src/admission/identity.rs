@@ -2,6 +2,8 @@
 //!
 //! A token is `USER:PASSWORD`, a token from etcd's `Authenticate`, or a *fixed* token, which never expires. A client
 //! certificate counts only if there is no token.
+//!
+//! A member is *guarded* (`Api::is_guarded`) while authentication is enabled.
 
 use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc};
 
@@ -115,7 +117,8 @@ impl Identities {
         self.principals.borrow_mut().get(&self.handle().published().load(), user, verified_at)
     }
 
-    /// Returns a view with the credentials that another member has just issued, unless there is no leader.
+    /// Returns a linearizable view, which includes credentials that another member has just issued. Falls back to the
+    /// local view if there is no leader or the read fails.
     async fn freshest_view(&self) -> Arc<ReadView> {
         if self.handle().status().leader.is_some()
             && let Ok(view) = self.handle().linearizable().await

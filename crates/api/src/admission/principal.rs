@@ -20,7 +20,7 @@ pub(super) const MAX_CACHED: usize = 4_096;
 pub(super) struct Grants {
     pub(super) caller: Caller,
     /// The auth revision of the user's password. Credentials that were checked earlier are invalid.
-    since: u64,
+    password_since: u64,
     /// `None` for a caller without any permission.
     account: Option<Arc<Account>>,
     /// The permissions on all services and on the nodes, as opposed to those on one service.
@@ -59,7 +59,7 @@ impl Principal {
         let wide = |access| WideGrants::of(view, user, access, account.permitted(access));
         let grants = Grants {
             caller,
-            since: user.since,
+            password_since: user.since,
             account: Some(Arc::clone(&account)),
             wide_reads: wide(Access::Read),
             wide_writes: wide(Access::Write),
@@ -133,7 +133,7 @@ impl PrincipalCache {
         }
 
         let principal = self.by_user.get(user)?;
-        let password_since = principal.grants.as_ref()?.since;
+        let password_since = principal.grants.as_ref()?.password_since;
         let has_password_changed = verified_at.is_some_and(|revision| revision < password_since);
         if has_password_changed { None } else { Some(principal.clone()) }
     }

@@ -73,7 +73,7 @@ struct Claims {
 }
 
 #[derive(Serialize)]
-struct Signed<'a> {
+struct IssuedClaims<'a> {
     exp: u64,
     revision: u64,
     username: &'a str,
@@ -93,7 +93,7 @@ impl Jwt {
     pub(crate) fn sign(&self, user: &str, revision: u64) -> Option<String> {
         let exp = seconds_now() as u64 + self.ttl.as_secs();
         let header = format!("{{\"alg\":\"{}\",\"typ\":\"JWT\"}}", self.keys.method().name());
-        let claims = serde_json::to_vec(&Signed { exp, revision, username: user }).ok()?;
+        let claims = serde_json::to_vec(&IssuedClaims { exp, revision, username: user }).ok()?;
         let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = self.keys.sign(signed.as_bytes())?;
         Some(format!("{signed}.{}", BASE64.encode(signature)))

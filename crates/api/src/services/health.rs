@@ -28,6 +28,7 @@ pub struct Busy(Option<Arc<Sender<usize>>>);
 pub(crate) struct NotServingGuard(Arc<Sender<usize>>);
 
 impl Busy {
+    /// `reported` is whether the `StopGRPCServiceOnDefrag` feature gate is on.
     #[must_use]
     pub fn new(reported: bool) -> Self {
         Self(reported.then(|| Arc::new(Sender::new(0))))

@@ -84,7 +84,8 @@ impl Batch {
         self.writes.insert(key, None);
     }
 
-    /// Deletes a Consul key with its records, and leaves a tombstone, which keeps the index of queries from falling.
+    /// Deletes the rows of a Consul key, and leaves a tombstone. A query reports the highest revision among its keys as
+    /// its index, so without the tombstone, deleting the newest key would lower that index.
     pub(crate) fn delete_entry(&mut self, key: &[u8]) {
         for table in KEY_TABLES {
             self.delete(table.key(key));

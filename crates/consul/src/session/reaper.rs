@@ -153,7 +153,8 @@ impl Reaper<'_> {
         });
     }
 
-    /// Every member keeps the time, so that a change of leader does not restart it.
+    /// Repeatedly notes the revision, waits for [`TOMBSTONE_AGE`], and removes the tombstones up to that revision. Only
+    /// the leader removes them, but every member runs the timer, so that a change of leader does not restart the wait.
     async fn remove_tombstones(&self) {
         loop {
             let cutoff = self.handle.read_view().position.revision.0;
@@ -198,6 +199,7 @@ impl Rows {
         Self { table, unread: Some(table.range("")) }
     }
 
+    /// Returns the next chunk of row names, which are the keys without the table's prefix, or `None` at the end.
     async fn next_names(&mut self, view: &ReadView) -> Option<Vec<Bytes>> {
         let range = self.unread.take()?;
         yield_now().await;

@@ -44,6 +44,7 @@ const TTL_FACTOR: u32 = 2;
 impl Consul {
     pub(crate) async fn create_session(&self, body: &[u8], caller: &Caller, principal: &Principal) -> Reply {
         let (mut session, ttl) = settings::parse(body, &caller.node_name)?;
+        // Fails if the cluster's feature level is too low for Consul's keys and sessions.
         self.require_level().await?;
         session.owner = principal.caller().map(|caller| caller.user.clone()).unwrap_or_default();
 
@@ -77,6 +78,8 @@ impl Consul {
     /// Finds the session's node, and requires that its checks pass.
     async fn resolve_checks(&self, session: &mut Session, caller: &Caller) -> Result<(), Error> {
         let is_own_node = session.node == caller.node_name;
+        // `check_node` is the node under which the registry keeps the checks. For the caller's own checks that is
+        // `caller.node()`, which is empty if IDs are cluster-wide, and otherwise equals `node_name`.
         session.check_node = if is_own_node { caller.node().to_owned() } else { session.node.clone() };
         // The caller's own node needs no registration, so without checks there is nothing to verify.
         if is_own_node && checks::of(session).next().is_none() {
@@ -143,7 +146,8 @@ impl Consul {
         Ok(reply::json(serde_json::to_vec(&[SessionJson::of(&session)]).expect("a session contains no maps")))
     }
 
-    /// Waits for a linearizable view. If that takes long, renews a session that this member may not have applied yet.
+    /// Waits for a linearizable view. If that takes long, renews the session's lease meanwhile, so that the session
+    /// does not expire while this member has yet to apply its creation.
     async fn catch_up_while_renewing(&self, id: &str) -> Result<Arc<ReadView>, StoreError> {
         let handle = self.access.handle();
         let mut view = std::pin::pin!(handle.linearizable());

@@ -11,7 +11,7 @@ use crate::{fields::Fields, reply::Error};
 
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(24 * 3_600);
-/// Every renewal reads and returns the settings.
+/// Limits the request body, because every renewal reads and returns the settings.
 const MAX_SETTINGS_BYTES: usize = 64 << 10;
 
 /// Returns the session, without an ID or owner, and its TTL, which is zero if it has none.

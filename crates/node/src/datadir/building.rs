@@ -6,8 +6,11 @@
 //!   new identity, its *successor*. The caller starts with [`DataDir::begin_recovery`], writes the new log in
 //!   [`DataDir::make_successor_log`], and switches to both with [`DataDir::finish_recovery`].
 //!
-//! Both create a marker file, `unfinished`, before their first change, and remove it after their last. No member starts
-//! while the marker exists. After a crash the user runs the command again, so each step must be safe to repeat.
+//! In this file's names, *recovery* means a rebootstrap. It is not the recovery of a damaged member from its peers.
+//!
+//! Both commands create a marker file, `unfinished`, before their first change, and remove it after their last. No
+//! member starts while the marker exists. After a crash the user runs the command again, so each step must be safe to
+//! repeat.
 
 use std::{
     fs::{self, DirBuilder},
@@ -43,6 +46,7 @@ pub struct RestoreDir {
     dir: LockedDir,
     /// Whether this restore created the directory.
     created: bool,
+    /// Remembers whether the store needs a newer directory format, until `finish` records that in the identity file.
     format: Arc<identity::PendingFormat>,
 }
 
@@ -90,7 +94,8 @@ impl RestoreDir {
         Ok(building)
     }
 
-    /// Puts the log in `log_at`, a directory that only this work uses, and clears what an earlier attempt left there.
+    /// Makes the log directory a link to `log_at`. Deletes whatever an earlier attempt left at `log_at`, so that path
+    /// must be reserved for this restore.
     ///
     /// # Errors
     /// If the directory or the link to it cannot be created.
@@ -139,8 +144,8 @@ impl RestoreDir {
         opener.open(&self.dir.path.join(KV), &options)
     }
 
-    /// Creates a directory for the restore's input, which is removed when the restore ends or starts over. The parent of
-    /// a mounted data directory may be read-only.
+    /// Creates a directory for the restore's input, which is removed when the restore ends or starts over. It lies
+    /// inside the data directory, because the parent of a mounted data directory may be read-only.
     ///
     /// # Errors
     /// If it cannot be created.
@@ -229,8 +234,8 @@ impl DataDir {
 
     /// Switches the directory to the successor's identity. The state and new log must be complete and durable.
     ///
-    /// The old log is renamed after its incarnation, and the identity is replaced last, so a retry can resume after a
-    /// crash at any step.
+    /// The old log is kept under a name that includes the old identity's incarnation. The identity is replaced last, so
+    /// a retry after a crash derives the same name, and can tell whether the log was already moved.
     ///
     /// # Errors
     /// Fails if a file cannot be written. The directory then stays unfinished.
@@ -255,6 +260,7 @@ impl DataDir {
                 fs::rename(dir.path.join(KNOWN), dir.path.join(self.quarantine_name(KNOWN_QUARANTINED)))
                     .map_err(failed)?;
             }
+            // `names` includes the file's spare copy, from which the old peers would otherwise be read back.
             known::FILE.names().try_for_each(|name| remove(dir, name))?;
             // Any staged snapshot belongs to the old cluster.
             remove(dir, SNAPSHOT_DIR)?;

@@ -53,7 +53,7 @@ impl Future for PendingWrite {
 }
 
 impl Handle {
-    /// Sets the member's subscriber.
+    /// Sets the member's subscriber, to which the apply stage passes the new tree and its changes after every batch.
     ///
     /// # Panics
     /// If it already has one.
@@ -135,6 +135,7 @@ impl Handle {
         {
             write.no_space = true;
             if let Some(raising) = self.submit_alarm(alarm) {
+                // Leave the alarm proposed, without waiting for its result.
                 raising.detach();
             }
         }
@@ -149,6 +150,7 @@ impl Handle {
     /// the compaction has shown how much of the store is live.
     fn must_wait_for_reclaim(&self, cost: u64) -> bool {
         let shared = &self.shared;
+        // `cost` is the number of bytes that the write counts against the quota. `space` is the disk's free space.
         cost > 0
             && shared.quota.is_nearly_exhausted_by(cost, || self.engine.logical_bytes())
             && !shared.space.is_low()
@@ -156,8 +158,11 @@ impl Handle {
             && shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(cost))
     }
 
-    /// Returns whether a write may exceed the quota while overwritten znodes are reclaimed, and starts that work.
-    /// [`Self::must_wait_for_reclaim`] cannot keep the store below it, because other members accept znode writes too.
+    /// Returns whether a write of `cost` bytes may exceed the quota for now. If so, a full compaction is under way to
+    /// reclaim overwritten znodes. `space_alarm` asks this before it reports NOSPACE.
+    ///
+    /// The allowance is needed because [`Self::must_wait_for_reclaim`] pauses only this member's writes. Znode writes
+    /// that other members accept can still push this member's store over the quota.
     pub(super) fn reclaims_znodes_for(&self, cost: u64) -> bool {
         let shared = &self.shared;
         !shared.space.is_low()

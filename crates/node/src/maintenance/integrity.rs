@@ -1,9 +1,12 @@
-//! Reacts when a member finds its data corrupt (`scrub`) or diverged from its peers (`compare`).
+//! Reacts when a member finds its data corrupt or diverged from its peers.
 //!
-//! The member exits and leaves a report that makes its next start fetch a peer's state (`startup::recovery`). It first waits
-//! until a quorum of other voters is healthy and not named in a CORRUPT alarm, since only they can repair it. Meanwhile
-//! it ignores comparison requests, so that no other member counts it as healthy. A diverged member also stops serving.
-//! A corrupt one need not, because checksums prevent wrong results.
+//! `scrub` verifies the member's files, and records corruption as *damage* in the shared `findings`. `compare` detects
+//! divergence: in each *round*, it asks the other voters for a checksum of their results for a range of log entries.
+//!
+//! With `--self-heal`, the member exits and leaves a report that makes its next start fetch a peer's state
+//! (`startup::recovery`). It first waits until a quorum of other voters is healthy and not named in a CORRUPT alarm,
+//! since only they can repair it. Meanwhile it ignores comparison requests, so that no other member counts it as
+//! healthy. A diverged member also stops serving. A corrupt one need not, because checksums prevent wrong results.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -47,6 +50,7 @@ impl<Io: LogIo> RaftStage<Io> {
     pub(crate) fn intercept_comparison(&mut self, now_ms: u64, message: Message) -> Option<Message> {
         let findings = &self.shared.findings;
         match message.kind {
+            // Stay silent, so that the sender does not count on this member for its own repair.
             MessageKind::CompareRequest if findings.damage().is_some() || self.shared.readiness.has_diverged() => {}
             MessageKind::CompareRequest => {
                 self.transport.send(findings.digests().respond(&message).into_iter().collect())
@@ -70,6 +74,7 @@ impl<Io: LogIo> RaftStage<Io> {
                 self.shared.findings.may_discard_store.store(self.others_can_repair(&voters), Relaxed);
             }
             None | Some((.., RoundResult::Unknown)) => {}
+            // The round covered the entries above index `after`, up to and including `last`.
             Some((after, last, RoundResult::Same)) => Stats::add(&self.shared.stats.entries_compared, last.0 - after.0),
             Some((after, last, result)) => self.handle_difference(after.next(), last, result, &voters),
         }

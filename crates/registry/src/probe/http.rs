@@ -53,7 +53,8 @@ pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, InvalidCheck> {
 }
 
 impl Probe {
-    /// Builds an HTTP probe. Credentials in the URL become a header, because headers are never shown to readers.
+    /// Builds an HTTP probe. `head` selects HEAD instead of GET. Credentials in the URL become a header, because
+    /// clients that read the check are shown its URL, but never its headers.
     pub(crate) fn http(url: &str, head: bool, headers: Pairs, tls: Tls) -> Self {
         let Some(parsed) = parse_url(url).ok().filter(|url| !url.username().is_empty() || url.password().is_some())
         else {
@@ -150,8 +151,8 @@ pub(super) async fn probe(
         let address = format!("{dialled}:{}", hop.url.port_or_known_default().unwrap_or_default());
         let request = hop.request().map_err(|error| Outcome::Failed(error.to_string()))?;
         let opened = attempt.open(&address, host, (hop.url.scheme() == "https").then_some(tls), Some("http/1.1")).await;
-        // After a redirect to another host, the real reason would quote that host. A probe reports no text of its
-        // target.
+        // A connection error may name the host. After a redirect, that name comes from the target's response, which a
+        // probe must not relay. So a fixed text replaces the error.
         let redirect_failed = || {
             Outcome::Unanswered(
                 "the target of a redirect is unreachable, or not among --health-checks-targets".to_owned(),

@@ -12,7 +12,7 @@ use conclave_storage::{
 pub const EXIT_LOG: i32 = 75;
 
 /// A fatal file error at run time. The process must exit with [`EXIT_LOG`] without acknowledging anything more. The
-/// call's effect is unknown until the next start reads the log.
+/// failed operation's effect is unknown until the next start reads the log.
 #[derive(Debug, thiserror::Error)]
 #[error("raft log: cannot {action} {file}: {source}. {}", self.advice())]
 pub struct LogFailed {
@@ -101,7 +101,7 @@ pub enum Damage {
     Record,
     /// A segment that the HardState file names is missing, or its header cannot be read.
     Segment,
-    /// Both sync watermarks at the head of the last segment are unreadable.
+    /// Both sync watermarks at the head of the last segment are unreadable. They record how far the log was synced.
     Marks,
     /// Records are individually valid but not consecutive.
     Order,

@@ -69,6 +69,7 @@ struct Deadlines {
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
+    /// The log index of the grant, which distinguishes this lease from a later one with the same ID.
     granted: LogIndex,
     ttl_ms: u64,
     deadline: u64,
@@ -313,8 +314,8 @@ impl Expiry {
 
     /// Returns whether [`MANY`] leases will probably expire within [`LOOKAHEAD_MS`].
     ///
-    /// A near deadline is not enough, because a short lease always has one. The last of these leases serves as a sample:
-    /// if it has a checkpoint, it has gone half its TTL without a renewal.
+    /// A near deadline is not enough, because a short lease always has one. The lease at position [`MANY`] in deadline
+    /// order serves as a sample: if it has a checkpoint, it has gone half its TTL without a renewal.
     #[must_use]
     pub fn many_expire_soon(&self, now_ms: u64) -> bool {
         let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };

@@ -43,7 +43,7 @@ pub struct Exhausted {
     /// The flag that sets the limit, and its value.
     pub flag: &'static str,
     pub limit: usize,
-    /// The size that the charge would have had.
+    /// The size that the charge would have had. [`Budget::too_large`] does not know it, and gives a lower bound.
     pub requested: usize,
     /// It would not fit on an idle member either.
     pub permanent: bool,
@@ -68,7 +68,8 @@ struct Usage {
 }
 
 impl Budget {
-    /// A budget of `total` bytes, with further limits for requests and for replies.
+    /// A budget of `total` bytes, with further limits for requests and for replies. Watches have only the limit that
+    /// applies to every pool: half of `total`.
     #[must_use]
     pub fn new(total: usize, requests: usize, replies: usize) -> Self {
         let pool_limits = [requests, replies, total].map(|limit| limit.min(total / 2));

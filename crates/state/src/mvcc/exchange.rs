@@ -4,8 +4,8 @@
 //! [`export_compacted`] and [`export_history`] export it, and [`KeyImporter`] imports it.
 //!
 //! Conclave spreads the same data over several column families: `cur` has the current version of each key, `log` has
-//! the changes since the compaction, and `gone`, `heads` and `count` are indexes. `etcd_file` calls this module for the
-//! records, and handles the file itself.
+//! the changes since the compaction, and `gone`, `heads` and `count` are indexes. The `feed` module reads `log`.
+//! `etcd_file` calls this module for the records, and handles the file itself.
 
 use std::ops::ControlFlow;
 

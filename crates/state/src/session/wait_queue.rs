@@ -17,8 +17,8 @@ const SHARED: &str = "/shared";
 /// Returns the part of a waiter key after `NAME/LEASE`: `/PLACE` in hexadecimal, plus `/shared` for a shared lock. etcd
 /// clients use no suffix, and consider only the common prefix and the keys' age.
 #[must_use]
-pub fn suffix(position: u64, rule: Rule) -> String {
-    format!("/{position:x}{}", if rule == Rule::Shared { SHARED } else { "" })
+pub fn suffix(place: u64, rule: Rule) -> String {
+    format!("/{place:x}{}", if rule == Rule::Shared { SHARED } else { "" })
 }
 
 /// Returns the queue prefix of a key that has a [`suffix`].

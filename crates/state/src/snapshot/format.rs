@@ -41,7 +41,7 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 pub(super) const BLOCK_TARGET: usize = 64 << 10;
 /// Maximum accepted body size. It fits the largest `log` record: a key and two values, each from one log entry.
 pub(super) const MAX_BLOCK: usize = 2 * conclave_storage::types::MAX_ENTRY_BYTES + 2 * BLOCK_TARGET;
-/// Seven voters take 80 bytes.
+/// Maximum accepted size of the ConfState, Raft's list of members. This is generous: seven voters take 80 bytes.
 pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 
 /// The family code of the footer.

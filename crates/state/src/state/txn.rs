@@ -103,6 +103,7 @@ impl TxnRead {
             };
 
             let mut sink = Collector { budget: &mut self.budget, kvs: &mut kvs };
+            // `read_past` fails the read if its revision was compacted while it ran.
             let progress = mvcc::read_past(published, view, read.query().revision, |view| {
                 read.step(&view.view, view.position, &mut sink, effort)
             })?;
@@ -111,6 +112,7 @@ impl TxnRead {
                     self.paused = Some((read, kvs));
                     return Ok(None);
                 }
+                // The sink refused a key-value that did not fit the budget.
                 Progress::Declined => return Err(Error::TxnReplyTooLarge),
                 Progress::Done(Summary { count, more }) => {
                     let response = Response::ResponseRange(pb::RangeResponse { header, kvs, more, count });
@@ -130,7 +132,8 @@ pub(super) enum Quotas {
 }
 
 pub(super) fn apply(work: &mut Work<'_>, request: &pb::TxnRequest, quotas: Quotas) -> Result<pb::TxnResponse, Error> {
-    // After a crash or for a retry, the state that the compares saw is gone, and `work` has the stored path.
+    // A transaction comes here again if a crash left it partly written, or to rebuild the response for a client's
+    // retry. The state that its compares saw is gone by then, so `work` supplies the path stored by the first attempt.
     if work.is_first_attempt() {
         work.outcome.path = compare::path(work.read(), work.at(), request);
         let puts = check(work.read(), work.at(), request, &work.outcome.path)?;
@@ -166,6 +169,8 @@ fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> 
     pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses }
 }
 
+/// Executes a range within a writing transaction. Returns an empty response if an earlier attempt already passed this
+/// operation (`begin_op` is false), if no client waits on this member, or if the response exceeds its budget.
 fn range(work: &mut Work<'_>, request: &pb::RangeRequest) -> pb::RangeResponse {
     let reply = if work.begin_op() { work.range(request) } else { None };
     work.end_op();

@@ -25,7 +25,7 @@ const REPORT_FILE: &str = "damaged";
 pub const DIVERGED_FILE: &str = "diverged";
 /// The files that describe the current store without being part of it. They last until it is replaced.
 pub const MARKER_FILES: &[&str] = &[REPORT_FILE, DIVERGED_FILE];
-/// The path at which this process writes that report.
+/// The path at which this process writes the corruption report.
 static REPORT_PATH: OnceLock<PathBuf> = OnceLock::new();
 
 pub const ADVICE_SPACE: &str =
@@ -96,8 +96,9 @@ pub fn corruption_report(store: &Path) -> Option<String> {
     fs::read(store.join(REPORT_FILE)).ok().map(|note| String::from_utf8_lossy(&note).into_owned())
 }
 
-/// Stops this member for local corruption, which another member's state can repair. Errors passed to [`fatal`] may not
-/// be local: a bug would affect all members, and all would discard their state.
+/// Stops this member for local corruption, and leaves a report that makes its next start recover from another member.
+/// [`fatal`] leaves no report, because its errors may come from a bug that affects all members, and all would then
+/// discard their state.
 #[cold]
 pub fn exit_on_corruption(found: &str) -> ! {
     let write_report = |path: &PathBuf| {

@@ -1,4 +1,6 @@
 //! A connection's input or output bytes.
+//!
+//! A *frame* is a four-byte big-endian length followed by that many bytes, its *record*.
 
 use crate::{
     Close,
@@ -39,7 +41,7 @@ impl Buffer {
         }
     }
 
-    /// Returns the size that the first frame declares.
+    /// Returns the size of the first frame including its length field, or 0 if that field is incomplete.
     pub(super) fn frame_bytes(&self) -> usize {
         self.bytes().first_chunk().map_or(0, |length| length.len() + u32::from_be_bytes(*length) as usize)
     }

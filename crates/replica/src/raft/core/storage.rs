@@ -1,8 +1,8 @@
 //! Implements Raft's storage: recent entries come from memory, older ones from the log on disk.
 //!
 //! With `advance_append_async`, Raft must be able to read an entry before the log thread has written it. Entries
-//! therefore stay in memory until both persisted and applied. Newer ones are never read from disk, which may still hold
-//! an overwritten tail.
+//! therefore stay in memory until both persisted and applied. No index from the first in-memory entry on is ever read
+//! from disk, which may still hold entries there that a new leader has since replaced.
 
 use std::{
     cell::RefCell,
@@ -20,7 +20,8 @@ use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
 use super::convert::{entry_copy, entry_in, snapshot_in};
 use crate::log::{LogEntry, LogReader, ReadError};
 
-/// Applied entries kept in memory, however small. Each takes about 150 bytes besides its data.
+/// Applied entries are evicted while more than this many entries are in memory. `keep_bytes` alone would not bound the
+/// memory of small entries, because each takes about 150 bytes besides its data.
 const KEEP_ENTRIES: usize = 8_000;
 
 pub(super) struct Storage<Io: LogIo> {
@@ -30,6 +31,7 @@ pub(super) struct Storage<Io: LogIo> {
     start: RaftState,
     /// Consecutive entries up to the end of the log. Earlier ones are read from disk.
     recent: VecDeque<eraftpb::Entry>,
+    /// The index of the first entry in `recent` or, if it is empty, of the next entry to be appended.
     recent_first: u64,
     recent_bytes: usize,
     /// Index and term of the last accepted snapshot. The log starts after it, even before the log thread discards
@@ -41,7 +43,7 @@ pub(super) struct Storage<Io: LogIo> {
     /// Followers for which Raft requested a snapshot that is not open.
     snapshot_requests: RefCell<BTreeSet<u64>>,
     /// Start indexes of on-disk entries that Raft wants to send, at most one per follower.
-    requested: RefCell<BTreeSet<u64>>,
+    entry_requests: RefCell<BTreeSet<u64>>,
     /// Batches read for those requests, by first index.
     fetched: RefCell<BTreeMap<u64, Vec<eraftpb::Entry>>>,
 }
@@ -60,7 +62,7 @@ impl<Io: LogIo> Storage<Io> {
             snapshot_term: 0,
             snapshots: BTreeMap::new(),
             snapshot_requests: RefCell::default(),
-            requested: RefCell::default(),
+            entry_requests: RefCell::default(),
             fetched: RefCell::default(),
         }
     }
@@ -90,12 +92,12 @@ impl<Io: LogIo> Storage<Io> {
 
     /// Returns the start indexes of on-disk entries requested since the last call.
     pub(super) fn take_requested(&mut self) -> BTreeSet<u64> {
-        std::mem::take(self.requested.get_mut())
+        std::mem::take(self.entry_requests.get_mut())
     }
 
-    /// Keeps a request pending.
+    /// Puts back a request from [`Self::take_requested`] that cannot be served yet.
     pub(super) fn request_entries(&mut self, from: u64) {
-        self.requested.get_mut().insert(from);
+        self.entry_requests.get_mut().insert(from);
     }
 
     /// Stores a batch for Raft's next read at `from`.
@@ -194,7 +196,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             if low < self.reader.first_index().0 {
                 return Err(raft::Error::Store(StorageError::Compacted));
             }
-            self.requested.borrow_mut().insert(low);
+            self.entry_requests.borrow_mut().insert(low);
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
 

@@ -31,11 +31,16 @@ impl<Io: LogIo> Driver<Io> {
     pub(super) fn propose(&mut self, now_ms: u64, proposals: StepProposals, effects: &mut Effects) {
         let status = self.core.raft_status();
         let RaftStatus { term, leader, leading, sole, .. } = status;
+
+        // While this member is cut off, a client may give up on a call and write through another member, *overtaking*
+        // the call. Proposing the old write afterwards would undo the new one, so tell the request handlers which calls
+        // are too old to propose. A `sole` member is the only voter, and cannot be cut off.
         self.proposals.isolation.step(now_ms, status);
         if !sole {
             effects.calls_overtaken_before_ms = self.proposals.isolation.calls_overtaken_before_ms(now_ms);
         }
         if leading {
+            // In a new term, this resets the record of forwarded messages that is used to detect duplicates.
             self.proposals.lead(term);
         }
 
@@ -46,7 +51,8 @@ impl<Io: LogIo> Driver<Io> {
         let batch_deadline = if sole { None } else { self.batcher.until_ms(now_ms, &progress) };
         let is_batching = batch_deadline.is_some();
 
-        // A proposal is never forwarded twice. One that this member cannot append goes back to its sender.
+        // A forwarded proposal is never passed on to a third member. If this member cannot append it, it goes back to
+        // its sender.
         let mut forwarded = Vec::new();
         let due = if leading && is_batching { Vec::new() } else { self.batcher.take() };
         for message in due {
