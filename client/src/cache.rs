@@ -248,6 +248,7 @@ impl Shared {
     /// Applies changes until a permanent error occurs.
     async fn follow(&self) -> Error {
         loop {
+            // `after_listing` makes the watcher detect a cluster that was restored since the range was read.
             let mut watcher = self.client.watch(self.keys.clone(), locked(&self.data).revision + 1).after_listing();
             loop {
                 match self.next_changes(&mut watcher).await {

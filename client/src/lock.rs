@@ -118,7 +118,8 @@ impl Session {
     pub async fn lock_with_etcd_key(&self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Guard, Error> {
         let queue = WaitQueue { session: self.clone(), name: name.into() };
         let guard = queue.acquire(AcquireLock { value: value.into(), etcd_key: true, ..Default::default() }).await?;
-        // Such programs fence their writes without the guard, so it must always assume that one is in flight.
+        // Such programs fence their writes without the guard, so the guard must always assume that a write is in
+        // flight.
         guard.unresolved_writes.fetch_add(1, Relaxed);
         Ok(guard)
     }
@@ -200,7 +201,7 @@ impl Guard {
     }
 
     /// Returns a condition that is true only while the lock is held. The guard cannot see the transaction's outcome, so
-    /// the next handoff is slightly slower.
+    /// the next waiter gets the lock only once the release has committed, which is slightly slower.
     #[must_use]
     pub fn fence(&self) -> Compare {
         self.unresolved_writes.fetch_add(1, Relaxed);
@@ -232,15 +233,16 @@ impl Guard {
         if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::SessionLost) }
     }
 
-    /// Whether the lock is still held. Expiry is reported in advance, and a forced release as soon as the member applies it.
-    /// On etcd, that takes up to a second.
+    /// Whether the lock is still held. This turns false before the session can expire. If another client deletes the
+    /// key, it turns false as soon as the member applies the deletion, or within a second on etcd.
     #[must_use]
     pub fn is_protected(&self) -> bool {
         // The channel closes when the acquisition ends.
         self.session.state() == crate::State::Alive && self.events.has_changed().is_ok()
     }
 
-    /// Completes when the lock may have passed to another client: the session is in jeopardy, or the key was deleted.
+    /// Completes when the lock may have passed to another client: the cluster has not confirmed the session recently,
+    /// or the key was deleted.
     pub async fn unprotected(&self) {
         tokio::select! {
             () = self.session.unprotected() => {}

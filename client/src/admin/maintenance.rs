@@ -78,7 +78,8 @@ impl Snapshot {
     /// # Errors
     /// A failed download cannot be resumed. Discard its data and start another.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let error = match self.chunks.as_mut().map_err(|error| error.clone())?.message().await {
+        let chunks = self.chunks.as_mut().map_err(|earlier_error| earlier_error.clone())?;
+        let error = match chunks.message().await {
             Ok(chunk) => return Ok(chunk.map(|chunk| chunk.blob)),
             Err(status) if classify(&status) == AttemptOutcome::Rejected => Error::rejected(&status),
             Err(status) => Error::Unreachable { endpoint: self.endpoint.clone(), why: status.message().to_owned() },

@@ -48,7 +48,10 @@ impl StoreRoute {
 }
 
 impl Consul {
-    /// Writes are boxed, to keep the future of a blocked query small.
+    /// Serves one request. `argument` is the end of the path: a key, a session ID or a node name. `read_body` returns
+    /// the body with its reservation from the memory budget, which is held until the request ends.
+    ///
+    /// A blocking query keeps this future alive while it waits, so the writes are boxed to keep the future small.
     pub(crate) async fn serve_store<B: Future<Output = Result<(Vec<u8>, Charge), Error>>>(
         &self,
         (route, argument): (StoreRoute, String),
@@ -102,7 +105,8 @@ impl Consul {
         let (name, user) = principal.user_in(&view).ok_or_else(|| Error::denied("ACL not found"))?;
         // Users and roles have no IDs, so derive stable ones from their names.
         let id_of = |name: &str| FixedToken::new(name, "").accessor_id();
-        // A user's fixed tokens are stored as special roles, which are not policies.
+        // A *fixed token* is a long-lived secret that authenticates a user. It is stored as a special role of that
+        // user, which must not be listed as a policy.
         let roles = user.roles.iter().filter(|role| FixedToken::from_role(role).is_none());
         let token = json!({
             "AccessorID": principal.fixed_token().map_or_else(|| id_of(name), FixedToken::accessor_id),

@@ -39,11 +39,11 @@ use crate::{
     usage::{PerFamily, Unflushed, Usage},
 };
 
-/// Maximum consecutive deleted or overwritten entries that a scan in `View::with_bounded_scans` skips. Skipping costs about as
-/// much as listing.
+/// Maximum consecutive deleted or overwritten entries that a scan in `View::with_bounded_scans` skips. Skipping an
+/// entry costs about as much as returning one.
 const MAX_SKIPPED: u64 = 1000;
 
-/// A sweep's read-ahead: about a millisecond of disk time, which may delay a Raft log sync.
+/// The read-ahead of `RawView::sweep`: about a millisecond of disk time, which may delay a Raft log sync.
 const READ_AHEAD_BYTES: usize = 512 << 10;
 
 /// `idx` is rewritten once one in this many of its revisions is below the floor. Each rewrite drops at least that
@@ -88,7 +88,8 @@ impl Drop for StoreDir {
             return;
         }
         let path = std::mem::take(&mut self.path);
-        // Any leftovers are removed at the next start. The first store's directory also holds its successor's markers.
+        // Any leftovers are removed at the next start. Keep the marker files: the first store's directory also holds
+        // the markers that describe the store that replaced it.
         removal::remove_files(path, conclave_storage::engine::MARKER_FILES, |done| {
             if let Err(error) = done {
                 tracing::warn!(target: "conclave", %error, "cannot remove the previous store");
@@ -271,6 +272,7 @@ impl Rocks {
     pub(crate) fn flush(&self) {
         let mut options = FlushOptions::default();
         options.set_wait(true);
+        // No family may be created during the flush, or a batch could be persisted without its writes to that family.
         let _frozen = self.families.freeze();
         let families: Vec<_> = Family::STORED.into_iter().filter_map(|family| self.families.get(family)).collect();
         self.unflushed.flush_with(|| {
@@ -278,6 +280,7 @@ impl Rocks {
         });
     }
 
+    /// Reads the value that `key` had at the last flush, which is the value that would survive a crash.
     pub(crate) fn persisted(&self, key: MetaKey) -> Option<Bytes> {
         let value =
             self.db().get_pinned_cf_opt(self.required(Family::Meta), Key::Meta(key).bytes(), &self.only_flushed);
@@ -292,7 +295,8 @@ impl Rocks {
         let is_droppable = |file: &LiveFile| {
             file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
         };
-        // Hold the files open so that they are freed gradually. RocksDB frees any others all at once.
+        // An unlinked file keeps its space while it is open. Open the files before RocksDB unlinks them, so that
+        // `removal::release` can free their space gradually. Files beyond `MAX_WAITING` are freed all at once.
         let tables = self.live_files().into_iter().filter(is_droppable).take(removal::MAX_WAITING);
         let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
         // The upper bound is *inclusive*, so it must be a droppable key.
@@ -376,6 +380,7 @@ impl Rocks {
         floor.0 > oldest && (floor.0 - oldest).saturating_mul(REWRITE_DIVISOR) >= newest.0 - oldest
     }
 
+    /// Flushes, and returns ranges that together cover the whole store.
     pub(crate) fn compaction_ranges(&self) -> Vec<CompactionRange> {
         self.flush();
         let files = self.live_files();
@@ -428,6 +433,7 @@ impl Rocks {
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let Some(family) = self.families.get(range.family) else { return };
+        // A compaction may flush, so it delays the creation of families as `flush` does.
         let _frozen = self.families.freeze();
         // The reclaim stage compacts ranges from the last to the first, so the one without a lower bound ends the rewrite.
         if range.family == Family::Val && range.from.is_none() {
@@ -601,10 +607,10 @@ impl RawView for RocksView {
         self.cursor(family, ReadOptions::default(), None)
     }
 
-    fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
+    fn last(&self, family: Family, bound: &[u8], excludes_bound: bool) -> Option<(Vec<u8>, Bytes)> {
         let mut inner = self.iterator(family, ReadOptions::default())?;
         inner.seek_for_prev(bound);
-        if open && inner.key() == Some(bound) {
+        if excludes_bound && inner.key() == Some(bound) {
             inner.prev();
         }
         let cursor = RocksCursor::checked(inner);

@@ -96,6 +96,7 @@ fn show(file: &File, args: &[String], document: &DocumentMut, format: Format) ->
 /// Settings from the command line. `None` removes a setting.
 type Settings = Vec<(&'static str, Option<Value>)>;
 
+/// An empty flag value, as in `--user=`, removes the setting.
 fn setting(text: &str) -> Option<Value> {
     if text.is_empty() { None } else { Some(text.into()) }
 }
@@ -108,8 +109,8 @@ fn absolute(path: &str) -> String {
 
 fn settings_from_flags(globals: &Globals) -> Result<Settings, Failure> {
     let mut settings = Settings::new();
-    for flag in globals.sources.iter().filter(|(_, by)| **by == FlagSource::CommandLine).map(|(flag, _)| flag.as_str())
-    {
+    let on_command_line = globals.sources.iter().filter(|(_, source)| **source == FlagSource::CommandLine);
+    for flag in on_command_line.map(|(flag, _)| flag.as_str()) {
         let Some(name) = STORED_FLAGS.into_iter().find(|name| *name == flag) else {
             if UNSTORED_FLAGS.contains(&flag) {
                 continue;

@@ -52,6 +52,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
         run_editor(file.path())?;
         let written = fs::read(file.path())
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the edited file: {error}")))?;
+        // Remove any byte order mark and CRLF line endings that the editor added.
         let written = crate::input::without_editor_additions(&text, &written);
         if written == text {
             return emit(b"Nothing was changed.\n");
@@ -175,7 +176,8 @@ fn run_editor(path: &Path) -> Result<(), Failure> {
     let editor = env_var("VISUAL").or_else(|| env_var("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     // The variable may hold arguments, as in `code --wait`.
     let words = ["sh".into(), "-c".into(), format!("{editor} \"$1\"").into(), "sh".into(), path.into()];
-    // Some editors use Ctrl-C as a command. If it ended this process, the watchdog would stop the editor.
+    // Some editors use Ctrl-C as a command. The supervisor kills the editor if this process dies, so install a
+    // handler that ignores the signal.
     let ended = signal(SignalKind::interrupt()).and_then(|_ignored| Ok(crate::supervisor::run(&words, |_| {})?.status));
     match ended {
         Ok(status) if status.success() => Ok(()),

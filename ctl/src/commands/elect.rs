@@ -48,6 +48,8 @@ async fn campaign(session: &Session, name: OsString, proposal: OsString) -> Resu
     done
 }
 
+/// Waits to be elected, prints the leader's key, and leads until a signal arrives or the key is lost. `holder` keeps
+/// the key's lease alive, whereas `session` has the command's connection and output settings.
 async fn lead(session: &Session, holder: &mut Holder, name: OsString, proposal: OsString) -> Result<(), Failure> {
     let (guard, found) = holder.acquire(session, &bytes(name), bytes(proposal)).await?;
     session.print(&Printable::Get(found))?;
@@ -97,6 +99,7 @@ async fn follow(
         let leader = kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
         if leader != *last {
             *last = leader;
+            // Every key under `NAME/` counts as a candidate. Warn if the leading key does not look like a candidate's.
             kv.iter().for_each(|kv| warn_if_foreign(&request.name, kv));
             let response = pb::RangeResponse { header, kvs: kv.into_iter().collect(), ..Default::default() };
             session.print(&Printable::Get(response)).map_err(ObserveError::Output)?;

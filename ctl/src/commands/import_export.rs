@@ -15,6 +15,7 @@ use crate::{
 pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> {
     let Import::EtcdSnapshot { file, data_dir, name, initial_cluster, initial_cluster_token, skip_hash_check } =
         command;
+    // Reject an occupied data directory before reading the whole file.
     RestoreDir::may_begin(&data_dir).map_err(|error| restore::failure(&error.into()))?;
     let source = restore::verify_file(&file, skip_hash_check)?;
     // A snapshot in etcd's format has no cluster ID.
@@ -54,6 +55,7 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
     let stopped = StoppedMember::open(data_dir)
         .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save FILE`."))?;
     let (last_index, _) = stopped.log().map_err(|error| failed(&error))?.last;
+    // The empty path leaves the directory of RocksDB's info log at its default.
     let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
     // `point` is the store's applied position. Only the store is exported, so it must have applied the whole log.
     let point = state.point().filter(|point| point.index == last_index).ok_or_else(|| {
@@ -62,6 +64,7 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
     })?;
 
     let revision = point.revision;
+    // A large state is sorted in temporary files beside the output. The output is named `FILE.part` until `finish`.
     let temp_dir = file.with_file_name(".");
     let export = state.export(point, &temp_dir);
     let mut part = Part::begin(file)?;

@@ -46,6 +46,7 @@ pub fn desired(cluster: &ConclaveCluster) -> Result<Desired, Unreadable> {
     })
 }
 
+/// Decides whether members may be updated now. `Held` describes what the update is waiting for.
 fn rollout(cluster: &ConclaveCluster) -> Rollout {
     let generation = cluster.metadata.generation.unwrap_or_default().to_string();
     if cluster.spec.update.strategy == Strategy::Auto || cluster.annotations().get(ROLL_OUT) == Some(&generation) {
@@ -55,17 +56,20 @@ fn rollout(cluster: &ConclaveCluster) -> Rollout {
     Rollout::Held(format!("approval with `kubectl annotate ccl {name} --overwrite {ROLL_OUT}={generation}`"))
 }
 
+/// Reads the planner's saved state from the resource's status.
+///
 /// # Errors
 /// Fails if this operator version cannot interpret the status.
 pub fn status(cluster: &ConclaveCluster) -> Result<Status, Unreadable> {
-    let version = read_version(cluster.metadata.resource_version.as_deref().unwrap_or_default())?;
+    let resource_version = read_version(cluster.metadata.resource_version.as_deref().unwrap_or_default())?;
     let Some(progress) = cluster.status.as_ref().and_then(|status| status.progress.as_ref()) else {
-        return Ok(Status::new(version));
+        return Ok(Status::new(resource_version));
     };
+    // The *working* revision is the last Pod template and resources on which all voters were ready.
     let working = cluster.with_working_template();
     let working =
         working.map(|working| Revision { template: template(&working), resources_hash: resources_hash(&working) });
-    Ok(Status { working, ..progress.read(version)? })
+    Ok(Status { working, ..progress.read(resource_version)? })
 }
 
 impl From<resource::Retention> for Retention {

@@ -21,7 +21,7 @@ pub(super) struct Transcoder {
     batch_bytes: usize,
     /// The large messages that have begun, outermost first.
     open: Vec<Object>,
-    /// The rest of a large byte string.
+    /// The bytes of the current large byte string that are still to be converted, or 0 outside such a string.
     bytes_left: usize,
 }
 

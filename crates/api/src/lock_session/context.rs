@@ -31,7 +31,7 @@ use crate::{
     wait_queue::waiter_key::{self, RETRY_DELAY, has_unknown_outcome},
 };
 
-/// The lower bits of a place count within a stream, and the others are the stream's number.
+/// A place is `stream number << PLACE_BITS | counter`, so two streams of a session never choose the same place.
 pub(super) const PLACE_BITS: u32 = 32;
 /// The number of a resumed stream's first sweep in [`Context::pending_releases`]. That sweep releases the keys of
 /// earlier streams, so a task that waits for earlier releases must wait for it too.
@@ -50,7 +50,9 @@ pub(super) struct Context {
     pub(super) metadata: Metadata,
     pub(super) session: LeaseId,
     pub(super) stream: u64,
+    /// The client's namespace, which precedes each of its lock names.
     pub(super) key_prefix: Bytes,
+    /// Describes the client process to administrators who inspect locks.
     pub(super) client: Arc<LockClient>,
     /// The keys of the running acquisitions, which the sweep spares.
     pub(super) keys_in_use: RefCell<BTreeSet<Bytes>>,
@@ -60,8 +62,9 @@ pub(super) struct Context {
     /// Notified if a delayed write of this stream could still create a key.
     pub(super) sweep_needed: Notify,
     pub(super) has_session_ended: Cell<bool>,
-    /// Holds at most two events for each acquisition.
+    /// Carries the events *waiting* and *held* to the client, so it holds at most two events for each acquisition.
     pub(super) progress: mpsc::UnboundedSender<LockEvent>,
+    /// This semaphore and the next enforce [`MAX_CONCURRENT_WRITES`].
     pub(super) creations: Semaphore,
     deletions: Semaphore,
     places_taken: Cell<u32>,
@@ -125,11 +128,13 @@ impl Context {
         let _ = pending.wait_for(|pending| pending.first().is_none_or(|first| *first > last)).await;
     }
 
-    /// Deletes a key, through any outage. Returns `false` if it is certain that something else deleted it.
+    /// Deletes a key, and keeps retrying for as long as the cluster is unavailable.
+    /// Returns `false` if it is certain that something else deleted it.
     pub(super) async fn delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
         let mut was_unknown = false;
         loop {
             match retry_write(&mut was_unknown, async || self.try_delete(release).await).await {
+                // A rate quota or a corruption alarm may pass. Giving up would leave the key to block the lock.
                 Err(Error::PrefixBusy | Error::Corrupt) => tokio::time::sleep(RETRY_DELAY).await,
                 // If the key is gone after an attempt with an unknown outcome, that attempt may have deleted it.
                 deleted => return Ok(deleted? || was_unknown),

@@ -44,8 +44,9 @@ struct Entry {
 }
 
 enum Release {
+    /// The sender will pass the client's release request to the acquisition's task.
     NotRequested(oneshot::Sender<ReleaseLock>),
-    /// With its number in [`Context::pending_releases`].
+    /// The client has asked for the release, which has this number in [`Context::pending_releases`].
     Pending(u64),
 }
 
@@ -76,11 +77,13 @@ impl Table {
         self.entries.is_empty()
     }
 
-    /// Takes over the client's table, and returns the events of the entries that end at once. The store must be current.
+    /// Takes over the acquisitions that the client had on its previous stream, and returns the final events of those
+    /// that are lost or rejected. The local store must have caught up, because a key that it lacks is reported as lost.
     pub(super) fn resume(&mut self, resumed: Vec<AcquireLock>) -> Result<Vec<LockEvent>, Status> {
         let mut events = Vec::new();
         for mut request in resumed {
-            // `last` is the last event that the client received. Without a token in it, the client knows of no key, and starts anew.
+            // `last` is the last event that the client received. Its token is the create revision of the lock key.
+            // Without a token, the client knows of no key, so the acquisition starts anew.
             let Some(last) = request.last.take().filter(|last| last.token != 0) else {
                 events.extend(self.acquire(request)?);
                 continue;
@@ -88,6 +91,7 @@ impl Table {
             self.check_id(request.id)?;
             let (release, released) = oneshot::channel();
             let acquisition = Acquisition::new(&self.context, &request, released);
+            // If that key still exists, adopting it protects it from the sweep.
             if let Some(waiter) = acquisition.adopt_key(&last) {
                 // The client may already hold this lock, so it is charged even beyond the budget.
                 let memory =
@@ -150,6 +154,7 @@ impl Table {
         if !self.context.pending_releases.borrow().contains(&FIRST_SWEEP) {
             return Ok(Some(released));
         }
+        // Each waiting confirmation takes an entry. Allow as many as the requests that a resuming client may send.
         if self.entries.len() >= 4 * MAX_ACQUISITIONS {
             return Err(FULL);
         }
@@ -180,6 +185,8 @@ impl Table {
         Ok(event)
     }
 
+    /// Drops the table because the session has ended. Its locks cannot continue on another stream, so the flag makes
+    /// their tasks record the hold times in the metrics.
     pub(super) fn end_with_session(self) {
         self.context.has_session_ended.set(true);
     }
@@ -192,7 +199,8 @@ impl Table {
         self.context.key_prefix.len() + request.name.len() + request.value.len()
     }
 
-    /// Ordinary locks are exempt from the memory budget, so that busy watchers cannot block them.
+    /// Returns the bytes to reserve from the memory budget, or `None` for a lock with a small name and value. Locks
+    /// share their pool with watchers, so without that exemption, busy watchers could block all locks.
     fn bytes_to_charge(&self, request: &AcquireLock) -> Option<usize> {
         const EXEMPT_BYTES: usize = 1 << 10;
         /// The name is also part of the queue's prefix and the key.

@@ -1,4 +1,8 @@
-//! Parses request metadata.
+//! Parses a gRPC call's headers into [`Metadata`], which accompanies the call to its handler.
+//!
+//! [`Metadata::read`] sets only the fields that come from headers. The others describe the connection and the call's
+//! admission, and are filled in later. A *front end* serves a client protocol, such as Consul's, and may make such
+//! calls itself to carry out a request.
 
 use std::{fmt, rc::Rc, sync::Arc, time::Duration};
 
@@ -35,7 +39,7 @@ pub(crate) struct Metadata {
     pub(crate) token: Option<HeaderValue>,
     /// The caller, if already authenticated (`authz`).
     pub(crate) caller: Option<Caller>,
-    /// The user named by the client certificate, with `--client-cert-auth`.
+    /// The user name that `certificate` authenticates. Set only with `--client-cert-auth`.
     pub(crate) certified: Option<String>,
     /// The client's certificate, if the listener verifies one.
     pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
@@ -48,11 +52,13 @@ pub(crate) struct Metadata {
     /// The call counts as one request for its user's rate limit, however often it is authorized. This is set for
     /// unary calls. A stream carries many requests, so each of its authorization checks counts.
     pub(crate) counts_once: bool,
-    /// The call keeps a lease, session or health check alive, so no rate and no share of the writes limits it.
+    /// The call keeps a lease, session or health check alive, so it is exempt from rate limits and from the
+    /// connection's limit on in-flight writes.
     pub(crate) is_sign_of_life: bool,
-    /// The change that another front end has validated. The call's message then only names the instance.
+    /// A change to the service registry that another front end has already validated. If this is set, the call's
+    /// message only names the service instance.
     pub(crate) registry_write: Option<Box<conclave_registry::Write>>,
-    /// The call concerns services, so the permission on all services applies.
+    /// The call concerns the service registry, so a user's permission on all registered services applies to it.
     pub(crate) is_for_services: bool,
     /// For a Watch call, the connection's watcher count.
     pub(crate) watcher_count: Option<WatcherCount>,

@@ -53,6 +53,7 @@ pub(crate) async fn campaign(api: &Rc<Api>, message: Bytes, metadata: Metadata) 
 pub(crate) async fn proclaim(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: ProclaimRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
+    // The client names the key with which it claims to lead. `proclaim` fails if that key is gone.
     let waiter = WaiterKey::resumed(api, &metadata, leader).await?;
     let header = waiter.proclaim(api, &metadata, request.value).await.map_err(etcd_status)?;
     Ok(codec::encode(&ProclaimResponse { header: Some(header) }))
@@ -93,7 +94,8 @@ pub(crate) async fn observe(
         let seen = Revision(header.revision);
         send_leader(out, header, kv).await;
 
-        // Follow this leader's proclamations until its key is deleted.
+        // Follow this leader's proclamations until its key is deleted. `next` returns `None` if events may have been
+        // missed. In both cases, the outer loop looks up the leader again.
         let mut watcher =
             InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(etcd_status)?;
         while let Some((header, event)) = watcher.next().await.map_err(etcd_status)? {

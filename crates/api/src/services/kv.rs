@@ -1,4 +1,10 @@
 //! Put, DeleteRange, Txn and Compact.
+//!
+//! A write is validated, authorized (`permit`), counted among its connection's in-flight writes, and proposed to Raft.
+//!
+//! A read-only txn needs no proposal. It is first tried *inline*, on the async runtime that serves the connection. If
+//! it is too long for that, it runs on the *reader pool*, a set of threads for long reads. A large response is
+//! *charged*: its bytes are reserved from the member's memory budget.
 
 use bytes::Bytes;
 use conclave_state::{
@@ -30,7 +36,7 @@ use crate::{
     policy::budget::{BuildError, largest_guess},
 };
 
-/// The most that a read-only txn collects on a runtime, before it is charged.
+/// The most bytes that an inline txn may read. They are charged only afterwards, once the response is encoded.
 const INLINE_TXN_BYTES: usize = 1 << 20;
 
 /// Extracts a response from apply and completes its header with this member's details.
@@ -140,7 +146,8 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     Box::pin(slices::run(api, None, move |memory, paused: Option<LongTxn>| {
         let txn = match paused {
             Some(txn) => txn,
-            // The allowance can quadruple three times before it reaches the limit.
+            // `largest_guess` is the most memory that a read of unknown size may reserve. Starting at 1/64 of it lets
+            // `LongTxn::step` quadruple the allowance three times.
             None => LongTxn::start(memory, &view, &request, largest_guess(memory) / 64)?,
         };
         txn.step(memory, &published, &view, &request, encode)
@@ -224,6 +231,7 @@ fn read_inline(api: &Api, view: &ReadView, request: &pb::TxnRequest) -> Result<O
 pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::CompactionRequest = codec::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
+    // No `permit` is needed: `policy::authz` requires the root role for this method before its handler runs.
     let response = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
     Ok(encoded_response!(api, response, Compact))
 }

@@ -1,12 +1,13 @@
 //! Waits in the queue of a lock or election until it is acquired.
 //!
 //! A client may send the same acquisition several times, also to different members. These *attempts* share one key.
+//! An attempt that fails or is cancelled *cleans up*: it deletes the key, unless another attempt may rely on the key.
 //!
 //! # Invariants
 //!
-//! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (`attempt`). The key is
-//!   written and removed in a task that outlives the call (process test `fenced_lock`).
-//! - A waiter is woken only by changes that affect it (`registry`).
+//! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (see the module `attempt`).
+//!   The key is written and removed in a task that outlives the call (process test `fenced_lock`).
+//! - A waiter is woken only by changes that affect it (see `wait_queue::registry`).
 //! - An acquisition is valid at a revision newer than the start of the call, because entering the queue is itself a
 //!   write.
 //! - At most [`MAX_WAITING`] calls wait on this member. Further calls are rejected immediately.
@@ -64,7 +65,8 @@ impl AcquireOptions {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
-    /// One of a session's numbered keys in the queue.
+    /// A lock of Conclave's own API. A session can have several keys in one queue, which `number` tells apart. `rule`
+    /// says which older keys block the waiter, and so makes the lock a mutex, a semaphore or a shared lock.
     WaiterKey { number: u64, rule: Rule, wait_mode: WaitMode },
     /// An etcd lock, which is acquired only if the key still exists.
     Lock,
@@ -143,14 +145,16 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
     };
 
     loop {
-        // If the queue is already watched, there is no need to read it.
+        // The write that enters the queue can also report that the queue was empty, which grants the lock at once.
+        // That check is needless if this member already watches the queue's keys for other waiters.
         let check_empty = !api.wait_queues.is_followed(&options.name);
         let entry = Entry::new(&options, lease, check_empty);
         let mut entered = match entry.try_enter_until(response.closed(), api, metadata).await {
             Ok(entered) => entered,
             Err(error) => {
                 let _ = response.send(Err(options.kind.status(error)));
-                // The key may have been written, and would then block the queue.
+                // The key may have been written, and would then block the queue, so `take_back` removes it. A proposal
+                // that fails with `NoLeader` or `LeaderChanged` was never sent or is known to be lost, and left no key.
                 if has_unknown_outcome(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged) {
                     entry.take_back(api, metadata, &options).await;
                 }
@@ -167,6 +171,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
                 () = response.closed() => Err(Error::Canceled.into()),
                 () = stopping_or_draining(api) => Err(Error::Stopped.into()),
             },
+            // The key changed before this attempt could claim it.
             Ok(false) => Ok(None),
             Err(error) => Err(options.kind.status(error)),
         };
@@ -178,6 +183,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
                 if response.send(Ok(acquisition)).is_err() {
                     waiter.clean_up(api, metadata, &options).await;
                 } else if matches!(options.kind, AcquireKind::Lock | AcquireKind::Proclaim) {
+                    // Remember the grant, so that `claim` needs no write if the holder asks again.
                     api.followers.grants.insert(waiter.revision);
                 }
             }
@@ -238,7 +244,9 @@ async fn wait_for_grant(
 
     let to_status = |error| options.kind.status(error);
     let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(waiter.lease)).is_some();
-    // Even a call of etcd's services first waits only while its key exists, so that it notices a clean-up.
+    // Calls of etcd's services use `Endless`, which waits for the key's turn even if the key is deleted. Their first
+    // wait must still end at a deletion: if another attempt's clean-up deleted the key, this attempt has to enter
+    // again.
     let is_etcd = options.kind.wait_mode() == WaitMode::Endless;
     let wait_mode = if is_etcd { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
     let mut outcome = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(to_status)?;

@@ -50,6 +50,7 @@ impl<'a> Leaf<'a> {
         for _ in 0..6 {
             body.extend(der::take_encoded(&mut fields)?);
         }
+        // Skip the issuer's and the subject's unique ID, which have these tags, if they are present.
         for unique_identifier in [0x81, 0x82] {
             der::take(&mut fields, unique_identifier);
         }

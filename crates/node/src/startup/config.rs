@@ -72,10 +72,13 @@ pub struct NodeConfig {
     pub host: Host,
     pub engine: EngineOptions,
     pub log_segment_bytes: u64,
-    /// Whether to reserve disk space with a ballast file.
+    /// Whether to reserve disk space with a *ballast* file, which is released when the disk is full.
     pub hold_ballast: bool,
+    /// How much of the Raft log to keep once the store has flushed it, and when to flush.
     pub keep_log: KeepLog,
+    /// The pause between chunks while the space of compacted history is freed.
     pub reclaim_throttle: ReclaimThrottle,
+    /// The rate limit of each class of background work.
     pub throttle: ThrottleRates,
     pub integrity: IntegrityOptions,
     pub watch_progress_interval_ms: u64,

@@ -18,7 +18,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::census::{Census, Counts};
 
-/// Bytes per read. A block exceeds this by at most one request.
+/// Bytes per read. This is about the size of a *block*, a group of records in the snapshot, which exceeds it by at most
+/// the size of one client request.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Why a file cannot be restored. Nothing was written.
@@ -62,6 +63,7 @@ pub(super) struct SnapshotFile {
 pub struct SnapshotSummary {
     /// The cluster ID is 0 for an etcd snapshot, which does not record it.
     pub meta: SnapshotMeta,
+    /// The position in the Raft log up to which the snapshot's state was applied.
     pub point: Point,
     /// Hexadecimal SHA-256 of the snapshot, excluding any trailer.
     pub digest: String,
@@ -232,8 +234,8 @@ impl SummaryBuilder {
         let inconsistent = |description| BadFile::Inconsistent { path: self.path.clone(), description };
         let applied = self.applied.as_ref().ok_or_else(|| inconsistent("the applied index is missing"))?;
         let point = Point::of_value(applied).ok_or_else(|| self.newer("an applied index format"))?;
-        let declared = (point.index, point.term, point.revision, &point.conf_state);
-        if declared != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
+        let in_records = (point.index, point.term, point.revision, &point.conf_state);
+        if in_records != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
             return Err(inconsistent("the header does not match the records"));
         }
 

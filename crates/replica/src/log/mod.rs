@@ -5,13 +5,16 @@
 //!
 //! # Files
 //!
-//! `hard-state` holds the term, vote and first and last segment generations in two slots. Each `*.seg` file is a segment
-//! of 4 to 64 MiB with a header and records (see `record.rs`, `segment.rs` and `docs/disk-format.md`). Checksums are chained
-//! through all records and headers: each covers the previous one. An obsolete segment file is reused under a new
-//! generation.
+//! Each `*.seg` file is a *segment* of 4 to 64 MiB with a header and records (see `record.rs`, `segment.rs` and
+//! `docs/disk-format.md`). An obsolete segment's file is reused, and each use of a file has a new *generation* number.
+//! The checksums of all records and headers form a *chain*: each checksum also covers the previous checksum.
+//!
+//! `hard-state` holds the term, the vote, and the generations of the first and last segment. It has two copies of them,
+//! called *slots*, so that an interrupted write leaves one intact.
 //!
 //! The log is append-only. Entries that replace a conflicting tail (Raft paper, section 5.3) are written after it, and
-//! the later record wins. Synced data is thus never overwritten, and the sync watermark (`SyncWatermark`) never moves back.
+//! the later record wins. Synced data is thus never overwritten, and the *watermark* (`SyncWatermark`), the offset up
+//! to which a segment is known to be synced, never moves back.
 //!
 //! # Interrupted writes and corruption
 //!
@@ -30,15 +33,17 @@
 //!
 //! - Only [`LogStore::persist`] creates a [`Persisted`], after the sync (`log_torture` crashes at every file operation
 //!   and loses any subset of unsynced sectors).
-//! - Stale data after a torn record never rejoins the chain. Each open writes a record with a new epoch, and each reuse
-//!   of a file has a new generation (`log_torture`, `a_discarded_tail_never_reappears`).
+//! - Stale data after a torn record never rejoins the chain. Suppose that a crash tears record A but leaves the next
+//!   record B intact. Writing the same A again would make B's checksum valid. So each open first writes a record with a
+//!   unique number, its *epoch*. Likewise, the new generation of a reused file invalidates the file's old records
+//!   (`log_torture`, `a_discarded_tail_never_reappears`).
 //! - The term and vote never regress, and there is one vote per term (assertions in `store.rs` and `hard_state.rs`;
 //!   `log_torture`).
 //! - No entry has a later term than the HardState, which is synced first (assertion).
 //! - A failed write or sync stops the process with [`EXIT_LOG`] (assertion in `poison_on_error`; `failed_sync_is_final`). It is
 //!   never retried, since the kernel may have dropped the pages and would report success.
 //! - Readers see only durable entries, and verify them again (`index_mut` follows the sync in `append_to_active`).
-//! - Memory use is 48 bytes per 16 KiB of log, plus one pair per term change.
+//! - Memory use is 48 bytes per 16 KiB of log, plus one index and term per term change.
 //!
 //! # The path of a batch
 //!

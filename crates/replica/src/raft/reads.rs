@@ -93,7 +93,7 @@ impl Reads {
     }
 
     /// Returns the context for a new round, if one should start now. `restart` abandons all rounds because they may
-    /// have been dropped (a new leader, or its first commit).
+    /// have been dropped (a new leader, or its first commit). The reads that have timed out are appended to `expired`.
     pub fn begin(&mut self, now_ms: u64, restart: bool, expired: &mut Vec<RequestToken>) -> Option<Vec<u8>> {
         // The latest round may still be answered.
         if !restart && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {

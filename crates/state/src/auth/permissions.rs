@@ -60,6 +60,7 @@ impl PermittedRanges {
     /// Its approximate size in memory.
     pub(super) fn bytes(&self) -> usize {
         let end_bytes = |end: &End| if let End::Before(key) = end { key.len() } else { 0 };
+        // Each entry counts twice, because the nodes of a B-tree may be half empty.
         self.spans.iter().map(|(start, end)| 2 * size_of::<(Vec<u8>, End)>() + start.len() + end_bytes(end)).sum()
     }
 

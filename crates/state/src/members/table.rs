@@ -3,7 +3,8 @@
 //! A value (version 1) starts with flags (bit 0: learner, bit 1: removed, bit 2: added but not joined, bit 3: added and
 //! joined, bit 4: the learner is a read replica). For a removed member nothing follows. Otherwise the name, peer URLs
 //! and client URLs follow, and with bit 3 the data directory's incarnation (8 bytes, big-endian). Strings and lists have
-//! a varint length prefix.
+//! a varint length prefix. An added member *joins* when a data directory claims its ID. The *incarnation* is the random
+//! number that identifies that directory.
 //!
 //! The initial members (version 1) are stored as a count, then each member's ID (8 bytes, big-endian) and peer URLs.
 

@@ -1,5 +1,9 @@
 //! The hub, which tracks watchers and processes their input.
 //!
+//! Changes from apply and requests from clients reach the hub as *arrivals* in its *inbox*. The hub puts *frames*,
+//! encoded responses, in each stream's bounded *outbox*, from which the stream's task sends them. Watchers with the
+//! same ranges and options form a *group*, which shares the encoding of events.
+//!
 //! A watcher is *synced* (it gets each revision as it is published), *lagging* (it is catching up from history) or
 //! *future* (its start revision does not exist yet). A stream is *held* from when its outbox rejects a frame until its
 //! task has drained it. A watcher is identified by its stream and its watch ID, an `i64`.
@@ -78,7 +82,7 @@ pub struct MaxWatchers {
 
 impl MaxWatchers {
     /// The default limits. A watcher with a unique range uses about 1 KiB. etcd's clients put all their watchers on one
-    /// connection, so that may use four fifths.
+    /// connection, so a single connection may use four fifths of the total.
     pub const DEFAULT: Self = Self { total: 100_000, per_connection: 80_000 };
 }
 
@@ -417,6 +421,7 @@ impl Hub {
                     self.pending_wakes.push(stream.outbox.clone());
                 }
                 if offered.served == 0 {
+                    // The outbox is full and did not take the frame.
                     self.hold(id, VecDeque::from([frame]));
                 }
             }

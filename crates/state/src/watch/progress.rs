@@ -1,5 +1,8 @@
 //! Progress notifications: empty responses that confirm delivery of all events up to a revision.
 //!
+//! A watcher is *synced* if it gets each revision as it is published, and *lagging* while it catches up from history.
+//! A *frame* is an encoded response, and a *tick* is the moment at which a stream's periodic notifications are due.
+//!
 //! A stream's frames are sent in creation order, and a synced watcher's events are queued up to the hub's revision. A
 //! progress frame therefore cannot overtake an event that it covers.
 
@@ -74,7 +77,7 @@ impl Hub {
 
         let body = self.encoder.progress(self.revision);
         for watch_id in quiet {
-            // A held stream gets progress at the next tick.
+            // If the stream's queue of frames is full, its remaining watchers wait for the next tick.
             if !self.streams.get(&id).is_some_and(Stream::is_free) {
                 return;
             }

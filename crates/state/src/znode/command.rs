@@ -3,7 +3,8 @@
 //! The state machine calls [`apply`], which dispatches on the action. `Attach` opens or resumes a session on a
 //! connection. `Write` and `Close` are that connection's requests, which it numbers so that they apply in order.
 //! `Expire` ends sessions that have timed out, and `Reap` deletes emptied containers and expired TTL nodes. The import
-//! actions load another ensemble's tree.
+//! actions load another ensemble's tree: `Import` writes directly to the tree, and `StagedImport` collects the znodes
+//! beside the tree until its last step.
 
 use conclave_storage::{engine::Batch, types::LogIndex};
 use conclave_wire::conclave::{
@@ -40,6 +41,7 @@ pub(crate) fn apply(
             return Err(Error::ZnodeImportUnfinished);
         }
         Action::Attach(attach) => {
+            // Clients may have seen higher zxids than a restored tree has, so its first connection raises the zxid.
             epoch::advance_to_clock(writer.batch(), command.time_ms);
             Reply::Attached(session::attach(writer.batch(), attach, context.index.0, changes))
         }
@@ -60,6 +62,7 @@ pub(crate) fn apply(
             let deleted = reap(writer.batch(), command.time_ms, changes);
             Reply::Reaped { more: deleted == table::STEP_RECORDS }
         }
+        // Reject only the import steps that add znodes. The other steps have no cost.
         Action::Import(_) | Action::StagedImport(_) if context.no_space && cost(command) > 0 => {
             return Err(Error::NoSpace);
         }
@@ -79,6 +82,7 @@ fn reap(batch: &mut Batch, now_ms: i64, changes: &mut Changes) -> usize {
         return 0;
     }
     paths.iter().for_each(|path| edit.delete(path));
+    // The deletions share one new zxid, which becomes the tree's latest.
     edit.summary.zxid = edit.zxid;
     edit.commit(changes);
     paths.len()

@@ -78,6 +78,8 @@ impl Batch {
     /// finally the store. A record from the last two counts as a *cold read*. Many of those turn prefetching on.
     fn get_current(&self, key: &[u8]) -> Option<Bytes> {
         let view = self.base.borrow_owner();
+        // `view.batches` counts the batches that the view includes. The caches use it to return only records valid for
+        // it.
         if let Some(record) = view.caches.recent.get(Family::Cur, key, view.batches) {
             return Some(record);
         }
@@ -171,7 +173,8 @@ impl Batch {
         self.base.with_dependent(|view, cursors| view.first_from(family, at, &mut cursors.borrow_mut()))
     }
 
-    /// Returns the sum of the writes' checksums. The total over several batches does not depend on their boundaries.
+    /// Returns the sum of the checksums of the writes that members compare with each other to detect divergence.
+    /// The total over several batches does not depend on their boundaries.
     #[must_use]
     #[inline]
     pub fn digest(&self) -> u32 {
@@ -245,10 +248,10 @@ impl Read for Batch {
     fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
         let writes = &self.families[family as usize];
         let mut at = at.to_vec();
-        let mut bound_is_open = false;
+        let mut excludes_at = false;
         loop {
-            let in_base = self.base.borrow_owner().last(family, &at, bound_is_open);
-            let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
+            let in_base = self.base.borrow_owner().last(family, &at, excludes_at);
+            let upper = if excludes_at { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
             // The higher key wins. If both have the same key, the batch's write hides the base's entry.
             match (writes.range(&[], upper).next_back(), in_base) {
                 (None, in_base) => return in_base,
@@ -257,7 +260,7 @@ impl Read for Batch {
                 // The batch deletes this key, so continue below it.
                 (Some((key, None)), _) => {
                     at.clone_from(key);
-                    bound_is_open = true;
+                    excludes_at = true;
                 }
             }
         }

@@ -100,7 +100,7 @@ impl RealIo {
         Self { unsynced: true, ..self }
     }
 
-    /// Sets a ballast to release when the disk is full.
+    /// Sets the *ballast*, a file that reserves space. [`LogIo::free_space`] releases it when the disk is full.
     #[must_use]
     pub fn with_ballast(self, ballast: Ballast) -> Self {
         Self { ballast: Some(ballast), ..self }

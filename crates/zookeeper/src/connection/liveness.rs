@@ -19,7 +19,8 @@ use conclave_storage::mutants::{self, Mutant};
 use super::{Operation, RETRY_MS};
 use crate::{Close, Worker};
 
-/// A session can outlive its timeout by one interval. ZooKeeper rounds up to its tick, which is usually this long.
+/// A renewal can start up to one interval after the client's last request, which delays the session's expiry as much.
+/// ZooKeeper has a similar delay: it rounds expiry times up to its `tickTime`, which is usually this long.
 const MAX_RENEWAL_INTERVAL_MS: u64 = 2_000;
 
 pub(super) struct Liveness {
@@ -28,7 +29,8 @@ pub(super) struct Liveness {
     confirmed_ms: u64,
     /// The earliest start of the next renewal.
     next_renewal_ms: u64,
-    /// The client has been active since the last renewal started.
+    /// Another renewal is needed: the client has been active since the last renewal started, that renewal failed, or
+    /// a reply is held back.
     is_owed: bool,
     /// When the renewal in flight started, and its result: whether the session still exists.
     renewal: Option<(u64, Operation<Result<bool, Error>>)>,
@@ -51,7 +53,8 @@ impl Liveness {
         self.next_renewal_ms = started_ms + self.interval_ms();
     }
 
-    /// Returns the time between renewals, which is shorter than that between a client's pings.
+    /// Returns the time between renewals, at most half of the time between an idle client's pings, which come every
+    /// third of the timeout.
     pub(super) fn interval_ms(&self) -> u64 {
         (self.timeout_ms() / 6).min(MAX_RENEWAL_INTERVAL_MS)
     }

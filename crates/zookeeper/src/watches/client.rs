@@ -62,6 +62,7 @@ impl Client {
         lock(&self.inbox).requested_points.push_back((sequence, changes));
     }
 
+    /// The apply thread calls this before the write `sequence`. Returns `None` if that write needs no read point.
     pub(super) fn take_requested_point(&self, sequence: u64) -> Option<Vec<(String, WatchChange)>> {
         lock(&self.inbox).requested_points.pop_front_if(|(next, _)| *next == sequence).map(|(_, changes)| changes)
     }
@@ -70,7 +71,8 @@ impl Client {
         lock(&self.inbox).reached_points.push_back(point);
     }
 
-    /// Takes the state before the session's oldest unanswered write, if it was requested.
+    /// Takes the state before the session's oldest unanswered write, if it was requested. A point whose tree has
+    /// already reached `write_zxid` belongs to a later write, and stays in the queue.
     pub(crate) fn take_read_point(&self, write_zxid: Zxid) -> Option<ReadPoint> {
         lock(&self.inbox).reached_points.pop_front_if(|point| point.tree.zxid() < write_zxid)
     }

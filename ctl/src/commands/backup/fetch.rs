@@ -50,8 +50,9 @@ pub(super) async fn by_name(location: &Location, text: &str) -> Result<Manifest,
             .hint(LIST_HINT)
     };
     let name = Name::parse(text).ok_or_else(missing)?;
-    let state = named(location, &name).await?.ok_or_else(missing)?;
-    state.map_err(|reason| Failure::new(code::ERROR, format!("{name} in {}: {reason}", location.display())))
+    let manifest_or_damage = named(location, &name).await?.ok_or_else(missing)?;
+    manifest_or_damage
+        .map_err(|reason| Failure::new(code::ERROR, format!("{name} in {}: {reason}", location.display())))
 }
 
 /// Downloads a backup. The file gets its final name only once verified and synced.

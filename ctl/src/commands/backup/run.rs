@@ -49,10 +49,12 @@ struct Runner<'r> {
     location: &'r Location,
     snapshot_args: &'r SnapshotArgs,
     schedule: &'r Schedule,
+    /// The retention rules. Without them, nothing is pruned.
     rules: Option<Rules>,
     /// The content of `--status-file`.
     metrics: RefCell<BackupMetrics>,
-    /// The restorable span, which is served over HTTP for the Kubernetes operator.
+    /// The oldest base and the last increment, between which a restore is possible. Served
+    /// over HTTP for the Kubernetes operator.
     progress: watch::Sender<Progress>,
     /// The ID of the chain being written, or `None` without increments. A new ID wakes `wait_until_due`.
     chain: watch::Sender<Option<String>>,
@@ -308,7 +310,7 @@ impl Runner<'_> {
                     self.update_status(|metrics| metrics.missed += 1);
                     // The count is at least 1 here, so `--max-missed=0` never matches.
                     if !has_succeeded || i64::from(self.metrics.borrow().missed) == self.schedule.max_missed {
-                        // Exit code 5 is reserved for a requested stop.
+                        // Keep the message but replace the exit code: `INTERRUPTED` is reserved for a requested stop.
                         return Err(failure.within(code::ERROR, |text| text));
                     }
                 }
