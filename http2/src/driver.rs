@@ -42,7 +42,7 @@ const MAX_PONG_DELAY: Duration = Duration::from_millis(10);
 /// Time allowed for the client to read the final output and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The period over which the reset limits count.
+/// The counts of reset streams, which `Limits::pending_resets` and `Limits::error_resets` bound, restart this often.
 const RESET_PERIOD: Duration = Duration::from_secs(10);
 
 thread_local! {
@@ -130,6 +130,7 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
     /// The socket may be buffering written data, as TLS does.
     unflushed: bool,
     last_received: Instant,
+    /// When the current [`RESET_PERIOD`] began.
     resets_since: Instant,
     /// When the client was pinged, if nothing has been received since.
     pinged: Option<Instant>,
@@ -138,9 +139,12 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
+    /// Runs one turn. Between `begin_poll` and `end_poll`, a stream that becomes ready does not wake this task, which
+    /// is already running. `end_poll` wakes the task if a stream can still proceed, and otherwise registers its waker.
     fn poll_once(&mut self, cx: &mut Context<'_>) -> Poll<Result<TurnEnd>> {
         self.receiver.connection.streams.begin_poll();
-        // Write first too, or calls that exhaust the runtime's budget on every turn would starve the output.
+        // tokio allows a task a budget of operations per poll, after which the socket returns `Pending`. Write before
+        // the handlers run, too, or handlers that spend this budget on every turn would starve the output.
         _ = self.write(cx)?;
         if self.read(cx)?.is_ready() {
             return Poll::Ready(Ok(TurnEnd::Closed));
@@ -173,6 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         let deadline = Instant::now() + TIME_BEFORE_YIELD;
         let mut polls = 0;
         let mut is_turn_over = false;
+        // `run` calls the closure before each poll of a stream, and stops when it returns false.
         connection.run(|out| {
             is_turn_over = polls == POLLS_BEFORE_YIELD || (polls > 0 && Instant::now() >= deadline);
             polls += 1;
@@ -231,6 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         Poll::Ready(Ok(()))
     }
 
+    /// Pings a client that has been silent for the keep-alive interval, and fails if it then stays silent.
     fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<()> {
         let Connection { out, limits, .. } = &mut self.receiver.connection;
         let Some(interval) = limits.keepalive_interval else { return Ok(()) };

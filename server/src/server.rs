@@ -286,6 +286,7 @@ impl Opened {
         let Some(config) = main_runtime.block_on(conversion::run(config, ports, stop_signals))? else {
             return Ok(None);
         };
+        // This does nothing without `--force-new-cluster`.
         forced::new_cluster(&config)?;
         probes.set_phase("looking for the other members");
         let Some(mut config) = main_runtime.block_on(members::discover(config, stop_signals))? else { return Ok(None) };
@@ -415,6 +416,7 @@ impl Server {
         let removed = self.main_runtime.block_on(LocalSet::new().run_until(async {
             let handle = self.node.handle();
             tokio::select! {
+                // If the initial corruption check is on, compare this member's data with the voters' first.
                 compared = corruption::before_serving(&handle, &self.dialer, &self.config) => compared?,
                 signal = stop_signals.next() => {
                     tracing::info!(signal, "stopping");
@@ -470,7 +472,8 @@ async fn accept_until_stopped(
             tracing::info!(signal, "stopping");
             None
         }
-        // A removed member's data is intact, so it stops gracefully and keeps it.
+        // A removed member's data is intact, so it stops gracefully and keeps it. If the peers refuse this member for
+        // any other reason, `?` returns the failure, which stops it at once.
         failure = members::wait_until_expelled(peers) => Some(causes::accept_only_removal(failure)?),
     };
     accept_loops.close().await;
@@ -636,6 +639,7 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
 /// Logs that the member is ready once it can serve requests. Tools wait for this line.
 async fn log_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
+    // After a conversion of etcd's data, this waits until the converted cluster has committed an entry.
     conversion::record_commit(&handle, config.data_dir.clone()).await;
 
     let readiness = handle.readiness();

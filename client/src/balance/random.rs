@@ -56,6 +56,7 @@ pub(super) struct Random {
 }
 
 impl Random {
+    /// Gives every instance the weight 1, except that an unhealthy or zero-weight instance keeps 0 and is never picked.
     pub(super) fn equal() -> Self {
         Self { weight: |member| member.effective_weight().min(1), weights: CumulativeWeights::default() }
     }
@@ -75,6 +76,7 @@ impl Chooser for Random {
     }
 }
 
+/// Draws two different instances by weight, and picks the one with fewer calls in flight for its weight.
 #[derive(Default)]
 pub(super) struct TwoChoices {
     weights: CumulativeWeights,

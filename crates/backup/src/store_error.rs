@@ -111,6 +111,7 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
         "invalid_grant",
         "401 Unauthorized",
         "403 Forbidden",
+        // Without other credentials, the client asks the cloud's instance metadata service for some.
         "metadata",
         "redential",
     ];

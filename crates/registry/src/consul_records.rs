@@ -27,7 +27,8 @@ pub enum Table {
     Holders,
     /// By key: exists, on a lease, during a lock delay.
     Delays,
-    /// By key: a tombstone, which keeps indexes from falling after a deletion.
+    /// By key: a tombstone. A query's `X-Consul-Index` is the latest revision among its keys, and would otherwise fall
+    /// when the newest key is deleted.
     DeletedKeys,
     /// By prefix: the tombstone of a recursive deletion.
     DeletedTrees,
@@ -39,7 +40,8 @@ pub enum Table {
     Checked,
     /// By session ID, a slash and a key: exists for each key that the session holds, and possibly for former ones.
     Held,
-    /// One record with an empty name, which is written whenever a session is deleted.
+    /// One record with an empty name, which is written whenever a session is deleted. It raises the index of session
+    /// queries, because sessions have no tombstones.
     SessionEnded,
 }
 

@@ -69,6 +69,7 @@ impl Frontend {
     pub fn new(handle: &Handle, options: Options, services: Services) -> Arc<Self> {
         let registry = Registry::new(handle.zk_tree(), services.memory.clone(), options.max_watches_per_connection);
         handle.zk_subscribe(registry.clone());
+        // Read the tree again, because apply may have changed it before the subscription began.
         registry.catch_up(handle.zk_tree());
         Arc::new(Self {
             request_memory: MemoryQueue::new(services.memory.clone(), Pool::Requests),
@@ -126,6 +127,7 @@ impl Worker {
     /// Returns whether clients need verified credentials.
     pub(crate) fn requires_credentials(&self) -> bool {
         let options = self.options();
+        // `guarded` means that the cluster's authentication is enabled.
         !options.required_schemes.is_empty() || (!options.allow_anonymous && self.handle.published().load().guarded)
     }
 }

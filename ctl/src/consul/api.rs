@@ -75,6 +75,7 @@ impl Api {
                 })?),
                 None => variable("CONSUL_HTTP_TOKEN"),
             };
+        // U+FEFF is the byte order mark that some editors put at the start of a file.
         let token = token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned());
 
         let switch = |name: &str| variable(name).and_then(|value| boolean(&value));
@@ -182,7 +183,7 @@ impl Api {
         }
 
         match response.status().as_u16() {
-            // The index distinguishes a prefix without keys from an unknown route.
+            // Both a prefix without keys and an unknown route give 404, but only the prefix has this header.
             404 if is_read && response.headers().contains_key("X-Consul-Index") => Ok(T::default()),
             200 if !is_read && reply.is_empty() => Ok(T::default()),
             // A failed transaction describes its errors in JSON.

@@ -22,7 +22,8 @@ pub struct Loaded {
     pub trusted: BTreeSet<CaFingerprint>,
 }
 
-/// Queries the members at `urls`. A member maps to `None` if it does not respond or has loaded only some of its files.
+/// Queries the members at `urls`. A member maps to `None` if it has no URL, does not respond, or has loaded only some
+/// of its files.
 pub async fn loaded(
     urls: BTreeMap<Serial, Option<String>>,
     tls: Option<&Credentials>,

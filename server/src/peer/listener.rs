@@ -4,8 +4,8 @@
 //! sends heartbeats would trigger an election. The listener therefore has its own thread, and passes a connection to
 //! the peer thread only once it starts the peer protocol.
 //!
-//! Connections that are not yet admitted are limited in total and per address. A member needs a slot only for
-//! milliseconds, and retries if none is free.
+//! A connection is *admitted* once the peer handshake has accepted its sender. Until then it holds a *slot*, and slots
+//! are limited in total and per address. A member needs a slot only for milliseconds, and retries if none is free.
 
 use std::{
     io,

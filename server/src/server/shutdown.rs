@@ -52,6 +52,7 @@ impl ShutdownSignal {
         tokio::select! {
             biased;
             _ = self.stopping.wait_for(|stopping| *stopping) => {}
+            // The loop skips changes to false, which cancel a drain.
             () = async { while self.draining.changed().await.is_ok() && !*self.draining.borrow_and_update() {} } => {}
         }
     }

@@ -31,7 +31,7 @@ use crate::{
     listener::Stream,
 };
 
-/// A member has at most 255 runtimes, and the etcd API takes one per core.
+/// Each thread needs its own [`Handle`], and a member supports at most 255. The etcd API's threads take up to 192.
 const MAX_THREADS: usize = 16;
 
 /// The front end of one thread.
@@ -86,6 +86,7 @@ pub(super) fn start(
     let makers = (0..super::api_threads(config).min(MAX_THREADS)).map(service_maker).collect();
 
     for endpoint in &config.zookeeper.listen {
+        // Show the scheme as `zk` or `zks`. An endpoint prints itself with `http` or `https`.
         let url = ZooKeeperConfig::restore_schemes(endpoint);
         tracing::info!(url, "listening for ZooKeeper clients");
         if !endpoint.tls() && !endpoint.is_loopback() {
@@ -102,6 +103,8 @@ pub(super) fn start(
     Ok((frontend, makers))
 }
 
+/// Lends the member's reader threads to the front end. The error for a full queue is ignored, because the front end
+/// notices that its job did not run, and retries.
 fn reader_pool(common: &Common) -> ReaderPool {
     let readers = Arc::clone(&common.readers);
     Box::new(move |job| {

@@ -38,7 +38,7 @@ pub(super) struct Reader {
     chunk: Bytes,
     prefix: [u8; PREFIX_BYTES],
     state: State,
-    /// The budget and the connection that messages are charged to.
+    /// The owners of the member's budget and of the connection's backlog. With `None`, messages are not charged.
     account: Option<(Rc<Api>, InFlightWrites)>,
     /// The charge of the message that is being read. Small messages have none.
     charge: Option<RequestCharge>,
@@ -169,7 +169,8 @@ impl Reader {
             return Err(Status::with(Code::ResourceExhausted, text));
         }
 
-        // A stream fails if the budget is full, because waiting would delay the heartbeats behind this message.
+        // A bidirectional call fails at once if the budget is full, because waiting would delay the heartbeats that
+        // follow this message on the same call.
         if self.shape == Shape::BidiStream {
             self.grow_charge(length)?;
             return Ok(true);

@@ -7,6 +7,8 @@
 //!
 //! A [`Scope`] is a view of the store with the caller's read permissions. An [`Allowance`] limits the keys and bytes
 //! that one call examines.
+//!
+//! Locks taken through Consul's API are stored differently. `consul_locks` lists them, with a page cursor of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +29,8 @@ use crate::{
     pipeline::{codec, metadata::Metadata, status::Status},
 };
 
-/// A page ends after the lease with which it reaches this many locks.
+/// A page that has this many locks takes no further lease. It can end only between leases, because its cursor is a
+/// lease ID, so the last lease may bring it above this number.
 const PAGE_LOCKS: usize = 50;
 const MAX_LOCKS_PER_LEASE: usize = 200;
 const MAX_QUEUE_ENTRIES: usize = 50;
@@ -45,10 +48,12 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
     Ok(codec::encode(&page))
 }
 
+/// Returns the one lock that `request.prefix` names, with its queue. Without a prefix, returns a page of all locks.
 fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse {
     // The caller must be allowed to read the whole queue. If its oldest key were hidden, a waiter would be shown as the
     // holder.
     let is_readable = |prefix: &[u8]| scope.readable.cover(prefix, &state::prefix_end(prefix));
+    // This allowance covers the reading of queues. `leases::walk` has a separate one for the keys of the leases.
     let mut queue_allowance = Allowance::of_keys(2 * MAX_EXAMINED_KEYS);
     if !request.prefix.is_empty() {
         let lock = is_readable(&request.prefix)
@@ -63,14 +68,16 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
     // Without a prefix, find locks through the keys of each lease, and list only the first entry of each queue.
     let mut locks = BTreeMap::<Bytes, _>::new();
     let mut page_bytes = 0;
-    let next = leases::walk(scope, request.from, |id, _, allowance| {
-        let marker = format!("/{:x}", id.0);
+    let next_cursor = leases::walk(scope, request.from, |id, _, lease_allowance| {
+        let lease_suffix = format!("/{:x}", id.0);
         let mut prefixes = BTreeSet::new();
-        leases::visit_keys(scope, id, allowance, |key| {
+        leases::visit_keys(scope, id, lease_allowance, |key| {
+            // The next page cannot resume within a lease, so the page may grow to twice its usual size to finish this
+            // lease. Beyond these limits, the lease's other keys are skipped.
             if prefixes.len() >= MAX_LOCKS_PER_LEASE || page_bytes >= 2 * PAGE_BYTES {
                 return;
             }
-            let Some(prefix) = lock_prefix(key, marker.as_bytes()) else { return };
+            let Some(prefix) = lock_prefix(key, lease_suffix.as_bytes()) else { return };
             if locks.contains_key(prefix) || !is_readable(prefix) {
                 return;
             }
@@ -82,6 +89,8 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
         });
         locks
             .extend(prefixes.iter().map(|prefix| (prefix.clone(), read_queue(scope, prefix, 1, &mut queue_allowance))));
+
+        // The walk continues with the next lease only while the page has room.
         locks.len() < PAGE_LOCKS && page_bytes < PAGE_BYTES && !queue_allowance.is_spent()
     });
 
@@ -89,26 +98,29 @@ fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse 
     pb::ListLocksResponse {
         header: scope.header,
         locks: locks.into_values().collect(),
-        next,
+        next: next_cursor,
         consul_locks,
         consul_next,
     }
 }
 
-/// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`. `marker` is `/LEASE`.
-fn lock_prefix<'a>(key: &'a [u8], marker: &[u8]) -> Option<&'a [u8]> {
+/// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`.
+/// `lease_suffix` is `/LEASE`, with the ID in hexadecimal.
+fn lock_prefix<'a>(key: &'a [u8], lease_suffix: &[u8]) -> Option<&'a [u8]> {
     if let Some(prefix) = session::queue_prefix(key) {
-        // The prefix and the marker share a slash.
+        // The prefix and the lease suffix share a slash.
         let after_name = &key[prefix.len() - 1..];
-        if after_name.strip_prefix(marker).is_some_and(|position| position.starts_with(b"/")) {
+        if after_name.strip_prefix(lease_suffix).is_some_and(|position| position.starts_with(b"/")) {
             return Some(prefix);
         }
     }
 
-    let name = key.strip_suffix(marker)?;
+    let name = key.strip_suffix(lease_suffix)?;
     Some(&key[..=name.len()])
 }
 
+/// Reads the keys below `prefix`, and lists the oldest `max_entries`. If the allowance runs out, the result is marked
+/// as truncated and lists none.
 fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut Allowance) -> pb::LockEntry {
     let mut keys = Vec::new();
     let mut truncated = false;

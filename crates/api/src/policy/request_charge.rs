@@ -59,7 +59,8 @@ impl RequestCharge {
         Ok(())
     }
 
-    /// Waits until a body of `bytes` fits. It must hold nothing yet, or waiting requests could block each other.
+    /// Waits until a body of `bytes` fits. This charge must still be empty. Otherwise two requests could each wait for
+    /// the memory that the other holds.
     ///
     /// # Errors
     /// `RequestTooManyRequests` if it does not fit in time.
@@ -80,6 +81,7 @@ impl RequestCharge {
 
         let backlog = self.pending.backlog().clone();
         let unread_bytes = bytes.min(STREAM_WINDOW as usize);
+        // These two guards keep the bytes counted until the wait below has ended.
         let on_connection = Unread::add(backlog.unread(), unread_bytes, MAX_CONNECTION_UNREAD_BYTES);
         let on_member = Unread::add(&api.admission.unread, unread_bytes, MAX_MEMBER_UNREAD_BYTES);
         if on_connection.is_none() || on_member.is_none() {

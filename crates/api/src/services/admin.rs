@@ -73,6 +73,7 @@ fn encode_quorum_check(api: &Api, advice: QuorumCheck) -> Bytes {
 /// Responds once the old voter is removed. The replacement continues if the client cancels.
 pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ReplaceRequest = codec::decode(message)?;
+    // The new voter must support the cluster's feature level.
     super::upgrade::require_cluster_level(api, MemberId(request.new_id))?;
     // The leader sets `not_ready` if the new member has not caught up.
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
@@ -110,6 +111,7 @@ pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         raft_index: status.committed.0,
         applied_index: status.applied.0,
         revision: position.revision.0,
+        // A store that was never compacted has -1, which is reported as 0.
         compacted_revision: position.compacted.0.max(0),
         db_size: bytes(size.on_disk),
         db_size_in_use: bytes(size.in_use),

@@ -4,8 +4,8 @@
 //! these steps, in order:
 //!
 //! 1. [`PendingLeaseQueries::start`] extends the deadline, if the lessor is active for this term.
-//! 2. A ReadIndex round *started afterwards* confirms leadership. If an unapplied entry concerns the lease, the round's
-//!    index must also be applied.
+//! 2. A ReadIndex round *started afterwards* confirms leadership. If an unapplied entry *concerns* the lease (it may
+//!    grant or end it), the round's index must also be applied.
 //! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease
 //!    still exists, then responds.
 //! 4. If the lease has a checkpoint (its remaining time, recorded in the log), the renewal is *unsettled*: the response
@@ -15,6 +15,9 @@
 //! A *session* is a lease that its client renews on a numbered stream, and that is shortened when its latest stream
 //! breaks. A follower may apply the grant and forward the first renewal before the leader has applied it. Step 1 then
 //! finds no lease, so step 3 repeats it. Otherwise the leader could take an older stream for the latest one.
+//!
+//! [`Lessor::with_target`] runs a closure on the deadlines that an operation addresses: those of leases, or those of
+//! ZooKeeper sessions. It fails unless the lessor is active for the given term.
 //!
 //! # Safety argument
 //!
@@ -78,7 +81,7 @@ struct Inner {
     rounds: BTreeMap<RequestToken, Pending>,
     /// Confirmed renewals waiting for a checkpoint to be cleared.
     unsettled: Vec<Pending>,
-    /// Set while this member leads.
+    /// The leases that logged but unapplied entries may grant or end. Set while this member leads.
     unapplied: Option<UnappliedEntries>,
 }
 
@@ -86,8 +89,9 @@ impl Inner {
     /// Returns whether the lessor can answer a query although apply has only reached `applied`.
     fn is_independent(&self, lessor: &Lessor, op: LeaseOp, id: LeaseId, applied: LogIndex) -> bool {
         let Some(unapplied) = &self.unapplied else { return false };
-        // The entry that opens a ZooKeeper session does not contain its ID, so `concern` cannot see it. A session that
-        // the lessor does not track may thus be about to open, and its renewal must wait for apply.
+        // The entry that opens a ZooKeeper session does not contain its ID, so `unapplied` cannot tell which session it
+        // concerns. A session that the lessor does not track may thus be about to open, and its renewal must wait for
+        // apply. `remaining` only tests for existence here, so the time passed to it does not matter.
         let is_tracked =
             || lessor.with_target(op, unapplied.term, |expiry| expiry.remaining(id, 0).is_some()) == Ok(true);
         !unapplied.concern(op, id, applied) && (op != LeaseOp::RenewZooKeeper || is_tracked())
@@ -134,7 +138,8 @@ impl PendingLeaseQueries {
         let Some(unapplied) = &mut inner.unapplied else { return Vec::new() };
         let committed_clears = unapplied.advance(status.commit, applied);
 
-        // Take the confirmed renewals that no unapplied entry concerns. A query for the remaining time always waits.
+        // Take the confirmed queries that no unapplied entry concerns. A query that only asks for the remaining time
+        // (`LeaseOp::Nothing`) always waits for apply.
         let skips_apply = |token: &mut RequestToken| {
             let query = inner.rounds.get(token).map(|pending| pending.received.query);
             query.is_some_and(|LeaseQuery { id, op, .. }| {
@@ -215,7 +220,8 @@ fn try_respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut V
     let LeaseQuery { token, id, op } = pending.received.query;
     let renew = op.renews();
     let found = lessor.with_target(op, pending.term, |expiry| {
-        // The lease was not tracked yet when the query arrived.
+        // If the session exists but has seen no renewal on this stream or a later one, then step 1 ran before the grant
+        // was applied. Repeat that step.
         if matches!(op, LeaseOp::Renew { stream } if expiry.has_missed(id, stream)) {
             op.execute(expiry, id, now_ms);
         }

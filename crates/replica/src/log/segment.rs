@@ -94,7 +94,7 @@ impl Header {
         if version != VERSION {
             return HeaderRead::Newer(version);
         }
-        // Range-check every number except the log ID.
+        // Reject numbers so large that arithmetic on them could overflow. The log ID is random, so it is exempt.
         if (24..72).step_by(8).any(|at| u64_at(buf, at) >= NUMBER_END) {
             return HeaderRead::None;
         }

@@ -17,7 +17,8 @@
 //! A call can also wait before it has a proposal, for example for a linearizable view. Its handler then checks
 //! [`Isolation::calls_overtaken_before_ms`].
 //!
-//! `Mutant::EndedCallIsProposed` is a planted defect for tests, which disables both checks.
+//! `Mutant::EndedCallIsProposed` is a planted defect for tests, which disables `may_be_overtaken` and the check in
+//! `may_resubmit_in`.
 
 use conclave_storage::{
     mutants::{self, Mutant},
@@ -40,9 +41,10 @@ pub(crate) struct Isolation {
     overtaken_before_ms: u64,
     /// When this member, as the last leader, first heard from its successor.
     deposed_ms: u64,
+    /// This member leads, or has led and has not heard from a successor yet.
     is_last_leader: bool,
     last_leader: Option<MemberId>,
-    /// That leader has refused a connection since its last message.
+    /// `last_leader` has refused a connection since its last message.
     leader_has_exited: bool,
     /// The last term whose leader is known to have committed nothing before this member could reach it.
     witnessed_term: Term,

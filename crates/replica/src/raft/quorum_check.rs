@@ -20,6 +20,7 @@ pub struct MemberProgress {
     pub voter: bool,
     /// Votes only until the joint configuration is left.
     pub leaving: bool,
+    /// The last index up to which the member's log is known to match the leader's.
     pub matched: LogIndex,
     /// Has responded within an election timeout.
     pub alive: bool,
@@ -32,6 +33,7 @@ pub struct MemberProgress {
 /// All members, as the leader sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
+    /// The last index of the leader's log.
     pub last: LogIndex,
     pub commit: LogIndex,
     /// Includes the leader.

@@ -8,7 +8,8 @@
 //! The read enters this chain at the key's first later change that the index `idx` lists, or else at the current version.
 //! `idx` lists every deletion, because no later change leads back to it, and one overwrite in [`STRIDE`], so that the
 //! chain is short. Indexing every overwrite would add a third memtable insertion, the main cost of a put
-//! (`docs/decisions/storage.md`). A long list skips most of these chains with `hints`.
+//! (`docs/decisions/storage.md`). A long list skips most of these chains with *hints*: the cached position of each
+//! key's first change after the revision.
 //!
 //! A compaction applied after the view was taken can drop history during the read (see
 //! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`MissingHistory`]),
@@ -91,6 +92,7 @@ fn candidates(
         let is_in_cur = current.is_some();
         let is_in_gone = gone_key == Some(key);
 
+        // A value in `gone` is the revision of the key's last deletion.
         let may_be_deleted = is_in_gone && decode_gone(gone.value()) > revision;
         if visit(Candidate { key, current, may_be_deleted })?.is_break() {
             return Ok(Some(Bytes::copy_from_slice(key)));
@@ -105,7 +107,8 @@ fn candidates(
     }
 }
 
-/// Implements [`super::walk::ReadRevision::walk_part`] for a past revision.
+/// Visits the keys of `span` as they were at `revision`, for [`super::walk::ReadRevision::walk_part`]. `effort` is the
+/// work that the read may still do before it pauses. If that runs out or `visit` breaks, returns the key to resume at.
 pub(super) fn walk(
     read: &impl Read,
     span: Span<'_>,

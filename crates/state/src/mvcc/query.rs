@@ -169,7 +169,8 @@ impl Query {
         if self.keys_only { Fields::Metadata } else { Fields::All }
     }
 
-    /// The fields to read of every key. With a limit, the others are read only for the keys that remain.
+    /// The fields to read of every key before sorting. With a limit, the result's remaining fields are read afterwards,
+    /// and only for the keys within the limit.
     pub(super) fn fields_for_sorting(&self, sort: Sort) -> Fields {
         match sort.target {
             SortTarget::Value => Fields::All,

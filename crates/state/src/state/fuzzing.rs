@@ -1,4 +1,6 @@
 //! Fuzzes apply with arbitrary entries. An entry that crashes one member crashes all, because they share the log.
+//!
+//! Members group entries into batches differently, so the same entries are applied in three ways, which must agree.
 
 use conclave_storage::{
     engine::Engine,
@@ -28,22 +30,32 @@ pub fn commands(mut input: &[u8]) {
             entries.push(Committed { index, term: TERM, membership: changes_membership(kind), entry: Some(entry) });
         }
     }
-    let (mut one_by_one, mut at_once) = (fresh(Limits::default()), fresh(Limits::default()));
-    let steps = entries.iter().map_while(|entry| one_by_one.apply(vec![entry.clone()]).ok()).flatten();
-    let steps: Vec<_> = steps.map(|done| (done.reply, done.revision)).collect();
-    entries.truncate(steps.len());
+
+    // The reference run applies each entry alone. A member stops at an entry that it cannot apply, so the other runs
+    // get only the entries before that one.
+    let mut one_by_one = fresh(Limits::default());
+    let applied = entries.iter().map_while(|entry| one_by_one.apply(vec![entry.clone()]).ok()).flatten();
+    let expected: Vec<_> = applied.map(|done| (done.reply, done.revision)).collect();
+    entries.truncate(expected.len());
+
     // A member that builds no responses and writes each operation separately reaches the same state.
     let mut follower = fresh(Limits { batch_bytes: 1, events_bytes: 1, ..Limits::default() });
     follower.set_recipients(Recipients::None);
     follower.apply(entries.clone()).expect("each was applied before");
     assert_eq!(hash(&follower.published()), hash(&one_by_one.published()));
+
+    // A member that applies all entries in one call gives the same responses and reaches the same state.
+    let mut at_once = fresh(Limits::default());
     let all = at_once.apply(entries).expect("each was applied before");
-    assert_eq!(all.into_iter().map(|done| (done.reply, done.revision)).collect::<Vec<_>>(), steps);
+    assert_eq!(all.into_iter().map(|done| (done.reply, done.revision)).collect::<Vec<_>>(), expected);
     assert_eq!(hash(&at_once.published()), hash(&one_by_one.published()));
+
+    // A restart finds the same applied position in the store.
     let opened = State::open(one_by_one.engine.clone());
     assert_eq!(opened.last_applied, one_by_one.last_applied);
 }
 
+/// Creates the state of a new cluster of three voters.
 fn fresh(limits: Limits) -> State {
     let mut state = State::open_with(Engine::memory(), limits);
     let member = |id| Member {
@@ -62,6 +74,7 @@ fn fresh(limits: Limits) -> State {
 
 /// Whether some member could propose the command, with any flags and in any version.
 fn can_be_proposed(kind: &Kind) -> bool {
+    // An entry can still be decoded with one more level of nesting than this version proposes, so allow that level.
     let txn = |txn: &pb::TxnRequest| check_txn(txn, usize::MAX).and(check_nesting(txn, usize::MAX, MAX_TXN_DEPTH + 1));
     match kind {
         Kind::Put(put) => check_put(put).is_ok(),

@@ -9,6 +9,9 @@
 //! The checks, their order and their errors follow etcd. The command carries any input that depends on member settings
 //! or leader state: `strict` asks that enough started voters remain for a quorum, and `not_ready` says that a learner
 //! has not caught up.
+//!
+//! [`Work`] is the entry that is being applied. Each command here is one operation, between `begin_op` and `end_op`.
+//! `begin_op` returns false if the store already holds the operation's writes from before a crash.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -39,7 +42,7 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
             Kind::MemberPromote(r) => check_promote(&members, r)?,
             Kind::MemberReplace(r) => check_replace(&members, r)?,
             Kind::MemberJoin(r) => {
-                if check_claim(&members, r)? == Claimed::Before {
+                if check_claim(&members, r)? == Claim::Repeated {
                     work.end_op();
                     return Ok(member_list(work));
                 }
@@ -100,6 +103,7 @@ fn check_add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result
 
 fn check_remove(members: &Members, r: &entry::MemberRemove) -> Result<Change, Error> {
     let member = find(members, r.id)?;
+    // The listed voters include those that were added but have not joined, as in etcd.
     let is_last = !members.listed_voters().has_other_than(member.id);
     // Never remove the last voter: no member could be added afterwards.
     if !member.learner && (is_last || (r.strict && !members::may_remove_voter(members, member.id))) {
@@ -192,21 +196,23 @@ pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Rep
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Claimed {
-    Now,
-    Before,
+enum Claim {
+    /// No data directory had the member ID yet.
+    First,
+    /// The same directory already has the ID, so nothing changes.
+    Repeated,
 }
 
 /// Checks a data directory's claim to a member ID. The first claim wins, and repeating it is idempotent.
 ///
 /// The *incarnation* is a random number that identifies the directory.
-fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
+fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claim, Error> {
     let member = find(members, r.id)?;
     match member.joined {
-        // The claim is for the wrong role, so the proposer saw an outdated member table.
+        // A learner is claimed as a voter, or a voter as a learner, so the proposer saw an outdated member table.
         Joined::Unclaimed if member.learner == r.voter => Err(Error::Unhealthy),
-        Joined::Unclaimed if r.incarnation != 0 => Ok(Claimed::Now),
-        Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claimed::Before),
+        Joined::Unclaimed if r.incarnation != 0 => Ok(Claim::First),
+        Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claim::Repeated),
         // The ID belongs to another directory or to an initial member, or the claim names no directory.
         _ => Err(Error::MemberExist),
     }
@@ -218,11 +224,12 @@ fn record_join(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
     work.members_changed = true;
 }
 
-/// Records that a learner has joined. Raft has included it since it was added.
+/// Records that a learner has joined. Raft's configuration has included it since it was added. A voter's join changes
+/// that configuration, so [`reconfigure`] handles it instead.
 pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, Error> {
     if work.begin_op() {
         let members = members::all(work.read());
-        if check_claim(&members, r)? == Claimed::Now {
+        if check_claim(&members, r)? == Claim::First {
             record_join(work, &members, r);
         }
     }
@@ -230,6 +237,7 @@ pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, 
     Ok(member_list(work))
 }
 
+/// Records the name and client URLs that a member announces for itself.
 pub(super) fn publish(work: &mut Work<'_>, r: &entry::MemberPublish) -> Result<Reply, Error> {
     if work.begin_op() {
         let mut member = members::get(work.read(), MemberId(r.id)).ok_or(Error::MemberNotFound)?;

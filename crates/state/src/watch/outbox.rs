@@ -1,5 +1,7 @@
 //! The queue of responses from the hub to one stream's task.
 //!
+//! The *hub* owns all watchers of a member, and a *frame* is one encoded response for one watcher.
+//!
 //! Two limits apply: the outbox's own `max_bytes`, and the member's memory budget. The first counts queued frames,
 //! including the events that they refer to in the store. The second counts only memory, until the frames are sent.
 //!
@@ -9,8 +11,6 @@
 //! 1. The outbox becomes *held*, and rejects every offer.
 //! 2. The task's next take returns [`DrainState::AllSendDrained`], and the task tells the hub.
 //! 3. The hub calls [`Outbox::release`], and offers again what was rejected.
-//!
-//! The *hub* owns all watchers of a member, and a *frame* is one encoded response for one watcher.
 
 use std::{
     sync::{

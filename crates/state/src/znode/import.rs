@@ -69,7 +69,8 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Ends every session, and deletes the records whose keys sort before `end`.
+/// Ends every session, and deletes the old tree: the stored keys that sort before `end`. [`table::SUMMARY`] sorts last,
+/// so that bound deletes everything else. `staging` passes a lower bound, to keep the batches that it has stored.
 pub(super) fn begin(writer: &mut impl ChunkedWriter, import: u64, end: &[u8], changes: &mut Changes) {
     session::end_all_sessions(writer, changes);
     table::delete_range(writer, &[], end);
@@ -91,7 +92,8 @@ pub(super) fn append(batch: &mut Batch, records: &[Record]) -> Result<(), Error>
 /// Completes the running import. Skips an epoch of zxids, because clients may have seen later changes at the source.
 pub(super) fn finish(batch: &mut Batch, source_zxid: Zxid) -> Result<(), Error> {
     finish_records(batch, source_zxid)?;
-    start_epoch(batch, 0);
+    let extra_zxids_to_skip = 0;
+    start_epoch(batch, extra_zxids_to_skip);
     Ok(())
 }
 
@@ -99,6 +101,7 @@ pub(super) fn finish(batch: &mut Batch, source_zxid: Zxid) -> Result<(), Error> 
 pub(super) fn check_record(record: &Record, mut exists: impl FnMut(&str) -> bool) -> Result<(), Error> {
     let path = record.path.as_str();
     let has_parent = path == ROOT || split_path(path).is_some_and(|(parent, _)| exists(parent));
+    // Containers and TTL nodes are deleted automatically, which must never happen to a built-in znode.
     let is_reapable = record.container || record.ttl_ms != 0;
     let is_valid = is_valid_path(path) && last_zxid(record) <= MAX_ZXID && (0..=MAX_TTL_MS).contains(&record.ttl_ms);
     if !is_valid || !has_parent || exists(path) || (is_reapable && BUILT_IN.contains(&path)) {
@@ -148,7 +151,7 @@ pub(super) fn add_built_in(edit: &mut Edit<'_>) {
     }
 }
 
-/// Visits every znode that is not ephemeral, each after its parent.
+/// Visits every znode that is not ephemeral (its owner is 0), each after its parent.
 pub fn visit_records<E>(read: &impl Read, visit: impl FnMut(Record) -> Result<(), E>) -> Result<(), E> {
     let decode = |key: &[u8], value: &[u8]| (table::node_path(key), table::decode_node(key, value));
     table::scan(read, &[table::NODES], &[table::NODES + 1], decode)

@@ -1,4 +1,5 @@
-//! Adds another ensemble's tree below a chroot, while clients use the rest. To them it is one write.
+//! Imports the tree of a ZooKeeper ensemble (the *source*) below a chroot, while clients use the rest of this cluster's
+//! tree. Those clients see the whole import as one write.
 //!
 //! The *chroot* is the path that the imported root gets. Within one log entry, `staging` calls [`check_vacant`], then
 //! [`begin`], and then [`add`] for each batch of znodes.
@@ -42,30 +43,35 @@ pub(super) fn check_vacant(batch: &Batch, chroot: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Moves the tree to a zxid after its own and the source's.
+/// Moves the tree to a new epoch of zxids, after both its own last zxid and the source's. Clients of either side then
+/// never see the zxid go back.
 pub(super) fn begin(batch: &mut Batch, source_zxid: Zxid, changes: &mut Changes) {
     let mut edit = Edit::begin(batch);
     add_built_in(&mut edit);
     edit.summary.zxid = edit.summary.zxid.max(source_zxid);
     edit.commit(changes);
-    start_epoch(batch, 0);
+
+    let extra_zxids_to_skip = 0;
+    start_epoch(batch, extra_zxids_to_skip);
 }
 
 /// Adds the source's next znodes. The caller measures the quotas afterwards.
 pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes: &mut Changes) {
+    // `amend` takes no new zxid, so all batches share the one that `begin` chose.
     let mut edit = Edit::amend(batch);
     for record in records {
         if record.path != ROOT && BUILT_IN.contains(&record.path.as_str()) {
             continue;
         }
 
-        // `/a` moves to `CHROOT/a`, and its quota from `/zookeeper/quota/a` to `/zookeeper/quota/CHROOT/a`.
+        // `/` moves to `CHROOT`, because its stem is empty. `/a` moves to `CHROOT/a`, and its quota from
+        // `/zookeeper/quota/a` to `/zookeeper/quota/CHROOT/a`.
         let limited_path = record.path.strip_prefix(QUOTAS).filter(|rest| rest.starts_with('/'));
         let path = match limited_path {
             Some(limited) => [QUOTAS, chroot, limited].concat(),
             None => [chroot, stem(&record.path)].concat(),
         };
-        // Most imported znodes have an imported parent, whose metadata (its Stat) already counts them. The imported
+        // Most imported znodes have an imported parent, whose metadata (its Stat) already reflects them. The imported
         // root and the quota znodes can instead get a parent from this cluster, whose Stat must be updated.
         let may_have_old_parent = limited_path.is_some() || record.path == ROOT;
 
@@ -82,7 +88,7 @@ pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes
         if may_have_old_parent {
             edit.create(&path, to_node(record));
         } else {
-            // An imported parent's Stat already counts this child.
+            // Unlike `create`, `insert` keeps the parent's `pzxid` and `children_created`, and notifies no watcher.
             edit.insert(&path, to_node(record));
             edit.notify(EventKind::Created, &path);
         }

@@ -10,6 +10,9 @@
 //! The *floor* is the revision below which history may be dropped. Batches are numbered as they are written, and the
 //! caches compare those numbers to decide whether an entry is valid for a view.
 //!
+//! Three aids speed up reads. A *count* is the cached number of keys in a range. A *hint* is the position of a key's
+//! first change after some past revision. A *head* is a copy of a key's current record without its long value.
+//!
 //! # Invariants
 //!
 //! Tests that need RocksDB are in `conclave-disk`.
@@ -110,8 +113,9 @@ pub trait FormatGuard: std::fmt::Debug + Send + Sync {
 }
 
 impl Default for EngineOptions {
-    /// With 144 and 56 MB, a million 256 B keys, loaded by 1,000 clients, overwritten and compacted, peaked at 412 MB
-    /// resident (`make scale`). These values stay below 400 MB. The kernel's page cache holds blocks that do not fit.
+    /// These values keep resident memory below 400 MB in `make scale`, where 1,000 clients load a million 256 B keys,
+    /// which are then overwritten and compacted. With a 144 MB cache and the same memtables, it peaks at 412 MB. The
+    /// kernel's page cache holds blocks that do not fit.
     fn default() -> Self {
         Self { block_cache_bytes: 112 << 20, memtable_bytes: 56 << 20, max_open_files: 1024, format_guard: None }
     }
@@ -122,7 +126,7 @@ const RECENT_BYTES_IN_MEMORY: usize = 4 << 10;
 
 /// Enough hints for a list of 30,000 keys.
 const MIN_HINT_BYTES: usize = 256 << 10;
-/// Enough for four million. The first hint allocates them all.
+/// Enough hints for four million keys. The whole cache is allocated when the first hint is stored.
 const MAX_HINT_BYTES: usize = 32 << 20;
 
 /// Scans remember a run of this many tombstones. Stepping over it takes about 5 µs.
@@ -152,11 +156,15 @@ pub struct Engine {
 
 /// The caches that an engine shares with its views.
 struct Caches {
+    /// Recently written values. This cache also counts the written batches, for all the caches.
     recent: ValueCache,
+    /// Key ranges that hold only tombstones, which scans jump over.
     empty: EmptyRanges,
     counts: CountCache,
+    /// Values computed from users and roles, such as a user's merged permissions.
     auth: AuthCache,
     hints: Hints,
+    /// Records that other threads have looked up because the writer is about to read them.
     prefetched: Prefetched,
     /// A reader has found a key that [`Family::Heads`] should list and does not.
     lacks_heads: AtomicBool,
@@ -173,6 +181,11 @@ impl Caches {
             prefetched: Prefetched::new(recent_bytes / 2),
             lacks_heads: AtomicBool::new(false),
         }
+    }
+
+    /// The number that the next batch will get. A replacement of the whole store counts as a batch.
+    fn next_batch_number(&self) -> u64 {
+        self.recent.written() + 1
     }
 }
 
@@ -275,7 +288,7 @@ impl Engine {
     pub fn write(&self, batch: Batch) {
         self.caches.empty.before_write(&batch);
         if batch.keys_in(Family::Auth) > 0 {
-            self.caches.auth.before_change(self.caches.recent.written() + 1);
+            self.caches.auth.before_change(self.caches.next_batch_number());
         }
 
         // These two caches wrap the write: `recent` counts the batch after it, and `prefetched` stays locked during it.
@@ -299,8 +312,8 @@ impl Engine {
     /// not run concurrently with a write. `by` must come from this engine.
     pub fn replace(&self, by: Replacement) {
         self.caches.empty.before_replace();
-        self.caches.counts.before_replace(self.caches.recent.written() + 1);
-        self.caches.auth.before_change(self.caches.recent.written() + 1);
+        self.caches.counts.before_replace(self.caches.next_batch_number());
+        self.caches.auth.before_change(self.caches.next_batch_number());
         self.caches.recent.replace(|| self.caches.prefetched.replace(|| by.0.commit()));
     }
 
@@ -361,7 +374,7 @@ impl Engine {
         self.backend.compact(range);
     }
 
-    /// Prepares a scrub of all files. Returns `None` for the in-memory engine.
+    /// Prepares a *scrub*, which reads all files to verify their checksums. Returns `None` for the in-memory engine.
     #[must_use]
     pub fn scrub(&self) -> Option<Box<dyn Scrub>> {
         self.backend.scrub()
@@ -433,8 +446,9 @@ impl View {
         cursor.valid().then(|| (cursor.key().to_vec(), Bytes::copy_from_slice(cursor.value())))
     }
 
-    fn last(&self, family: Family, at: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
-        self.raw.last(family, at, open)
+    /// The last entry at or below `at`, or strictly below it if `is_exclusive`.
+    fn last(&self, family: Family, at: &[u8], is_exclusive: bool) -> Option<(Vec<u8>, Bytes)> {
+        self.raw.last(family, at, is_exclusive)
     }
 }
 
@@ -450,7 +464,7 @@ impl Read for View {
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
         Cursor::new(match family {
-            // History is dropped in bulk, not key by key.
+            // History is dropped in bulk, not key by key, so these families have no runs of tombstones to skip.
             Family::Log | Family::Idx | Family::Gone => self.raw.scan(family, from, to, self.gave_up.as_deref()),
             _ => Box::new(SkippingCursor::new(self, family, from, to)),
         })

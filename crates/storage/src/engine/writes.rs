@@ -30,13 +30,14 @@ pub(super) struct Writes {
 }
 
 impl Writes {
-    /// Inserts a write and returns the one it replaces.
+    /// Inserts a write, and returns the earlier write to the same key, if any. `Some(None)` is an earlier delete.
     pub(super) fn insert(&mut self, key: Vec<u8>, value: Option<Bytes>) -> Option<Option<Bytes>> {
         let last = self.appended.last().map(|(last, _)| last).or_else(|| self.tree.keys().next_back());
         if last.is_none_or(|last| *last < key) {
             self.appended.push((key, value));
             return None;
         }
+        // The key is out of order. Empty `appended` first, because its keys must stay above all of `tree`.
         self.tree.extend(self.appended.drain(..));
         self.tree.insert(key, value)
     }

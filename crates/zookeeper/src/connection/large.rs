@@ -31,7 +31,8 @@ const MAX_MULTI_READ_BYTES: usize = 64 << 20;
 /// A longer `multiRead` counts as a scan.
 const MAX_INLINE_READS: usize = 128;
 
-/// Builds the reply to a read of one znode. Connections that read the same version of it share one body.
+/// Builds the reply to a read of one znode. `projection` is the part that is read, such as its data or its children.
+/// Connections that read the same part of the same version share one body.
 pub(super) async fn node(
     frontend: Arc<Frontend>,
     view: ClientView,
@@ -50,8 +51,8 @@ pub(super) async fn node(
     let (_, path) = key;
     let target = body.clone();
     let encode = move || {
-        target.encode(|bytes| {
-            view.encode(&mut Writer(bytes), Query::new(projection, &path), &node);
+        target.encode(|buffer| {
+            view.encode(&mut Writer(buffer), Query::new(projection, &path), &node);
         });
     };
     // Data takes one lookup. Children and descendants take a scan.

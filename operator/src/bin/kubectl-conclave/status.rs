@@ -55,7 +55,9 @@ fn in_progress(operation: &ConclaveOperation) -> Option<String> {
 /// Formats one row for each member that is in the membership, or has a Pod or a disk.
 pub(crate) fn members(observation: &Observation) -> String {
     let observed = &observation.observed;
+    // There is a member list only if a leader responded.
     let listed = observed.member_list().into_iter().flat_map(|member_list| member_list.members.values());
+    // A retained disk is only kept for its data. No member runs on it, so it gets no row.
     let disks = observed.disks.iter().filter(|(_, disk)| !disk.retained).map(|(serial, _)| *serial);
     let all: BTreeSet<_> =
         listed.filter_map(|member| member.serial).chain(observed.pods.keys().copied()).chain(disks).collect();

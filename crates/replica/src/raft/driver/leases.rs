@@ -39,6 +39,7 @@ impl<Io: LogIo> Driver<Io> {
         self.reads.add(now_ms, tokens);
     }
 
+    /// Returns a new token under which a lease query or a recovery request waits for its ReadIndex round.
     pub(super) fn next_query_token(&mut self) -> RequestToken {
         self.last_query_token += 1;
         RequestToken::for_lease_query(self.last_query_token)
@@ -47,7 +48,7 @@ impl<Io: LogIo> Driver<Io> {
     /// Sends pending lease queries to the leader.
     pub(super) fn send_lease_queries(&mut self, now_ms: u64, effects: &mut Effects) {
         let status = self.core.raft_status();
-        // Before the term's first commit, rounds are not answered and the lessor tracks no deadlines.
+        // Before the term's first commit, rounds are not answered and the leader tracks no deadlines.
         let leader = status.leader.filter(|_| status.term_committed).map(|leader| (leader, status.term));
         while let Some((to, queries)) = self.lease_queries.due(now_ms, leader) {
             if to == self.member {

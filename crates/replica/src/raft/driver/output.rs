@@ -4,6 +4,10 @@
 //! others voted for it. A sole voter becomes leader without that exchange, so its messages wait until its term is
 //! durable. Otherwise it could lead the same term again after a crash, and learners would hold conflicting entries of
 //! that term.
+//!
+//! Steps are numbered. `steps.latest` is the last step with any output, `steps.submitted` the last that was sent to the
+//! log, and `steps.durable` the last that the log has synced. A step's output is called `ready`, as in etcd's Raft.
+//! `ready.send` has the messages of a leader, and `ready.held` those of a follower or candidate.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -21,7 +25,7 @@ use crate::{
     },
 };
 
-/// The step that persists the latest term since boot.
+/// The latest term since boot, and the step that persists it. A leader's messages wait until that step is durable.
 #[derive(Debug, Default)]
 pub(super) struct TermSyncBarrier {
     term: Term,
@@ -47,7 +51,9 @@ impl<Io: LogIo> Driver<Io> {
         let send_after_sync = self.route_messages(&mut ready, &mut effects.send);
         self.confirm_reads(now_ms, ready.reads, effects);
 
-        // A membership change is applied only once its commit index is durable.
+        // A membership change is applied only once its commit index is durable. A member that forgot the commit in a
+        // crash could wait forever for a removed member's vote. So `keep_commit` below has the log sync the commit
+        // index, and `deferred_commits` withholds the entries from apply until this step is durable.
         let mut commits_change = false;
         for change in ready.committed.iter().filter(|entry| entry.kind != EntryKind::Normal) {
             self.applying_changes.push_back(change.index);

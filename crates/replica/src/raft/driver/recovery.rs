@@ -161,8 +161,8 @@ impl<Io: LogIo> Driver<Io> {
         }
 
         let token = self.next_query_token();
-        let log_end = (status.term, self.core.last_index());
-        match self.recoveries.handle_request(now_ms, (request.from, nonce), log_end, token) {
+        let term_and_last_index = (status.term, self.core.last_index());
+        match self.recoveries.handle_request(now_ms, (request.from, nonce), term_and_last_index, token) {
             RequestStatus::NeedsRound => {
                 self.reads.add(now_ms, vec![token]);
                 (RecoverState::Confirms, LogIndex(0))
