@@ -1,4 +1,8 @@
 //! Two-phase commit (Gray, 1978) with a replicated log, so that a coordinator crash blocks participants only briefly.
+//!
+//! The *log* is the `Journal`, a set of ordinary keys with one record for each transaction. A coordinator *claims* a
+//! transaction with its session, and then *owns* it and writes its record through an `Entry`. If the coordinator cannot
+//! finish, it *suspends* the entry: it saves the state and gives up ownership, so that any coordinator can recover it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

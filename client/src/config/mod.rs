@@ -116,6 +116,7 @@ impl<T> Clone for Version<T> {
 /// because read permission was revoked.
 pub struct Config<T> {
     shared: Arc<Shared<T>>,
+    /// The version that this instance uses. `Reader::choose` picks it from the cached keys after each change.
     chosen: watch::Receiver<Chosen<T>>,
 }
 
@@ -285,13 +286,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         seen: &Version<T>,
     ) -> Result<i64, Error> {
         let Shared { client, name, cache, .. } = &*self.shared;
+        // Rejects a new name whose keys would overlap those of a declared recipe, such as a queue.
         client.check_recipe_name(name, Layout::Prefix(&["value", "percent"])).await?;
         success.extend(keys.iter().map(|(key, text)| match text {
             Some(text) => txn::put(format!("{name}/{key}"), text.clone()),
             None => txn::delete(Keys::one(format!("{name}/{key}"))),
         }));
         let all = choice::keys(name);
-        let compare = vec![txn::none_written_after(all.clone(), seen.seen)];
+        let last_seen_revision = seen.seen;
+        let compare = vec![txn::none_written_after(all.clone(), last_seen_revision)];
         let response = client.txn_with_retry(TxnRequest { compare, success, failure: vec![txn::read(all)] }).await?;
 
         let succeeded = response.succeeded;
@@ -322,6 +325,7 @@ impl<T: DeserializeOwned> Shared<T> {
     fn refresh(&self) {
         self.chosen.send_if_modified(|former| {
             let now = self.reader.choose(&self.cache.list(), former);
+            // `replace` returns whether the value differs, so rewriting the same value does not wake `changed`.
             former.replace(now)
         });
     }

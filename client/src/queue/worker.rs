@@ -24,6 +24,8 @@ use crate::{
 
 /// Sweep interval of a busy worker.
 const SWEEP_MS: u64 = 250;
+/// Makes a requeued job ready at once.
+const NO_DELAY_MS: u64 = 0;
 /// Job records per page of a sweep.
 const PAGE_RECORDS: usize = 1_024;
 
@@ -125,9 +127,9 @@ impl Worker {
         writes.push(txn::put_on(lease, prefix.key(format_args!("worker/{lease:x}")), ""));
         let sent_ms = prefix.store.steady_ms();
         // The revision of the write is the fencing token of all these claims.
-        let (won, token) = prefix.write_each(writes).await?;
+        let (succeeded, token) = prefix.write_each(writes).await?;
 
-        let won = records.into_iter().zip(won).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
+        let won = records.into_iter().zip(succeeded).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
         let claim = |(record, body)| {
             let queue = self.queue.clone();
             let lease = Arc::clone(&self.lease);
@@ -156,7 +158,7 @@ impl Worker {
         }
         let mut moves = Vec::new();
         for kv in &due.kvs {
-            moves.push(txn::replace_if_unchanged(kv, vec![decode::<JobRecord>(kv)?.enqueue(prefix, 0)]));
+            moves.push(txn::replace_if_unchanged(kv, vec![decode::<JobRecord>(kv)?.enqueue(prefix, NO_DELAY_MS)]));
         }
 
         // Each page of claims is read together with the workers, so that a new worker is not taken for a dead one.
@@ -214,7 +216,7 @@ impl Worker {
                 idle.shorten_to(expires_ms - now_ms);
                 continue;
             };
-            let requeue = record.after_failure(prefix, reason, 0, options.max_attempts);
+            let requeue = record.after_failure(prefix, reason, NO_DELAY_MS, options.max_attempts);
             writes.push(txn::replace_if_unchanged(kv, vec![requeue]));
         }
         Ok(writes)

@@ -98,7 +98,8 @@ impl Topic {
             "retention limits must be above 0",
         )?;
         let prefix = KeyPrefix::new(store, name);
-        prefix.declare(RECIPE, json!(options), Some("partitions")).await?;
+        let immutable_field = Some("partitions");
+        prefix.declare(RECIPE, json!(options), immutable_field).await?;
         Ok(Self { prefix, options })
     }
 
@@ -153,6 +154,7 @@ impl Topic {
             let (extent, mod_revision) = prefix.get::<Extent>(&key).await?;
             let mut extent = extent.unwrap_or_default();
             let before = extent.offsets();
+            // `grow` also applies retention, so it can advance both ends of the offsets.
             extent.grow(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &self.options);
             if extent.offsets() == before {
                 // Nothing to append or to drop.

@@ -37,6 +37,7 @@ impl Route {
         }
     }
 
+    /// Classifies the route for admission. A *sign of life* is a request that keeps a lease, session or check alive.
     pub(crate) fn kind(self) -> OperationKind {
         match self {
             Self::Status(_) => OperationKind::Public,

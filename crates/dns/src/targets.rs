@@ -92,7 +92,8 @@ impl Selection<'_> {
     }
 
     fn cached<T: Send + Sync + 'static>(&self, build: impl FnOnce() -> T) -> Arc<T> {
-        // Tags are in lowercase here, so none equals this key.
+        // The service caches by key and by type, so `hosts` and `endpoints` can share a key. Tags are in lowercase
+        // here, so no tag equals "ALL".
         self.service.cached(self.tag.unwrap_or("ALL").as_bytes(), |_| build())
     }
 

@@ -7,6 +7,9 @@
 //! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
 //! registered through the registry, which writes that record. A *plain* record was defined by a client directly.
 //!
+//! Two words differ from their use in Raft. The *follower* is the task that follows the store, on the leader too. A
+//! *node* is a machine on which instances run, as in Consul.
+//!
 //! # Invariants
 //!
 //! - A managed instance has an endpoint record exactly while it is healthy. Both change in one transaction, so etcd
@@ -110,16 +113,20 @@ impl Options {
 pub struct Registry {
     options: Options,
     catalog: Catalog,
-    /// Set by each use of the catalog, and cleared by the follower.
+    /// Set by each use of the catalog. The follower clears it, and may unload a catalog that stays unused.
     used: AtomicBool,
     /// Notifies the follower that a request is waiting for it.
     demand: Notify,
     watchers: Arc<Semaphore>,
     counters: metrics::Counters,
+    /// The texts of heartbeats that are held back, because storing each would wake every watcher of the service.
     notes: notes::Notes,
+    /// Measures how stale this member's data may be.
     freshness: freshness::Freshness,
+    /// Lets the leader ask the other voters to repeat a probe that got no answer.
     opinions: second_opinion::Opinions,
-    /// The bytes that this member has written since it last wrote without an alarm.
+    /// The bytes that this member's registry has written during an alarm, such as NOSPACE. They count against a fixed
+    /// allowance. The first write without an alarm resets the count.
     written_during_alarm: AtomicUsize,
 }
 

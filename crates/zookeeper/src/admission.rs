@@ -17,7 +17,7 @@ pub trait Admission: Send + Sync {
 /// Allows one request to read the tree or to propose a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Permit {
-    /// The time of admission on the issuer's clock, if the issuer measures the request.
+    /// The time of admission on the clock of the [`Admission`] implementation, if that measures the request's duration.
     pub issued: Option<Duration>,
 }
 

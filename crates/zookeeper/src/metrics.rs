@@ -59,9 +59,9 @@ pub(crate) struct Activity {
 /// What other threads know about a connection's activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Statistics {
-    /// Its traffic is that since the four-letter word `crst` last reset the connections' statistics.
+    /// The connection's latest reply, and its traffic since the last reset by the four-letter word `crst`.
     pub(crate) connection: Activity,
-    /// The connection's part of the server's traffic, since `srst` last reset that.
+    /// The connection's part of the server's traffic, since the last reset by the four-letter word `srst`.
     pub(crate) server: Traffic,
     /// Requests that were received and not answered yet.
     pub(crate) outstanding: u64,
@@ -111,7 +111,7 @@ impl Metrics {
         now_ms >= due_ms && next_ms.compare_exchange(due_ms, now_ms + 1_000, Relaxed, Relaxed).is_ok()
     }
 
-    /// Returns the number of connections that were closed for such a reason.
+    /// Returns the number of connections that were closed for a reason in `category`.
     pub(crate) fn closed(&self, category: Category) -> u64 {
         lock(&self.threads).iter().map(|thread| thread.closed[category as usize].get()).sum()
     }

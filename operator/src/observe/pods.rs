@@ -1,4 +1,6 @@
 //! Converts Pods and their nodes into planner input.
+//!
+//! A *serial* is the operator's sequence number for a member. A *stamp* is an object's UID and `resourceVersion`.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +56,8 @@ pub fn node_of(pod: &KubePod) -> Option<&str> {
 }
 
 fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable> {
-    let name = node_of(pod);
-    let node = name.and_then(|name| nodes.get(name));
+    let node_name = node_of(pod);
+    let node = node_name.and_then(|name| nodes.get(name));
     let is_out_of_service = |node: &Node| {
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
@@ -72,9 +74,10 @@ fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>
         // Readiness from before the last start of the server does not count.
         ready_since_s: ready_s.map(|ready_s| ready_s.max(since_s)),
         failing: problem(pod).is_some(),
+        // The Pod was created to keep out clients that the spec now admits, so it must be replaced.
         needless_auth_guard: has_needless_auth_guard(cluster, pod),
         // An unscheduled Pod has not lost its node.
-        node_gone: name.is_some() && node.is_none_or(is_out_of_service),
+        node_gone: node_name.is_some() && node.is_none_or(is_out_of_service),
         zone: node.and_then(|node| node.labels().get(ZONE)).cloned().unwrap_or_default(),
     })
 }
@@ -87,6 +90,9 @@ fn ready_since_s(pod: &KubePod) -> Option<u64> {
 }
 
 /// Returns the Pod's state, and when it entered that state.
+///
+/// `Rejected` means that a restart will not help: the disk does not hold the member's data, or a restore or recovery
+/// failed. `Done` is a recovery that succeeded, and `Ended` is any other Pod that has stopped for good.
 fn state(pod: &KubePod) -> (PodState, u64) {
     let meta = &pod.metadata;
     let created_s = meta.creation_timestamp.as_ref().map_or(0, seconds);

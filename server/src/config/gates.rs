@@ -20,6 +20,7 @@ pub struct GateConfig {
     pub local_address: Option<IpAddr>,
 }
 
+/// Validates `--feature-gates` and returns the settings that follow from it. Warnings are added to `messages`.
 /// `advertised` holds this member's advertised peer URLs.
 pub(super) fn check(
     values: &Values<'_>,
@@ -57,7 +58,7 @@ pub(super) fn check(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Gate {
     pub(super) name: &'static str,
-    /// Such gates are in the beta stage, and `AllBeta` sets them. `AllAlpha` sets the others.
+    /// A gate that is on by default is in the beta stage, and `AllBeta` sets it. `AllAlpha` sets the other gates.
     pub(super) on_by_default: bool,
     pub(super) support: Support,
 }

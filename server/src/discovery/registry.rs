@@ -1,5 +1,7 @@
 //! Registry discovery: each member registers under a token in another cluster, and waits until the expected number have
 //! done so. Keys and values are compatible with etcd's discovery.
+//!
+//! The *registry* here is that other cluster. It is unrelated to Conclave's service registry.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -115,6 +117,7 @@ impl RegistryClient<'_> {
         size.ok_or_else(|| "discovery: size key is bad".to_owned())
     }
 
+    /// Reads the registered members. Keys whose value is not a valid `name=URL` list are ignored.
     async fn registered(&self, prefix: &str) -> Registered {
         // Read all keys under the prefix: `0` is the character after `/`.
         let mut found = self.range(&format!("{prefix}/"), format!("{prefix}0").into_bytes()).await;

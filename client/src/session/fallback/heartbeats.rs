@@ -28,13 +28,15 @@ pub(super) enum Heartbeats {
     Lease {
         requests: mpsc::Sender<LeaseKeepAliveRequest>,
         responses: Streaming<LeaseKeepAliveResponse>,
+        /// The numbers of the heartbeats that await a response, oldest first.
         unanswered: VecDeque<u64>,
         id: i64,
     },
 }
 
 impl Heartbeats {
-    /// The first response acknowledges heartbeat 0.
+    /// Opens a lease keep-alive stream if `is_lease` is set, and otherwise a `Session.Hold` stream. The opening request
+    /// counts as heartbeat 0, which the first response acknowledges.
     pub(super) async fn open(client: &Client, link: &Link, open: Open, is_lease: bool) -> Result<Self, Status> {
         if is_lease {
             let (messages, requests) = messages(LeaseKeepAliveRequest { id: open.session });

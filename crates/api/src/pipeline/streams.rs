@@ -1,4 +1,8 @@
 //! The requests and responses of a call, as streams of encoded messages.
+//!
+//! A *charge* reserves bytes from the member's memory budget until it is dropped. A connection's *backlog* counts the
+//! charges that only its client can free (`pending_in`), and the bytes that the client has moved (`record_transfer`).
+//! A [`Tally`] records one call in the metrics.
 
 use std::{
     cell::RefCell,

@@ -13,6 +13,9 @@
 //! A *view* is the store at one moment, for reading. The *hub* holds this member's watchers. The *lessor* runs the
 //! lease timers, and is *promoted* to do so when this member becomes leader. `peer` is the server's module for
 //! connections between members.
+//!
+//! `shared.inbox` is the input of the watch stage, and `shared.events` is the input of the Raft stage. In an *inline
+//! step*, a thread that queues work for a sleeping stage runs that stage itself, which saves waking the stage's thread.
 
 use std::{
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
@@ -311,7 +314,9 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.publish_members();
         self.shared.load_storage_quota();
         self.count_leases();
+        // The skipped entries have no digests, so the sums that members compare start again.
         self.shared.findings.digests().add(snapshot.index, None);
+        // Their ZooKeeper events are missing too, so those clients must reconnect and set their watches again.
         self.znodes.changes.incomplete = true;
         self.publish_results(Vec::new(), Duration::ZERO);
     }
@@ -358,7 +363,7 @@ impl<Io: LogIo> ApplyStage<Io> {
                 self.shared.reclaim.compacted(revision);
             }
 
-            // Only the process that proposed the entry has a request that waits for it.
+            // Only the process that proposed the entry has a waiting request. `boot` counts this member's starts.
             let identity = self.shared.identity;
             let Some(request) = result.request else { continue };
             // The mutant is a defect planted for tests, which ignores the boot.

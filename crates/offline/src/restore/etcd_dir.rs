@@ -2,6 +2,11 @@
 //!
 //! One member converts its data ([`EtcdDir::convert`]). The others start empty and receive that data as a snapshot,
 //! either as voters ([`EtcdDir::follow`]) or like newly added members ([`EtcdDir::prepare_to_join`]).
+//!
+//! A [`ConversionSource`] describes the converted data to the other members. Its random `attempt` lets a member reject
+//! peers that are left over from an abandoned conversion of the same cluster.
+//!
+//! All three paths call `etcd::block`, which creates a file that keeps etcd from starting in this directory again.
 
 use std::{
     fs::{self, File},
@@ -105,7 +110,8 @@ impl EtcdDir {
         drop(engine);
 
         let incarnation = rand::random();
-        create_log(&building.log_dir(), incarnation, (index, term), term)?;
+        let last_applied = (index, term);
+        create_log(&building.log_dir(), incarnation, last_applied, term)?;
 
         let (cluster, member) = self.wal.ids();
         let how = OriginKind::Restored { snapshot: self.contents.digest.clone() };
@@ -116,6 +122,7 @@ impl EtcdDir {
             index,
             term,
             revision,
+            // The converted cluster's first revision is etcd's last.
             began: revision,
             compacted,
             unix_seconds: unix_seconds_now(),
@@ -241,14 +248,17 @@ impl EtcdDir {
 
         let mut configuration = Configuration::of_voters(&self.voters().map(|voter| voter.id).collect::<Vec<_>>());
         for learner in self.membership.members.iter().filter(|member| member.learner) {
+            // `Unclaimed` leaves the learner's ID free for its new data directory to claim when it joins.
             members::put(&mut batch, &Member { joined: Joined::Unclaimed, ..learner.clone() });
             configuration = configuration.after(Change::Learner(learner.id)).ok_or(ConversionError::InvalidMembers)?;
         }
 
         let point = Point { conf_state: configuration.encode(), ..self.contents.point.clone() };
         batch.put(&Key::Meta(MetaKey::Applied), point.into_value());
-        // Znodes can only come from a snapshot that etcdutl has restored.
-        conclave_state::znode::mark_restored(&mut batch, 0);
+        // etcd's data holds znodes only if etcdutl restored a snapshot that had them. As after any restore, their zxid
+        // must move past those that clients may have seen.
+        let skipped_revisions = 0;
+        conclave_state::znode::mark_restored(&mut batch, skipped_revisions);
         engine.write(batch);
         Ok(())
     }

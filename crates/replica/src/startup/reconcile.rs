@@ -23,6 +23,8 @@ pub struct StatePosition {
 }
 
 /// A mismatch between the log and the state. No file was changed.
+///
+/// `startup::recovery` detects `Votes`. This module detects the other variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
     #[error(
@@ -61,6 +63,7 @@ pub enum Mismatch {
 /// before the install. A snapshot that Raft never accepted has no effect.
 #[must_use]
 pub fn install_due(log: &Recovered, state: &StatePosition, staged: Option<&SnapshotMeta>) -> bool {
+    // `log.base` is the index and term of the entry before the log's first.
     let (base_index, _) = log.base;
     let (applied, _) = state.applied;
     base_index > applied && staged.is_some_and(|meta| (meta.index, meta.term) == log.base)

@@ -9,6 +9,7 @@
 //! - [`walk`] and [`sweep`] visit the encoded records.
 //!
 //! A compaction can remove records even from a view that is already open, so every read checks for gaps.
+//! The parameter `at` holds the current and compacted revisions of that view.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 

@@ -1,4 +1,7 @@
 //! Reads of keys and ranges that run to their end in one call.
+//!
+//! `read` is a view or a batch of the store, and `at` holds its current and compacted revisions. The revision to read
+//! at is part of the query.
 
 use std::ops::ControlFlow;
 

@@ -2,9 +2,13 @@
 //!
 //! | Phase | Unsorted query | Sorted query |
 //! |---|---|---|
-//! | Walk | Sends keys to the sink, up to the limit | Keeps the best rows |
+//! | Walk | Sends keys to the sink, up to the limit | Keeps the rows that sort first, up to the limit |
 //! | Count | Counts the keys that the walk did not reach | The same |
 //! | Emit | | Loads the values of the rows, and sends them |
+//!
+//! [`Effort`] is the work that a step may still do, counted in keys and KiB. The read pauses when it is spent. A *row*
+//! is a key's version that a sort holds in memory. The *revision bounds* are a query's minimum and maximum create and
+//! mod revisions.
 //!
 //! A paused read holds no cursor, so another thread can continue it.
 //!
@@ -167,11 +171,11 @@ impl RangeRead {
                     None => self.list(&source, sink, effort)?,
                 },
                 Phase::Count(counter) => {
-                    let Some(rest) = counter.step(read, at, source.revision, effort)? else {
+                    let Some(unwalked) = counter.step(read, at, source.revision, effort)? else {
                         return Ok(Progress::Paused);
                     };
-                    self.totals(&source).insert(self.counted_range(), self.walked + rest);
-                    self.finish_count(&source, self.walked + rest);
+                    self.totals(&source).insert(self.counted_range(), self.walked + unwalked);
+                    self.finish_count(&source, self.walked + unwalked);
                     None
                 }
                 &mut Phase::Emit { keys } => Some(self.emit(&source, keys, sink, effort)?),
@@ -194,7 +198,8 @@ impl RangeRead {
         }
     }
 
-    /// Whether the client will probably ask for the keys after these next.
+    /// Whether the query looks like one page of a paginated list, so that the client will probably ask for the next
+    /// page. A client that paginates sets a limit, and names a revision to keep its pages consistent.
     fn is_page(&self) -> bool {
         self.query.revision.0 > 0 && self.query.limit > 0 && self.query.sort.is_none() && !self.query.count_only
     }

@@ -6,6 +6,10 @@
 //!
 //! The rules follow etcd (`server/auth/store.go`, `apply/auth.go`), as does the order of errors: no user, old revision,
 //! no permission. See `docs/etcd-compatibility.md` for differences.
+//!
+//! The *auth revision* counts the changes to users and roles, and a caller's credentials carry the one at which they
+//! were issued. A check of key permissions needs the current auth revision. A check for root, or for the user's own
+//! record, only needs one from `user.since` on, the auth revision at which the user got its current password.
 
 use std::{cell::RefCell, collections::BTreeSet};
 
@@ -162,6 +166,7 @@ impl<R: Read> Authorizer<'_, R> {
     /// Attaching a key to a lease requires write access to the lease's other keys, as revoking it does.
     fn put(&self, request: &pb::PutRequest) -> Decision {
         self.range(&request.key, &[], Access::Write)?;
+        // Many puts of a transaction may name the same lease. `insert` is true only for the first of them.
         if request.lease != 0 && self.checked_leases.borrow_mut().insert(request.lease) {
             self.lease(LeaseId(request.lease), Access::Write)?;
         }
@@ -217,6 +222,7 @@ impl<R: Read> Authorizer<'_, R> {
         let mut from = Vec::new();
         // Take the lease's first key from `from` on, and skip to the end of the permitted range that contains it.
         while let Some((_, key)) = lease::attached_keys(self.read, &[id], &from, 1).pop() {
+            // `reach` returns `None` if no permitted range contains the key.
             let Some(permitted_until) = self.permissions(access)?.reach(&key) else { return Ok(false) };
             match permitted_until {
                 Some(end) => from = end.to_vec(),

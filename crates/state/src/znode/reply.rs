@@ -34,7 +34,8 @@ pub enum Reply {
     /// `None` if the session has expired or the password is wrong.
     Attached(Option<Attached>),
     Write(WriteOutcome),
-    /// `more` is set if the batch was full.
+    /// Emptied containers and expired TTL nodes were deleted. `more` is set if the command reached its limit on
+    /// deletions, so that further nodes may be due.
     Reaped {
         more: bool,
     },
@@ -52,7 +53,9 @@ pub struct Attached {
     pub zxid: Zxid,
 }
 
-/// The result of a write or a close. Only `Applied` consumes the sequence number.
+/// The result of a write, or of closing a session.
+///
+/// A session's writes carry consecutive sequence numbers, which keep them in order. Only `Applied` consumes a number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
     Applied {

@@ -4,7 +4,7 @@
 //!
 //! A prefetched record must equal the newest one when the writer takes it. A prefetch therefore has three steps:
 //!
-//! 1. Between two batches, it *reserves* its keys with the number of batches so far.
+//! 1. Between two batches, it *reserves* its keys: it enters each in a table, with the count of batches written so far.
 //! 2. It reads them from a new view, without the lock.
 //! 3. It fills the reservations that still have its number. Every write removes the entries of its keys.
 //!

@@ -16,7 +16,7 @@ const MAX_ACL_ENTRIES_PER_READ: usize = 1_000_000;
 /// Covers a result's Stat, length and headers.
 const RESULT_OVERHEAD_BYTES: usize = 96;
 
-/// A read of one node.
+/// A read of one node. The *projection* is the part of the node that the client wants, such as `Stat` for `exists`.
 #[derive(Clone, Copy)]
 pub(super) struct Query<'a> {
     pub(super) projection: Projection,
@@ -30,6 +30,7 @@ impl<'a> Query<'a> {
     }
 
     pub(super) fn find(self, tree: &Tree, identities: &[Identity]) -> Result<Node, Code> {
+        // Only `exists` rejects a NUL in the path. The other reads look the path up, and find no node.
         if self.projection == Projection::Stat && self.path.contains('\0') {
             return Err(Code::BadArguments);
         }
@@ -43,6 +44,7 @@ impl<'a> Query<'a> {
         if permits(&node.acl, sufficient, identities) { Ok(node) } else { Err(Code::NoAuth) }
     }
 
+    /// Returns the watch that this read sets if the client asks for one. Only `exists` can watch a missing node.
     pub(super) fn watch_modes(self, found: &Result<Node, Code>) -> Modes {
         match (self.projection, found) {
             (Projection::Stat, Ok(_) | Err(Code::NoNode)) | (Projection::Data, Ok(_)) => Modes::DATA,
@@ -90,7 +92,8 @@ impl ClientView {
         }
     }
 
-    /// Returns an upper bound on the size of a `multiRead`'s results. Writes them if that is at most `max_bytes`.
+    /// Writes a `multiRead`'s results, and returns an upper bound on their size. If the bound exceeds `max_bytes`,
+    /// `out` is incomplete. The caller then reserves the memory and calls this again.
     pub(super) fn encode_multi(
         &self,
         out: &mut Writer<'_>,
@@ -127,6 +130,7 @@ pub(super) fn count_acl_entries(total: &mut usize, node: Option<&Node>) -> Resul
     Ok(())
 }
 
+/// Replaces the password hash in a `digest` entry with `x`, for a client that lacks the ADMIN permission.
 fn without_hash(acl: &Acl) -> Acl {
     match acl.id.split_once(':') {
         Some((user, _)) if acl.scheme == "digest" => Acl { id: format!("{user}:x"), ..acl.clone() },

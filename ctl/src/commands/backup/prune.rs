@@ -13,7 +13,8 @@ use crate::{
     print::emit,
 };
 
-/// The default of `backup prune --cluster-id`. The operator sets it, because older images would reject the flag.
+/// The environment variable with the default of `backup prune --cluster-id`. The Kubernetes operator sets the variable
+/// instead of the flag, because older images would reject the flag.
 const PRUNE_CLUSTER_ID: &str = "CONCLAVE_PRUNE_CLUSTER_ID";
 
 fn cluster_id_from_environment() -> Result<Option<String>, Failure> {

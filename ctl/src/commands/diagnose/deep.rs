@@ -50,7 +50,7 @@ pub(in crate::commands) async fn inspect_deeply(
 
     let revision = report.revision();
     let scraper = MetricsScraper::new(&session.config, metrics_endpoints, &report.members);
-    let (probes, pages, old, users, keys, changes) = tokio::join!(
+    let (probes, metrics_pages, old, users, keys, changes) = tokio::join!(
         probe_endpoints(session, globals),
         scraper.scrape(),
         old_revision(session, revision),
@@ -60,9 +60,10 @@ pub(in crate::commands) async fn inspect_deeply(
     );
 
     report.inspection.now = chrono::Utc::now().timestamp();
+    // `unchecked` refers to the servers' TLS certificates. Checks that failed are listed in `unseen`.
     report.inspection.unchecked = globals.insecure_skip_tls_verify;
     report.inspection.probes = probes;
-    attach_pages(report, pages);
+    attach_pages(report, metrics_pages);
     let unseen = &mut report.inspection.unseen;
     report.inspection.old_revision = or_note_failure(unseen, "the length of history", old).flatten();
     report.inspection.users = or_note_failure(unseen, "users", users);

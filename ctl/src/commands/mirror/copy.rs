@@ -114,7 +114,7 @@ impl Mirror {
                 let covered = RangeRequest { range_end: range_end.clone(), ..destination_range.clone() };
                 self.reconcile(covered, &mut wanted).await?;
             }
-            // The copy is complete only with the last page, so the checkpoint stays until then.
+            // The copy is complete only with the last page, so earlier pages leave the checkpoint at `revision`.
             let checkpoint_revision = if next.is_some() { revision } else { source_range.revision };
             self.destination.write(wanted, checkpoint_revision).await?;
 

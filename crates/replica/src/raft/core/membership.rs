@@ -66,6 +66,7 @@ fn to_raft(change: Change) -> eraftpb::ConfChangeV2 {
         Change::Learner(member) => vec![single(AddLearnerNode, member)],
         Change::Remove(member) => vec![single(RemoveNode, member)],
         Change::Replace { old, new } => vec![single(AddNode, new), single(RemoveNode, old)],
+        // An empty change makes Raft leave the joint configuration.
         Change::Leave => Vec::new(),
     };
     let mut out = eraftpb::ConfChangeV2::default();

@@ -97,7 +97,8 @@ pub struct RaftStatus {
     pub term_committed: bool,
 }
 
-/// One step's output. Entries are readable by raft already; nothing of it is durable.
+/// The contents of one raft-rs `Ready`. A *step* here is one call of [`Core::take_output`], not of [`Core::step`].
+/// Raft can already read the entries, but none of the output is durable yet.
 #[derive(Debug, Default)]
 pub(crate) struct StepOutput {
     /// Identifies the step in [`Core::persisted`].
@@ -124,11 +125,13 @@ pub(crate) struct Core<Io: LogIo> {
     timeout_drawn_for: (u64, StateRole),
     /// The leader is known to be gone, and this member has not campaigned since.
     campaign_early: bool,
+    /// Tracks the lagging followers whose entries are read from disk outside the Raft thread.
     feed: Feed,
     /// Members that last reported that they are installing a snapshot.
     installing: BTreeSet<MemberId>,
-    /// Index of the last committed entry that was handed out, and of the last configuration change among those.
+    /// Index of the last committed entry that [`Core::take_output`] returned.
     emitted: u64,
+    /// Index of the last committed configuration change that [`Core::take_output`] returned.
     last_conf_change: u64,
     /// This member's state differs from the majority's, so it must not become leader.
     pub(crate) fenced: bool,
@@ -209,6 +212,8 @@ impl<Io: LogIo> Core<Io> {
         }
     }
 
+    /// Advances Raft's clock by one tick. A tick can start an election, so a member that may not campaign now, such as
+    /// a fenced one, only counts the time.
     pub(crate) fn tick(&mut self) {
         if self.raw.raft.state == StateRole::Leader || self.may_campaign() {
             self.raw.tick();
