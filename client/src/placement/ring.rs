@@ -106,6 +106,7 @@ impl Ring {
     pub async fn declare(store: &(impl Store + Clone), name: &str, slots: u32) -> Result<Self, Error> {
         check_slots("slots", slots)?;
         let prefix = KeyPrefix::new(store, name);
+        // The last argument names the setting that a later declaration cannot change.
         prefix.declare(RECIPE, json!(Settings { slots }), Some("slots")).await?;
         Ok(Self { prefix, slots })
     }

@@ -5,7 +5,7 @@
 //! - These recipes use no socket, clock, task or runtime directly, so the simulator runs them unchanged on one thread
 //!   (`docs/decisions/leases-and-locks.md`).
 //! - Each write is conditional on the state that it was based on, so a delayed write is harmless. Writes contain no
-//!   reads, because deduplicated responses omit values.
+//!   reads: the server answers a retry of an applied write without executing it, and that response has no values.
 //!
 //! Applications can ignore this module and pass a [`Client`] and a [`Session`].
 
@@ -56,11 +56,14 @@ pub trait Store: Send + Sync + 'static {
 pub trait Lease: Send + Sync + 'static {
     fn id(&self) -> i64;
     fn state(&self) -> State;
+    /// Completes when the session may have expired, so that other clients may hold its locks.
     fn unprotected(&self) -> BoxFuture<'_, ()>;
+    /// Completes when the session ends.
     fn ended(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Each attempt lasts up to the call deadline. A session is unlikely to outlive them all.
+/// How often `give_back` tries its write. Each attempt lasts up to the call deadline, so if all fail, the session has
+/// probably expired and released the state anyway.
 const RELEASE_ATTEMPTS: usize = 100;
 
 impl Store for Client {
@@ -144,10 +147,11 @@ pub(crate) async fn before<T>(end: impl Future, work: impl Future<Output = T>) -
 
 /// Completes when a key is deleted, or `is_ours` no longer holds for it.
 pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&KeyValue) -> bool) {
-    /// Work that ends sooner costs no request.
+    /// The delay before the first read. A caller that holds the key for less time than this causes no request.
     const START_MS: u64 = 50;
     const RETRY_MS: u64 = 500;
-    /// A watch on a hung member is silent, whereas a read fails over.
+    /// How often the key is read again. A watch on a hung member just stays silent, whereas a read moves on to another
+    /// member.
     const REREAD_MS: u64 = 5_000;
 
     let key = Keys::one(key);

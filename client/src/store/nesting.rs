@@ -33,7 +33,8 @@ fn is_reserved(path: &str) -> bool {
 pub(crate) enum Layout {
     /// The name is its only key.
     Key,
-    /// It owns the keys under its name, and exists if one of them starts with one of these strings.
+    /// The recipe owns all keys under `NAME/`. It already holds data if a key starts with `NAME/` followed by one of
+    /// these strings.
     Prefix(&'static [&'static str]),
 }
 
@@ -133,6 +134,7 @@ impl KeyPrefix {
             }
 
             match page.kvs.last() {
+                // Appending a zero byte gives the smallest key after `last`.
                 Some(last) if page.more => rest.key = [&last.key[..], &[0]].concat().into(),
                 _ => return Ok(txn::none_written_after(self.all(""), revision)),
             }

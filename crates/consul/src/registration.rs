@@ -1,4 +1,7 @@
 //! Translates the bodies of Consul's agent routes into instances and checks. The registry validates the values.
+//!
+//! [`Fields`] is a JSON object that is consumed: `take` removes a field or returns its type's default, and `finish`
+//! rejects any remaining field that is set.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -36,6 +39,7 @@ pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Er
     let mut instance = service(fields, name, caller.node(), &caller.address)?;
     if let Some(consul) = &mut instance.consul {
         // Like an agent, also list an address that was given as a plain host under `TaggedAddresses`.
+        // `consul.address` is empty in that case, because it keeps only an address that is more than a host.
         consul.tags_own_address = !consul.uses_node_address && consul.address.is_empty();
     }
 
@@ -179,7 +183,8 @@ fn reject_script(check: &mut Fields) -> Result<(), Error> {
     ))
 }
 
-/// Silence passes a UDP check, so from any other machine a dead one would look healthy.
+/// A UDP check passes if it gets no answer. The leader probes from another machine, so an instance whose machine is
+/// down would look healthy.
 fn reject_udp(check: &mut Fields) -> Result<(), Error> {
     if is_blank(&check.take::<Value>("UDP")?) {
         return Ok(());

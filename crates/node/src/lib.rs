@@ -11,7 +11,7 @@
 //! - `raft` owns the `Driver`. It blocks on its queue until the next tick.
 //! - `log` owns the log's writer. It blocks on its queue, writes and one sync per batch.
 //! - `apply` owns the state machine. It blocks on its queue and the engine.
-//! - `watch` owns the hub. It blocks on its inbox.
+//! - `watch` owns the *hub*, which matches changes to watchers. It blocks on its inbox.
 //! - `feeder` runs the catch-up stage. It blocks on its queue, log reads and the throttle.
 //! - `reclaim` blocks on flushes and on dropping history.
 //!
@@ -22,6 +22,9 @@
 //! - `archives-in` and `archives-out` start a thread per snapshot transfer, which blocks on its connection and the
 //!   staged file.
 //! - Each runtime's dispatch task never blocks.
+//!
+//! A *runtime* is a tokio runtime that serves clients. Its requests wait for their results in a table, the *mailbox*.
+//! The *throttle* limits the rate of background work.
 //!
 //! Waking a thread is expensive, so another thread may run a sleeping one's step (`queue`). Producers do so for the
 //! Raft thread, and on a sole voter the log thread does so for apply. A single put then crosses two threads instead of
@@ -41,7 +44,8 @@
 //!    request ID. The dispatch task passes the runtime's pending proposals to the Raft thread.
 //! 2. The Raft thread drives Raft once, making one batch of entries. A follower instead forwards the proposals to the
 //!    leader and receives the entries from it.
-//! 3. The log thread merges the queued batches, writes and syncs once, reports to Raft and releases the held messages.
+//! 3. The log thread merges the queued batches, writes and syncs once, reports to Raft and sends the
+//!    acknowledgements that had to wait for the sync.
 //! 4. Raft commits. The apply thread applies one engine batch, publishes the view, and notifies the watch hub, the
 //!    lessor and waiting readers.
 //! 5. Each runtime receives its results with one wake-up, and its dispatch task releases the handlers.

@@ -21,7 +21,8 @@ pub const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Hash)]
 pub struct Voter {
     pub name: String,
-    /// Named after the host, like the node of the programs on the same machine, unless voters share the host.
+    /// The name of the voter's Consul node. This is `host`, so that programs which register from the same machine share
+    /// the node. If several voters have the same host, each uses its `name` instead.
     pub node: String,
     /// The host and port of its first peer URL.
     pub host: String,
@@ -85,7 +86,8 @@ impl Voter {
             output: output.to_owned(),
             ..Default::default()
         };
-        let record = Instance { checks: [Check::reported(&liveness, "").ok()?].into(), ..on_node(NODES, node)? };
+        let check = Check::reported(&liveness, /* definition */ "").ok()?;
+        let record = Instance { checks: [check].into(), ..on_node(NODES, node)? };
         Some(Arc::new(Instance {
             node_record: Some(Arc::new(record)),
             meta: [("member".into(), self.name.as_str().into())].into(),
@@ -99,13 +101,14 @@ pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
     /// A new member has no name until its first entries are applied.
     const STARTING_INTERVAL: Duration = Duration::from_millis(20);
 
-    let mut published = 0;
+    let mut published_checksum = 0;
     loop {
         let voters = Voter::all(handle);
-        // The service's index, which must be positive. It keeps 30 bits of the hash.
+        // Clients detect a change of a service by its index, which must be positive. This service is not stored and has
+        // no revision, so its index is 30 bits of the voters' hash, plus 1.
         let checksum = (BuildHasherDefault::<DefaultHasher>::default().hash_one(&voters) >> 34).cast_signed() + 1;
-        if checksum != published {
-            published = checksum;
+        if checksum != published_checksum {
+            published_checksum = checksum;
             let instances = voters.iter().filter_map(Voter::instance).collect();
             catalog.set_members(Service::new(MEMBERS_SERVICE.into(), checksum, instances));
         }

@@ -26,7 +26,8 @@ const SENSITIVE: [&str; 6] = ["cons", "crst", "dump", "srst", "wchc", "wchp"];
 pub(crate) const VERSION: &str =
     concat!("3.9.5-conclave-", env!("CARGO_PKG_VERSION"), ", built on 01/01/1970 00:00 UTC");
 
-/// Returns the response, or `None` if the bytes are not a word. As a frame length, any word would exceed 1 GiB.
+/// Returns the response, or `None` if the bytes are not a word. A word arrives in place of a frame's length. The two
+/// cannot be confused, because four letters read as a length exceed 1 GiB.
 pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> Option<String> {
     if !word.iter().all(u8::is_ascii_lowercase) {
         return None;
@@ -35,8 +36,9 @@ pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> 
 
     let is_enabled = |word| worker.options().commands.contains(word);
     // A word cannot log in, so only a certificate can supply credentials.
-    let is_trusted =
-        (is_certified(worker, peer) || !worker.requires_credentials()) && !must_wait_for_auth(worker, peer);
+    let has_needed_credentials = is_certified(worker, peer) || !worker.requires_credentials();
+    // A member can also be configured to turn clients away for as long as authentication is off.
+    let is_trusted = has_needed_credentials && !must_wait_for_auth(worker, peer);
     let lines = match word {
         _ if !is_enabled(word) => vec![format!("{word} is not executed because it is not in the whitelist.")],
         _ if SENSITIVE.contains(&word) && !is_trusted => {
@@ -177,6 +179,7 @@ impl Report<'_> {
             format!("clientPort={}", options.port.map_or(-1, i32::from)),
             format!("secureClientPort={}", options.tls_port.map_or(-1, i32::from)),
             format!("dataDir={}", options.data_dir.display()),
+            // ZooKeeper's minimum session timeout defaults to two ticks, so report the tick that matches.
             format!("tickTime={}", options.min_session_timeout_ms / 2),
             format!("minSessionTimeout={}", options.min_session_timeout_ms),
             format!("maxSessionTimeout={}", options.max_session_timeout_ms),

@@ -98,7 +98,7 @@ impl OpenSession {
         let ahead = || queue.iter().take_while(|kv| kv.lease != self.session.id());
 
         if let Some(first) = ahead().next() {
-            eprintln!("Waiting for {}", display(&first.key, false));
+            eprintln!("Waiting for {}", display(&first.key, /* hex */ false));
             if let Some(foreign) = ahead().find(|kv| is_foreign(name, kv)) {
                 warn_if_foreign(name, foreign);
             }
@@ -118,8 +118,8 @@ fn is_foreign(name: &[u8], kv: &KeyValue) -> bool {
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
 pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
     if is_foreign(name, kv) {
-        let key = display(&kv.key, false);
-        let name = display(name, false);
+        let key = display(&kv.key, /* hex */ false);
+        let name = display(name, /* hex */ false);
         warn(format_args!(
             "{key} is not a lock key of {name}, but counts as its holder; use a name with no other keys under it"
         ));
@@ -128,12 +128,12 @@ pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
 
 impl Holder {
     /// Opens a session that ends at most `ttl` seconds after this process.
-    pub(super) async fn new(session: &Session, ttl: i64) -> Result<Self, Failure> {
+    pub(super) async fn new(command: &Session, ttl: i64) -> Result<Self, Failure> {
         // Catch signals first. Otherwise one could end the process before it has closed the new session.
         let stop = Stop::new()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
         Ok(Self {
-            current: OpenSession::begin(session.config.options().connect().await?, ttl.min(MAX_TTL)).await?,
+            current: OpenSession::begin(command.config.options().connect().await?, ttl.min(MAX_TTL)).await?,
             stop,
         })
     }

@@ -223,6 +223,7 @@ impl RotationInputs<'_> {
     /// Starts a CA rotation if one is due or requested.
     fn begin_rotation_if_due(self, members: &TlsIdentity) -> Result<Next, Unusable> {
         // A request is the UID of a `rotateAuthority` operation. The CA Secret records it, so that it runs once.
+        // If a rotation begins, the CA that was desired so far becomes the former one.
         let StoredCas { desired: former, request: last_request, .. } = self.stored_cas;
         let request = request::next(&self.objects.operations, last_request.as_deref());
         if request.is_none() && !former.info.needs_renewal(self.now_s) {

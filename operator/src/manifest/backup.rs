@@ -1,4 +1,7 @@
-//! Builds the Pods that back up a cluster with conclavectl, and the container that restores into a new one.
+//! Builds the Pods that back up a cluster with conclavectl, and the container that restores into a new cluster.
+//!
+//! `inherit` gives a backup Pod the members' labels, annotations, node affinity and resource limits, unless the
+//! backup's own `spec.pod` overrides them.
 
 use std::collections::BTreeMap;
 
@@ -88,7 +91,8 @@ fn cluster_access(cluster: &ConclaveCluster) -> Access {
     let endpoint = format!("--endpoints={}://{name}.{namespace}.svc:{CLIENT_PORT}", names.scheme());
     let mut access = Access { flags: vec![endpoint], ..Access::default() };
     if names.has_tls() {
-        // With auth enabled, members can read all keys, but most clients cannot.
+        // A backup reads all keys. With auth enabled, most clients may not do that, so the Pod presents the members'
+        // certificate, provided that the operator issues it.
         let uses_member_certificate = cluster.spec.auth == Auth::Enabled && cluster.spec.tls.mode == TlsMode::Auto;
         let secret = if uses_member_certificate { names.members_secret() } else { names.client_secret() };
         access.mount_secret("client", secret, CLIENT_DIR);
@@ -269,7 +273,7 @@ where
 }
 
 /// Adds a restore init container to the bootstrap Pod. It does nothing if the disk already holds a member, so restarts
-/// are safe.
+/// are safe. `seed` is the serial of the cluster's first member, and `token` is its initial cluster token.
 pub(super) fn add_restore_container(
     pod: &mut PodSpec,
     cluster: &ConclaveCluster,

@@ -4,6 +4,8 @@
 //! looks at the cluster and plans the first step that is missing. A *serial* is the sequence number that names a
 //! member's Pod and disk.
 //!
+//! `only_if` attaches a precondition, a [`Guard`], without which the step must not be executed.
+//!
 //! A call from a crashed operator can arrive late, but not after `lost_after_s`. An operation that is older than that
 //! is *overdue*. If it cannot proceed and a late call could still do harm, it is *abandoned*: the operation `Quiet`
 //! takes its place and blocks others for another `lost_after_s`.
@@ -35,7 +37,7 @@ pub(super) fn advance(context: &Context<'_>) -> Option<Plan> {
 }
 
 /// Adds a learner, creates its disk and its Pod, then promotes it. The membership changes first, so any
-/// disk or Pod without a member is a leftover.
+/// disk or Pod without a member is a *leftover*, which the planner may delete.
 fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) -> Plan {
     let observed = context.observed;
     let Some((id, member)) = context.member_list.find(serial) else {
@@ -57,6 +59,7 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
     let disk = observed.disks.get(&serial);
     let rejected = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
     let is_disk_lost = match disk {
+        // A disk that was created for a read replica cannot be used for a voter either.
         Some(disk) => disk.state != DiskState::Intact || disk.read_replica,
         // A learner that never started is still waiting for its disk.
         None => member.started,
@@ -85,11 +88,12 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
     // Do not replace a voter that serves clients with a Pod that cannot. Readiness does not tell, because a learner's
     // Pod is never ready. But a Pod with a failing container would not become ready as a voter either.
     let old = replaces.and_then(|old| context.member_list.members.get(&old));
-    let loses_endpoint =
+    let would_lose_serving_pod =
         old.is_some_and(|old| context.is_serving(old)) && context.pod_of(member).is_some_and(|pod| pod.failing);
     let has_caught_up = member.ready;
+    // The label records which member has run on the disk, so that no other member will use it.
     let is_disk_labelled = disk.member == Some(id);
-    if has_caught_up && context.is_steadily_running(member) && is_disk_labelled && !loses_endpoint {
+    if has_caught_up && context.is_steadily_running(member) && is_disk_labelled && !would_lose_serving_pod {
         return match replaces.filter(|old| context.member_list.members.contains_key(old)) {
             Some(old) => {
                 Plan::act(Step::Replace { old, new: id }, format!("{serial} has caught up and replaces the old member"))
@@ -135,6 +139,7 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
         return if is_back {
             context.end_operation(format!("{serial} has rejoined"))
         } else if context.observed.is_off_revision(serial) {
+            // The successor already differs from the Pod that would be created now, so waiting for it is pointless.
             context.end_operation(format!("the specification changed while {serial} restarted"))
         } else {
             wait_or_time_out(format!("{serial} to rejoin"))
@@ -145,6 +150,7 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
         let force = context.observed.delete_pod(serial, format!("the node of {serial} is gone"));
         return force.unwrap_or_else(|| wait_or_time_out(format!("the old Pod of {serial} to terminate")));
     }
+    // A stamp is a UID and a resource version. The UID matches here, so the same Pod was updated.
     if old.stamp != recorded {
         return context
             .end_operation(format!("the Pod of {serial} changed after its restart was planned; planning again"));
@@ -162,6 +168,7 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
         Ok(()) if !context.others_can_cover(id) => {
             Plan::wait(format!("the other members to be ready before {serial} restarts"))
         }
+        // A leader first hands over its leadership, and a later pass deletes its Pod.
         Ok(()) => context.transfer_leadership(id).unwrap_or_else(|| {
             let delete = Plan::act(Step::DeletePod { serial, force: false }, format!("restarting {serial}"));
             delete.only_if(Guard::Pod(serial, recorded)).only_if(Guard::MayStop(id))

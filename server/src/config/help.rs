@@ -49,8 +49,8 @@ pub fn help(topic: &str) -> String {
             let word = word.to_lowercase();
             let word = word.trim_start_matches('-');
             let found = details(|flag| {
-                let group = flag.group.to_lowercase() == word;
-                group || flag.name.contains(word) || flag.help.to_lowercase().contains(word)
+                let names_group = flag.group.to_lowercase() == word;
+                names_group || flag.name.contains(word) || flag.help.to_lowercase().contains(word)
             });
             if found.is_empty() {
                 format!("No flag matches {word:?}; {program} --help=all lists all flags.\n")

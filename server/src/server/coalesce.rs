@@ -148,7 +148,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
         true
     }
 
-    /// Only reports errors. Data is flushed after the poll.
+    /// Notes the flush for `is_flushed` and reports errors, but sends nothing. `send` does that after the poll.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let buffer = &mut *self.0.borrow_mut();
         buffer.is_writing = false;

@@ -65,6 +65,7 @@ where
                 Pin::new(&mut stream_to_close).poll_shutdown(cx).map_err(Into::into)
             }
         };
+    // This sends the buffered output after each poll, and calls `finish` when the server starts to shut down.
     poll_until_closed(&mut connection, serve_then_close, parking::Connection::finish, &stream, shutdown.clone())
         .await?;
 
@@ -105,5 +106,6 @@ where
     let mut both = pin!(async {
         tokio::select! { ended = outward => ended, ended = inward => ended }
     });
+    // The relay has no graceful shutdown of its own to start, so the callback for that is empty.
     poll_until_closed(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, shutdown).await
 }

@@ -39,10 +39,12 @@ use crate::{
 const ENDPOINT_COOLDOWN: Duration = Duration::from_secs(1);
 /// TLS handshake timeout for validating a member found through DNS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The defaults of a member's listeners.
+/// This limit and the next three equal the defaults of a member's listeners.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES: u32 = 16 << 10;
+/// Maximum HTTP/2 streams that a client may open and reset before the proxy handles them.
 const PENDING_RESETS: usize = 65_536;
+/// Maximum HTTP/2 streams that the proxy resets because of a client's errors.
 const ERROR_RESETS: usize = 1_024;
 /// Limits calls per connection, which use memory here as on a member.
 const MAX_STREAMS: u32 = 65_536;
@@ -84,12 +86,12 @@ fn start_log(debug: bool) -> Result<(), String> {
 
 fn gateway(flags: &GatewayFlags) -> Result<(), String> {
     let MainRuntime { runtime, mut stop_signals } = MainRuntime::new().map_err(|failure| failure.text)?;
-    start_log(false)?;
+    start_log(/* debug */ false)?;
     let listener = listen(&flags.listen_addr)?;
     let limits = descriptors::proxy_limits();
 
     runtime.block_on(LocalSet::new().run_until(async {
-        let member_urls = members(&flags.discover, false).await?;
+        let member_urls = members(&flags.discover, /* tls */ false).await?;
         let Discover { discovery_srv, insecure_discovery, .. } = &flags.discover;
         let member_urls = if discovery_srv.is_empty() || *insecure_discovery {
             member_urls
@@ -119,6 +121,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
             let Ok(client) = tokio::net::TcpStream::from_std(client) else { continue };
             let endpoints = Rc::clone(&endpoints);
             tokio::task::spawn_local(async move {
+                // The connection counts against the connection limit until `slot` is dropped.
                 let _slot = slot;
                 if let Err(error) = relay(client, &endpoints).await {
                     tracing::debug!(%error, "a connection ended");
@@ -130,7 +133,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
 
 /// Binds `HOST:PORT`.
 fn listen(address: &str) -> Result<TcpListener, String> {
-    socket::bind_network(&Url::parse(&format!("http://{address}"))?, "listen-addr", false)
+    socket::bind_network(&Url::parse(&format!("http://{address}"))?, "listen-addr", /* reuse_port */ false)
 }
 
 /// Returns the members' priorities and URLs. `tls` applies to endpoints without a scheme.
@@ -165,7 +168,7 @@ async fn verified_members(
     domain: &str,
     ca_file: &Path,
 ) -> Result<Vec<(u16, Url)>, String> {
-    let policy = trust_policy(ca_file, "--trusted-ca-file", false);
+    let policy = trust_policy(ca_file, "--trusted-ca-file", /* skip_verify */ false);
     let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &policy, None)?));
     let name = ServerName::try_from(domain.to_owned()).map_err(|error| format!("{domain}: {error}"))?;
 
@@ -249,7 +252,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
 
         let (stop, shutdown) = watch::channel(false);
         let mut servers = tokio::task::JoinSet::new();
-        // Only the first listener serves gRPC: the metrics listener may lack its client certificate check.
+        // Only the first listener serves gRPC: the second, for metrics, may not check client certificates.
         for (listener, serves_grpc) in listeners.into_iter().zip([true, false]) {
             let proxy = Rc::clone(&proxy);
             let new_responder = move || responder(&proxy, serves_grpc);
@@ -291,7 +294,8 @@ fn grpc_proxy_ports(flags: &ProxyFlags) -> Result<Vec<Port>, String> {
         return Err("--metrics-addr uses TLS, which needs --cert-file and --key-file, or --auto-tls".to_owned());
     }
     let tls = if endpoint.tls() { clients.tls.clone() } else { None };
-    let metrics = Port { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false };
+    let metrics =
+        Port { socket: socket::bind(&endpoint, "metrics-addr", /* reuse_port */ false)?, tls, tls_optional: false };
     Ok(vec![clients, metrics])
 }
 
@@ -300,11 +304,11 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 /// Handles the requests of one connection.
 fn responder(proxy: &Rc<Proxy>, serves_grpc: bool) -> impl Fn(Request<Incoming>) -> ResponseFuture + Unpin + use<> {
     let proxy = Rc::clone(proxy);
-    let seen = HighestRevision::default();
+    let highest_seen_revision = HighestRevision::default();
     move |request| {
         let proxy = Rc::clone(&proxy);
         if serves_grpc && for_grpc(&request) {
-            return Box::pin(proxy.call(request, seen.clone()));
+            return Box::pin(proxy.call(request, highest_seen_revision.clone()));
         }
         Box::pin(async move { proxy.page(request.method(), request.uri().path()).await })
     }

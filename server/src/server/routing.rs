@@ -24,6 +24,7 @@ pub(super) struct Service {
     /// `None` if the console is disabled or HTTP is served on another port.
     pub(super) console: Option<Console>,
     pub(super) http: Http,
+    /// Which of the plain HTTP pages this port serves.
     pub(super) endpoint_set: EndpointSet,
 }
 
@@ -57,8 +58,10 @@ impl Service {
         match &self.gateway {
             Some(gateway) if gateway::is_path(request.uri().path()) => {
                 let (parts, body) = request.into_parts();
+                // `serve` runs the call only if the HTTP access rules allow it, and adds the CORS headers.
                 Box::pin(self.http.access().serve(&parts, gateway.call(&parts, body))).await
             }
+            // `with_progress` records in the backlog how much of the page the client has read.
             _ => Box::pin(self.serve_page(request))
                 .await
                 .map(|body| body.with_progress(connection_state.backlog().clone())),

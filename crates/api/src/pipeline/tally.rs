@@ -18,8 +18,10 @@ pub(crate) struct Tally {
     method: Method,
     pub(crate) started: Instant,
     has_ended: bool,
-    /// `None` if the call is part of another front end's request, which records the cost.
+    /// Accumulates the call's cost, such as its bytes and handler time, for the report of load by client. `None` if the
+    /// call is part of another front end's request, because that request records the cost.
     ticket: Option<Rc<Ticket>>,
+    /// The call's entry in the audit log, if it is audited.
     record: Option<Rc<Record>>,
     span: Option<Span>,
 }
@@ -47,6 +49,7 @@ impl Tally {
     /// Counts a response message.
     pub(crate) fn sent(&self, bytes: usize) {
         self.api.calls.methods[self.method as usize].messages_sent.add(1);
+        // gRPC frames each message with a prefix that holds its length.
         self.sent_chunk(metrics::PREFIX_BYTES + bytes);
     }
 
@@ -56,7 +59,7 @@ impl Tally {
         if let Some(ticket) = &self.ticket {
             ticket.sent(bytes);
             if self.method.shape() != Shape::Unary {
-                // The load report cannot wait for the end of a stream.
+                // A stream may stay open indefinitely, so report its cost so far instead of waiting for its end.
                 ticket.report_cost(&self.api.admission);
             }
         }

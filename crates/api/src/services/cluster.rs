@@ -131,7 +131,9 @@ pub(crate) async fn member_update(api: &Api, message: Bytes, metadata: Metadata)
 
 pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberPromoteRequest = codec::decode(message)?;
+    // A voter must support the cluster's feature level.
     super::upgrade::require_cluster_level(api, MemberId(request.id))?;
+    // The leader sets `not_ready` if the learner has not caught up.
     let command = MemberPromote { id: request.id, strict: api.limits.strict_reconfiguration, not_ready: false };
     let (term, members) = propose_change(api, metadata, Kind::MemberPromote(command)).await?;
     Ok(codec::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))
@@ -160,8 +162,10 @@ fn check_add(api: &Api, learner: bool) -> Result<(), Error> {
     if !learner && !members::may_add_voter(&members) {
         return Err(Error::MemberNotEnoughStarted);
     }
+    // As in etcd, this includes voters that were added but have not joined yet.
     let voters = members.listed_voters();
     let added_voters = isize::from(!learner);
+    // A sole voter is exempt. It cannot be a quorum of two by itself, so the cluster could otherwise never grow.
     if voters.size() > 1 && count_connected(api, &voters) < voters.quorum_after(added_voters) {
         return Err(Error::Unhealthy);
     }

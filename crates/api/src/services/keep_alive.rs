@@ -73,7 +73,8 @@ pub(crate) async fn serve(
 
 struct Renewal<'a> {
     id: i64,
-    /// Taken first, so that a successful renewal never reports a revision at which the lease was already revoked.
+    /// Taken before the renewal starts, so that a successful renewal never reports a revision at which the lease was
+    /// already revoked.
     header: pb::ResponseHeader,
     started: Instant,
     query: StartedQuery<'a>,

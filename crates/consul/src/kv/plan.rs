@@ -35,7 +35,7 @@ use crate::session::id;
 
 /// In a result, stands for the revision at which the batch commits.
 pub(super) const COMMIT_INDEX: i64 = -1;
-/// A batch repeats a key about ten times, and must fit a request.
+/// A key occurs about ten times in the compares and writes of a batch, and the batch must fit in one request.
 const MAX_KEY_BYTES: usize = 32 << 10;
 /// Bounds the rows of [`Table::Held`] that a recursive deletion removes. The others go when their session ends.
 const MAX_HELD_ROW_BYTES: usize = 64 << 10;
@@ -76,6 +76,7 @@ struct KeyState {
 struct Planner<'a> {
     view: &'a ReadView,
     permissions: &'a Permissions,
+    /// Charges the memory that planning uses. Its `hold` returns false once the read has exceeded a limit.
     meter: &'a mut ReadMeter,
     wants_results: bool,
     key_states: BTreeMap<&'a str, KeyState>,
@@ -148,6 +149,7 @@ impl<'a> Planner<'a> {
             ensure(Table::Delays.get(self.view, key).is_none(), || {
                 format!("failed to lock key {key:?} due to lock delay")
             })?;
+            // Revision 0 requires that the row is still absent.
             self.batch.require_modified_at(&Table::Delays.key(key), 0);
         }
         Ok(())
@@ -191,7 +193,7 @@ impl<'a> Planner<'a> {
             }
             Verb::CheckSession(session) => {
                 let entry = self.read(key).ok_or_else(|| missing("failed to check session, "))?;
-                // Fencing starts when the session expires, before its keys are released.
+                // An expired session's keys are released a little later. The check must already fail in between.
                 let holder = entry.session.filter(|holder| self.is_alive(holder)).unwrap_or_default();
                 let differs =
                     || format!("failed session check for key {key:?}, current session {holder:?} != {session:?}");
@@ -265,7 +267,7 @@ impl<'a> Planner<'a> {
         let state = self.key_state(&operation.key, Dependence::Nothing);
         let session = state.current.as_ref().and_then(|entry| entry.session.clone());
         self.quotas = Quotas::Enforced;
-        self.write(operation, 0, session);
+        self.write(operation, /* lock_index */ 0, session);
     }
 
     fn lock(&mut self, operation: &'a Operation, session: &str) -> Result<(), Failure> {
@@ -433,7 +435,7 @@ impl KeyState {
             }
             if let Some(session) = holder {
                 batch.put(Table::Holders.key(key), encode(&session));
-                batch.mark(held_key(session, key), 0);
+                batch.mark(held_key(session, key), /* lease */ 0);
             }
         }
 

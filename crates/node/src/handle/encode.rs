@@ -32,6 +32,7 @@ pub(crate) fn fit_to_cluster(
         return Err(Error::RequestTooLarge);
     }
     if let Some(entry::Command { kind: Some(entry::command::Kind::Txn(txn)) }) = &entry.command {
+        // Only the depth matters for decoding, so the number of operations is not limited here.
         state::check_nesting(txn, usize::MAX, state::MAX_TXN_DEPTH)?;
     }
 

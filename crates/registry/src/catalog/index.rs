@@ -78,7 +78,8 @@ impl NodeIndex {
         self.entries.range((hash, 0)..=(hash, usize::MAX)).map(|(_, instance)| instance)
     }
 
-    /// Returns the candidates that satisfy `matches`, in catalog order.
+    /// Returns the candidates that satisfy `matches`, ordered by service and then by key suffix, which is unique within
+    /// a service.
     pub(super) fn find(&self, term: &Term<'_>, matches: impl Fn(&Instance) -> bool) -> Vec<Arc<Instance>> {
         let mut found: Vec<_> = self.candidates(term).filter(|one| matches(one)).cloned().collect();
         found.sort_unstable_by(|a, b| (&a.service, &a.suffix).cmp(&(&b.service, &b.suffix)));

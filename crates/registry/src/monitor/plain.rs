@@ -50,6 +50,7 @@ impl PlainJobs {
         }
         self.last_scan = Some((revision, Instant::now()));
 
+        // The tasks that remain in `former` are aborted when it is dropped.
         let mut former = std::mem::take(&mut self.running);
         for stored in definitions(&view) {
             let id = (stored.key.clone(), stored.mod_revision);
@@ -114,10 +115,12 @@ impl PlainCheck {
         })
     }
 
+    /// Runs one *round* per interval: the leader probes the target, and may ask the other voters to repeat a probe that
+    /// got no answer. A round may have no outcome if those voters do not answer either.
     async fn run(&self, leader: &Leadership, slots: &Slots) {
         let key = self.question.key.as_bytes().escape_ascii().to_string();
         let _counted = leader.probe_counters.begin();
-        // The lease of a check without a record could expire during the wait for a slot.
+        // A check without a record probes without waiting for a slot, because its lease could expire during the wait.
         let mut prober = Prober::new(leader, self.publication.is_some().then_some(slots), self.definition.time_limit());
         let mut last_passed = None;
         let mut last_error = None;
@@ -128,7 +131,7 @@ impl PlainCheck {
             let is_healthy = self.publication.as_ref().is_none_or(|record| record.is_published(&leader.handle));
             let probe = || self.definition.check(&leader.registry.options);
             let outcome = prober.round(is_healthy, probe, || Some(self.question.clone())).await;
-            // Time in which this member did not probe does not count against the instance.
+            // The round's time is capped, so that a pause of this process does not count as a failure of the instance.
             let round_started = last_round;
             last_round = Instant::now();
             let round_time = round_started.elapsed().min(self.definition.max_round_time());
@@ -171,6 +174,7 @@ impl PlainCheck {
     /// without a record just lets its lease expire.
     async fn handle_failure(&self, leader: &Leadership, failing_for: Duration) -> Result<(), Error> {
         let Some(publication) = &self.publication else { return Ok(()) };
+        // A member that has lost its leadership or was paused may have an outdated result.
         if !leader.is_current() {
             return Ok(());
         }
@@ -182,6 +186,8 @@ impl PlainCheck {
             return Ok(());
         }
 
+        // The removal is permanent, so the other voters repeat the probe first. `Unknown` means that none answered in
+        // time, and the next failure asks again. `Abstained` means that none can probe, so the leader's result stands.
         let is_healthy = false;
         match leader.ask_others(&self.question, self.definition.time_limit(), is_healthy).await {
             Opinion::Passed | Opinion::Unknown => Ok(()),

@@ -48,7 +48,7 @@ impl Versions {
         }
     }
 
-    /// Returns a command that publishes this member's capabilities, until the table contains them.
+    /// Returns a command that publishes this member's capabilities, until the store contains them.
     pub(crate) fn publish(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
         if self.published || now_ms < self.next_publish_ms {
             return None;
@@ -89,11 +89,12 @@ impl Versions {
         }
 
         let agreed = version::cluster(view);
-        // This member knows its own capabilities without the table.
+        // This member knows its own capabilities even before it has published them.
         let capabilities = |id| if id == self.member { Some(self.capabilities) } else { version::member(view, id) };
         // For each member: whether the cluster must respect its level, and its capabilities if it has published them.
         let parties: Vec<_> =
             members::all(view).iter().map(|member| (member.limits_level(), capabilities(member.id))).collect();
+        // `agreed.cluster` is etcd's cluster version, which is `None` until the first leader has decided it.
         if agreed.cluster.is_none() && parties.iter().any(|(_, capabilities)| capabilities.is_none()) {
             let since_ms = *self.waits_since_ms.get_or_insert(now_ms);
             if now_ms - since_ms < FIRST_VERSION_WAIT_MS {
@@ -116,6 +117,7 @@ impl Versions {
                 self.proposed_level = Some(level);
                 Kind::AgreedLevel(AgreedLevel { level })
             }
+            // A `Downgrade` without a target version ends the downgrade.
             Decision::EndDowngrade => Kind::Downgrade(Downgrade::default()),
         })
     }

@@ -1,7 +1,8 @@
 //! Ties a proposal to the call that waits for it.
 //!
-//! A client whose call has ended goes on to other writes. If its proposal entered the log after those, it would undo
-//! them. So the driver checks the call each time before it appends or forwards a proposal.
+//! A proposal must not be submitted after its call has ended. For example, a client's put of `x = 1` times out while it
+//! waits for a leader, and the client then puts `x = 2`. If the first proposal entered the log now, it would undo the
+//! second. So the Raft driver checks the call each time before it appends or forwards a proposal.
 
 use std::sync::{
     Arc,

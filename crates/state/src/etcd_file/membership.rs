@@ -32,7 +32,8 @@ struct ConfChange {
 pub struct Membership {
     pub members: Vec<Member>,
     pub removed: BTreeSet<MemberId>,
-    /// The final voters, and those before each change that may be uncommitted. A decision needs a majority of every set.
+    /// The voters before each change that may be uncommitted, followed by the final voters. Any of these sets may be
+    /// the one in force, so a group of members is certain to be a quorum only if it has a majority of every set.
     pub voter_sets: Vec<BTreeSet<MemberId>>,
 }
 
@@ -45,10 +46,10 @@ impl Membership {
     pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, InvalidFile> {
         let mut membership =
             Self { members: database.members()?, removed: database.removed_members()?, voter_sets: Vec::new() };
-        if let Some(is_learner) = raft_roles(wal)? {
-            membership.members.retain(|member| is_learner.contains_key(&member.id.0));
-            membership.members.iter_mut().for_each(|member| member.learner = is_learner[&member.id.0]);
-            membership.removed.retain(|id| !is_learner.contains_key(&id.0));
+        if let Some(is_learner_by_id) = raft_roles(wal)? {
+            membership.members.retain(|member| is_learner_by_id.contains_key(&member.id.0));
+            membership.members.iter_mut().for_each(|member| member.learner = is_learner_by_id[&member.id.0]);
+            membership.removed.retain(|id| !is_learner_by_id.contains_key(&id.0));
         }
 
         for entry in wal.tail().filter(|entry| entry.is_membership_change()) {
@@ -110,9 +111,9 @@ fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
         return Ok(None);
     }
 
-    let mut is_learner = BTreeMap::new();
+    let mut is_learner_by_id = BTreeMap::new();
     if let Some(state) = &snapshot.conf_state {
-        is_learner
+        is_learner_by_id
             .extend(state.voters.iter().map(|id| (*id, false)).chain(state.learners.iter().map(|id| (*id, true))));
     }
 
@@ -120,11 +121,11 @@ fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
     for entry in wal.entries.iter().filter(|entry| entry.index > snapshot.index && entry.index <= wal.applied) {
         let ConfChange { kind, member, .. } = wal::decode(&entry.data)?;
         match kind {
-            ADD_VOTER => _ = is_learner.insert(member, false),
-            ADD_LEARNER => _ = is_learner.entry(member).or_insert(true),
-            REMOVE => _ = is_learner.remove(&member),
+            ADD_VOTER => _ = is_learner_by_id.insert(member, false),
+            ADD_LEARNER => _ = is_learner_by_id.entry(member).or_insert(true),
+            REMOVE => _ = is_learner_by_id.remove(&member),
             _ => {}
         }
     }
-    Ok(Some(is_learner))
+    Ok(Some(is_learner_by_id))
 }

@@ -47,7 +47,7 @@ impl Point {
         })
     }
 
-    /// Encodes the applied-index record, with an empty idempotency window.
+    /// Encodes the applied-index record, for a state that remembers no idempotency keys.
     #[must_use]
     pub fn into_value(self) -> Bytes {
         let Self { index, term, revision, compacted, conf_state } = self;
@@ -103,12 +103,12 @@ impl NextState {
         }
     }
 
-    /// See [`Replacement::seal`].
+    /// Waits until all records are written, so that [`Self::is_out_of_space`] is final. No more may be added.
     pub fn seal(&mut self) {
         self.store.seal();
     }
 
-    /// See [`Replacement::is_out_of_space`].
+    /// Returns whether the records were discarded because the disk is full. Installing them would stop the member.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
         self.store.is_out_of_space()
@@ -120,7 +120,8 @@ impl State {
     /// state's engine.
     ///
     /// # Panics
-    /// Panics if `next` is another state, or if `index` is already applied: the state never moves backwards.
+    /// Panics if `next` is not the state after that entry, or if `index` is already applied: the state never moves
+    /// backwards.
     pub fn install(&mut self, next: NextState, index: LogIndex, term: Term) -> Arc<ReadView> {
         assert!(index > self.last_applied.index, "an installed snapshot is newer than the current state");
         let NextState { applied, store } = next;

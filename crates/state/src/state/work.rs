@@ -36,7 +36,8 @@ use crate::{
     znode,
 };
 
-/// Once one call to apply holds this much in events, watchers read those of its later entries from the change log.
+/// Limits the watch events that one call to `State::apply` keeps in memory. Once the limit is reached, the remaining
+/// entries keep no events, and watchers read their changes from the change log.
 const MAX_CALL_EVENT_BYTES: usize = 32 << 20;
 
 /// Memory limits. Only tests override the defaults.
@@ -46,9 +47,9 @@ pub(super) struct Limits {
     pub(super) batch_bytes: usize,
     /// Maximum event bytes held per revision. Beyond it, watchers read the change log.
     pub(super) events_bytes: usize,
-    /// Size of the idempotency window. Must be equal on all members.
+    /// How many idempotency keys are remembered to recognize retries. Must be equal on all members.
     pub(super) window_keys: u64,
-    /// Large values that one entry releases. Must be equal on all members.
+    /// How many large values one entry may delete after a compaction. Must be equal on all members.
     pub(super) released_values: usize,
     /// Writes per `apply` call before a simulated crash.
     #[cfg(test)]
@@ -131,7 +132,7 @@ impl Writer {
         let full = std::mem::replace(&mut self.batch, Batch::new(self.view.clone()));
         self.engine.write(full);
 
-        // The placeholder above has a view from before the write.
+        // The empty batch that replaced `full` reads from the view before the write. Start again on a current view.
         self.view = self.engine.view();
         self.batch = Batch::new(self.view.clone());
     }
@@ -173,6 +174,8 @@ pub(super) struct Work<'w> {
     emptied: Spans,
     /// Whether the store has a part of this entry, and a resume point.
     is_partly_written: bool,
+    /// The branch that each transaction took and the number of keys that each delete removed. This is stored with a
+    /// resume point or an idempotency key, because it cannot be computed again once the keys have changed.
     pub(super) outcome: Outcome,
     events: RevisionChanges,
     pub(super) leases: Vec<LeaseEffect>,
@@ -181,8 +184,11 @@ pub(super) struct Work<'w> {
     is_conf_change: bool,
     pub(super) members_changed: bool,
     pub(super) storage_quota_changed: bool,
+    /// The authentication token that this entry issued.
     pub(super) issued: Option<Issued>,
+    /// Counts of this entry's puts and deletes.
     written: super::Written,
+    /// The effect on Raft's configuration. `members_changed` refers to the member table instead.
     pub(super) reconfigured: Option<Reconfigured>,
     pub(super) znodes: Option<Box<znode::Changes>>,
     /// The NOSPACE alarm is active.
@@ -299,7 +305,7 @@ impl<'w> Work<'w> {
     /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
     pub(super) fn begin_op(&mut self) -> bool {
         let due = self.op >= self.first_due_op;
-        // Before an entry's first operation, `State::apply` has already written a full batch.
+        // The first operation needs no check, because `State::apply` writes the batch between entries if it is full.
         if due && self.op > 0 {
             self.write_if_full();
         }
@@ -340,8 +346,8 @@ impl<'w> Work<'w> {
     }
 
     /// Advances the sub-revision past the changes that were just written, and keeps their events.
-    fn record_changes(&mut self, count: Sub, events: Vec<Change>) {
-        self.sub = count;
+    fn record_changes(&mut self, next_sub: Sub, events: Vec<Change>) {
+        self.sub = next_sub;
         self.events.add(events, self.writer.limits.events_bytes);
     }
 
@@ -353,9 +359,9 @@ impl<'w> Work<'w> {
 
         let mut changes = self.changes(prev_kv);
         let before = changes.put(key, value, lease);
-        let count = changes.count();
+        let next_sub = changes.count();
         let events = changes.take();
-        self.record_changes(count, events);
+        self.record_changes(next_sub, events);
 
         self.emptied.remove(key);
         self.writer.prefixes.changed(
@@ -423,12 +429,12 @@ impl<'w> Work<'w> {
         let emptied = std::mem::take(&mut self.emptied);
         let mut changes = self.changes(prev_kv);
         let step = changes.delete_parts(range, emptied.gaps(range));
-        let count = changes.count();
+        let next_sub = changes.count();
         let events = changes.take();
         self.emptied = emptied;
 
-        self.written.deletes += count.0 - self.sub.0;
-        self.record_changes(count, events);
+        self.written.deletes += next_sub.0 - self.sub.0;
+        self.record_changes(next_sub, events);
         self.detach(&step.kvs);
         step
     }
@@ -442,10 +448,10 @@ impl<'w> Work<'w> {
             let mut changes = self.changes(prev_kv);
             // This may delete only the first few keys, because it stops at a limit of bytes.
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
-            let count = changes.count();
+            let next_sub = changes.count();
             let events = changes.take();
-            self.written.deletes += count.0 - self.sub.0;
-            self.record_changes(count, events);
+            self.written.deletes += next_sub.0 - self.sub.0;
+            self.record_changes(next_sub, events);
             self.detach(&kvs);
 
             for ((id, _), kv) in rest.iter().zip(&kvs) {
@@ -542,20 +548,25 @@ pub(super) struct FinishedEntry {
 
 /// The changes of one revision, kept only while they fit and may be watched.
 enum RevisionChanges {
-    Held { changes: Vec<Change>, bytes: usize },
-    TooMany,
+    Held {
+        changes: Vec<Change>,
+        bytes: usize,
+    },
+    /// The changes exceed a memory limit, were partly made before a crash, or had no watcher. A watcher that needs them
+    /// reads the change log.
+    NotHeld,
 }
 
 impl RevisionChanges {
     fn when_watched(watched: bool) -> Self {
-        if watched { Self::Held { changes: Vec::new(), bytes: 0 } } else { Self::TooMany }
+        if watched { Self::Held { changes: Vec::new(), bytes: 0 } } else { Self::NotHeld }
     }
 
     fn add(&mut self, more: Vec<Change>, max_bytes: usize) {
         let Self::Held { changes, bytes } = self else { return };
         *bytes += more.iter().map(change_bytes).sum::<usize>();
         if *bytes > max_bytes {
-            *self = Self::TooMany;
+            *self = Self::NotHeld;
         } else if changes.is_empty() {
             *changes = more;
         } else {
@@ -569,7 +580,7 @@ impl From<RevisionChanges> for Events {
         match buffered {
             RevisionChanges::Held { changes, .. } if changes.is_empty() => Self::None,
             RevisionChanges::Held { changes, .. } => Self::Changes(changes.into()),
-            RevisionChanges::TooMany => Self::TooMany,
+            RevisionChanges::NotHeld => Self::TooMany,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Delivers key changes to watchers.
+//! Delivers key changes to watchers. A member has one [`Hub`], which keeps all its watchers.
 //!
 //! Each watcher receives every change in its range from its start revision, exactly once, in order and in complete
 //! revisions. A slow watcher is delayed but loses nothing, and slows neither writers nor other watchers. Memory is
@@ -7,6 +7,15 @@
 //! The hub uses no clock, task or socket; a `node` thread or the simulator steps it. All input comes through the
 //! [`Inbox`], one ordered queue. Output goes to a stream's [`Outbox`], from which the stream's task takes [`Frame`]s
 //! and writes them to its client.
+//!
+//! # Terms
+//!
+//! - A *synced* watcher receives changes as they are applied. A *lagging* watcher must first catch up from history.
+//! - The *ring* keeps the most recent history in memory. Older history is read from the store.
+//! - A stream is *held* from the moment that its full outbox rejects a frame until the outbox has drained.
+//! - A *control response*, such as `created`, carries no events. The hub buffers these for a held stream.
+//! - A *body* is one encoded message of a response.
+//! - A *script* is a test in `testscripts/`.
 //!
 //! # Example: a fast and a slow client
 //!
@@ -52,8 +61,8 @@
 //!    synced again at the hub's revision.
 //! 5. A watcher ends when its client cancels it, its stream closes, or its next revision is compacted.
 //!
-//! A full inbox records only the revision, and all synced watchers lag from there. With no watchers, it does the same
-//! without waking the hub.
+//! If the inbox is full, `publish` drops the changes and records only their revision. All synced watchers then lag from
+//! that revision. If there are no watchers, `publish` also records only the revision, and does not wake the hub.
 //!
 //! # Differences from etcd
 //!

@@ -99,7 +99,8 @@ pub(crate) async fn take(target: &TargetCluster, to: LocationArgs, waits: bool) 
     };
     // `submit` generates the name. Until an operator writes a status, the API server shows an `UNOBSERVED` default.
     submit(target, ConclaveBackup::new("", spec), waits, |backup| {
-        Some(request_status(backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?))
+        let operator_status = backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED));
+        operator_status.map(request_status)
     })
     .await
 }
@@ -191,6 +192,6 @@ fn newest(backups: Vec<ConclaveBackup>, cluster: &str, location: &Place) -> Opti
     };
     let ours =
         backups.into_iter().filter(|backup| backup.spec.cluster == cluster && is_same_location(&backup.spec.place));
-    // Names start with the time.
+    // A name starts with the time of its backup, so the greatest name is the newest.
     ours.filter_map(|backup| backup.status?.name).max()
 }
