@@ -17,7 +17,8 @@ use crate::{
     txn,
 };
 
-/// How soon a due run is tried again while the session is in jeopardy.
+/// How soon a due run is tried again while the session is in *jeopardy*: its heartbeats are unanswered, so it may have
+/// ended.
 const JEOPARDY_RETRY_MS: u64 = 100;
 const LAST_RUN_KEY: &str = "last";
 /// Maximum interval between wall clock checks, in case the clock is adjusted.
@@ -97,7 +98,9 @@ impl Scheduler {
     ) -> Result<Self, Error> {
         let prefix = KeyPrefix::new(store, name);
         prefix.declare("scheduler", json!({}), None).await?;
-        let member = Assigner { prefix: prefix.below("office"), shards: 1 }.join(session, "scheduler", 1).await?;
+        let assigner = Assigner { prefix: prefix.below("office"), shards: 1 };
+        let weight = 1;
+        let member = assigner.join(session, "scheduler", weight).await?;
         Ok(Self { prefix, schedule, member })
     }
 

@@ -29,7 +29,7 @@ const SHUTDOWN_PING: &[u8] = b"farewell";
 pub(crate) struct Connection<F, R: ResponseFuture> {
     pub(crate) limits: Limits,
     /// The handler of every request.
-    call: F,
+    handler: F,
     pub(crate) streams: Streams<Stream<R>>,
     pub(crate) out: Output,
     /// The connection's receive window. Its send window is in `out`.
@@ -56,7 +56,7 @@ enum Shutdown {
 }
 
 impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
-    pub(crate) fn new(limits: Limits, call: F) -> Self {
+    pub(crate) fn new(limits: Limits, handler: F) -> Self {
         let windows = [limits.stream_window, limits.connection_window];
         assert!(
             windows.iter().all(|window| (window::INITIAL..=MAX_U31).contains(window)),
@@ -75,7 +75,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
         Self {
             limits,
-            call,
+            handler,
             streams: Streams::new(),
             out,
             window: Window::new(limits.connection_window),
@@ -123,7 +123,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             let (feed, body) = body::open(waker.clone());
             let is_head_request = request.method() == Method::HEAD;
             let recv = RecvHalf::new(feed, self.limits.stream_window, length);
-            Stream::new(id, recv, (self.call)(request.map(|()| body)), is_head_request)
+            Stream::new(id, recv, (self.handler)(request.map(|()| body)), is_head_request)
         });
         if ends { self.end_request(id) } else { Ok(()) }
     }
@@ -230,6 +230,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             let id = stream.id;
             match stream.poll(&mut Context::from_waker(waker), &mut self.out) {
                 Progress::Waits => stream.release_consumed(&mut self.window, &mut self.out),
+                // The stream has output, and is polled again once the connection can send.
                 Progress::Blocked => {
                     stream.release_consumed(&mut self.window, &mut self.out);
                     self.streams.block(slot);

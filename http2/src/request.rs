@@ -61,6 +61,7 @@ impl Fields {
             Some(FieldKind::Scheme(scheme)) => self.target.scheme.replace(scheme.clone()).is_none(),
             Some(FieldKind::Authority(authority)) => self.target.authority.replace(authority.clone()).is_none(),
             Some(FieldKind::Path(path)) => self.target.path_and_query.replace(path.clone()).is_none(),
+            // The decoder found the field itself malformed (RFC 9113, 8.2).
             None => false,
         };
         if !is_valid {
@@ -94,7 +95,7 @@ impl Fields {
             }
         }
 
-        // Every request needs a path. Only a gRPC call may break the other rules.
+        // Every request needs a path. Only a gRPC call may omit the scheme, or have a field that set `grpc_only`.
         self.target.path_and_query.as_ref()?;
         if self.grpc_only || self.target.scheme.is_none() {
             let content_type = self.headers.get(CONTENT_TYPE)?;

@@ -75,8 +75,9 @@ pub struct SagaRecord {
     pub failure: Option<String>,
     /// How many steps are still to be undone.
     pub to_undo: usize,
-    /// Attempts of the current step. `setback` holds the last error.
+    /// Attempts of the current step.
     pub attempts: u32,
+    /// Why the current step's last attempt failed.
     pub setback: String,
 }
 
@@ -162,6 +163,10 @@ impl Saga {
     }
 
     /// Claims the saga, and runs or undoes its remaining steps.
+    ///
+    /// The journal stores each saga's record in the cluster. A claim makes this session the saga's owner, and returns
+    /// the `Entry` through which it updates the record. `initial` is the record for a new saga, or `None` to only
+    /// resume.
     async fn drive(&self, session: &dyn Lease, id: &str, initial: Option<SagaRecord>) -> Result<SagaRecord, Error> {
         let (entry, mut record) = match self.journal.claim(session, id, initial).await? {
             ClaimOutcome::Finished(record) => return Ok(record),

@@ -1,4 +1,11 @@
 //! A gRPC channel that balances calls over a service's instances.
+//!
+//! A call consists of one or more *attempts*, each to a different instance. A retry follows a failed attempt, whereas a
+//! *hedge* is sent while a slow attempt still runs. Both are paid for from the retry budget.
+//!
+//! An instance that keeps failing is *ejected*: it gets no calls until a periodic *sweep* readmits it. The optional
+//! circuit breaker judges the service as a whole. It gives each call that it admits a `Permit`, which the call hands
+//! back with its outcome.
 
 use std::{
     collections::BTreeMap,
@@ -57,6 +64,7 @@ pub struct ChannelOptions {
     pub breaker: Option<BreakerSettings>,
     /// Hedges a retryable call to a second instance after this latency quantile, clamped to the range.
     pub hedge: Option<(f64, RangeInclusive<Duration>)>,
+    /// How to connect to the instances.
     pub links: TransportOptions,
 }
 
@@ -260,6 +268,7 @@ impl Shared {
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut call = Outgoing::buffer(request).await?;
         let key = self.key.and_then(|name| call.parts().headers.get(name)).map(|key| key.as_bytes().to_vec());
+        // A request is "complete" if its whole body is buffered. A streamed or large body can be sent only once.
         let may_repeat = call.is_complete()
             && match &self.repeatable {
                 Repeatable::Unsent => false,

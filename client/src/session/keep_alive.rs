@@ -31,8 +31,9 @@ use crate::{
     store::before,
 };
 
-/// Silence before failover, scaled for other heartbeat intervals. A member can vanish without closing the connection,
-/// and a replacement is needed before the session's guarantee expires.
+/// How long a stream may be silent before the task moves to another member. `send_heartbeats` clamps this to between
+/// half and twice the grace period. A member can vanish without closing the connection, and the session needs a new
+/// stream before its locks stop being safe.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Delay between connection attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -101,6 +102,7 @@ pub(super) async fn begin(
     };
     let (stream, link) = loop {
         let link = task.client.link(until).await?;
+        // `attempt` fails as unavailable if the client leaves this member as unhealthy before the stream has opened.
         let status = match timeout_at(until, attempt(task.open(&link), client.switch_when_unhealthy(&link))).await {
             Err(_) => return Err(Error::Deadline),
             Ok(Ok(Some(stream))) => break (stream, link),
@@ -163,7 +165,8 @@ impl KeepAliveTask {
         let start = StartSession { open: Some(open), key_prefix, process: Some(PROCESS.clone()), resumed: 0 };
 
         self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.open(now_ms));
-        // The table queues `start`, with `resumed` filled in, and then the session's current acquisitions.
+        // `locks` is the table of this session's locks. `attach` returns the new stream's queue of requests. That
+        // begins with `start`, with `resumed` filled in, and continues with the session's current acquisitions.
         let requests = locked(&self.shared.locks).attach(start);
         let mut stream = if is_emulated {
             Stream::emulated(&self.client, link, requests, self.is_lease).await?
@@ -186,6 +189,7 @@ impl KeepAliveTask {
         let Some(status) = status else { return true };
         if !status.ended {
             self.session = status.session;
+            // The session will not expire within `safe_ms` of when the acknowledged heartbeat was sent.
             let safe_ms = u64::try_from(status.safe_ms).unwrap_or(0);
             self.shared.with_heartbeat(|heartbeat, _| heartbeat.acknowledge(status.beat, safe_ms));
             self.shared.changed.send_replace(());
@@ -203,6 +207,7 @@ impl KeepAliveTask {
                     break;
                 }
                 StreamEnd::Lost => break,
+                // Both cases move to the next member. Silence also drops the connection, which may be dead.
                 StreamEnd::Broken => self.client.rotate_endpoint(link.index),
                 StreamEnd::Silent => self.client.disconnect(&link),
             }

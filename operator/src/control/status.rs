@@ -28,7 +28,7 @@ pub(super) struct Outcome {
     pub(super) certificates: Option<Result<CertificateState, ReconcileError>>,
     /// Why the planned step failed.
     pub(super) step_error: Option<ReconcileError>,
-    /// Failures of Services, the budget, operations and users.
+    /// Failures of Services, the disruption budget, operations and users.
     pub(super) failures: Vec<ReconcileError>,
 }
 

@@ -3,6 +3,9 @@
 //! [`plan`] is pure and deterministic, and its only clock is `now_s`. Rules are independent functions, tried in order
 //! until one applies. The cluster is observed again after each step, so no rule relies on an earlier one.
 //!
+//! A *serial* is the operator's sequence number for a member, and the *seed* is a cluster's first member. A *revision*
+//! identifies the settings of a Pod, and the *working revision* is the last one on which all voters were ready.
+//!
 //! # Example
 //!
 //! A user raises `replicas` of a cluster with the members 0 to 2. Each row is one call of [`plan`].

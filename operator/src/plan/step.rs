@@ -153,7 +153,9 @@ pub enum Step {
 pub enum Guard {
     /// The resource has this version, so neither its spec nor its status has changed.
     Status(u64),
+    /// The disk still has this UID and resource version.
     Disk(Serial, Stamp),
+    /// The Pod still has this UID and resource version.
     Pod(Serial, Stamp),
     /// The cluster has a leader, and this serial is not in the membership.
     Unlisted(Serial),
@@ -171,7 +173,8 @@ pub enum Guard {
 }
 
 impl Guard {
-    /// Checks the precondition against `live`, which must come from the API server and the leader, not from a cache.
+    /// Checks the precondition against `live`, which must come from the API server and the leader, not from a cache. If
+    /// no leader responded, `live` has no member list, and no precondition on the membership holds.
     #[must_use]
     pub fn holds(&self, live: &Observed) -> bool {
         match *self {

@@ -81,7 +81,8 @@ impl Legacy {
         let current = lookup(RENAMED).or(name.strip_prefix("experimental-")).and_then(parse::find);
         let is_boolean = OBSOLETE_SWITCHES.contains(&name);
         match current {
-            // The flags of these groups are not accepted with the prefix `experimental-`.
+            // The prefix `experimental-` is not accepted for Conclave's own flags, for unsafe ones such as
+            // `--force-new-cluster`, or for the group "Start", which is `--config-file` and `--version`.
             Some(flag) if ![CONCLAVE_GROUP, "Unsafe", "Start"].contains(&flag.group) => Some(Self::Renamed(flag)),
             _ if name == "debug" => Some(Self::Debug),
             _ if is_boolean || OBSOLETE.contains(&name) => Some(Self::Obsolete { is_boolean }),

@@ -77,6 +77,7 @@ impl Admitted {
     /// # Errors
     /// `ResourceExhausted` if the reply does not fit the budget in time.
     pub async fn json_reply(&self, write: impl Fn(&mut JsonReply) + Send + Sync + 'static) -> Result<Bytes, Status> {
+        // The reply's size is unknown, so the first attempt waits for 0 free bytes.
         let (bytes, charge) = self.api.build(0, move |memory| Ok(JsonReply::build(memory, &write)?)).await?;
         Ok(attach(bytes, charge))
     }

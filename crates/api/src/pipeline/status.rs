@@ -15,7 +15,8 @@ const LIMIT: HeaderName = HeaderName::from_static("conclave-limit");
 pub struct Status {
     pub code: Code,
     pub text: Cow<'static, str>,
-    /// `FLAG=VALUE` of the limit that was reached, if the text must stay etcd's. Boxed to keep results small.
+    /// `FLAG=VALUE` of the limit that was reached. It has its own header for errors whose text must match etcd's, and
+    /// therefore cannot name the limit. Boxed to keep results small.
     limit: Option<Box<HeaderValue>>,
 }
 
@@ -45,8 +46,8 @@ impl Status {
     /// Parses the status from a response's headers or trailers. Returns `None` if it is OK or absent.
     #[must_use]
     pub fn read(headers: &HeaderMap) -> Option<Self> {
-        let message = headers.get(GRPC_STATUS)?;
-        let code = Code::ALL.iter().copied().find(|code| code_value(*code) == *message)?;
+        let sent_code = headers.get(GRPC_STATUS)?;
+        let code = Code::ALL.iter().copied().find(|code| code_value(*code) == *sent_code)?;
         let text = percent_decode(headers.get(GRPC_MESSAGE).map_or(b"", HeaderValue::as_bytes)).decode_utf8_lossy();
         let limit = headers.get(LIMIT).cloned().map(Box::new);
         (code != Code::Ok).then(|| Self { limit, ..Self::with(code, text.into_owned()) })

@@ -43,13 +43,16 @@ pub(crate) async fn range_stream(
     let published = api.handle.published().clone();
     let max_bytes = api.chunk_bytes();
 
-    // A sort or a count needs the whole range before it can send anything.
+    // A sort or a count needs the whole range before it can send anything. `slices::run` calls the closure repeatedly,
+    // for a few milliseconds of reading each time. `paused` is the state that the previous call left, or `None` to
+    // start from the beginning.
     if query.sort.is_some() || query.count_only {
         let chunks = slices::run(api, None, move |memory, paused: Option<(Chunks, RangeRead)>| {
             let (chunks, read) =
                 paused.unwrap_or_else(|| (Chunks::new(memory, max_bytes), RangeRead::new(query.clone())));
             chunks.step(read, &published, &view, &header)
         });
+        // `pending_in` counts a chunk as memory that only this client can free, by reading it.
         let chunks: Vec<_> = Box::pin(chunks).await?.into_iter().map(|chunk| chunk.pending_in(&out.backlog)).collect();
         for chunk in chunks {
             out.send_encoded(chunk).await;
@@ -58,10 +61,12 @@ pub(crate) async fn range_stream(
     }
 
     // Any other range is read one chunk at a time, as the client takes them. Only the last chunk has the header.
-    let (mut cursor, _view) = RangeCursor::new(&published, view, query);
+    // The guard keeps `view` alive for a limited time. After that, the cursor reads the same revision from newer views.
+    let (mut cursor, _view_guard) = RangeCursor::new(&published, view, query);
     let mut max_keys = FIRST_CHUNK;
     loop {
         let backlog = out.backlog.clone();
+        // `build` runs the closure on a reader thread once memory is free, and again if it runs out of memory.
         let chunk = api.build(max_bytes, move |memory| {
             let mut chunk = RangeReply::new(memory, max_bytes);
             let next = cursor.fill(&mut chunk, max_keys)?;
@@ -92,9 +97,11 @@ struct Chunks {
     memory: Budget,
     max_bytes: usize,
     full: Vec<RangeReply>,
+    /// The chunk that is being filled.
     open: RangeReply,
     /// The memory that the sort holds.
     sort: Charge,
+    /// Set if the sort was refused memory. A chunk keeps track of its own refusal.
     exhausted: Option<Exhausted>,
 }
 
@@ -146,6 +153,7 @@ impl Sink for Chunks {
     }
 
     fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
+        // Rounding down makes the charge grow in steps, so that the budget is not locked for every key.
         self.exhausted = self.sort.grow_to(bytes - bytes % UNCHARGED_BYTES).err();
         if self.exhausted.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }

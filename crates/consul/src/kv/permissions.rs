@@ -70,7 +70,8 @@ impl Permissions {
         self.ranges(access).is_none_or(|ranges| ranges.within(from, Some(&end[..])).next().is_some())
     }
 
-    /// Whether the caller may lock with, renew and destroy the session.
+    /// Whether the caller may lock with, renew and destroy the session. A session that was created while authentication
+    /// was off has an empty owner, and is open to every caller that may create sessions.
     pub(crate) fn allow_session(&self, session: &Session) -> bool {
         self.limited_user().is_none_or(|user| session.owner.is_empty() || session.owner == user)
             && self.allow_sessions(Access::Write)

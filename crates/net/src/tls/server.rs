@@ -81,7 +81,7 @@ impl Server {
         let mut files = pair.paths().to_vec();
         files.extend(ca_file.as_ref().map(|file| file.path.clone()));
 
-        let requires_cert = flags.requires_client_cert();
+        let asks_for_cert = flags.requires_client_cert();
         let cert_rules = Arc::new(CertificateRules::new(flags)?);
         let rules = Arc::clone(&cert_rules);
         let mandatory = !flags.client_cert_optional;
@@ -93,7 +93,7 @@ impl Server {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&versions)
                 .map_err(TlsError::Versions)?;
-            let builder = if requires_cert {
+            let builder = if asks_for_cert {
                 let trust = Trust::load(ca_file.as_ref(), Arc::clone(&provider))?;
                 let clients: Arc<dyn ClientCertVerifier> =
                     Arc::new(Clients { trust, rules: Arc::clone(&rules), mandatory });
@@ -215,6 +215,7 @@ pub(super) fn client_identity(flags: &TlsFlags) -> Result<Option<Pair>, TlsError
 /// Logs at most one rejection per second, so that remote hosts cannot fill the disk.
 #[derive(Default)]
 struct RejectionLog {
+    /// The Unix time, in seconds, of the last logged rejection.
     second: AtomicU64,
     suppressed: AtomicU64,
 }

@@ -115,7 +115,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Creates a handle for the calling runtime, and the dispatch task that must run there.
+    /// Creates a handle for the calling runtime, and the dispatch task that must run there. Returns `None` if the
+    /// member already has as many mailboxes as a request token can address.
     pub(super) fn open(
         shared: &Arc<Shared>,
         events: &Arc<Queue<Event>>,
@@ -182,6 +183,8 @@ impl Handle {
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
+        // `level` is the feature level that the command requires, and `cost` the bytes that it counts against the
+        // quota.
         let state::Properties { level, cost, .. } = state::Properties::of(&command);
         // The waits are rare. They are boxed to keep this future small, and skipped when possible to avoid the
         // allocation.
@@ -224,6 +227,7 @@ impl Handle {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
         let disks_full = shared.space.is_low() && shared.is_sole();
+        // A write may exceed the quota for a while, if a compaction is under way to reclaim overwritten znodes.
         let try_admit = || shared.quota.admits(cost, || self.engine.logical_bytes()) || self.reclaims_znodes_for(cost);
         if cost == 0 || (!disks_full && try_admit()) {
             return None;
@@ -259,6 +263,7 @@ impl Handle {
             biased;
             outcome = &mut waiting => outcome,
             () = call_ended => {
+                // Ask the Raft stage to withdraw the command. It may be too late for that, so wait for the outcome.
                 waiting.set_interest(Interest::Ended);
                 waiting.await
             }
@@ -295,6 +300,7 @@ impl Handle {
             entry.header.as_mut().expect("encode::entry makes a header").caller = Some(caller);
             size = entry.encoded_len();
         }
+        // This rejects an entry that some member could not store or decode.
         encode::fit_to_cluster(&mut entry, size, |level| self.is_at_level(level))?;
         // Once an upgrade is finalized, every entry requires this version's level, so that a member of an earlier
         // version stops at the next write. Such a member checks the cluster's level only when it starts. Several could
@@ -389,7 +395,8 @@ impl Handle {
             return None;
         }
 
-        // Read the first entry separately. The caller already has it and must make progress however large it is.
+        // The caller is a backup that continues from `first`, an entry that it already has. Each read is limited in
+        // bytes, so a single read could return only a large `first`, and the backup would never advance.
         let mut entries = read(first, first.next())?;
         entries.extend(read(first.next(), last.next())?);
         self.shared.record_backup_read(first);

@@ -28,7 +28,10 @@ pub(crate) fn fresh_ms(election_ms: u64) -> u64 {
     election_ms / 2
 }
 
-/// A token on the wire is `boot << 48 | query number << 8 | attempt`.
+/// Selects the attempt number from a token on the wire, which is `boot << 48 | query number << 8 | attempt`.
+///
+/// `boot` is chosen at random on each start, so that responses from before a restart are ignored. The token of attempt
+/// 0 is the query's *key*.
 const ATTEMPT_MASK: u64 = 0xff;
 /// A late response to one of the first attempts of a renewal is discarded, since a retry may still get the full TTL.
 /// After this many attempts, a late response is accepted with a shorter TTL.
@@ -36,6 +39,7 @@ const STRICT_ATTEMPTS: usize = 2;
 
 #[derive(Debug)]
 struct Waiting {
+    /// The query as the handler submitted it. Its token identifies the handler, and is replaced on the wire.
     query: LeaseQuery,
     since_ms: u64,
     /// When each attempt was sent. Attempts beyond [`ATTEMPT_MASK`] share the last entry.
@@ -49,7 +53,7 @@ pub(crate) struct LeaseQueries {
     fresh_ms: u64,
     /// By the token of the first attempt.
     waiting: BTreeMap<u64, Waiting>,
-    last_token: u64,
+    last_key: u64,
     /// Keys of the queries to send to the leader now.
     unsent: VecDeque<u64>,
     /// The retry time and key of each sent query, earliest first. A query that is answered by then is not repeated.
@@ -63,7 +67,7 @@ impl LeaseQueries {
             timeout_ms,
             fresh_ms,
             waiting: BTreeMap::new(),
-            last_token: boot << 48,
+            last_key: boot << 48,
             unsent: VecDeque::new(),
             retries: VecDeque::new(),
             leader: None,
@@ -72,11 +76,11 @@ impl LeaseQueries {
 
     pub(crate) fn add(&mut self, now_ms: u64, queries: Vec<LeaseQuery>) {
         for query in queries {
-            self.last_token = self.last_token.wrapping_add(ATTEMPT_MASK + 1);
-            self.waiting.insert(self.last_token, Waiting { query, since_ms: now_ms, attempts_ms: Vec::new() });
+            self.last_key = self.last_key.wrapping_add(ATTEMPT_MASK + 1);
+            self.waiting.insert(self.last_key, Waiting { query, since_ms: now_ms, attempts_ms: Vec::new() });
             // Without a leader, `due` queues all waiting queries once there is one.
             if self.leader.is_some() {
-                self.unsent.push_back(self.last_token);
+                self.unsent.push_back(self.last_key);
             }
         }
     }
@@ -114,7 +118,7 @@ impl LeaseQueries {
         (!due.is_empty()).then_some((to, due))
     }
 
-    /// Passes the leader's responses to the handlers that are still waiting.
+    /// Matches the leader's responses to the waiting queries, and appends each handler's token and result to `out`.
     ///
     /// A response that took longer than `fresh_ms` is *late*, and the excess is deducted from the remaining time. For
     /// the renewal of an etcd lease, it is also deducted from the TTL. With a `fresh_ms` of 500, a TTL of 3,000 ms that

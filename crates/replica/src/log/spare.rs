@@ -1,4 +1,5 @@
-//! Preallocates and recycles segment files.
+//! Preallocates and recycles segment files. The Raft log is a series of *segments*, and appends to the *active* one. A
+//! *spare* is a file that is ready to become the next segment.
 //!
 //! A segment overwrites existing bytes, so a sync need not update the file's length or extents. A recycled file is
 //! ready as is. A new one is zero-filled in chunks while the current segment fills, so no batch waits for all of it.
@@ -35,7 +36,7 @@ pub(super) struct Spares<I: LogIo> {
     max_size: u64,
     /// The size of the next segment.
     size: u64,
-    /// How many times larger it is than the active one, at most 2.
+    /// 2 if the next segment is larger than the active one, and otherwise 1.
     growth: u64,
     /// A moving average of the bytes per sync.
     batch_bytes: u64,

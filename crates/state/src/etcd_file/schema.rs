@@ -1,4 +1,6 @@
-//! etcd's buckets and keys. Integers are big-endian.
+//! The buckets and keys of etcd's bbolt database. Integers are big-endian.
+//!
+//! A *bucket* is a named map. "A to B" in a bucket's comment means that its keys are A and its values are B.
 
 use conclave_storage::types::{Revision, Sub};
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@ use super::{Acl, Attached, Order, SessionId, Version, Zxid, acl};
 
 /// Limits the memory of `events` and, separately, that of `versions`. Even one command can exceed it: the end of a
 /// session deletes all its ephemeral znodes, however many there are.
-const MAX_EVENT_BYTES: usize = 64 << 20;
+const MAX_LIST_BYTES: usize = 64 << 20;
 
 /// The types of watch events, by their numbers on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,8 @@ pub struct Changes {
     pub events: Vec<Event>,
     /// Each changed znode after its change, so that the tree can be read at a zxid between two commands.
     pub versions: Vec<Version>,
-    /// The writes that took a zxid, whether they succeeded or not.
+    /// The writes that took a zxid, whether they succeeded or not. An `Order` identifies a write by its session and its
+    /// position among the writes of its connection.
     pub writes: Vec<(Order, Zxid)>,
     pub sessions: Vec<SessionChange>,
     /// Events are missing, so clients must reconnect and set their watches again.
@@ -80,7 +81,7 @@ impl Changes {
     /// Without all versions, the tree can be read only before and after these changes.
     #[must_use]
     pub fn has_all_versions(&self) -> bool {
-        self.version_bytes <= MAX_EVENT_BYTES
+        self.version_bytes <= MAX_LIST_BYTES
     }
 
     pub(super) fn add_version(&mut self, version: Version) {
@@ -93,7 +94,7 @@ impl Changes {
     pub(super) fn add_events(&mut self, mut events: Vec<Event>) {
         let size = |event: &Event| size_of::<Event>() + event.path.len() + acl::size(&event.acl);
         self.event_bytes += events.iter().map(size).sum::<usize>();
-        if self.event_bytes > MAX_EVENT_BYTES {
+        if self.event_bytes > MAX_LIST_BYTES {
             self.incomplete = true;
         } else if self.events.is_empty() {
             self.events = events;
@@ -109,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_batch_remembers_missing_versions_and_keeps_its_events() {
-        let mut command = Changes { version_bytes: MAX_EVENT_BYTES, ..Changes::default() };
+        let mut command = Changes { version_bytes: MAX_LIST_BYTES, ..Changes::default() };
         command.add_version(Version { zxid: 1, path: "/a".to_owned(), node: None });
         command.add_events(vec![Event { zxid: 1, kind: EventKind::Deleted, path: "/a".to_owned(), acl: Arc::new([]) }]);
 

@@ -1,7 +1,14 @@
 //! Replaces or extends a tree in one log entry, so that an interrupted import loses nothing.
 //!
-//! Each batch is validated and stored beside the tree, which clients keep using. The finish step then deletes the tree
-//! and builds the new one from those batches. It cannot fail once it has deleted anything.
+//! An import sends its znodes in batches. Each is *staged*: validated and stored beside the tree, which clients keep
+//! using. The finish step then deletes the tree and builds the new one from those batches. It cannot fail once it has
+//! deleted anything.
+//!
+//! `writer.batch()` is a different kind of batch: the store's pending writes. A finish step can be too large for one,
+//! so `write_if_full` commits it in parts, and a crash can leave the entry half applied.
+//!
+//! The `Summary` is the tree's own record. Its `import` is the ID of the latest import that wrote to the tree, and
+//! `importing` counts that import's znodes until it finishes.
 
 use std::collections::BTreeSet;
 
@@ -113,6 +120,7 @@ fn stage(batch: &mut Batch, mut staging: Staging, znodes: &ZnodeImportBatch) -> 
     let path_key = |path: &str| table::path_key(table::STAGED_PATHS, path);
     let mut paths = BTreeSet::<&str>::new();
     for record in &znodes.nodes {
+        // The znode must be new, and its parent must exist. The closure tells whether this import already has a path.
         import::check_record(record, |path| {
             paths.contains(path) || table::get::<()>(batch, &path_key(path)).is_some()
         })?;
@@ -140,7 +148,7 @@ fn replace_tree(
     }
 
     if Summary::read(writer.batch()).import != staging.import {
-        // The tree's tables sort before the staged batches, which therefore survive this.
+        // This ends all sessions and deletes the old tree, which is every key that sorts before the staged batches.
         import::begin(writer, staging.import, &[table::STAGED_BATCHES], changes);
     }
     while let Some(offset) = Summary::read(writer.batch()).importing.filter(|added| *added < finish.total) {

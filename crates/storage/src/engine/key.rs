@@ -67,6 +67,7 @@ impl Family {
     /// know a family cannot open a store that has it.
     #[must_use]
     pub fn is_optional(self) -> bool {
+        // Families compare in the order of their declaration, so these are `Val`, `Superseded` and `Zk`.
         self > Self::Meta && self != Self::Heads
     }
 
@@ -89,7 +90,7 @@ impl Family {
         }
     }
 
-    /// Whether the storage quota counts all of the family's bytes.
+    /// Whether the family holds the only copy of its data, so that the storage quota counts all of its bytes.
     #[must_use]
     pub fn is_stored_once(self) -> bool {
         match self {

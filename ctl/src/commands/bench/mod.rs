@@ -48,8 +48,9 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
             }
         }
         let bench_clients = BenchClient::all(clients, kind, &shared, args.seconds, &mut leases).await?;
-        let pacer =
-            Pacer::new((args.rate > 0.0).then_some(args.rate), Some(Duration::from_secs(args.seconds.into())), None);
+        let rate = (args.rate > 0.0).then_some(args.rate);
+        let max_requests = None;
+        let pacer = Pacer::new(rate, Some(Duration::from_secs(args.seconds.into())), max_requests);
         Ok::<_, Failure>(load::run(pacer, bench_clients, &mut stop).await)
     };
     let load = load.await;
@@ -65,7 +66,8 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     emit(if session.printer.format == Format::Json { report.json() } else { report.text() }.as_bytes())?;
     cleaned?;
     revoked?;
-    match (load.stopped, load.service_time.count()) {
+    let successful_requests = load.service_time.count();
+    match (load.stopped, successful_requests) {
         (true, _) => Err(Failure::silent(code::INTERRUPTED)),
         (false, 0) => Err(Failure::new(code::ERROR, "no request succeeded")),
         _ => Ok(()),

@@ -76,7 +76,9 @@ impl TargetCluster {
         let secrets = self.api().get(&names.client_secret()).await.into_iter().collect();
         let mut urls = Vec::new();
         for pod in objects.pods.iter().filter(|pod| runs(pod)) {
-            urls.push(names.client_url_at(forward(self.api(), pod.name_any(), 0).await?));
+            let any_free_port = 0;
+            let local_address = forward(self.api(), pod.name_any(), any_free_port).await?;
+            urls.push(names.client_url_at(local_address));
         }
         Ok(Observation::query(urls, Objects { nodes, secrets, ..objects }, &mut UnreachableSince::default()).await?)
     }

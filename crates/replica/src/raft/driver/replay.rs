@@ -47,6 +47,8 @@ impl ReplayTarget {
 }
 
 impl<Io: LogIo> Driver<Io> {
+    /// Returns how far replay has come. Clients are served only at `Done`. At `NeedsLeader` the member already answers
+    /// status requests, so that a cluster that has lost its quorum can be diagnosed.
     pub(super) fn replay(&mut self, now_ms: u64) -> Replay {
         let Some(target) = &mut self.replay_target else { return Replay::Done };
         let (last, last_term) = target.last;

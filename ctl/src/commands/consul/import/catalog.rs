@@ -247,6 +247,7 @@ impl NodeCopy<'_> {
             }
         }
 
+        // Both `Replace` and `Copy` write the entry, but only `Replace` needs `--overwrite`.
         if exists && !is_equal {
             Change::Replace
         } else if !exists || (copies_health && self.in_source.statuses(id) != self.in_cluster.statuses(id)) {
