@@ -14,20 +14,21 @@ use crate::{
     hpack::mask_authority,
 };
 
-/// The server's end of an HTTP/2 connection, with invalid `:authority` values masked. All other bytes pass unchanged.
+/// The server's end of an HTTP/2 connection, with invalid `:authority` values *masked*: replaced by as many dashes. All
+/// other bytes pass unchanged.
 pub struct AnyAuthority<S> {
     stream: S,
     /// Received and not yet delivered: at most one frame and one read.
     input: BytesMut,
     /// The remaining bytes of the preface or of the current frame, which can be delivered as they are. They may not all
     /// have arrived yet. At 0, `input` starts with a frame that has not been inspected.
-    inspected: usize,
+    deliverable_bytes: usize,
 }
 
 impl<S> AnyAuthority<S> {
     /// `stream` must be positioned before the client preface.
     pub fn new(stream: S) -> Self {
-        Self { stream, input: BytesMut::new(), inspected: PREFACE.len() }
+        Self { stream, input: BytesMut::new(), deliverable_bytes: PREFACE.len() }
     }
 
     /// Inspects the next frame and returns its final length, or `None` if more bytes are needed.
@@ -51,13 +52,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = out.filled().len();
         loop {
-            if self.inspected == 0 {
-                self.inspected = self.inspect().unwrap_or(0);
+            if self.deliverable_bytes == 0 {
+                self.deliverable_bytes = self.inspect().unwrap_or(0);
             }
-            let length = self.inspected.min(self.input.len()).min(out.remaining());
+            let length = self.deliverable_bytes.min(self.input.len()).min(out.remaining());
             if length > 0 {
                 out.put_slice(&self.input.split_to(length));
-                self.inspected -= length;
+                self.deliverable_bytes -= length;
                 continue;
             }
             if out.filled().len() > filled {

@@ -46,6 +46,7 @@ impl Freshness {
     pub(crate) async fn wait_until_readable(&self, handle: &Handle) {
         let ready = || handle.readiness().wait_for(|readiness| readiness.obstacle().is_none());
         while timeout(Duration::from_secs(1), ready()).await.is_err() {
+            // The member needs a leader only to confirm a few entries, none of which changes users, alarms or members.
             if handle.lacks_only_recent_data() {
                 return self.serves_without_leader.store(true, Relaxed);
             }

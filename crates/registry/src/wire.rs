@@ -38,7 +38,8 @@ impl TryFrom<pb::RegisterRequest> for Write {
 
     fn try_from(request: pb::RegisterRequest) -> Result<Self> {
         let given = request.instance.ok_or_else(|| invalid("instance is required"))?;
-        // The client libraries watch the key prefix `SERVICE/`, so their names must need no escaping.
+        // This is stricter than `check_service_name`. The client libraries watch the key prefix `SERVICE/`, so a name
+        // that is registered through this API must need no escaping in a key.
         if !keys::is_service_name(&given.service) {
             return Err(invalid(format!(
                 "a service name must be 1 to {MAX_SERVICE_BYTES} letters, digits, '-', '_' or '.', and start with a letter or digit"

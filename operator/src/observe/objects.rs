@@ -86,6 +86,8 @@ impl Objects {
         unreachable: &UnreachableSince,
     ) -> Result<Observed, Unreadable> {
         let recovery = recovery(&self.cluster, &self.operations, now_s)?;
+        // Refuse disks that were copied from another namespace or used with another TLS setting, because their members
+        // would contact the original peers. Deleting the cluster must remain possible.
         if self.cluster.metadata.deletion_timestamp.is_none() {
             disks::check_origin(Names::of(&self.cluster), &self.claims)?;
         }

@@ -141,7 +141,8 @@ impl Stream {
         self.awaits_progress.set(false);
     }
 
-    /// Returns the lowest progress of the watchers' feeds, or `None` if one of them has ended or was merged.
+    /// Returns the lowest progress of the watchers' feeds, or `None` if one of them has ended or was merged. A feed is
+    /// *merged* when it has caught up and its watchers move to the shared feed of the same range.
     ///
     /// Never completes if a feed is merged while it is being asked, so the caller needs a timeout.
     async fn delivered_up_to(&self) -> Option<i64> {

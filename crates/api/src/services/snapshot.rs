@@ -33,6 +33,7 @@ pub(crate) async fn stream(
     let version = api.handle.agreed_versions().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
 
+    // `transfer` only records this backup's progress, for the console.
     let mut transfer = api.inspector.backups.begin(kind, backup.revision);
     while let Some((blob, remaining_bytes)) = backup.chunks.recv().await {
         transfer.add(blob.len());

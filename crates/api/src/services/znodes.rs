@@ -35,7 +35,8 @@ pub(crate) async fn browse(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ImportZnodesRequest = codec::decode(message)?;
-    // Staged imports need a feature level that all members support.
+    // A staged import collects its znodes beside the tree, and changes the tree only in its last step. That needs a
+    // feature level that all members support.
     let can_stage = api.handle.has_level(STAGED_IMPORT_LEVEL).await;
     // Older members do not know this step, and nothing is staged below that level.
     if !can_stage && matches!(request.step, Some(Step::Abort(_))) {
@@ -46,7 +47,7 @@ pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Res
     }
     let action = if can_stage { Action::StagedImport(request) } else { Action::Import(request) };
 
-    // Each step is idempotent without a key.
+    // Each step is safe to repeat, so the proposal needs no idempotency key.
     let command = ZkCommand { time_ms: 0, action: Some(action) };
     api.handle.propose_for(metadata.caller, Kind::Zookeeper(command), Bytes::new()).await?;
 

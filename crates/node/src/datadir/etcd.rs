@@ -154,6 +154,7 @@ pub fn check_names_are_free(dir: &Path) -> Result<(), DataDirError> {
     }
 }
 
+/// Whether `dir` holds a Conclave member, or the marker of an offline command that has not finished.
 fn has_conclave_files(dir: &Path) -> bool {
     has_member(dir) || dir.join(unfinished::FILE.name).exists()
 }
@@ -170,6 +171,7 @@ pub fn hand_back(path: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
         // After a crash, this keeps a member from starting on the remaining files, and lets the next call continue.
         Conversion { undoing: true, ..conversion }.write(path)?;
 
+        // `is_reserved` recognizes most of Conclave's file names. These are the others to delete here.
         let unreserved = [identity::FILE.name, unfinished::FILE.name, LOG_MOVED, LOG_COPYING];
         for name in names(path).map_err(failed(path, "list it"))? {
             if is_reserved(&name) || unreserved.contains(&name.as_str()) {

@@ -131,6 +131,7 @@ impl<Io: LogIo> Scrubber<Io> {
         let mut scrub = self.store.restarted();
         let mut repeated_errors = Vec::new();
         while !scrub.is_done() {
+            // After an error, the next step retries the same data. The callback returns whether to continue.
             match scrub.step(&mut |bytes| self.throttle(bytes).is_ok()) {
                 Ok(()) => repeated_errors.clear(),
                 Err(damage) => {

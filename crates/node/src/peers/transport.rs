@@ -12,7 +12,8 @@
 //! Proposals that a lane rejected, or still held on disconnect, were definitely not sent. They return to the driver as
 //! if the leader had rejected them, and the driver retries them.
 //!
-//! Each snapshot transfer has its own connection; see `pipe`.
+//! Each snapshot transfer has its own connection. A *pipe* carries its chunks between this crate (`node`) and the task
+//! in `peer` that owns the connection. A *hello* is the handshake message with which a peer connection begins.
 //!
 //! [`Transport::deliver`] queues up to `MAX_MESSAGES` incoming messages for the Raft thread. It drops all messages
 //! until Raft runs.
@@ -217,6 +218,7 @@ struct Inner {
     outboxes: RwLock<BTreeMap<MemberId, Arc<Outbox>>>,
     /// Whether Raft, or a recovery before it, consumes `events`.
     running: AtomicBool,
+    /// The last durable index of this member's log.
     last: AtomicU64,
     member_lists: Arc<MemberListPublisher>,
     /// To other members: from node to `peer`.
@@ -372,6 +374,7 @@ impl Transport {
         let all = messages.len();
         let taken = if self.0.running.load(Acquire) {
             let events = &self.0.events;
+            // If the Raft thread is asleep, this thread processes the messages itself instead of waking it.
             events.with_inline_steps(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
         } else {
             0

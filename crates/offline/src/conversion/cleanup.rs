@@ -47,6 +47,7 @@ impl EtcdPaths {
         self.check_wal_owner()?;
 
         let _lock = self.database().exists().then(|| self.lock_database()).transpose()?;
+        // If root runs this in another user's directory, the guard gives the new files to that user.
         let _owner = OwnerGuard::if_needed(dir);
         etcd::move_log_out_of_member(dir).map_err(|error| match error {
             DataDirError::Locked(_) => ConversionError::LogInMember,
@@ -71,9 +72,11 @@ impl EtcdPaths {
         let mut header = Vec::new();
         let file = File::open(&segment).map_err(io_error(&segment))?;
         file.take(WAL_HEADER_BYTES).read_to_end(&mut header).map_err(io_error(&segment))?;
+        // Only the IDs are needed, so the database's applied index does not matter.
         let mut wal = Wal::new(0);
+        let is_last_segment = false;
         // The header may end within a later record, which is an error after the IDs have been read.
-        drop(wal.read_segment(header.as_slice(), false));
+        drop(wal.read_segment(header.as_slice(), is_last_segment));
         let (_, owner) = wal.ids();
 
         match read_identity(&RealIo::read_only(&self.data_dir)) {

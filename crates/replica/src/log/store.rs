@@ -4,6 +4,10 @@
 //! *generation* than the last. A segment joins or leaves the log only when the HardState file, which names the first
 //! and the active generation, is saved. Each record has a *chain*: a checksum that also covers the previous record's.
 //!
+//! A segment's *head* precedes its records, and holds its header and sync watermarks. The HardState file keeps two
+//! copies of its contents, called *slots*. The *epoch* counts how often the log was opened. The `Index` is the
+//! in-memory table that locates entries in the segments, and is shared with readers.
+//!
 //! The *sync watermark* in the active segment records how far that was synced, so that the next open can distinguish
 //! lost data from an interrupted write. It is written with the next batch, and so trails the end by one batch.
 
@@ -240,6 +244,8 @@ impl<I: LogIo> LogStore<I> {
             }
 
             store.assert_appendable(&batch.entries);
+            // The new commit index goes into the entries' own records. `store.commit`, which the watermark and the
+            // HardState file use, advances only after those records are synced.
             let commit = batch.hard_state.map_or(store.commit, |state| state.commit.max(store.commit));
             if !batch.entries.is_empty() {
                 store.assert_term_is_saved(&batch.entries);
@@ -260,6 +266,7 @@ impl<I: LogIo> LogStore<I> {
     pub fn start_after(&mut self, base: (LogIndex, Term), term: Term) -> Result<(), LogFailed> {
         let (base_index, base_term) = base;
         let hard_state = HardState { term: term.max(base_term), vote: None, commit: base_index };
+        // `ready` is only echoed in the result, to tell Raft which batch is durable. Here the result is unused.
         let batch = LogBatch { ready: 1, reset: Some(base), hard_state: Some(hard_state), ..LogBatch::default() };
         let _ = self.persist(&batch)?;
         self.write_watermark()
@@ -583,6 +590,7 @@ impl<I: LogIo> LogStore<I> {
     }
 
     fn meta(&self, first: LogIndex, prev_term: Term) -> Meta {
+        // A record has room only for the low half of the generation, its tag.
         Meta { generation: self.active.header.tag(), first, prev_term, commit: self.commit }
     }
 

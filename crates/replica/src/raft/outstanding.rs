@@ -51,6 +51,7 @@ struct Submitted {
 #[derive(Debug)]
 pub(crate) struct Outstanding {
     member: MemberId,
+    /// The random number in this process's request IDs, which distinguishes them from those before a restart.
     boot: u64,
     timeout_ms: u64,
     submitted: BTreeMap<RequestToken, Submitted>,
@@ -70,10 +71,12 @@ impl Outstanding {
         (id.member == self.member.0 && id.boot == self.boot).then_some(RequestToken(id.sequence))
     }
 
-    /// Proposals without a token are housekeeping, which has its own retries.
+    /// Tracks a proposal that was submitted in `term`. Proposals without a token are not tracked: they are
+    /// *housekeeping*, which the member proposes for itself and which has its own retries.
     pub(crate) fn add(&mut self, now_ms: u64, term: Term, mut proposal: Proposal) {
         if proposal.token != RequestToken::NONE {
-            // If it comes back, its delay began with this attempt.
+            // The proposal may be rejected or lost, and then wait for another leader. That wait counts from now, unless
+            // it has begun earlier.
             proposal.mark_delayed(now_ms);
             self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
         }
@@ -100,6 +103,7 @@ impl Outstanding {
             }
             let token = match entry.kind {
                 EntryKind::Normal => self.token_of(&entry.data),
+                // A membership change carries the proposal's data inside Raft's own message.
                 _ => unwrap_change(&entry.data).ok().flatten().and_then(|data| self.token_of(&data)),
             };
             if let Some(token) = token {
@@ -132,7 +136,8 @@ impl Outstanding {
         lost
     }
 
-    /// Raft accepted a snapshot whose last entry has this term.
+    /// Call when Raft has accepted a snapshot whose last entry has this term. Fails the proposals of that and earlier
+    /// terms, because the snapshot does not show whether they committed.
     pub(crate) fn fail_covered_by_snapshot(&mut self, term: Term, failed: &mut Vec<(RequestToken, Error)>) {
         let covered = self.submitted.extract_if(.., |_, attempt| attempt.term <= term);
         failed.extend(covered.map(|(token, _)| (token, Error::TimeoutDueToConnectionLost)));

@@ -30,7 +30,7 @@ const WINDOW_US: u64 = 10_000;
 const ALLOWANCE_US: u64 = 1_000;
 /// Cheaper writes are limited only by their number.
 const TRIVIAL_US: u64 = 50;
-/// The lowest estimate for a scan.
+/// The lowest estimate for a *scan*: a write that touches too many keys to count, so that its cost must be measured.
 const MIN_SCAN_US: u64 = 100;
 /// A scan's estimate is the mean of about this many recent runs.
 const AVERAGED_RUNS: u64 = 32;
@@ -105,7 +105,8 @@ pub struct Turns {
     /// The virtual time of fair queueing: each finished turn advances it by its cost divided by the number of clients.
     /// A new client's charge starts here. If it started at 0, new clients could starve one that has long been active.
     clock_us: u64,
-    /// Apply's total busy time when the window last opened or a turn ended.
+    /// The part of apply's total busy time that is accounted for: it was split among finished turns, or passed while no
+    /// turn was running. The turns that end next share the rest.
     attributed_us: u64,
     arrivals: u64,
     waiting: usize,

@@ -3,10 +3,10 @@
 //! Its HardState is intact, so it knows its votes, but not which entries it acknowledged. Until it has them all again
 //! it does not run Raft: it does not vote, campaign, acknowledge or serve clients.
 //!
-//! It sends a request to its peers. The leader confirms its leadership with a round started after the request, and
-//! responds with its last index at the time of the request: the *target*. The member installs a leader's snapshot at or
-//! above the target, or keeps its own state if that is intact and recent enough. It then starts an empty log after that
-//! state, with its old HardState, and starts Raft as after any snapshot.
+//! It sends a request to its peers. The leader then starts a *round*: as for a ReadIndex, it has a quorum confirm that
+//! it still leads. It responds with its last index at the time of the request: the *target*. The member installs a
+//! leader's snapshot at or above the target, or keeps its own state if that is intact and recent enough. It then starts
+//! an empty log after that state, with its old HardState, and starts Raft as after any snapshot.
 //!
 //! # Safety argument
 //!
@@ -97,11 +97,11 @@ impl SurvivingState {
     ) -> Result<Self, Mismatch> {
         // An unfinished entry is one that a crash left partly applied.
         let is_complete = !stateless && state.unfinished().is_none();
-        let (applied, in_state) = state.applied();
-        if in_state > hard_state.term {
-            return Err(Mismatch::Votes { in_log: hard_state.term, index: applied, in_state });
+        let (applied, applied_term) = state.applied();
+        if applied_term > hard_state.term {
+            return Err(Mismatch::Votes { in_log: hard_state.term, index: applied, in_state: applied_term });
         }
-        let applied = (is_complete && !state.conf_state().is_empty()).then_some((applied, in_state));
+        let applied = (is_complete && !state.conf_state().is_empty()).then_some((applied, applied_term));
         Ok(Self { member, others, hard_state, applied })
     }
 }

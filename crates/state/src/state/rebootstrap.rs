@@ -1,5 +1,6 @@
-//! Converts a state into the initial state of a new cluster. Keys, leases and the idempotency window are kept. The
-//! members change, the revision is bumped, and history is dropped so that old clients cannot resume from it.
+//! Converts a state into the initial state of a new cluster. Keys, leases and the recorded outcomes of idempotent
+//! requests are kept, and the members change. If the revision is bumped, history is dropped so that old clients cannot
+//! resume from it.
 //!
 //! [`record_action`] classifies every record exhaustively, so a new kind of record does not compile until it is classified.
 
@@ -129,6 +130,7 @@ impl State {
         members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
         znode::mark_restored(&mut batch, params.bump);
+        // Start to delete the large values that only the dropped history refers to.
         mvcc::release_values(&mut batch, self.last_applied.position.compacted, position.compacted, BATCH_RECORDS);
         batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         self.engine.write(batch);
@@ -203,6 +205,7 @@ impl znode::ChunkedWriter for DirectWriter<'_> {
     }
 }
 
+/// Removes the lease's *checkpoint*, its stored remaining TTL. A lease without one starts with its full TTL.
 fn clear_checkpoint(view: &View, batch: &mut Batch, id: LeaseId) {
     if let Some(stored) = lease::get_stored(view, id).filter(|stored| stored.remaining_ms.is_some()) {
         lease::put_checkpoint(batch, id, lease::StoredLease { remaining_ms: None, ..stored });

@@ -37,7 +37,7 @@ pub(super) const STAGING: &[u8] = b"v";
 /// Sorts after all other keys.
 pub(super) const SUMMARY: &[u8] = b"z";
 
-/// The records that are held in memory at a time by work on any number of them.
+/// Work on an unbounded number of records, such as deleting a range, holds at most this many in memory at a time.
 pub(super) const STEP_RECORDS: usize = 256;
 
 /// Writes a change that may not fit in one batch.
@@ -74,7 +74,8 @@ pub struct Summary {
     /// No client has connected since the state was restored.
     #[prost(bool, tag = "9")]
     pub restored: bool,
-    /// How far restores have moved the zxid ahead of the clock, at most.
+    /// How far restores have moved the zxid ahead of the clock, at most. After a restore, the first connection raises
+    /// the zxid to the Unix time in microseconds plus this lead, so that no zxid is used twice (see `epoch`).
     #[prost(int64, tag = "10")]
     pub clock_lead: Zxid,
 }
@@ -224,6 +225,7 @@ pub(super) fn children<T>(
 pub(super) fn descendants<T>(read: &impl Read, path: &str, map: fn(&[u8], &[u8]) -> T) -> impl Iterator<Item = T> {
     let bound = |suffix: &[u8]| [&path_key(NODES, path::stem(path)), suffix].concat();
     // See `node_key`: a zero follows the stem in a child's key, and a slash in the key of a deeper znode.
+    // The root's own key is its empty stem and one zero, so the scan starts at two zeros to leave it out.
     let children = scan(read, &bound(&[0, 0]), &bound(&[1]), map);
     let deeper = scan(read, &bound(b"/"), &bound(&[b'/' + 1]), map);
     children.chain(deeper)

@@ -128,6 +128,8 @@ impl Credentials {
                     self.add_super_identity()?;
                 }
                 let is_valid = is_super || frontend.services.users.accept(secret);
+                // The client gets the identity in any case. It is verified only if the password is valid, and the
+                // member's required schemes, if there are any, include `digest`.
                 self.add(digest, is_valid && frontend.options.accepts_scheme("digest"))
             }
             // The transport has already established these.

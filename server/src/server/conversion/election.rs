@@ -43,7 +43,8 @@ pub(super) enum Outcome {
     Convert,
     /// Start as a voter without data.
     Follow(ConversionSource),
-    /// Claim the ID through this running member. Learners do so, and all members of a cluster that version 0.1.0 converted.
+    /// Ask this running member to admit the local one under its existing etcd ID. Learners do so, and all members of a
+    /// cluster that version 0.1.0 converted.
     Join(MemberId),
 }
 
@@ -65,7 +66,7 @@ fn is_majority(members: &BTreeSet<MemberId>, voter_sets: &[BTreeSet<MemberId>]) 
 }
 
 impl Ballot {
-    /// Orders members by how up to date their logs are. The ID breaks ties.
+    /// Orders members by how up to date their logs are: by the term and index of the last entry. The ID breaks ties.
     fn rank(&self) -> ((u64, u64), u64) {
         (self.log_end, self.member)
     }
@@ -247,7 +248,8 @@ async fn poll(dialer: &Dialer, cluster: u64, member: &Member) -> Result<Option<A
     Err(errors.join(", "))
 }
 
-/// Sends a join request without a claim, which changes nothing. Only a Conclave member with a leader can respond to it.
+/// Sends a join request that claims no member ID, and so changes nothing. Only a Conclave member with a leader can
+/// respond to it.
 async fn has_leader(dialer: &Dialer, cluster: u64, member: &Member, url: &str) -> bool {
     // An HTTP server reads up to the end of a line before it rejects a request, so etcd may never respond.
     const TIMEOUT: Duration = Duration::from_secs(1);
