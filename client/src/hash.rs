@@ -65,6 +65,7 @@ pub(crate) fn fraction(hash: u64) -> f64 {
 /// way: with x = m·2ᵉ and s = (m − 1) / (m + 1), ln x = e·ln 2 + 2·(s + s³/3 + s⁵/5 + …).
 pub(crate) fn ln(x: f64) -> f64 {
     use std::f64::consts::{LN_2, SQRT_2};
+    // An `f64` stores e + 1023 above its 52 bits of mantissa. Storing 1023 there instead gives m, between 1 and 2.
     let bits = x.to_bits();
     let mut exponent = (bits >> 52) as f64 - 1023.0;
     let mut m = f64::from_bits(bits & ((1 << 52) - 1) | 1023 << 52);

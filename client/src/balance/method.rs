@@ -64,7 +64,8 @@ impl Method {
     }
 }
 
-/// Implements a method over a set that the caller owns. Sets are sorted by ID.
+/// Implements a method over a set of instances that the balancer owns, sorted by ID. A `Member` is one instance of
+/// that set, not a member of the cluster.
 pub(super) trait Chooser: Send {
     /// Replaces `former` with `members`.
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng);

@@ -2,14 +2,17 @@
 //! takes a planned shard once the previous owner has released it or left.
 //!
 //! Each live worker has a key `worker/ID`. `plan` says which worker should own each shard, and `owner/SHARD` which one
-//! does. The revision of that key is the owner's fencing token. A shard moves in three steps:
+//! does. The revision of the owner key is the owner's fencing token. A shard moves in three steps:
 //!
 //! 1. The old owner *revokes* it, which tells the application to finish with it.
 //! 2. When the application calls again, the old owner *releases* it by deleting the owner key.
 //! 3. The new owner *acquires* it by writing that key.
 //!
-//! *Invariants*: a shard stops being protected before its release is sent. Its token is never used again, because that
-//! request may still arrive.
+//! A shard is *protected* while the application may assume that no other worker has it. In the plan, workers are called
+//! *nodes*.
+//!
+//! *Invariants*: a shard stops being protected before its release is sent. Its token is never used again, because a
+//! release that seemed to fail may still arrive, and would delete the owner key with that token.
 
 use std::{
     collections::BTreeMap,
@@ -205,6 +208,7 @@ impl Drop for Member {
         self.held.clear();
         // The owner keys can stay: other workers take over the shards of an owner that has no worker key.
         let success = vec![txn::delete(Keys::one(self.key()))];
+        // `give_back` sends the write in the background. If it is lost, the key still expires with the lease.
         self.assigner.prefix.store.give_back(TxnRequest { success, ..Default::default() });
     }
 }

@@ -156,8 +156,10 @@ impl Inventory {
     }
 }
 
-/// Whether `earlier` may hold more than `later`. Revisions count only writes to keys. Two unrelated znode trees cannot
-/// be compared, so any znodes in `earlier` count as more.
+/// Whether `earlier` may hold more data than `later`.
+///
+/// Revisions count only writes to keys, so znodes and users are *unversioned*. Two unrelated znode trees cannot be
+/// compared, so any znodes in `earlier` count as more. Its users count as more only if `later` has none.
 fn may_hold_more(earlier: &History, later: &History) -> bool {
     let revision = earlier.furthest().end().revision;
     let may_have_more_keys = revision > Revision::FIRST.0 && revision >= later.furthest().end().revision;

@@ -186,7 +186,9 @@ impl Tables {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let path = self.dir.join(format!("{}.sst", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)));
         self.files.0.push((family, path.clone()));
-        let options = tuning::family(family, &self.options, &self.cache, &Arc::default());
+        // The floor tells RocksDB's compactions which history to drop. It has no effect on writing a table.
+        let unused_floor = Arc::default();
+        let options = tuning::family(family, &self.options, &self.cache, &unused_floor);
         let table = Table::try_new(options, |options| {
             let table = SstFileWriter::create(options);
             table.open(&path).map(|()| table).map_err(|error| write_error("create a table", &error))

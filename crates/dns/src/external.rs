@@ -60,7 +60,8 @@ impl ExternalHosts {
         }
     }
 
-    /// Returns a host's addresses, or the lookup that finds them. If too many queries wait, the host has none.
+    /// Returns a host's addresses. `Err` is no failure, but the running lookup that the caller must wait for. If a
+    /// limit on queries or lookups prevents that wait, the result is an empty list.
     pub(crate) fn get(&self, name: &Name) -> Result<Vec<IpAddr>, Lookup> {
         let Some(resolution) = self.resolution(name) else { return Ok(Vec::new()) };
         if let Some(resolved) = &*resolution.borrow() {

@@ -67,7 +67,8 @@ impl Rpc {
 
 /// One client's stream. `R` yields its encoded requests.
 pub struct AdsStream<R> {
-    /// The stream's admission, through which it reads the catalog and reports its traffic and its end.
+    /// The stream's admission, through which it reads the catalog. It also records the stream's traffic (`sent`,
+    /// `received`), the time that its work takes (`measure`) and its final status (`end`).
     access: Admitted,
     backlog: Backlog,
     /// The caller's permissions as of the last check.
@@ -92,8 +93,10 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             Rpc::Aggregated => ("StreamAggregatedResources", ""),
             Rpc::Endpoints => ("StreamEndpoints", resources::ENDPOINTS),
         };
+        // `key` is for logs and reports. It is empty because the client names its services only in later requests.
         let operation = Operation { protocol: Protocol::Xds, name, kind: OperationKind::Stream, key: &"" };
         let access = gate.admit(credentials, operation).await?;
+        // Reject the stream if the member has too many, and record that status as the stream's outcome.
         let permit = access.watch_permit().inspect_err(|status| access.end(status.code))?;
         let principal = access.principal().clone();
         Ok(Self {

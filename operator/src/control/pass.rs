@@ -1,7 +1,8 @@
 //! One reconciliation of one cluster.
 //!
 //! A pass updates the certificates, observes the cluster, applies its Services and disruption budget, and executes at
-//! most one planned step. It then updates operations, users and the status.
+//! most one planned step. It then updates the users, the status and the *operations*: the `ConclaveOperation`
+//! resources, with which an administrator requests a task such as a recovery.
 //!
 //! An error is *stale* if the pass acted on an outdated view. That is normal, so the pass is soon repeated without
 //! reporting it.
@@ -119,7 +120,7 @@ impl Operator {
         }
 
         match outcome.step_error {
-            // No watch reports when the other object is deleted, so keep polling.
+            // A foreign object has the name that the step needs. No watch reports its deletion, so keep polling.
             Some(ReconcileError::NameConflict { .. }) => return Ok(Some(IDLE_INTERVAL)),
             Some(error) => return Err(error),
             None => {}
@@ -151,6 +152,7 @@ impl Operator {
                 return Err(error);
             }
         };
+        // Marks the Pods that keep terminating, so that the planner waits before it recreates them.
         memory.backoff.apply(&mut observation.observed);
         // Time during which the operator may not recreate Pods does not count against a member or the quorum.
         if cluster.spec.paused || cluster.spec.hibernate || observation.observed.status.stage == Stage::New {

@@ -71,7 +71,7 @@ impl Operator {
             _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
             Some(leader_view) if is_running => {
                 match self.apply_access(observation, leader_view, applied, &mut failures).await {
-                    // The result says whether authentication is enabled.
+                    // `true` means that authentication is enabled. Without it, nothing checks the user's permissions.
                     Ok(true) => UserState::Known,
                     Ok(false) => UserState::Unchecked,
                     Err(error) => {

@@ -6,6 +6,8 @@
 //! - A *retained* disk is kept for administrators, and no member runs on it.
 //! - A *revision* is a set of Pod settings. The *working* revision is the last on which all voters were ready.
 //! - A *delayed call* is a request of an earlier reconciliation, or of a crashed operator, that takes effect late.
+//! - A *guard* (`only_if`) is a precondition that is checked again on fresh state just before the step runs.
+//!   `Guard::Unlisted` holds if the cluster has a leader and the serial is not in its membership.
 
 use super::{
     observed::{DiskState, MemberList, Mode, Observed, OperationKind, PodState, Retention, Serial},
@@ -58,7 +60,7 @@ pub(super) fn ensure_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
         PodState::Done => {
             observed.delete_pod(serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
         }
-        // This leaves a running Pod alone.
+        // A waiting or rejected Pod may need another revision, such as a corrected image. Other Pods are left alone.
         _ => rollout::replace_stopped(observed, serial),
     }
 }

@@ -180,6 +180,7 @@ fn extension_in(extension: pb::message::Aside) -> Option<Extension> {
             Extension::DigestRange { after: LogIndex(after), sum }
         }
         pb::message::Aside::Installing(_) => Extension::Installing,
+        // Only leaders of older releases send this extension, and it is ignored.
         pb::message::Aside::MayRest(_) => Extension::MayRest,
         pb::message::Aside::LeaseAsks(all) => {
             Extension::LeaseQueries(all.asks.into_iter().map(lease_query_in).collect())

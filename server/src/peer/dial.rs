@@ -167,6 +167,7 @@ pub(super) async fn keep_connected(context: Rc<PeerContext>, target: Target, lan
         let delay = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
+            // The peer has connected to this member, so it is up, and the rest of the backoff is skipped.
             () = context.redial_requested(target.member, lane) => {}
         }
     }

@@ -5,6 +5,9 @@
 //!
 //! An acquisition that began on an earlier stream is *resumed*: its key already exists, and `request.last` is the last
 //! event that the client received for it.
+//!
+//! `context.keys` lists the keys of the stream's acquisitions. The `audit` module regularly compares that list with the
+//! store. It reports a listed key that is gone as a lost lock, and deletes stray keys that a delayed write created.
 
 use bytes::Bytes;
 use conclave_proto::{

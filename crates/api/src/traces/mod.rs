@@ -14,7 +14,7 @@
 //! [`Traces::begin`] starts a span when a call's headers arrive, and [`Span::end`] ends it when the call is counted as
 //! handled. [`export`] batches spans for a few seconds and sends them in one call.
 //!
-//! The traced calls are in `api`, and the gRPC client is in `unary`.
+//! The exporter calls the collector through `conclave_net::unary`, a small gRPC client.
 //!
 //! References: W3C Trace Context; OpenTelemetry's RPC conventions; etcd's `server/embed/config_tracing.go`.
 
@@ -85,9 +85,9 @@ impl Traces {
     /// If the thread cannot be started.
     pub fn start(config: &TracesConfig) -> io::Result<Self> {
         let (queue, spans) = mpsc::channel(QUEUE);
-        let (shutdown, ends) = watch::channel(false);
+        let (shutdown, shutdown_requested) = watch::channel(false);
         let dropped = Arc::new(AtomicU64::new(0));
-        let exporter = Exporter::new(config, Arc::clone(&dropped), ends);
+        let exporter = Exporter::new(config, Arc::clone(&dropped), shutdown_requested);
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let exporter = thread::Builder::new().name("traces".to_owned()).spawn(move || {
             runtime.block_on(exporter.run(spans));

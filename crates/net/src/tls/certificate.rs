@@ -12,6 +12,9 @@ use x509_parser::{
 
 use super::error::InvalidCertificate;
 
+/// An RSA key with a shorter modulus, of fewer than 2048 bits, is weak.
+const MIN_RSA_BYTES: usize = 2048 / 8;
+
 /// A client's identity, certified by a trusted CA.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
@@ -100,6 +103,8 @@ impl CertificateInfo {
             }
         }
 
+        let has_weak_key =
+            matches!(parsed.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < MIN_RSA_BYTES);
         let validity = parsed.validity();
         Ok(Self {
             caller,
@@ -115,7 +120,7 @@ impl CertificateInfo {
             // Old CAs use version 1 (encoded as 0), which has no extension to mark them.
             is_ca: (parsed.is_ca() || parsed.version().0 == 0)
                 && parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
-            has_weak_key: matches!(parsed.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
+            has_weak_key,
             for_servers,
             for_clients,
             subject: parsed.subject().to_string(),

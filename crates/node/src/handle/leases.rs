@@ -2,6 +2,9 @@
 //!
 //! A *query* renews, shortens or inspects a lease. Only the leader runs the lease timers, so a query normally takes a
 //! slot in the mailbox, and waits there for the leader's answer or for its deadline.
+//!
+//! The *mailbox* holds the requests that wait for an outcome. The *lessor* owns the timers. Its methods `with` and
+//! `with_target` lend them to a closure, as `expiry`, and fail unless this member is the leader in the given term.
 
 use std::{
     pin::Pin,
@@ -65,7 +68,8 @@ impl Handle {
         self.session_renew(id, 0).await
     }
 
-    /// As [`Handle::lease_renew`], for the holder of a session whose stream has that number.
+    /// As [`Handle::lease_renew`], for a session. A session's client streams are numbered from 1, and `stream` is the
+    /// one on which the renewal arrived.
     ///
     /// # Errors
     /// As for [`Handle::lease_renew`].

@@ -20,12 +20,14 @@ use tokio::sync::mpsc;
 
 use crate::runtime::{shared::Shared, thread::spawn_background};
 
-/// Response metadata of `Admin.Archive`: comma-separated fingerprints of incarnations.
+/// Response metadata of `Admin.Archive`: comma-separated fingerprints of the members' *incarnations*, the random
+/// numbers that identify their data directories.
 pub const LINEAGE_HEADER: &str = "conclave-lineage";
 
 /// Bytes per message. Other clients of the same thread wait while one is sent.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Go's gRPC clears a buffer of 1 MiB for each message above 32 KiB, which is a sixth of `etcdctl`'s time with small ones.
+/// Bytes per message in etcd's format. Go's gRPC clears a buffer of 1 MiB for each message above 32 KiB. With messages
+/// much smaller than that buffer, the clearing takes a sixth of `etcdctl`'s time.
 const ETCD_CHUNK_BYTES: usize = 768 << 10;
 /// Messages that may be ready before the client takes them.
 const QUEUED_CHUNKS: usize = 4;

@@ -132,6 +132,7 @@ impl Restore {
         if let Some(increments) = &self.increments {
             increments.check(&source.held.meta)?;
         }
+        // A trial run, which rejects an invalid member list or revision bump before the file is loaded.
         self.derive_cluster(&source.held, &source.held.point).map(drop)
     }
 
@@ -142,6 +143,7 @@ impl Restore {
         source: Source,
         progress: &mut dyn FnMut(Stage, u64, u64),
     ) -> Result<Restored, RestoreFailed> {
+        // If root restores into another user's directory, dropping this guard gives the new files to that user.
         let _owner = OwnerGuard::if_needed(&self.data_dir);
         let incarnation = rand::random();
         match self.fill(&building, source, incarnation, progress) {

@@ -4,6 +4,9 @@
 //! ignore case: services whose names differ only in case are *spellings* of one name, and are returned merged. The
 //! records of nodes are kept as the hidden service [`NODES`].
 //!
+//! An instance's *suffix* is the end of its keys, and is unique within its service. A [`Service`] is an immutable
+//! snapshot: a change builds a new one, and wakes the watchers through the old one's `replaced`.
+//!
 //! # Invariants
 //!
 //! - An update is atomic, and an index changes only if an instance does.
@@ -31,6 +34,7 @@ pub use service::Service;
 pub(crate) struct Totals {
     pub(crate) instances: usize,
     pub(crate) nodes: usize,
+    /// Records that were registered through the registry, rather than written directly by an etcd client.
     pub(crate) managed: usize,
     pub(crate) probes: usize,
     pub(crate) text_bytes: usize,

@@ -84,8 +84,8 @@ impl Housekeeping {
         commands
     }
 
-    /// Returns the proposals due as leader. Followers must call this too, to record the history that they will need as
-    /// leader.
+    /// Returns the proposals due as leader. Followers must call this too: periodic compaction needs to know which
+    /// revision was current at an earlier time, which may be before this member became leader.
     pub fn of_leader(&mut self, now_ms: u64, published: &Published, leading: bool) -> Vec<Kind> {
         let view = published.load_full();
         let due = self.compactor.as_mut().and_then(|compactor| compactor.poll(now_ms, view.position, leading));
@@ -105,6 +105,7 @@ impl Housekeeping {
                 commands.push(Kind::ReleaseValues(entry::ReleaseValues {}));
             }
         } else {
+            // Resets the timers of version decisions, which run only on the leader.
             self.versions.follow();
         }
         commands

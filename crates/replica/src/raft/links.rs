@@ -1,8 +1,9 @@
 //! Tracks since when each peer has been continuously connected.
 //!
-//! This determines timeout errors and eligibility for a leadership transfer. It also detects a dead leader, which
-//! refuses connections and sends nothing. Raft's messages are the evidence, since connected members exchange several
-//! heartbeats per election timeout.
+//! The Raft driver uses this to choose the error for a request that timed out, and to choose a live member for a
+//! leadership transfer. The module also detects a dead leader, which refuses connections and sends nothing.
+//!
+//! Raft's messages are the evidence, since connected members exchange several heartbeats per election timeout.
 
 use std::collections::BTreeMap;
 

@@ -9,6 +9,9 @@
 //!
 //! An entry that is too large for one write is stored in parts, each with a *resume point* from which the entry
 //! continues after a crash.
+//!
+//! A `Writer` collects the writes of consecutive entries in a batch. A `Work` is one entry in progress on that writer.
+//! The *idempotency window* holds the outcomes of the most recent requests that had an idempotency key.
 
 use std::sync::Arc;
 
@@ -258,8 +261,10 @@ impl State {
         if let Some(entry) = entry {
             let (header, command) = check_supported(index, entry)?;
             applied.request = header.request_id;
+            // Some commands are valid only if they commit in the term in which they were proposed.
             let terms = EntryTerms { proposed: Term(header.proposer_term), committed: term };
             writer.level = header.required_level;
+            // Sets the size limit of this entry's response. `reply_bytes` is the memory that earlier responses hold.
             writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
             self.run_command(writer, &mut applied, &command, terms, &header, is_conf_change);
 
@@ -398,6 +403,7 @@ fn rebuild_response(
     }
     match remembered.result? {
         StoredResult::Complete(outcome) => {
+            // This `Work` treats every operation as already done, so the command only builds its response.
             let mut work = Work::rebuild_response(writer, last_applied, remembered.index, remembered.revision, outcome);
             let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
             command::apply(&mut work, kind, terms)

@@ -69,7 +69,7 @@ pub(super) struct Fields {
     pub(super) children_created: i32,
     #[prost(uint32, tag = "9")]
     pub(super) children: u32,
-    /// The size of the children's names as a `child_list`.
+    /// The size of the *child list*, a separate record with each child's name after its length.
     #[prost(uint64, tag = "10")]
     pub(super) list_bytes: u64,
     /// The children have outgrown their list, so it is not stored.
@@ -115,7 +115,8 @@ impl Node {
     pub fn stat(&self) -> Stat {
         let Fields { czxid, mzxid, pzxid, ctime, mtime, version, aversion, children_created, owner, .. } = self.fields;
         let num_children = self.fields.children.cast_signed();
-        // Creations plus deletions. It wraps like Java's int.
+        // `cversion` is creations plus deletions, and the deletions are the creations minus the remaining children.
+        // It wraps like Java's int.
         let cversion = children_created.wrapping_mul(2).wrapping_sub(num_children);
         let data_length = i32::try_from(self.data_bytes()).unwrap_or(i32::MAX);
         Stat {
@@ -160,7 +161,8 @@ impl Node {
         self.fields.external_bytes = 0;
     }
 
-    /// Returns the time after which the znode is reaped, unless it changes.
+    /// Returns the time after which the cluster deletes the znode, unless it changes. An emptied container gets the
+    /// time 0, so that it is due at once.
     pub(super) fn reap_after_ms(&self) -> Option<i64> {
         if self.fields.children > 0 {
             return None;

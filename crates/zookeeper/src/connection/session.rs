@@ -4,6 +4,9 @@
 //! requests W1, R, W2. W2 is proposed without waiting for W1, so both can share a log sync. R must see W1 but not W2: the
 //! registry keeps the tree as it was just before W2, and sets R's watch there. That state is R's *read point*.
 //!
+//! The *registry* is this member's table of ZooKeeper connections and their watches. A request can start only with a
+//! *permit* from the admission layer, which enforces the user's rate limit.
+//!
 //! A client that *awaits login* has a provisional session, in which it can only authenticate. Nothing renews such a session.
 //!
 //! ```text
@@ -46,6 +49,9 @@ use crate::{
 /// Requests that a connection starts before it lets the other connections of its thread run.
 const REQUESTS_PER_POLL: usize = 256;
 
+/// The zxid in the reply to an unknown opcode.
+const UNIMPLEMENTED_ZXID: Zxid = -1;
+
 /// How a request is recorded in the audit log and the load report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
@@ -61,10 +67,12 @@ struct LargeRead {
     body: Operation<Result<Bytes, Close>>,
 }
 
+/// One connection's side of a session. `registration` is the connection's entry in the registry.
 pub(super) struct Session {
     worker: Rc<Worker>,
     registration: Registration,
     credentials: Credentials,
+    /// Renews the session with the leader, and decides whether the last renewal is recent enough to send a reply.
     liveness: Liveness,
     /// The handshake, until it is answered.
     handshake: Option<Connect>,
@@ -74,7 +82,7 @@ pub(super) struct Session {
     writes: Pipeline,
     /// The result of the first write in `queue`, until the reads before it are answered.
     completed_write: Option<Completed>,
-    /// The state for those reads.
+    /// The read point of the reads that are queued before `completed_write`.
     read_point: Option<ReadPoint>,
     /// The request after those in `queue`.
     next_request: Option<(Call, Request)>,
@@ -512,10 +520,11 @@ impl Session {
                 self.responder(output).reply_sasl(call, result)
             }
             Request::Invalid(code) => {
-                let zxid = if *code == Code::Unimplemented { -1 } else { self.registration.tree().zxid() };
+                let is_unimplemented = *code == Code::Unimplemented;
+                let zxid = if is_unimplemented { UNIMPLEMENTED_ZXID } else { self.registration.tree().zxid() };
                 self.responder(output).reply_empty(call, zxid, Err(*code))?
             }
-            // It was denied when it started.
+            // `start_next` passes a write to this function only if the write was denied.
             Request::Write(_) => self.responder(output).reply_empty(call, NO_ZXID, Err(Code::AuthRequired))?,
         };
         if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) && self.credentials.is_verified() {
@@ -549,6 +558,7 @@ impl Session {
 
         let reply_bytes = output.total_bytes() - bytes_before;
         self.record(call, Access::Write, Some(result), reply_bytes, || audit::describe_writes(&write.ops));
+        // Fail only now, so that the write is recorded even without a reply. `_code` is what the client was told.
         let _code = sent?;
         if call.opcode == Opcode::CloseSession { Err(Close::SessionEnded) } else { Ok(()) }
     }

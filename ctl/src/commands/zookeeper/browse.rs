@@ -92,6 +92,7 @@ async fn fetch(mut client: &mut Client, request: ZnodesRequest) -> Result<Znodes
 }
 
 async fn fetch_node(session: &Session, path: &str) -> Result<(Znode, ZnodesResponse), Failure> {
+    // The response also lists children. They are not needed here, so ask for the smallest page.
     let request = ZnodesRequest { path: path.to_owned(), after: String::new(), limit: 1 };
     let mut page = fetch(&mut session.client(), request).await?;
     Ok((page.node.take().ok_or_else(|| not_found(path))?, page))
