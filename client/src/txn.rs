@@ -22,7 +22,7 @@ pub(crate) fn written_at(key: impl Into<Bytes>, revision: i64) -> Compare {
     modified(Keys::one(key), CompareResult::Equal, revision)
 }
 
-/// True if none of the keys was written after this revision. One that was deleted since is not noticed.
+/// True if none of the keys was written after `revision`. This does not detect a key that was deleted since.
 pub(crate) fn none_written_after(keys: Keys, revision: i64) -> Compare {
     modified(keys, CompareResult::Less, revision.saturating_add(1))
 }

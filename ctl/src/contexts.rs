@@ -202,6 +202,7 @@ impl File {
         let Context { endpoints, cacert, cert, key, user, password } = self.get(&name)?.clone();
 
         let context_endpoints = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
+        // With `--discovery-srv`, the endpoints that were found in DNS have already replaced `globals.endpoints`.
         let endpoints_flag = if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" };
         let endpoints_source = globals.sources.get(endpoints_flag);
         let is_explicit = endpoints_source == Some(&FlagSource::CommandLine)

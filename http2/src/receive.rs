@@ -73,7 +73,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
             }
         }
 
-        // Run once per read, not per SETTINGS frame, because it visits every stream.
+        // A larger initial window applies to the open streams too. Updating them visits every stream, so it is done
+        // once per read, and not for each SETTINGS frame.
         if self.connection.out.initial_window > initial_window { self.connection.grow_stream_windows() } else { Ok(()) }
     }
 
@@ -128,7 +129,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
         Ok(())
     }
 
-    /// Decodes a header block, even for a rejected stream, because it may change the table.
+    /// Decodes a header block, even for a rejected stream, because it may change HPACK's dynamic table.
     fn handle_block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
         let mut fields = Fields::new(self.connection.limits.header_bytes);
         let decoded = self.decoder.decode(bytes, |field| fields.add(field));

@@ -65,6 +65,7 @@ impl DoubleBarrier {
                 Step::Gone => return Err(Error::SessionLost),
                 // Enough members have arrived. All of them try to record the round, and one succeeds.
                 Step::Begin { members, after } => {
+                    // The compare fails if another member has recorded a round since the revision `after`.
                     let key = round::key(&self.name);
                     let request = TxnRequest {
                         compare: vec![txn::written_at(key.clone(), after)],

@@ -91,6 +91,7 @@ impl Consul {
 
         let index = query.catalog.index();
         let found = self.with_latest_notes(&route.select(query.catalog, &caller, argument, &principal));
+        // A `Sieve` is the request's filter expression. `sieved` runs this closure on a reader thread.
         let body = self.sieved(Sieve::parse(&params.expression)?, move |out, sieve| {
             let found = found.iter().map(Arc::as_ref);
             if route == AgentRoute::Services {
@@ -133,6 +134,7 @@ impl Consul {
                     catalog.service_changed(&instance.service, index).await;
                 }
             };
+            // The caller's permissions may change during the wait, so `block` returns the current ones.
             let refreshed = query.block(changed, &principal).await?;
             principal = refreshed;
         }

@@ -30,8 +30,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::{Change, NODES_LEVEL, Registry, Write, store, transaction::running_ttls};
 
-/// How long a heartbeat waits for a current view before it relies on this member's. Twice this is less than the time
-/// that the leader adds to every lease by default.
+/// How long a heartbeat waits for a current view before it relies on this member's own view.
+///
+/// A Consul heartbeat can wait twice: once to find its check, and once here. Both waits together must be shorter than
+/// the grace period that the leader adds to every lease (`grace_ms` in `replica::lease`), or a heartbeat that arrived
+/// just in time would renew its lease too late. That holds with the default election timeout.
 pub const HEARTBEAT_VIEW_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Maps the lease ID that a check has while passing to the ID that it has while warning, and the reverse.
@@ -43,9 +46,10 @@ impl Registry {
     /// Renews the lease of a heartbeat's check for as long as the caller waits. The caller must run the ordinary write
     /// at the same time, because this may never complete.
     ///
-    /// Returns a revision if the check already has the reported status. If the heartbeat has a new output, that is
-    /// stored with a later one (`notes`). Returns `None` if the write is no heartbeat, or this member's view cannot
-    /// help.
+    /// Returns the local view's revision if the check already has the reported status. The heartbeat's output text is
+    /// then not written to the store, which is left to a later heartbeat (`notes`).
+    ///
+    /// Returns `None` if the write is no heartbeat, or if the local view denies the caller or lacks the check.
     pub(crate) async fn renew_while_waiting(
         &self,
         handle: &Handle,
@@ -60,6 +64,7 @@ impl Registry {
             let view = handle.read_view();
             authorize(&view).ok()?;
             let current = store::registration(&view, key)?;
+            // Apply the heartbeat to a copy of the instance, only to learn which check it renews and with which TTL.
             let Ok(Some(next)) = change.apply(key, Some(&current)) else { return None };
             let (id, ttl_ms) = running_ttls(Some(&next)).find(|(id, _)| change.renews(id))?;
             let check = current.check(id)?;
@@ -68,10 +73,10 @@ impl Registry {
             drop(view);
 
             // The leader delays a renewal while that lease is being granted or revoked. So the two renewals run
-            // concurrently, and end with the round.
-            let next_round =
+            // concurrently, and both time out when the next attempt is due, after about a third of the TTL.
+            let next_attempt_at =
                 Instant::now() + Duration::from_millis(ttl_ms.unsigned_abs() / 3).max(HEARTBEAT_VIEW_TIMEOUT);
-            let renew = |lease| timeout_at(next_round, handle.lease_renew(lease));
+            let renew = |lease| timeout_at(next_attempt_at, handle.lease_renew(lease));
             let reported_lease = if check.status == *status { stored_lease } else { paired_lease(stored_lease) };
             let (reported, other) = tokio::join!(renew(reported_lease), renew(paired_lease(reported_lease)));
 
@@ -79,12 +84,14 @@ impl Registry {
             let reported_exists = matches!(reported, Ok(Ok(Some(_))));
             let other_is_absent = matches!(other, Ok(Ok(None)));
             if reported_exists && other_is_absent && handle.agreed_versions().level >= NODES_LEVEL {
+                // This member keeps the output in memory, filed under the check's latest change of status. If the local
+                // view still has the old status, the output would be shown with that status, so it is dropped.
                 if check.status == *status {
                     self.notes.remember(&current, check, output, Instant::now().into_std());
                 }
                 return Some(revision);
             }
-            sleep_until(next_round).await;
+            sleep_until(next_attempt_at).await;
         }
     }
 }

@@ -195,7 +195,7 @@ fn normalized_fields(given: Value, description: &str) -> Result<Value, String> {
     for (given_name, value) in object(given, description)? {
         let name = normalized_name(&given_name);
         let repeated = match name.as_str() {
-            // Requests carry the command's credentials.
+            // The file's token is dropped, because requests carry the credentials that conclavectl was given.
             "token" => None,
             "check" | "checks" => fields.insert(name, value),
             "checkid" => fields.insert("id".to_owned(), value),

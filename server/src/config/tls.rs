@@ -22,7 +22,8 @@ pub struct TlsConfig {
 
 /// An explicit certificate overrides automatic TLS.
 fn check_auto(tls: &mut TlsFlags, flag: &'static str, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
-    if tls.auto && !tls.is_empty() {
+    let has_cert_or_key = !tls.is_empty();
+    if tls.auto && has_cert_or_key {
         messages.push(DeferredLog::warning("ignoring auto TLS since certs given", "flag", flag.to_owned()));
         tls.auto = false;
     }

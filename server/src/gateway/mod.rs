@@ -78,7 +78,7 @@ pub fn is_path(path: &str) -> bool {
 /// Builds the response for a member that cannot serve.
 #[must_use]
 pub fn unavailable(reason: &str) -> Response<Body> {
-    reject(&Status::with(Code::Unavailable, format!("conclave: {reason}")), false)
+    reject(&Status::with(Code::Unavailable, format!("conclave: {reason}")), /* streamed */ false)
 }
 
 impl Gateway {
@@ -114,12 +114,14 @@ impl Gateway {
     {
         self.dispatch(self.routes.find(parts.uri.path()), parts, body)
             .await
-            .unwrap_or_else(|status| reject(&status, false))
+            .unwrap_or_else(|status| reject(&status, /* streamed */ false))
     }
 
     /// Calls a route by its name, whatever the request's path. A client certificate is ignored.
     pub(crate) async fn call_route(&self, name: &str, parts: &Parts, body: Incoming) -> Response<Body> {
-        self.dispatch(self.routes.get(name), parts, body).await.unwrap_or_else(|status| reject(&status, false))
+        self.dispatch(self.routes.get(name), parts, body)
+            .await
+            .unwrap_or_else(|status| reject(&status, /* streamed */ false))
     }
 
     async fn dispatch<B>(&self, route: Option<&Route>, parts: &Parts, body: B) -> Result<Response<Body>, Status>
@@ -133,7 +135,7 @@ impl Gateway {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
 
-        // The connection's backlog counts the bytes that wait for its client, so that a stalled one can be closed.
+        // The connection's backlog counts the bytes that wait for its client, to detect a stalled connection.
         let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
         let in_flight_writes = InFlightWrites::new(backlog.clone());
         let readers = Arc::clone(&self.readers);
@@ -146,6 +148,7 @@ impl Gateway {
             readers,
         );
         if route.method.shape() != Shape::BidiStream {
+            // Wait until the memory budget has room for the length that the request announces.
             request_body.reserve(&self.api, parts).await?;
         }
         let first = request_body.next().await?;
@@ -203,7 +206,8 @@ fn grpc_request(route: &Route, Parts { uri, headers, extensions, .. }: &Parts, m
     request.extensions_mut().clone_from(extensions);
     request.extensions_mut().insert(if is_path(uri.path()) { Protocol::Json } else { Protocol::Console });
     // Hide the certificate, so that it identifies no user.
-    // The lack of a certificate stays visible, because such a client may have to wait for authentication.
+    // The lack of a certificate stays visible, because `--client-cert-optional` serves a client without one only while
+    // authentication is on.
     if matches!(extensions.get(), Some(tls::PresentedCertificate(Some(_)))) {
         request.extensions_mut().remove::<tls::PresentedCertificate>();
     }
@@ -244,6 +248,7 @@ fn json_response(status: StatusCode, body: Body) -> Response<Body> {
 /// A status in JSON, with the HTTP status that goes with it. `streamed` selects the form for a line of a stream.
 pub(crate) fn reject(status: &Status, streamed: bool) -> Response<Body> {
     let mut response = json_response(http_status(status.code), Body::full(json::rejection(status, streamed)));
+    // If a limit caused the rejection, the header `conclave-limit` names it.
     status.write_limit(response.headers_mut());
     if status.code == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(&status.text)

@@ -42,6 +42,7 @@ impl Starting {
     pub fn call<B>(&self, request: &Request<B>) -> Response<Bytes> {
         let path = request.uri().path();
         let probe = path.strip_prefix('/').unwrap_or("");
+        // This is `Some` for the health probes under `/livez` and `/readyz`.
         let selection = Selection::parse(probe);
         if selection.is_none() && !matches!(path, "/version" | "/health" | "/metrics") {
             return not_found();
@@ -82,7 +83,8 @@ impl Starting {
 
 fn metrics(is_recovering: bool) -> String {
     let mut text = Text::new();
-    text.single(super::metrics::RECOVERING.0, Kind::Gauge, super::metrics::RECOVERING.1, i32::from(is_recovering));
+    let (name, help) = super::metrics::RECOVERING;
+    text.single(name, Kind::Gauge, help, i32::from(is_recovering));
     let help = "Whether or not a leader exists. 1 is existence, 0 is not.";
     text.single("etcd_server_has_leader", Kind::Gauge, help, 0);
     let help = "Whether or not this member is a leader. 1 if is, 0 otherwise.";

@@ -31,8 +31,8 @@ use crate::{
     transport::{self, Body, Incoming},
 };
 
-/// How long connections to the client ports stay in the backlog. A usual start is over by then, so its first clients see
-/// a delay and no error. This is etcdctl's default timeout.
+/// How long connections to the client ports wait in the kernel's accept queue. A usual start is over by then, so its
+/// first clients see a delay and no error. This is etcdctl's default timeout.
 const CLIENT_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -132,7 +132,7 @@ async fn serve(
         let state = state.clone();
         move |request: http::Request<Incoming>| std::future::ready(respond(role, &state.borrow(), &request))
     };
-    serve_on_this_thread(listener, settings, non_client_limits(), None, stopped, handler).await;
+    serve_on_this_thread(listener, settings, non_client_limits(), /* memory */ None, stopped, handler).await;
 }
 
 fn respond(role: PortRole, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {

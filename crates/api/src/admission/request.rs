@@ -128,7 +128,8 @@ pub struct Completed<'a> {
     pub sender: Sender<'a>,
     pub service: &'static str,
     pub method: &'static str,
-    /// The first key. It is needed only while [`super::Admission::is_reporting`].
+    /// The first key. Only the *load report* needs it, which lists the busiest clients and key prefixes while an
+    /// administrator asks for it ([`super::Admission::is_reporting`]).
     pub key: &'a [u8],
     pub cost: Cost,
     /// `None` for a stream, which is never slow.

@@ -1,7 +1,14 @@
-//! One acquisition of a stream, from entering the queue until its key is gone.
+//! One attempt to acquire a lock, from entering the lock's queue until its key is gone.
 //!
-//! Its task writes a key into the lock's queue (`enter`), waits for the grant (`wait`), and holds the lock until the client
-//! releases it or the key disappears (`hold`). The task returns the final event. An error ends the whole stream.
+//! A client sends all lock requests of a session on one gRPC *stream*. If that breaks, the client opens another and
+//! lists its acquisitions, each with the last event that it received. `adopt_key` and `resume` continue those.
+//!
+//! A release has `writes_completed` set if no write that was made under the lock is still in flight. The next waiter
+//! may then get the lock before the release has committed.
+//!
+//! An acquisition's task writes a key into the lock's queue (`enter`), waits for the grant (`wait`), and holds the lock
+//! until the client releases it or the key disappears (`hold`). The task returns the final event. An error ends the
+//! whole stream.
 //!
 //! The key is `NAME/SESSION/PLACE`, where the *place* is a number that tells a session's keys apart. The stream's *sweep* deletes
 //! the session's keys that are not in `Context::keys_in_use`.
@@ -29,7 +36,8 @@ use crate::{
     },
 };
 
-/// A lock that is released sooner costs no watcher. The watcher still sees a deletion from before its start.
+/// How long a lock is held before its key is watched for deletion, so that a short hold needs no watcher. The watcher
+/// starts from the key's revision, so it also sees a deletion during this delay.
 const WATCH_DELAY: Duration = Duration::from_millis(2);
 
 const BAD_ETCD_KEY: Status = Status::new(
@@ -58,7 +66,7 @@ pub(super) struct Acquisition {
     listing: Option<Listing>,
     is_held: bool,
     has_ended: bool,
-    /// When the wait or the hold began. It is wall time, because it moves between members.
+    /// When the wait or the hold began. This is wall time, because the acquisition may resume on another member.
     since_unix_us: i64,
 }
 
@@ -106,6 +114,7 @@ impl Acquisition {
             context.released_through(last_release).await;
         }
 
+        // A stream may write only a limited number of keys at a time.
         let creation_permit = tokio::select! {
             biased;
             creation_permit = context.creations.acquire() => creation_permit,
@@ -123,8 +132,8 @@ impl Acquisition {
             return Ok(rejection(self.id, BAD_ETCD_KEY));
         }
 
-        let mut was_unknown = false;
-        let entered = self.enter(&mut was_unknown).await;
+        let mut had_unknown_outcome = false;
+        let entered = self.enter(&mut had_unknown_outcome).await;
         drop(creation_permit);
         let event = match entered {
             Ok(Entered { waiter, queue_was_empty, .. }) => {
@@ -140,7 +149,7 @@ impl Acquisition {
         };
 
         context.keys_in_use.borrow_mut().remove(&key);
-        if was_unknown {
+        if had_unknown_outcome {
             // A delayed write could still create the key, so its place is not used again.
             context.sweep_needed.notify_one();
         } else if event.state() != State::Lost {
@@ -161,7 +170,7 @@ impl Acquisition {
             return None;
         }
 
-        // This fails if another entry of the client's table has named the same key.
+        // The insert fails if the client has listed the same key for another acquisition.
         let is_adopted = self.context.keys_in_use.borrow_mut().insert(key.clone());
         let revision = Revision(last.token);
         is_adopted.then_some(WaiterKey { prefix, key, revision, lease, written: None, is_creator: false })
@@ -187,18 +196,20 @@ impl Acquisition {
 
     /// Writes the key. A release does not interrupt this, so that the deletion follows the write.
     ///
-    /// Sets `was_unknown` if an attempt failed with an unknown outcome.
-    async fn enter(&mut self, was_unknown: &mut bool) -> Result<Entered, Error> {
+    /// Sets `had_unknown_outcome` if an attempt failed with an unknown outcome.
+    async fn enter(&mut self, had_unknown_outcome: &mut bool) -> Result<Entered, Error> {
         let Context { api, metadata, session, offered_release, .. } = &*self.context;
         let prefix = queue_prefix(&self.options.name);
         // If the client has just released the same lock, this transaction deletes the old key too (`offer_release`).
         let offer = offered_release.borrow_mut().take_if(|offer| offer.request.key.starts_with(&prefix));
         self.options.releases.extend(offer.as_ref().map(|offer| offer.request.clone()));
 
-        // Checking for other keys also makes the transaction require read permission for the whole queue.
+        // If the transaction finds the queue empty, the lock is granted without a wait. That check is skipped if this
+        // member already follows the queue's changes. With authentication on (`is_guarded`) it always runs, because it
+        // makes the transaction require read permission for the whole queue.
         let check_empty = api.is_guarded() || !api.wait_queues.is_followed(&self.options.name);
         let entry = Entry::new(&self.options, session.0, check_empty);
-        let entered = retry_write(was_unknown, async || entry.try_enter(api, metadata).await).await?;
+        let entered = retry_write(had_unknown_outcome, async || entry.try_enter(api, metadata).await).await?;
 
         if let Some(offer) = offer {
             let _ = offer.committed.send(());
@@ -236,6 +247,7 @@ impl Acquisition {
             self.delete(waiter, writes_completed).await?;
             return Ok(Some(State::Busy));
         }
+        // The client may have lost its permission during the wait.
         self.authorize().await?;
         let view = api.handle.read_view();
         if outcome == WaitOutcome::KeyDeleted || !waiter.exists_in(&view) {
@@ -258,7 +270,7 @@ impl Acquisition {
             deleted = deleted => return deleted.map(|()| State::Lost),
         };
 
-        // The next waiter can be granted the lock before this key is gone.
+        // Stop listing this client as the holder now, because the next waiter can get the lock before this key is gone.
         self.listing = None;
         if !waiter.exists_in(&api.handle.read_view()) {
             return Ok(State::Lost);

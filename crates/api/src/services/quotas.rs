@@ -40,6 +40,7 @@ pub(crate) async fn set_storage(api: &Api, message: Bytes, metadata: Metadata) -
 
     // A limit that the store has already reached would stop writes, and is probably a mistake: a forgotten unit, or a
     // value of 0, which returns to a `--quota-backend-bytes` that the store has outgrown.
+    // A negative limit disables the quota, and passes this check.
     let limit = if bytes == 0 { api.limits.quota_bytes } else { bytes };
     let used = api.handle.logical_size().on_disk;
     if !force && u64::try_from(limit).is_ok_and(|limit| limit <= used) {

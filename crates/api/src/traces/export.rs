@@ -86,7 +86,10 @@ impl Exporter {
         loop {
             let connecting = TcpStream::connect(&self.address);
             let server = format!("http://{}", self.address);
-            let call = timeout(CALL_TIMEOUT, unary::call(connecting, CONNECT_TIMEOUT, &server, "", PATH, &request));
+            let call = timeout(
+                CALL_TIMEOUT,
+                unary::call(connecting, CONNECT_TIMEOUT, &server, /* token */ "", PATH, &request),
+            );
             let response = tokio::select! {
                 response = call => match response {
                     Ok(result) => result.map_err(|error| error.to_string()),

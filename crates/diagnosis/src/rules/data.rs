@@ -10,6 +10,8 @@ use crate::text::{humanize, quote, shell_word};
 const SHORT_HISTORY: i64 = 10_000;
 /// Threshold for a large value, in bytes: a third of the default request limit.
 const LARGE_VALUE_BYTES: u64 = 512 << 10;
+/// Only this many of the most often changed keys are reported.
+const MAX_HOT_KEYS: usize = 3;
 const HOT_CHANGES_PER_S: f64 = 50.0;
 
 pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
@@ -56,7 +58,7 @@ pub(super) fn hot(report: &ClusterReport) -> Vec<Finding> {
         return Vec::new();
     };
     let rate = |count: u64| count as f64 / changes.seconds;
-    let hot = changes.keys(3).into_iter().filter(|(_, count)| rate(*count) >= HOT_CHANGES_PER_S);
+    let hot = changes.keys(MAX_HOT_KEYS).into_iter().filter(|(_, count)| rate(*count) >= HOT_CHANGES_PER_S);
     hot.map(|(key, count)| {
         let mut remedy = "write it less often, or spread it over keys".to_owned();
         // Suggest a command only if the key can be its argument. However it is quoted, a leading dash would be read as

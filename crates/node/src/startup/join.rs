@@ -7,8 +7,8 @@
 //! A member added as a voter votes only after its claim, so the claim never needs its own vote.
 //!
 //! A crash is harmless: the directory exists before the claim, and claiming is idempotent. A repeated claim is answered
-//! from local state, because once a second voter has claimed, the quorum needs that member, which is waiting for this
-//! response.
+//! from local state, without a quorum. For example, B joins the sole member A. B's claim commits, but the response is
+//! lost. The quorum now needs B, and B starts Raft only after a response, so A must answer the retry by itself.
 //!
 //! The response lists the initial members, on which the log builds ([`members::initial_members`]), and the current ones,
 //! because the new member's table lags until it has replayed the log.

@@ -1,8 +1,13 @@
 //! A small in-memory index of entry locations, shared by the writer and readers.
 //!
+//! The Raft log is a series of files, called *segments*, which are numbered by their *generation*. A segment holds
+//! *records*, each with one or more entries. Every record's checksum also covers the previous checksum, so a reader
+//! that starts in the middle needs the value of this *chain* at that point.
+//!
 //! The log is append-only: entries that replace a conflicting tail are written after it. An *extent* is a run of
-//! records in one segment with consecutive indexes. The index lists only live extents, in order. A lookup uses the last
-//! extent that starts at or below the index. Its entries at or above the next extent's start have been replaced.
+//! records in one segment with consecutive entry indexes. [`Index`] lists only live extents, in order. A lookup uses
+//! the last extent that starts at or below the wanted entry. If an extent reaches beyond the start of the next extent,
+//! those entries have been replaced.
 //!
 //! For example, one extent holds entries 1 to 10, and a new leader replaces those from 8 on. That adds an extent which
 //! starts at 8. The first extent stays as it is, but is now used only for entries 1 to 7.
@@ -51,7 +56,7 @@ pub(super) struct LocatedRecord {
     pub(super) terms: Vec<(Term, u64)>,
 }
 
-/// An extent that can be read without holding the lock.
+/// An extent that can be read without holding the lock around the [`Index`].
 #[derive(Debug)]
 pub(super) struct LocatedExtent<F> {
     pub(super) extent: Extent,
@@ -146,7 +151,7 @@ impl<F> Index<F> {
             self.terms.clear();
             self.last = self.base_index();
         } else if replaces {
-            self.replace_from(record.first);
+            self.truncate_from(record.first);
         }
         if record.prev_term != self.last_term() || record.terms.iter().any(|(term, _)| *term < self.last_term()) {
             return Err(OutOfOrder);
@@ -162,7 +167,7 @@ impl<F> Index<F> {
         Ok(())
     }
 
-    fn replace_from(&mut self, index: LogIndex) {
+    fn truncate_from(&mut self, index: LogIndex) {
         self.extents.truncate(self.extents.partition_point(|extent| extent.first < index));
         self.terms.truncate(self.terms.partition_point(|(first, _)| *first < index));
         self.last = LogIndex(index.0 - 1);
@@ -197,7 +202,7 @@ impl<F> Index<F> {
         Some(LocatedExtent { extent, file: Arc::clone(&self.files[&extent.generation]), end })
     }
 
-    /// Bytes of log written since the record that holds `index`.
+    /// Bytes of log written since the start of the extent that holds `index`.
     pub(super) fn bytes_from(&self, index: LogIndex) -> u64 {
         if index > self.last {
             return 0;

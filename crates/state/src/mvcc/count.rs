@@ -68,6 +68,7 @@ fn end_after(key: &[u8]) -> Vec<u8> {
 
 /// How many keys exist now.
 pub fn count_all(read: &impl Read) -> u64 {
+    // In etcd's API, a zero byte as both key and range end means all keys.
     let zero = Bytes::from_static(&[0]);
     count(read, &KeyRange::parse(&zero, &zero))
 }
@@ -121,7 +122,7 @@ fn count_by_walking(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
 
 /// A bucket in terms of user keys: `keys` of them lie in `start..end`.
 pub(super) struct BucketBounds {
-    /// Never empty.
+    /// For the first bucket, this is the smallest possible key, a single zero byte. It is never an empty string.
     pub(super) start: Vec<u8>,
     pub(super) end: Option<Vec<u8>>,
     pub(super) keys: u64,
@@ -183,7 +184,7 @@ pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
         rest = &rest[deleted_here..];
     }
 
-    // Only now do all buckets agree with `cur`.
+    // `refill` walks keys in `cur` by the buckets' counts, so it must wait until all counts have been updated.
     small_buckets.iter().for_each(|end| refill(batch, end));
 }
 
@@ -194,7 +195,7 @@ pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
 fn refill(batch: &mut Batch, end: &[u8]) {
     let Some(right_start) = user_end(end) else { return };
     let (bucket, right) = with_right(batch, end);
-    // The previous bucket has since been merged into it.
+    // The bucket may no longer be small, because an earlier call may have merged its predecessor into it.
     if bucket.keys > SMALL_BUCKET_KEYS {
         return;
     }

@@ -75,7 +75,7 @@ fn holds_for_key(read: &impl Read, at: Position, compare: &Compare) -> bool {
     held
 }
 
-/// A query of keys only omits leases too.
+/// Returns whether a `keys_only` query can answer the compare. Such a query omits both values and leases.
 fn needs_only_keys(compare: &Compare) -> bool {
     !matches!(target(compare), Some(CompareTarget::Value | CompareTarget::Lease))
 }

@@ -14,7 +14,8 @@
 //! batch 8, and the view may use that batch's cached values. If it read 7, the snapshot may lack batch 8, so the view
 //! ignores those values and reads the store.
 //!
-//! Part of the memory caches the results of [`Batch::first_from`], for the newest view only.
+//! Part of the memory goes to the *seek cache*. It holds results of [`Batch::first_from`], which finds the first entry
+//! at or above a key, and is valid for the newest view only.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -30,8 +31,8 @@ use super::{Batch, Family, seek_cache::SeekCache};
 const OVERHEAD: usize = 128;
 /// Used only to estimate how many entries the cache will hold.
 const TYPICAL_ENTRY_BYTES: usize = 512;
-/// Divisor for the seek cache's share, which by default fits the count index buckets of two million keys. Only one
-/// family uses it.
+/// The seek cache gets the total size divided by this. By default, that fits the `count` family's buckets for two
+/// million keys. Every family has a seek cache of this size, but only `count` fills its cache.
 const SEEK_CACHE_DIVISOR: usize = 8;
 
 /// The column families whose values are cached: the current etcd keys and the ZooKeeper tree.
@@ -68,7 +69,7 @@ impl Weighter<Box<[u8]>, CachedValue> for Weight {
 }
 
 impl ValueCache {
-    /// Creates a cache of at most `bytes`.
+    /// Creates a cache that takes at most `bytes` for each family in [`CACHED`] that is written.
     pub(super) fn new(bytes: usize) -> Self {
         let seek_bytes = bytes / SEEK_CACHE_DIVISOR;
         let value_bytes = bytes - bytes / SEEK_CACHE_DIVISOR;

@@ -3,9 +3,13 @@
 //! After the `handshake`, a `session` takes one request at a time from the input. It passes writes to the pipeline in
 //! `writes` and executes `reads` itself, as long as `liveness` allows. The `responder` writes the output.
 //!
-//! A client logs in only after its handshake, and a member resumes a session only once without a login. A further handshake is
-//! *deferred*: the client gets its response and a provisional `Session` in which it can only log in. After the login, the
-//! connection returns to `Phase::Attaching` and really resumes the session.
+//! # Deferred handshakes
+//!
+//! In ZooKeeper's protocol, a client logs in only after its handshake. Resuming a session renews it, so a client
+//! without valid credentials could keep its session alive just by reconnecting. A member that requires credentials
+//! therefore resumes a session only once without a login. A further handshake is *deferred*: the client gets its
+//! response and a provisional `Session` in which it can only log in. After the login, the connection returns to
+//! `Phase::Attaching` and really resumes the session.
 //!
 //! # Invariants
 //!
@@ -137,7 +141,8 @@ impl Connection {
     }
 
     /// Records that the client will send no more. Its complete requests are still answered, unless they have to wait for
-    /// a leader: a client that has exited looks the same.
+    /// a leader. The client may have exited instead of closing only its sending side, and its writes must then not take
+    /// effect much later.
     pub fn end_input(&mut self) {
         self.input_ended = true;
     }
@@ -206,19 +211,22 @@ impl Connection {
             tracing::warn!(target: "conclave", %from, %reason, "closed a ZooKeeper connection");
         }
 
-        let owed = self.session().and_then(Session::owed_renewal);
+        let session_to_renew = self.session().and_then(Session::owed_renewal);
+        // Set if the member requires credentials, and the client has presented no valid ones.
         let unverified = self.session().and_then(Session::unverified);
         drop(self);
         if let Some(session) = unverified {
             // An unavailable member is not the client's fault, and a session that has ended or moved is not this connection's.
             let has_lost_session = matches!(reason, Close::SessionEnded | Close::SessionMoved);
             if category != Category::Unavailable && !has_lost_session {
+                // This ends the session if more than half of the allowed sessions are in use.
                 eviction::release(&worker, session).await;
             }
-        } else if let Some(session) = owed
+        } else if let Some(session) = session_to_renew
             && reason == Close::Finished
         {
-            // The previous renewal already covers every reply that the client has seen.
+            // The client's last requests have not renewed the session yet. A failure to do so now is harmless, because
+            // the previous renewal already covers every reply that the client has seen.
             let _ = worker.handle.zk_renew(session).await;
         }
     }
@@ -260,11 +268,13 @@ impl Connection {
             Phase::Established(session) => {
                 session.poll(cx, &mut self.input, &mut self.output, is_input_paused, now_ms)?;
                 if self.input_ended {
+                    // From now on, a write fails instead of waiting for a leader (see `end_input`).
                     session.forbid_delays();
                 }
                 session.is_idle()
             }
-            // A late handshake would take the session from the client's next connection.
+            // The client may have given up and connected elsewhere. If this handshake waited for a leader, it could
+            // later take the session away from that newer connection.
             Phase::Attaching { .. } if self.input_ended && self.worker.handle.status().leader.is_none() => {
                 return Err(Close::Unavailable);
             }
@@ -347,7 +357,8 @@ impl Connection {
             } else if is_locked_out(&self.worker, &self.peer)
                 && self.worker.frontend.registry.tree().has_session(connect.session, &connect.password)
             {
-                // Resuming renews the session, so a client that keeps reconnecting would keep its ephemeral znodes.
+                // The certificate is rejected, and no password login is configured. Close before resuming: that would
+                // renew the session, so a client that keeps reconnecting would keep its ephemeral znodes.
                 return Err(Close::CertificateRejected);
             }
             let needs_login = self.worker.requires_credentials() && !is_certified(&self.worker, &self.peer);
@@ -376,7 +387,8 @@ impl Connection {
         let registration =
             self.worker.frontend.registry.register(Client::new(session, self.peer.address, started_ms))?;
 
-        // The handshake has brought this member up to date. Without its certificate, the client can still use a password.
+        // The handshake went through the log, so this member now has current users and roles to check the certificate
+        // against. A rejected certificate is only ignored, because the client can still log in with a password.
         if verified.is_none() && self.certificate_check.rejects(&self.worker, &self.peer) {
             self.peer.subject = None;
         }

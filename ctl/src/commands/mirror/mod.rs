@@ -5,7 +5,8 @@
 //! again, and then have other data under the same cluster ID and revision. After every interruption, the mirror
 //! therefore compares all keys at the checkpoint's revision before it applies later changes.
 //!
-//! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects another history.
+//! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects that the source
+//! was restored or replaced.
 
 mod copy;
 mod destination;
@@ -84,7 +85,12 @@ pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) ->
     let (mut mirror, _) = connect(globals, "make-mirror", args.ends).await?;
     let mut stop = Stop::new()?;
     let work = async {
-        let from = if args.rev > 0 { args.rev } else { mirror.copy(CURRENT_REVISION, None).await? + 1 };
+        let from = if args.rev > 0 {
+            args.rev
+        } else {
+            mirror.copy(CURRENT_REVISION, /* leases */ None).await? + 1
+        };
+        // The closure formats a progress line, which here is only the number of changes copied.
         mirror.follow(from, |copied, _| copied.to_string()).await
     };
     tokio::select! {
@@ -120,10 +126,10 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, and
     // `resumed` rejects a checkpoint that is ahead of the source.
     let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
-    let (source, has_keys) = mirror.read_both_sides().await.map_err(failure)?;
+    let (source, destination_has_keys) = mirror.read_both_sides().await.map_err(failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let resumed = stored.as_ref().and_then(|stored| fresh.resumed(&stored.value, source.revision));
-    if resumed.is_none() && (has_keys || stored.is_some()) && !overwrite {
+    if resumed.is_none() && (destination_has_keys || stored.is_some()) && !overwrite {
         let prefix = quote(&mirror.dest_prefix);
         return Err(Failure::new(
             code::ERROR,
@@ -187,7 +193,7 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
 async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
     let can_resume = !*is_compacted && mirror.destination.revision() > 0;
     if !can_resume {
-        mirror.copy(CURRENT_REVISION, None).await?;
+        mirror.copy(CURRENT_REVISION, /* leases */ None).await?;
         *is_compacted = false;
     }
 
@@ -195,7 +201,7 @@ async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallib
     let copied_before = mirror.destination.copied;
     let _ = emit(format!("following from revision {revision}\n").as_bytes());
     if can_resume {
-        mirror.copy(revision, None).await?;
+        mirror.copy(revision, /* leases */ None).await?;
         let repaired = mirror.destination.copied - copied_before;
         if repaired > 0 {
             eprintln!("Warning: repaired {repaired} keys that differed from the source at revision {revision}");

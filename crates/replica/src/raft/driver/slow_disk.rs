@@ -10,7 +10,7 @@ use conclave_storage::{fs::LogIo, types::LogIndex};
 
 use super::Driver;
 
-/// A write is late if it exceeds both this multiple of its commit time and a heartbeat interval.
+/// A write is late if its local sync takes longer than both this multiple of its commit time and a heartbeat interval.
 const LATE_FACTOR: u64 = 4;
 /// Election timeouts for which writes must be continuously late.
 const TOLERATED_ELECTIONS: u64 = 2;
@@ -113,9 +113,9 @@ mod tests {
 
     /// Returns the times of transfer attempts within 15 seconds. Local write times cycle through `own`, and each commit
     /// takes `others`.
-    fn offers(own: &[u64], others: u64) -> Vec<u64> {
+    fn transfer_times(own: &[u64], others: u64) -> Vec<u64> {
         let mut disk = SlowDisk::new(100, 1_000);
-        let mut offered = Vec::new();
+        let mut times = Vec::new();
         let mut number = 1;
         let mut started_ms = 0;
         for now in (0..15_000).step_by(10) {
@@ -127,21 +127,21 @@ mod tests {
                 last: LogIndex(number),
                 commit: LogIndex(done(others)),
             };
-            offered.extend(disk.should_transfer(now, Some(at)).then_some(now));
+            times.extend(disk.should_transfer(now, Some(at)).then_some(now));
             if now >= started_ms + own.max(others) {
                 number += 1;
                 started_ms = now + 10;
             }
         }
-        offered
+        times
     }
 
     #[test]
     fn a_persistently_slow_leader_resigns() {
-        assert_eq!(offers(&[500], 10), [2_030, 12_030]);
-        assert_eq!(offers(&[60_000], 10), [2_000, 12_000], "a disk that hangs");
+        assert_eq!(transfer_times(&[500], 10), [2_030, 12_030]);
+        assert_eq!(transfer_times(&[60_000], 10), [2_000, 12_000], "a disk that hangs");
         for (own, others) in [(&[500][..], 200), (&[90], 10), (&[1_500, 10], 10), (&[10], 500), (&[500], 60_000)] {
-            assert!(offers(own, others).is_empty(), "{own:?} against {others}");
+            assert!(transfer_times(own, others).is_empty(), "{own:?} against {others}");
         }
     }
 }
