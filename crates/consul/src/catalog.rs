@@ -98,7 +98,9 @@ impl Consul {
             principal = query.block(query.catalog.changed(index_of, query.seen_index), &principal).await?;
         }
 
-        // An index that is read before the data can repeat a change, but cannot hide one.
+        // Read the index before the data. After a change in between, the client gets new data with the old index, and
+        // its next query returns at once. In the other order, it would get old data with the new index, and block
+        // without having seen the change.
         let index = index_of(query.catalog);
         let mut services = query.catalog.services();
         services.extend(query.catalog.members());

@@ -60,7 +60,8 @@ impl<'a> Writer<'a> {
             WriteRoute::Register => {
                 let mut instance = registration::agent_service(body, &self.caller)?;
                 instance.checks.iter_mut().try_for_each(|check| self.authorize_alias(catalog, check))?;
-                self.send(&instance, register(instance.clone(), !params.replace_checks)).await?;
+                let keep_other_checks = !params.replace_checks;
+                self.send(&instance, register(instance.clone(), keep_other_checks)).await?;
                 self.remove_replaced(catalog, &instance).await?;
             }
             WriteRoute::Deregister => self.change(catalog, id, Change::Deregister).await?,
@@ -89,7 +90,10 @@ impl<'a> Writer<'a> {
         Ok(Response::default())
     }
 
-    /// Returns a current catalog. A heartbeat does not wait long for it, if this member already knows the check.
+    /// Returns a catalog that includes every acknowledged write.
+    ///
+    /// The exception is a heartbeat for a check that this member already knows. The check's TTL could run out during a
+    /// long wait for the leader, so after a short wait the heartbeat uses the local catalog, which may be stale.
     async fn catalog_for(&self, route: WriteRoute, id: &str) -> Result<&'a Catalog, Status> {
         let access = &self.consul.access;
         if matches!(route, WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck)
@@ -101,8 +105,10 @@ impl<'a> Writer<'a> {
         access.linearizable().await
     }
 
-    /// Returns the caller's instances that have this check, or else its node's record. The two lookups differ only if
-    /// all callers share their IDs: instances then have no node, but each caller still has a node record of its own.
+    /// Returns the caller's instances that have this check, or else its node's record.
+    ///
+    /// Instances are stored under `caller.node()`, and the record under `caller.node_name`. The two differ only with
+    /// `--consul-id-scope=cluster`, where all callers share their IDs and `node()` is empty.
     fn find_by_check(&self, catalog: &Catalog, id: &str) -> Vec<Arc<Instance>> {
         let found = catalog.find_by_check(self.caller.node(), id);
         if found.is_empty() { catalog.find_by_check(&self.caller.node_name, id) } else { found }
@@ -225,6 +231,7 @@ impl<'a> Writer<'a> {
         (!found.is_empty()).then_some(found)
     }
 
+    /// Makes the change through the Registry service, which authorizes and audits it.
     async fn send(&self, instance: &Instance, change: Change) -> Result<(), Error> {
         Ok(Box::pin(self.consul.access.write(&self.principal, instance, change)).await?)
     }

@@ -29,7 +29,8 @@ self_cell!(
 
 pub(crate) struct Families {
     open: Open,
-    /// Also keeps the caches and filters of a family that is created later alive for as long as the database.
+    /// The options with which each family is created. They also own its caches and filters, which must live as long as
+    /// the database.
     options: [Options; Family::STORED.len()],
     /// Locked exclusively to create a family, and shared by [`Families::freeze`].
     creation: RwLock<()>,
@@ -48,10 +49,10 @@ impl Families {
         path: &Path,
         options: [Options; Family::STORED.len()],
         format_guard: Option<Arc<dyn FormatGuard>>,
-        open: impl FnOnce(Vec<ColumnFamilyDescriptor>) -> Result<Db, rocksdb::Error>,
+        open_db: impl FnOnce(Vec<ColumnFamilyDescriptor>) -> Result<Db, rocksdb::Error>,
     ) -> Result<Self, rocksdb::Error> {
         let describe = |family: Family| ColumnFamilyDescriptor::new(family.name(), options[family as usize].clone());
-        let db = open(existing(path)?.into_iter().map(describe).collect())?;
+        let db = open_db(existing(path)?.into_iter().map(describe).collect())?;
         let open = Open::new(db, |db| {
             Family::STORED.map(|family| db.cf_handle(family.name()).map_or_else(OnceLock::new, OnceLock::from))
         });
@@ -88,8 +89,11 @@ impl Families {
         })
     }
 
-    /// Delays the creation of families. Hold this during any call that may flush: RocksDB lists the families before it
-    /// stops writes, so it would persist a batch without its writes to a family that was created in between.
+    /// Delays the creation of families. Hold this during any call that may flush.
+    ///
+    /// RocksDB lists the families to flush before it stops writes. Suppose that, in between, a batch creates a family
+    /// and writes to both it and `meta`. The flush would persist only the write to `meta`, so a crash would leave half
+    /// of the batch.
     pub(crate) fn freeze(&self) -> RwLockReadGuard<'_, ()> {
         self.creation.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -66,7 +66,10 @@ impl RocksScrub {
         self.resume_key = Vec::new();
     }
 
-    /// Reads on from the saved position, until [`STEP_BYTES`] are read or `pause` returns false.
+    /// Reads on from the saved position, until [`STEP_BYTES`] are read or `pause` returns false. Reading is all that it
+    /// takes, because RocksDB verifies the checksum of each block that it loads.
+    ///
+    /// `pause` is called after each chunk with the chunk's size, so that the caller can limit the rate.
     fn read(&mut self, path: &Path, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), rocksdb::Error> {
         let mut options = Options::default();
         let mut table = BlockBasedOptions::default();
@@ -77,7 +80,8 @@ impl RocksScrub {
         // Not every file system supports direct I/O.
         options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
         let families = families::existing(path)?.into_iter().map(|family| (family.name(), options.clone()));
-        let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
+        let fail_if_wal_exists = false;
+        let db = DB::open_cf_with_opts_for_read_only(&options, path, families, fail_if_wal_exists)?;
 
         let mut bytes_read = 0;
         let mut bytes_at_last_pause = 0;

@@ -8,6 +8,8 @@
 //! PATH/next/     the next store, built from those tables; unused until it is renamed to its number
 //! ```
 //!
+//! A *marker* is a file which says that the current store is bad: it differs from the majority's, or is corrupt.
+//!
 //! The highest number is the current store, and start-up removes the others. A crash therefore leaves either the old or
 //! the new store intact.
 
@@ -74,8 +76,8 @@ impl Stores {
     /// deleted after the last of them.
     fn replace(&self, tables: TableWriter) -> Result<(), OpenError> {
         let next = self.path.join(NEXT);
-        let written = tables.finish()?;
-        Rocks::open(&next, &self.options, &self.cache)?.ingest(&written.0);
+        let table_files = tables.finish()?;
+        Rocks::open(&next, &self.options, &self.cache)?.ingest(&table_files.0);
 
         // Giving the store the highest number is the commit point.
         let numbered = store_dir(&self.path, Layout::scan(&self.path)?.number + 1);

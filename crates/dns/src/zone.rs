@@ -132,7 +132,8 @@ struct Suffixes(HashMap<Parent, SuffixTable>);
 struct SuffixTable {
     /// The catalog's registration index when the table was built. The table is rebuilt once that differs.
     registration_index: i64,
-    /// For each suffix, the services whose readers may know of it.
+    /// For each suffix, the services that give rise to it. The suffix exists only for a client that may read one of
+    /// them.
     services: HashMap<String, BTreeSet<String>>,
 }
 
@@ -184,6 +185,7 @@ impl Zone {
         if !supported {
             return Answer::error(ResponseCode::Refused);
         }
+        // The subject is what the name refers to, such as a service or a node. A name outside the domain has none.
         let Some(subject) = self.options.domain.subject(&query.name, &self.options.datacenter) else {
             return self.answer_reverse(view, query).unwrap_or_else(|| Answer::error(ResponseCode::Refused));
         };
@@ -254,6 +256,7 @@ impl Zone {
             }
             Subject::NameServer => self.answer_by_type(query, [view.server.into()]),
             Subject::Address(address) => self.answer_by_type(query, [(*address).into()]),
+            // `_NAME._TAG.service` (RFC 2782).
             Subject::Underscored { service, tag } => {
                 self.answer_service(view, &view.select(service, tag.as_deref())?, query, capacity)
             }
@@ -270,6 +273,7 @@ impl Zone {
                 None if self.suffixes.borrow_mut().contains(view, Parent::Node, name) => Answer::default(),
                 None => return None,
             },
+            // A name that exists only to have others below it.
             Subject::Intermediate => Answer::default(),
             Subject::Unknown => return None,
         })

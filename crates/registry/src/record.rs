@@ -45,7 +45,8 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The record that a check's definition asks the leader to publish, if any.
+/// Returns the endpoint record that is embedded in `definition`, the JSON of a health check, if there is one. The
+/// leader publishes that record while the check passes.
 #[must_use]
 pub fn checked_record(definition: &[u8]) -> Option<Bytes> {
     let definition: Value = serde_json::from_slice(definition).ok()?;
@@ -76,7 +77,8 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
     // An application's settings may have an `Addr` field too, and must not be published. A record has `Op` 0, which
     // means "add", or no further fields.
     let is_record = fields.get("Op").map_or(fields.is_empty(), |op| *op == 0);
-    // A further slash means that the key belongs to a nested service, unless the slash is part of the address.
+    // The key is `SERVICE/SUFFIX`. A slash in the suffix means that the key belongs to a nested service, such as
+    // `api/v2` below `api`, unless the suffix is the address itself.
     let is_nested = key.suffix.contains('/') && *key.suffix != *address;
     if !is_record || is_nested {
         return None;

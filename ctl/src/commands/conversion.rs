@@ -17,6 +17,7 @@ pub(super) fn run(globals: &Globals, command: Conversion) -> Result<(), Failure>
             let dry_run = DryRun { paths: paths(dirs), snapshot, scratch_dir, drop_v2_keys: v2_deprecation.is_some() };
             check(&dry_run, Format::parse(&globals.write_out)?)
         }
+        // `abandon` undoes an unfinished conversion. It is a rollback that may never discard a write.
         Conversion::Abandon { dirs } => {
             let discard_writes = false;
             return_to_etcd(dirs, discard_writes)
@@ -61,7 +62,8 @@ fn check(dry_run: &DryRun, format: Format) -> Result<(), Failure> {
              --snapshot=check.db`.",
             dry_run.paths.flags()
         )),
-        // etcd is not blocked, so there is nothing to abandon.
+        // The error's own text tells the user to run `conversion abandon`. A dry run leaves no conversion to abandon,
+        // so report only the cause.
         ConversionError::Ambiguous { source, .. } => Failure::new(code::ERROR, source.to_string())
             .hint("Write any key to etcd, and stop it cleanly before the conversion."),
         _ => failure(&error),

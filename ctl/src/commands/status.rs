@@ -31,6 +31,7 @@ pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
     if has_errors { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
+/// `releases` has the Conclave version of each member that reports one, by member ID.
 fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[Finding]) -> String {
     let mut out = report.headline() + "\n";
     let rows: Vec<_> = report
@@ -64,6 +65,7 @@ fn row(report: &ClusterReport, member_report: &MemberReport, release: Option<&St
             release.cloned().unwrap_or_else(|| format!("etcd API {}", status.version)),
             status.raft_term.to_string(),
             status.raft_applied_index.to_string(),
+            // The lag is measured from the highest commit index that any member reports.
             report.newest().saturating_sub(status.raft_applied_index).to_string(),
             size(status.db_size),
             size(status.db_size_in_use),

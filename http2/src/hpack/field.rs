@@ -61,7 +61,7 @@ pub(super) fn is_connection_specific(name: &HeaderName) -> bool {
 
 pub(super) const STATIC_ENTRIES: usize = 61;
 
-/// RFC 7541, appendix A, from index 1 on.
+/// The static table of RFC 7541, appendix A, from index 1 on. Each entry is written as `name` or `name=value`.
 pub(super) static STATIC: LazyLock<[Field; STATIC_ENTRIES]> = LazyLock::new(|| {
     let mut entries = ":authority|:method=GET|:method=POST|:path=/|:path=/index.html|:scheme=http|:scheme=https|:status=200|\
         :status=204|:status=206|:status=304|:status=400|:status=404|:status=500|accept-charset|accept-encoding=gzip, deflate|\

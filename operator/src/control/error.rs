@@ -14,8 +14,10 @@ pub(super) enum ReconcileError {
     Kubernetes(#[from] kube::Error),
     #[error("request to the leader failed: {}", .0.message())]
     Member(#[from] tonic::Status),
+    /// The cluster has stored state that this operator cannot interpret.
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
+    /// A Secret is missing or has invalid contents.
     #[error(transparent)]
     Unusable(#[from] Unusable),
     #[error("the resource cannot be read: {0}")]

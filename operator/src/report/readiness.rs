@@ -175,7 +175,8 @@ pub fn operation(operation: &ConclaveOperation, new: OperationStatus, now: &Time
     OperationStatus { observed_generation, conditions, ..new }
 }
 
-/// Completes the new status of a backup.
+/// Completes the new status of a backup. The caller derives `new` from the old status, so `new.conditions` still holds
+/// the old conditions.
 #[must_use]
 pub fn backup(backup: &ConclaveBackup, new: BackupStatus, now: &Time) -> BackupStatus {
     let state = match new.phase {

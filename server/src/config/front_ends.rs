@@ -19,8 +19,10 @@ pub struct FrontEndConfig {
     pub http_sd: bool,
 }
 
+/// Validates the front ends' flags and builds their settings.
 pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<FrontEndConfig, String> {
     let datacenter = values.text("datacenter").to_ascii_lowercase();
+    // The datacenter is an optional label in DNS names, where `service` and `addr` already have a meaning.
     if !conclave_dns::is_label(&datacenter) || ["service", "addr"].contains(&&*datacenter) {
         return Err(format!("--datacenter: {datacenter:?} must be one DNS label other than \"service\" and \"addr\""));
     }
@@ -64,6 +66,7 @@ fn dns(values: &Values<'_>, datacenter: String) -> Result<conclave_dns::Options,
         domain: values.text("dns-domain").parse().map_err(|reason| format!("--dns-domain: {reason}"))?,
         datacenter,
         ttl_seconds: ttl_seconds.ok_or("--dns-ttl must be a whole number of seconds from 0s to 24h")?,
+        // 0 means no limit.
         max_addresses: Some(values.size("dns-max-answers")?).filter(|max| *max > 0).unwrap_or(usize::MAX),
         allowed,
     })

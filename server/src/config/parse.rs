@@ -134,7 +134,8 @@ fn from_arguments(
 ) -> Result<(), StartError> {
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
-        // One and two dashes are equivalent. Bare dashes or a non-flag argument end the flags.
+        // One and two dashes are equivalent. In Go, bare dashes or a non-flag argument end the flags. The server takes
+        // no positional arguments, so of those it accepts only a final `--`.
         let Some(body) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
             return Err(StartError::rejected(format!("{argument:?} is not a valid flag")));
         };
@@ -279,7 +280,8 @@ fn check(flag: &Flag, text: &str) -> Result<(), String> {
         Kind::Number => value::number(text).is_some(),
         Kind::Signed => value::signed(text).is_some(),
         Kind::Duration => value::duration(text).is_some(),
-        // As in etcd, words are validated after all flags are parsed.
+        // `Word` and `Choice` both take one of a few words. As in etcd, a `Word` is validated only after all flags are
+        // parsed.
         Kind::Text | Kind::Word(_) => true,
         Kind::Origins => {
             let bad = |origin: &&str| !matches!(*origin, "" | "*") && !origin.contains("://");

@@ -137,7 +137,8 @@ impl Flattened {
             Node::Mapping(pairs) => {
                 return pairs.iter().try_for_each(|(key, line, value)| match (&**key, &**value) {
                     // The merge key `<<` adds the keys of other mappings to this one.
-                    // Of several merged mappings the first takes precedence, so it is added last.
+                    // Of several merged mappings the first takes precedence. It is added last, because the caller lets
+                    // a later entry replace an earlier one with the same path.
                     ("<<", Node::Sequence(all)) => {
                         all.iter().rev().try_for_each(|mapping| self.add(path, *line, mapping, depth + 1))
                     }

@@ -57,8 +57,10 @@ impl Hosts {
                     || names.iter().any(|name| name.eq_ignore_ascii_case(host))
             }
         };
-        // With TLS, the certificate already restricts the host names.
-        if is_allowed || parts.extensions.get::<tls::PresentedCertificate>().is_some() {
+        // Every request over TLS has this extension, even without a client certificate. The server's certificate then
+        // already restricts the host names.
+        let uses_tls = parts.extensions.get::<tls::PresentedCertificate>().is_some();
+        if is_allowed || uses_tls {
             return Ok(());
         }
         Err(format!(

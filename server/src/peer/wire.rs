@@ -23,7 +23,8 @@ use super::{convert, count};
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
 const HEADER_BYTES: usize = 8;
-/// Enough of a payload to hold the key and length of its field.
+/// A `Frame` payload is a single protobuf field. This is enough for that field's key (up to two bytes, with its number
+/// and wire type) and its length (up to five).
 const FIELD_HEADER_BYTES: usize = 7;
 /// Largest payload: the largest entry, and the messages that may share its frame.
 pub const MAX_FRAME: usize = conclave_storage::types::MAX_ENTRY_BYTES + (8 << 20);

@@ -24,7 +24,8 @@ const MAX_BYTES: u64 = 64 << 20;
 /// Maximum writes tracked within the cache lifetime. Beyond this, all keys count as written.
 const MAX_WRITES: usize = 1_024;
 
-/// The caller, and the request with `serializable` set.
+/// The caller, and the encoded request. `serializable` is always set in it, so that the response to a linearizable read
+/// can serve later serializable ones.
 type Key = (CallerKey, Bytes);
 
 /// The start and end of a key range, as in requests. An empty end means a single key, and `\0` means no end.
@@ -112,8 +113,8 @@ impl ResponseCache {
 
     pub(super) fn put(&self, key: Key, range: Range, message: Bytes, revision: i64) {
         let response = CachedResponse { range, message, revision, at: Instant::now() };
-        // A write through this proxy may have completed while the read was in flight. Its record then expires before
-        // the cache entry would, and lookups in between would return the overwritten value.
+        // A write through this proxy may have completed while the read was in flight. That write would leave `writes`
+        // before this response expires, and lookups in between would return the overwritten value.
         if !self.is_overwritten(&response) {
             self.cache.borrow_mut().insert(key, response);
         }

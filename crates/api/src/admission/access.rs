@@ -103,7 +103,8 @@ impl Admitted {
         Ok(charge)
     }
 
-    /// Changes an instance through the Registry service. That call stands for the request in the audit log.
+    /// Changes an instance through the Registry service. The audit log records that internal call, in place of the
+    /// front end's request.
     ///
     /// # Errors
     /// Returns the status of the call.
@@ -130,6 +131,7 @@ impl Admitted {
         };
 
         let result = self.call_registry(principal, method, message, Write { key: instance.key(), change }).await;
+        // Remember the outcome that the call has logged, so that the front end's request does not log it again.
         self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
         result
     }
@@ -141,6 +143,7 @@ impl Admitted {
         message: Bytes,
         write: Write,
     ) -> Result<(), Status> {
+        // A sign of life is a request that keeps a lease, session or check alive, such as the update of a TTL check.
         let is_sign_of_life = self.kind == OperationKind::SignOfLife;
         let mut call =
             Call::nested(Rc::clone(&self.api), method, &self.ticket, principal.caller().cloned(), is_sign_of_life)?;

@@ -12,16 +12,17 @@ use conclave_state::mvcc::{Effort, KeyRange, Query, ReadView};
 
 /// The most that one read does on the connection's thread, in the units of work that [`Effort`] counts.
 const MAX_UNITS: usize = 2048;
-/// What every read may do there, since most ranges are small.
+/// The effort that every read gets on that thread, even one that looks expensive, since most ranges are small.
 const TRIAL_UNITS: usize = 128;
 
 /// The highest limit of a [`ReadCost::Scan`]: twice kube-apiserver's page size.
 const MAX_SCAN_LIMIT: usize = 1000;
 
-/// A scan is heavy if it exceeds both. Units alone overrate a count of few keys, and time alone includes preemptions.
+/// A scan is *heavy* if it exceeds both `HEAVY_UNITS` and `HEAVY_TIME`. Units alone would overrate a count of few keys,
+/// which is charged a fixed amount. Time alone would blame the scan when the thread is preempted.
 const HEAVY_UNITS: usize = 768;
 const HEAVY_TIME: Duration = Duration::from_micros(300);
-/// After a heavy scan, scans get only a trial for this many times as long as it took.
+/// After a heavy scan, scans get only [`TRIAL_UNITS`] for this many times as long as it took.
 const REST_FACTOR: u32 = 4;
 
 /// The expected cost of a read.
@@ -41,7 +42,8 @@ impl ReadCost {
         let returns_few = query.count_only || (1..=MAX_SCAN_LIMIT).contains(&query.limit);
         match &query.range {
             KeyRange::One(_) => Self::Lookup,
-            // A past read may need lookups for every key.
+            // A plain query has no sort and no revision filter, either of which may read far beyond the limit. A read
+            // at a past revision may need lookups for every key.
             _ if is_current && query.is_plain() && returns_few => Self::Scan,
             _ => Self::Unbounded,
         }

@@ -91,6 +91,7 @@ pub struct Dialer {
 
 struct DialConfig {
     config: Live<BuiltConfig<ClientConfig>>,
+    /// The allowed names and the revocation list, which are checked after the handshake.
     rules: CertificateRules,
 }
 
@@ -98,7 +99,9 @@ impl Dialer {
     /// # Errors
     /// Fails if a file is unusable, naming the flag, the file and the cause.
     pub fn new(flags: &TlsFlags, local: Option<IpAddr>) -> Result<Self, TlsError> {
-        let has_files = !flags.is_empty() || !flags.trusted_ca_file.as_os_str().is_empty();
+        // Load configured files now, so that an unusable one fails start-up.
+        let has_certificate_or_key = !flags.is_empty();
+        let has_files = has_certificate_or_key || !flags.trusted_ca_file.as_os_str().is_empty();
         let config = if has_files { OnceLock::from(Ok(DialConfig::new(flags)?)) } else { OnceLock::new() };
         Ok(Self { flags: flags.clone(), local, config })
     }
@@ -113,7 +116,7 @@ impl Dialer {
         self.config.get_or_init(|| DialConfig::new(&self.flags)).as_ref()
     }
 
-    /// Returns the certificates in use. Empty until the configuration is built.
+    /// Returns the certificates in use, each labelled as used for `members`. Empty until the configuration is built.
     pub(super) fn loaded(&self) -> Vec<Loaded> {
         match self.config.get() {
             Some(Ok(dial_config)) => loaded::at("members", &dial_config.config.current()),

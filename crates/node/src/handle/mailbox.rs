@@ -209,7 +209,8 @@ impl Mailbox {
         }
     }
 
-    /// Queues a proposal. `encode` builds its bytes from the request token.
+    /// Queues a proposal. `encode` builds its bytes from the request token. `demand` names the write's client and cost,
+    /// by which the Raft thread makes clients take turns with expensive writes.
     pub(crate) fn propose(
         self: &Arc<Self>,
         size: usize,
@@ -253,7 +254,8 @@ impl Mailbox {
     /// Queues a lease query.
     pub(crate) fn query_lease(self: &Arc<Self>, id: LeaseId, op: LeaseOp, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut waiters = lock(&self.waiters);
-        let urgency = if op == LeaseOp::Nothing { Urgency::Bulk } else { Urgency::Urgent };
+        let only_reads_ttl = op == LeaseOp::Nothing;
+        let urgency = if only_reads_ttl { Urgency::Bulk } else { Urgency::Urgent };
         let token = waiters
             .take_slot(self.runtime, Kind::Lease, urgency, 0, deadline_ms)
             .ok_or(Error::RequestTooManyRequests)?;
@@ -315,7 +317,8 @@ impl Slot {
 }
 
 impl WaiterTable {
-    /// Takes a free slot for a request. Returns `None` if there is none for its urgency.
+    /// Takes a free slot for a request. Returns `None` if there is none for its urgency. `size` is what a proposal
+    /// counts towards the limit on bytes in flight, and 0 for other requests.
     fn take_slot(
         &mut self,
         runtime: u8,
@@ -418,6 +421,7 @@ impl Waiting {
 
     /// Stops waiting for the result without withdrawing the proposal.
     pub(crate) fn detach(self) {
+        // `drop` runs next. It withdraws the proposal only if the slot is still `Waiting`.
         self.if_unanswered(|slot| slot.state = SlotState::Abandoned);
     }
 
@@ -486,7 +490,7 @@ pub(crate) struct Dispatcher {
     mailbox: Arc<Mailbox>,
     raft: Arc<Queue<Event>>,
     now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Reused.
+    /// This buffer and `wakers` are empty between polls. They are kept to reuse their memory.
     outcomes: Vec<(RequestToken, Outcome)>,
     wakers: Vec<Waker>,
 }
@@ -545,6 +549,8 @@ impl Dispatcher {
         if events.iter().all(Option::is_none) {
             return true;
         }
+        // If the Raft thread is asleep, this thread may run its step to save the wake-up. `push` fails once Raft has
+        // stopped.
         self.raft.with_inline_steps(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
     }
 }

@@ -32,9 +32,9 @@ pub struct Pipe<Out, In> {
     incoming: mpsc::Receiver<In>,
 }
 
-/// The snapshot sender's end. On the receiving member, `peer` holds it.
+/// The snapshot sender's end. On the receiving member, `peer` holds it on behalf of the remote member.
 pub type SenderEnd = Pipe<ToReceiver, ToSender>;
-/// The snapshot receiver's end. On the sending member, `peer` holds it.
+/// The snapshot receiver's end. On the sending member, `peer` holds it on behalf of the remote member.
 pub type ReceiverEnd = Pipe<ToSender, ToReceiver>;
 
 /// Both ends of a connection with a member.

@@ -60,12 +60,12 @@ impl StoppedMember {
         log::inspect(&io, self.dir.identity().incarnation)
     }
 
-    /// Opens the state as of its last flush. The database writes its info log to `log_dir`.
+    /// Opens the state as of its last flush. The database writes its info log to `info_log_dir`.
     ///
     /// # Errors
     /// Returns the error that would stop start-up.
-    pub fn state(&self, log_dir: &Path) -> Result<State, OpenError> {
-        conclave_disk::open_read_only(&self.dir.kv_dir(), &EngineOptions::default(), log_dir).map(State)
+    pub fn state(&self, info_log_dir: &Path) -> Result<State, OpenError> {
+        conclave_disk::open_read_only(&self.dir.kv_dir(), &EngineOptions::default(), info_log_dir).map(State)
     }
 }
 
@@ -79,6 +79,7 @@ pub fn entries<I: LogIo>(
     to: LogIndex,
     each: &mut dyn FnMut(&LogEntry) -> bool,
 ) -> Result<(), ReadError> {
+    // The base is the entry just before the first one that the log holds.
     let (base_index, _) = log.base;
     let (last_index, _) = log.last;
     let mut next = from.max(base_index.next());

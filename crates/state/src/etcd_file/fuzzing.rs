@@ -13,36 +13,51 @@ use crate::state::Point;
 
 const BUCKETS: [&[u8]; 9] = [KEY, META, LEASE, ALARM, MEMBERS, AUTH, USERS, ROLES, QUOTAS];
 
+/// The name of each bbolt bucket, with its keys and values in order.
 type Buckets<'b> = &'b [(&'static [u8], Vec<(Vec<u8>, Vec<u8>)>)];
 
-/// Builds a file from three-byte instructions, because a raw file would be mostly zeros. A bucket index with a key and
-/// value length adds the record that follows. A larger first byte corrupts the file at the offset in the other two.
+/// Builds an etcd database file from `input`, and imports it.
+///
+/// A raw file would be mostly zeros, so `input` is a series of three-byte instructions, `[opcode, first, second]`:
+///
+/// - An opcode that is an index into `BUCKETS` adds a record there. Its key of `first` bytes and its value of `second`
+///   bytes follow the instruction.
+/// - Any other opcode overwrites the byte at the offset that `first` and `second` form. The new byte is the opcode with
+///   its top bit flipped, so that small values such as 0 are possible.
 pub fn file(mut input: &[u8]) {
-    let (mut buckets, mut damages) = (BUCKETS.map(|_| BTreeMap::new()), Vec::new());
-    while let Some((&[description, first, second], rest)) = input.split_first_chunk() {
+    let mut buckets = BUCKETS.map(|_| BTreeMap::new());
+    let mut damages = Vec::new();
+    while let Some((&[opcode, first, second], rest)) = input.split_first_chunk() {
         input = rest;
-        match buckets.get_mut(usize::from(description)) {
+        match buckets.get_mut(usize::from(opcode)) {
             Some(records) => {
                 let Some((key, value)) = input.split_off(..first.into()).zip(input.split_off(..second.into())) else {
                     break;
                 };
                 records.insert(key.to_vec(), value.to_vec());
             }
-            None => damages.push((usize::from(u16::from_be_bytes([first, second])), description ^ 0x80)),
+            None => damages.push((usize::from(u16::from_be_bytes([first, second])), opcode ^ 0x80)),
         }
     }
+
     let records = buckets.map(|records| records.into_iter().filter(|(key, _)| !key.is_empty()).collect());
     let mut file = bolt(&BUCKETS.into_iter().zip(records).collect::<Vec<_>>());
     let length = file.len();
     damages.into_iter().for_each(|(at, byte)| file[at % length] = byte);
-    let _ = EtcdFile::open(Cursor::new(&file), true).map(|mut file| file.members());
+
+    // The built file lacks the digest that ends a snapshot. Reading it may fail, but must not panic.
+    let digest_is_optional = true;
+    let _ = EtcdFile::open(Cursor::new(&file), digest_is_optional).map(|mut file| file.members());
+
     // An imported state must survive export and reimport at the same position.
-    if let Ok(engine) = import(&file, true) {
-        let again = import(&export(&engine), false).expect("our own file is taken");
+    if let Ok(engine) = import(&file, digest_is_optional) {
+        let digest_is_optional = false;
+        let again = import(&export(&engine), digest_is_optional).expect("our own file is taken");
         assert_eq!(Point::of_view(&again.view()), Point::of_view(&engine.view()));
     }
 }
 
+/// Encodes the buckets as a bbolt file, without a digest.
 pub(super) fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
     let mut sizes = vec![Size::default(); buckets.len()];
     for (size, (_, records)) in sizes.iter_mut().zip(buckets) {
@@ -59,14 +74,16 @@ pub(super) fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
     write().expect("the size matches the announced size")
 }
 
-pub(super) fn import(file: &[u8], bare: bool) -> Result<Engine, InvalidFile> {
-    let (mut file, engine) = (EtcdFile::open(Cursor::new(file), bare)?, Engine::memory());
+pub(super) fn import(file: &[u8], digest_is_optional: bool) -> Result<Engine, InvalidFile> {
+    let mut file = EtcdFile::open(Cursor::new(file), digest_is_optional)?;
+    let engine = Engine::memory();
     file.check(&mut |_| {})?;
     file.load(&engine, &mut |_| {}).map(|()| engine)
 }
 
 pub(super) fn export(engine: &Engine) -> Vec<u8> {
-    let (point, mut file) = (Point::of_view(&engine.view()).expect("something was applied"), Vec::new());
+    let point = Point::of_view(&engine.view()).expect("something was applied");
+    let mut file = Vec::new();
     Export::measure(engine.view(), point, std::path::Path::new(""), &mut |_| {})
         .write(&mut file)
         .expect("memory takes all");

@@ -1,5 +1,7 @@
 //! Stores the replicated leases and their attached keys, entirely in the engine.
 //!
+//! A *checkpoint* records how much of a lease's TTL was left, so that a new leader need not start the TTL afresh.
+//!
 //! A lease's value consists of varints: the TTL in milliseconds and the log index of the grant (version 1), followed by
 //! the remaining milliseconds if it has a checkpoint (version 2). An attached key's value has no payload (version 1).
 
@@ -50,7 +52,8 @@ pub fn get_stored(read: &impl Read, id: LeaseId) -> Option<StoredLease> {
 #[must_use]
 pub fn get_each_stored(batch: &Batch, ids: &[LeaseId]) -> Vec<Option<StoredLease>> {
     let keys: Vec<_> = ids.iter().copied().map(Key::Lease).collect();
-    let values = batch.get_each(&keys, usize::MAX).into_iter().zip(ids);
+    let no_byte_limit = usize::MAX;
+    let values = batch.get_each(&keys, no_byte_limit).into_iter().zip(ids);
     values.map(|(value, id)| value.map(|value| read_stored(*id, &value))).collect()
 }
 

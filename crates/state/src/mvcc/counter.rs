@@ -46,7 +46,8 @@ pub(super) struct Counter {
 #[derive(Clone, Debug)]
 enum Method {
     NotStarted,
-    /// The count has paused once for lack of effort. The next step uses the index, however little effort it has.
+    /// The count has paused once for lack of effort. The next step uses the index however little effort it has, or else
+    /// a caller whose steps are all below [`INDEX_UNITS`] would never get a result.
     Deferred,
     /// Subtracts from the current number what the range has gained since the revision.
     Undo {
@@ -65,6 +66,8 @@ impl Counter {
     }
 
     /// Continues until `effort` is spent. Returns the number of keys once it is known.
+    ///
+    /// `at` is the current position of the store that `read` shows. `revision` is the revision at which to count.
     pub(super) fn step(
         &mut self,
         read: &impl Read,
@@ -136,8 +139,10 @@ pub(super) enum GrowthStep {
 }
 
 impl Growth {
-    /// Covers the changes after `after`. Returns `None` if they are sure to cost more than `max_units`, or if the
-    /// store's counts include part of a revision after `at`.
+    /// Covers the changes after `after`, up to the store's position `at`.
+    ///
+    /// Returns `None` if they are sure to cost more than `max_units`. Also returns `None` if the store holds part of a
+    /// revision after `at`: the count index includes those changes, but they would not be undone.
     pub(super) fn new(read: &impl Read, after: Revision, at: Position, max_units: u64) -> Option<Self> {
         let revisions = u64::try_from(at.revision.0 - after.0).ok()?;
         let next = (after.next(), Sub(0));

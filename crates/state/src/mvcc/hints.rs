@@ -3,12 +3,12 @@
 //! For each key that has changed since the revision, the list needs the key's first later change, because that change
 //! stores the version that it replaced. `past` finds it by following the key's changes backwards, which takes up to
 //! eight scattered lookups. But the first changes of all keys usually lie close together, just after the revision. One
-//! sequential *pass* over the log finds them all, and caches the position of each as a *hint*. `past` tries
+//! sequential *scan* over the log finds them all, and caches the position of each as a *hint*. `past` tries
 //! [`ListHints::follow`] first, for the rest of this page of the list and for later pages.
 //!
-//! The pass is wasted if the log is full of other keys, so it may read only as much as the list has already lost on
+//! The scan is wasted if the log is full of other keys, so it may read only as much as the list has already lost on
 //! lookups. Each lookup that a hint would have saved adds [`LOOKUP_BYTES`] to a *credit*. Once the credit reaches
-//! [`STEP_BYTES`], the pass reads that much more of the log. A list therefore costs at most about twice as much as
+//! [`STEP_BYTES`], the scan reads that much more of the log. A list therefore costs at most about twice as much as
 //! without hints.
 
 use std::ops::ControlFlow;
@@ -28,7 +28,7 @@ use super::{
 const LOOKUP_BYTES: i64 = 16 << 10;
 /// A short change costs as much as one of this size.
 const MIN_CHANGE_BYTES: usize = 512;
-/// The credit starts this many lookups below zero, because a short list would end before it gains from the pass.
+/// The credit starts this many lookups below zero, because a short list would end before it gains from the scan.
 const FREE_LOOKUPS: i64 = 256;
 /// The least that is read with one cursor.
 const STEP_BYTES: i64 = 512 << 10;
@@ -39,7 +39,7 @@ pub(super) struct ListHints<'r> {
     revision: Revision,
     from: &'r [u8],
     to: Option<&'r [u8]>,
-    /// The pass over the log. It is taken over from the list's previous page, and left for the next one on drop.
+    /// The scan over the log. It is taken over from the list's previous page, and left for the next one on drop.
     scan: Option<HintScan>,
 }
 
@@ -58,7 +58,7 @@ impl<'r> ListHints<'r> {
         is_right.then_some(((revision, sub), encoded))
     }
 
-    /// Records a lookup that a hint would have saved, and continues the pass if that is due.
+    /// Records a lookup that a hint would have saved, and continues the scan if that is due.
     pub(super) fn add_avoidable_lookup(&mut self, effort: &mut Effort) {
         let Self { view, revision, from, to, .. } = *self;
         let scan = self.scan.get_or_insert_with(|| {
@@ -92,6 +92,7 @@ fn replaces_version_at(change: &Record<'_>, revision: Revision) -> bool {
 }
 
 fn continue_scan(view: &View, scan: &mut HintScan, effort: &mut Effort) {
+    // One below the maximum, because `walk_from` adds one to get its exclusive bound.
     const END_OF_LOG: Revision = Revision(i64::MAX - 1);
     let walked = feed::walk_from(view, scan.next, END_OF_LOG, &mut |revision, sub, encoded| {
         let change = Record::decode(encoded);

@@ -1,5 +1,8 @@
 //! The replicated quota table.
 //!
+//! A quota limits the keys under a prefix. The keys that exist when it is created are added to its usage in batches, by
+//! [`count`]. Until that *counting* is complete, `counted_to` is the key at which the next batch starts.
+//!
 //! A version 1 value has five varints: maximum keys, bytes and writes per second, then used keys and bytes. The next
 //! byte is 1 if counting is incomplete, followed by the key to resume from.
 

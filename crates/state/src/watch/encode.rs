@@ -107,8 +107,8 @@ impl Encoder {
         }
     }
 
-    /// Encodes events as one body, or several if they are too large and fragments are allowed. `revision` is the hub's
-    /// revision. A single event is never split.
+    /// Encodes events as one body, or several if they are too large and fragments are allowed. A single event is never
+    /// split. `revision` goes in the header, and is the latest revision that the watch stage has received.
     pub(super) fn events(&self, revision: Revision, events: &[&Change], shape: Shape) -> Vec<Bytes> {
         let header = self.header(revision);
         let header_len = 1 + delimited_len(header.encoded_len());

@@ -1,8 +1,11 @@
 //! Catches up lagging watchers, one bounded batch per step.
 //!
+//! The [`Hub`] is the watch stage's state: all streams and their watchers. Its `revision` is the latest one that apply
+//! has published to it. Each stream has a send queue, its *outbox*, and is *held* while that is full.
+//!
 //! A watcher *lags* if it needs a revision that has already been published: it asked to start in the past, or it missed
-//! events because its stream was *held* (the stream's send queue was full). Watchers with identical requests form a
-//! *group*, and share their encoded responses.
+//! events while its stream was held. Watchers with identical requests form a *group*, and share their encoded
+//! responses.
 //!
 //! Each step picks one lagging watcher's next revision (`turns`), and reads a batch from there: from the ring of recent
 //! changes if possible, or else from the store. Watchers whose next revision lies in the batch share it. A revision
@@ -219,6 +222,9 @@ impl Hub {
             .flat_map(|(revision, changes)| changes.iter().map(|change| (*revision, change)))
             .collect();
         let wanted: BTreeSet<GroupId> = served.keys().map(|(group, _)| *group).collect();
+
+        // `match_all` fills each group's `hits` with the indexes of its events in `changes`. It lists the groups with
+        // hits in `touched`, a reused buffer, so that `clear_hits` can reset them at the end.
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter().map(|(_, change)| *change), |id, _| wanted.contains(&id), &mut touched);
 
@@ -227,8 +233,8 @@ impl Hub {
             if budget == 0 {
                 break;
             }
-            // A stream is *held* once its outbox is full, which may have happened during this step. Do not encode events
-            // that no stream can take. Without events there is nothing to send, so even a held stream's watchers advance.
+            // This step may itself have filled an outbox. Do not encode events that no stream can take. Without events
+            // there is nothing to send, so even a held stream's watchers advance.
             let all_streams_held = !watchers.iter().any(|(stream, _)| self.streams[stream].is_free());
             if all_streams_held && !self.groups.group(id).hits.is_empty() {
                 continue;
@@ -265,7 +271,8 @@ impl Hub {
                 self.pending_wakes.push(stream.outbox.clone());
             }
             if offered.served == 0 {
-                return self.hold(id, [].into());
+                let no_pending_control_responses = [].into();
+                return self.hold(id, no_pending_control_responses);
             }
             self.stats.add_events(response.events);
         }

@@ -70,6 +70,7 @@ fn matches_identity(entry: &Acl, identity: &Identity) -> bool {
     entry.scheme == identity.scheme
         && match entry.scheme.as_str() {
             "ip" => is_in_network(&identity.id, &entry.id),
+            // As in ZooKeeper, the SASL user named `super` matches every `sasl` entry.
             "sasl" => identity.id == entry.id || identity.id == "super",
             _ => identity.id == entry.id,
         }

@@ -172,11 +172,14 @@ impl Backend for MemoryEngine {
         Box::new(MemoryReplacement { engine: self, entries: Vec::new() })
     }
 
+    /// Returns the ranges to compact in order to drop the history below `floor`. `compact` ignores its range and uses
+    /// the stored floor, so this raises that floor and returns a single range.
     fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.drop_history(floor);
         vec![CompactionRange { family: Family::Log, from: None, to: None, bytes: self.logical_bytes() }]
     }
 
+    /// Flushes, as the RocksDB backend does. There are no files to rewrite, so there are no ranges.
     fn compaction_ranges(&self) -> Vec<CompactionRange> {
         self.flush();
         Vec::new()
@@ -198,12 +201,14 @@ impl Backend for MemoryEngine {
         Ok(0)
     }
 
+    /// Estimates the size of the data without its copies. A large value is stored once, so it counts in full. Any other
+    /// version is stored up to twice, so the rest of the store counts half.
     fn logical_bytes(&self) -> u64 {
         let all = self.size().on_disk;
         let state = self.lock();
         let large =
             state.families[Family::Val as usize].values().filter_map(|versions| value_at(versions, state.sequence));
-        // The mean counts large values in full, and half of the rest.
+        // (all + large) / 2 = large + (all - large) / 2.
         all.midpoint(large.map(|value| value.len() as u64).sum())
     }
 
@@ -299,17 +304,18 @@ impl MemoryState {
     /// Removes the versions that neither a view nor a crash can reach any more.
     fn prune_versions(&mut self) {
         let oldest_view = self.views.keys().next().copied().unwrap_or(u64::MAX);
-        let reachable = self.flushed.min(oldest_view);
-        while self.superseded.front().is_some_and(|(since, ..)| *since <= reachable) {
+        let oldest_reachable = self.flushed.min(oldest_view);
+        while self.superseded.front().is_some_and(|(since, ..)| *since <= oldest_reachable) {
             let Some((_, family, key)) = self.superseded.pop_front() else { return };
             let entries = &mut self.families[family as usize];
             // History may have been dropped meanwhile.
             let Some(versions) = entries.get_mut(&key) else { continue };
-            let newest = versions.iter().rposition(|(sequence, _)| *sequence <= reachable).unwrap_or(0);
-            versions.drain(..newest);
+            // Keep the version that is visible at `oldest_reachable`, and all later ones.
+            let first_kept = versions.iter().rposition(|(sequence, _)| *sequence <= oldest_reachable).unwrap_or(0);
+            versions.drain(..first_kept);
             // Only a delete is left, and every view sees it.
             if let [(sequence, None)] = versions[..]
-                && sequence <= reachable
+                && sequence <= oldest_reachable
             {
                 entries.remove(&key);
             }
@@ -393,9 +399,9 @@ impl RawView for MemoryView {
         Box::new(MemoryCursor { view: self, family, to: None, entry: None })
     }
 
-    fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
+    fn last(&self, family: Family, bound: &[u8], excludes_bound: bool) -> Option<(Vec<u8>, Bytes)> {
         let state = self.engine.lock();
-        let upper = if open { Excluded(bound) } else { Included(bound) };
+        let upper = if excludes_bound { Excluded(bound) } else { Included(bound) };
         let below = state.families[family as usize].range::<[u8], _>((Unbounded, upper));
         let mut visible = below.rev().filter_map(|(key, versions)| Some((key, value_at(versions, self.sequence)?)));
         visible.next().map(|(key, value)| (key.clone(), value.clone()))

@@ -35,6 +35,7 @@ impl Call {
 
 pub(super) struct Responder<'a> {
     pub(super) worker: &'a Worker,
+    /// The connection's entry in the watch registry, which queues its events.
     pub(super) registration: &'a Registration,
     pub(super) credentials: &'a Credentials,
     pub(super) activity: &'a mut Activity,
@@ -50,7 +51,8 @@ impl Responder<'_> {
             if !self.credentials.is_verified() && self.worker.requires_credentials() {
                 return Err(Close::AuthRequired);
             }
-            if self.credentials.permit(&event.acl, perms::READ) {
+            let may_read = self.credentials.permit(&event.acl, perms::READ);
+            if may_read {
                 self.send_event(event.zxid, event.kind, &event.path);
             }
         }

@@ -158,7 +158,7 @@ impl WatchedKey {
 }
 
 impl BenchClient {
-    /// Creates the clients. Granted leases are added to `leases` even on failure.
+    /// Creates the clients for a run that lasts `seconds`. Granted leases are added to `leases` even on failure.
     pub(super) async fn all(
         clients: Vec<Client>,
         kind: Kind,

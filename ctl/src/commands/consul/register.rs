@@ -46,7 +46,7 @@ pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), 
     }
 
     let mut stop = Stop::new()?;
-    // `Stop` would miss SIGHUP under `nohup`.
+    // Listen for SIGHUP separately. `Stop` leaves it out if it is ignored at start, as it is under `nohup`.
     let mut reload = signal(SignalKind::hangup())
         .map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))?;
     loop {
@@ -221,11 +221,14 @@ impl Entry {
         let invalid = |reason: &str| Failure::new(code::INVALID_INPUT, format!("{label}: {reason}"));
         for check in entry.definition.checks_mut() {
             entry.check_ids.push(text(check, "id").to_owned());
+            let is_script = !check["args"][0].is_null();
             if !args.once {
+                // If the check can run here, `extract` rewrites its definition into a TTL check, which `run_and_report`
+                // then updates with the results.
                 let local = LocalCheck::extract(check, allows_scripts || args.enable_script_checks);
                 let local = local.map_err(|reason| invalid(&reason))?;
                 entry.local_checks.extend(local.map(|check| (Rc::new(check), Rc::default())));
-            } else if !check["args"][0].is_null() {
+            } else if is_script {
                 return Err(invalid("a script check cannot run with --once"));
             }
         }

@@ -29,6 +29,7 @@ fn millis(duration: Duration) -> u64 {
 /// Returns the checks that the flags ask for: a probe for `--check`, and a TTL check for `--ttl`.
 fn checks(args: &ServiceInstance) -> Vec<InstanceCheck> {
     let options = &args.managed;
+    // An explicit 0 means "never remove the instance". `None` would select the server's default of 72 hours.
     let deregister_after_ms = Some(args.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));
     let common = InstanceCheck { deregister_after_ms, ..Default::default() };
     let probe = InstanceCheck {
@@ -77,7 +78,7 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
     Ok(())
 }
 
-/// Removes a managed instance, or else a plain record that was registered with `--check` alone.
+/// Removes a managed instance, or else a plain record that has a health check, together with that check.
 ///
 /// The arguments do not say which kind it is, so this tries the Registry API first. If that does not have the instance,
 /// rejects its name or the user, or is missing on this server, it tries the plain record. Only a managed instance has a

@@ -38,8 +38,8 @@ use conclave_storage::{fs::ballast::Ballast, sync::lock};
 
 use floors::Floors;
 
-/// Poll interval: four polls within the second allowed for raising an alarm. At 500 MB/s a disk loses 125 MB between
-/// polls, less than the reserve.
+/// An alarm should be raised within a second, which this interval divides into four polls. At 500 MB/s a disk loses 125
+/// MB between polls, less than the reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest disk space measurement.
@@ -114,12 +114,14 @@ impl SpaceMonitor {
     /// Runs until stopped.
     pub(crate) fn run(mut self) {
         while !self.status.wait_for_stop() {
+            // Start-up no longer waits for these polls, so they may create the ballast.
             self.poll(true);
         }
     }
 
     fn poll(&mut self, may_create_ballast: bool) {
         let Some((free, total)) = self.measure() else { return };
+        // The floors are the thresholds of free bytes for a file system of this size.
         let floors = Floors::of(total);
         let previous = self.status.read();
         if let Some(ballast) = &self.ballast {

@@ -66,6 +66,8 @@ impl Import<'_> {
         let source_keys: BTreeSet<String> = self.source.get(&listing).await?;
         let cluster_keys: BTreeSet<String> = self.cluster.get(&listing).await?;
         let sessions: Vec<Value> = self.source.get("session/list?consistent").await?;
+        // Consul's lists omit what the token may not read. This fails, for example, if `--prune` could mistake such
+        // keys for deleted ones.
         self.check_visibility()?;
 
         if self.args.key_prefix.is_none() {
@@ -125,6 +127,7 @@ impl Import<'_> {
         };
         // A compare-and-swap with index 0 requires that the key does not exist.
         let index = present.map_or(0, |present| present.modify_index);
+        // `apply` awaits the write, and so sends it, only if the flags allow this change. It records the outcome.
         self.apply(Item::Key, name, change, write(&self.cluster, name, wanted, index)).await
     }
 }
@@ -181,6 +184,7 @@ async fn read(api: &Api, mut names: Vec<&str>) -> Result<BTreeMap<String, Result
 
         // A key that was deleted since the listing gets no entry in `found`.
         let name = names.remove(error.op_index).to_owned();
+        // The JSON listing replaces invalid UTF-8 with U+FFFD, so such a key cannot be found under its listed name.
         if name.contains(char::REPLACEMENT_CHARACTER) {
             found.insert(name, Err("its name is not UTF-8".to_owned()));
         } else if !error.what.ends_with("doesn't exist") {
