@@ -1,4 +1,7 @@
 //! A job claimed by a worker.
+//!
+//! A claim is a key whose create revision is the fencing token. Other workers may take the job over once that key has
+//! not been written for the queue's *visibility timeout*.
 
 use std::{
     sync::{
@@ -84,7 +87,7 @@ impl Claim {
             until_lost(&*self.queue.prefix.store, self.key(), |kv| kv.create_revision == self.token).await;
             self.is_lost.store(true, Relaxed);
         };
-        // Whichever of the three comes first.
+        // `before` races two futures, so this ends with whichever of the three comes first.
         before(self.lease.unprotected(), before(timed_out, deleted)).await;
     }
 
@@ -137,6 +140,7 @@ impl Claim {
         vec![txn::delete(Keys::one(self.key())), txn::delete(self.queue.body_key(self.id()))]
     }
 
+    /// Commits `writes` if the claim is still held, and fails with [`Error::Fenced`] otherwise.
     async fn write(&self, writes: Vec<RequestOp>) -> Result<(), Error> {
         self.queue.prefix.write(vec![self.fence()], writes).await?.map(drop).ok_or(Error::Fenced)
     }

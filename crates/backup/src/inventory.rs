@@ -128,6 +128,7 @@ impl History {
         }
 
         // Look in the latest chain for a write that is clearly older than the backup, but missing from it.
+        // Only a backup with a shared lineage gets the tolerance. For any other, doubt starts a new history.
         let cutoff = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
         let lacks_increments = self.bases.iter().rfind(|base| base.chain_end.is_some()).is_some_and(|base| {
             base.backup.chain != backup.chain

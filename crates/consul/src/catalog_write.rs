@@ -25,10 +25,10 @@ impl Writer<'_> {
     /// Registers a node, an instance and checks. A request may leave out some of these.
     pub(crate) async fn catalog_register(&self, catalog: &Catalog, mut request: Registration) -> Result<(), Error> {
         keep_known_spelling(catalog, &mut request);
-        let stored = catalog.node_record(&request.node_name);
+        let stored_node = catalog.node_record(&request.node_name);
         // `node` and `instance` are the records to write. `SkipNodeUpdate` protects only a node that already exists.
-        let mut node = if request.skip_node_update && stored.is_some() { None } else { request.node.take() };
-        let mut instance = request.take_instance(node.as_ref().or(stored.as_deref()))?;
+        let mut node = if request.skip_node_update && stored_node.is_some() { None } else { request.node.take() };
+        let mut instance = request.take_instance(node.as_ref().or(stored_node.as_deref()))?;
         if node.is_none() && instance.is_none() && !request.skip_node_update {
             return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
         }
@@ -48,7 +48,7 @@ impl Writer<'_> {
             }
 
             let owner = if service_id.is_empty() {
-                stored.clone()
+                stored_node.clone()
             } else {
                 catalog.find_instances(&request.node_name, &service_id).pop()
             };
@@ -141,7 +141,10 @@ impl Writer<'_> {
     }
 }
 
-/// A node's managed instances and its record. The record is last, because it may be keeping the instances out of service.
+/// A node's managed instances, and then its record.
+///
+/// The record's maintenance or failing checks may be keeping the instances out of service. If it were removed first,
+/// they would appear healthy until their own removal.
 fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
     let mut found = catalog.on_node(node);
     found.retain(|instance| instance.managed);
@@ -153,6 +156,7 @@ fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
 ///
 /// The key of an instance contains its node's name, so another case would add a second instance with the same ID.
 fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
+    // `has_node` needs the exact spelling, whereas `on_node` ignores case.
     if catalog.has_node(&request.node_name) {
         return;
     }

@@ -63,7 +63,10 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Takes the tokens that accrue in `cost`, and returns the time until the bucket is out of debt.
+    /// Takes tokens, and returns the time until the bucket is out of debt.
+    ///
+    /// Tokens are measured by the time that it takes to refill them. At 10 MB/s, 1 MB has a `cost` of 100 ms. A full
+    /// bucket covers [`BURST`] of that, and the job must wait for the rest.
     fn take(&mut self, cost: Duration, now: Instant) -> Duration {
         let full_at = self.full_at.map_or(now, |at| at.max(now)) + cost;
         let delay = full_at.saturating_duration_since(now + BURST);

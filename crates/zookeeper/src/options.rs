@@ -60,6 +60,7 @@ impl Default for Options {
             min_session_timeout_ms: 4_000,
             max_session_timeout_ms: 40_000,
             handshake_timeout_ms: 10_000,
+            // ZooKeeper's default `jute.maxbuffer`: one byte less than 1 MiB.
             max_request_bytes: 0xf_ffff,
             max_sessions: 1_000_000,
             max_writes_per_connection: 1_000,

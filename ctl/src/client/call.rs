@@ -175,6 +175,7 @@ pub(crate) fn status_text(status: &Status) -> String {
     if is_transport_failure(status) {
         return format!("rpc error: code = Unavailable desc = {}", transport_failure_text(status));
     }
+    // etcd's client prints bare text only for the errors in its table, which lacks this one.
     if message.starts_with("etcdserver: ") && message != "etcdserver: request timed out, leader transfer took too long"
     {
         return message.to_owned();
@@ -189,6 +190,7 @@ pub(crate) fn status_text(status: &Status) -> String {
 /// Returns whether the status is a transport failure rather than a server response. Only a status that tonic created
 /// from a local error has a source.
 fn is_transport_failure(status: &Status) -> bool {
+    // `OutOfRange` is tonic's code for a message above the size limit, which says nothing about the connection.
     status.source().is_some() && status.code() != Code::OutOfRange
 }
 
@@ -376,6 +378,7 @@ impl Client {
             login => login?,
         }
 
+        // Clients that are created later from this configuration try this endpoint first.
         config.preferred.store(current, Relaxed);
         self.channel = Some(channel);
         self.connect_error = None;

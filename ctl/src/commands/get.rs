@@ -29,6 +29,7 @@ pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
     };
     let response = sent?;
 
+    // As in etcdctl, the output flags are checked only after the request has succeeded.
     if count_only && session.printer.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }

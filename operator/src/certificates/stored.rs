@@ -59,7 +59,7 @@ impl StoredCas {
         }
     }
 
-    /// Returns the default CA bundle.
+    /// Returns the PEM certificates of the desired CA and any former one. A new member Secret starts by trusting these.
     pub(super) fn trusted(&self) -> BTreeMap<plan::CaFingerprint, String> {
         let all = [Some(&self.desired), self.former.as_ref()].into_iter().flatten();
         all.map(|ca| (plan::CaFingerprint(ca.info.fingerprint), ca.pair.certificate.clone())).collect()

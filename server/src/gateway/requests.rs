@@ -83,7 +83,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
     /// Returns the next framed message, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let value = self.value().await?;
-        // Keep this value's charge until it is converted, and start an empty one for the next value.
+        // Keep this value's charge until it is converted, and start an empty one for the next value. `complete` takes
+        // the value out of the backlog, since it no longer waits for the client.
         let _charge = std::mem::replace(&mut self.charge, RequestCharge::new(&self.memory, &self.backlog)).complete();
         if self.buffer.is_empty() {
             // Free the buffer, which may have grown for a large value.
@@ -91,6 +92,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         }
         let Some(value) = value else { return Ok(None) };
         let message_type = self.message_type.clone();
+        // A small value is converted on this thread, and a large one on the reader pool.
         offload(&self.readers, value.len(), move || json::read(&value, &message_type)).await?.map(Some)
     }
 

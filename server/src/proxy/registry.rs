@@ -104,7 +104,8 @@ impl Proxy {
         }
     }
 
-    /// Registers the proxy and renews its lease. Returns when the lease is lost.
+    /// Registers the proxy and renews its lease. Returns `Ok` once the lease has expired, or the stream for renewals is
+    /// broken or full. The caller then registers again.
     async fn keep_registered(&self, registry: &Registry) -> Result<(), Status> {
         let grant = pb::LeaseGrantRequest { ttl: registry.ttl, id: 0 };
         let pb::LeaseGrantResponse { id, ttl, .. } =

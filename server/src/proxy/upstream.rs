@@ -230,7 +230,7 @@ impl Upstream {
     ) -> Result<Bytes, Status> {
         let framed = transport::in_frame(&message);
         let response = self.send(path, headers, UpstreamBody::Complete(Some(framed))).await?;
-        // A call that fails at once has its error in the headers.
+        // A call that fails at once has its error in the headers. `Status::read` returns only errors.
         if let Some(status) = Status::read(response.headers()) {
             return Err(status);
         }

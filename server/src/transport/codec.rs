@@ -29,7 +29,8 @@ use super::{
     reader::{PREFIX_BYTES, Reader},
 };
 
-/// tonic keeps its buffers for the life of a stream, outside the memory budget. They start empty and stay small.
+/// tonic keeps its buffers for the life of a stream, outside the memory budget. So they start empty, and are kept near
+/// [`UNCHARGED_BYTES`], the size up to which the budget ignores a buffer.
 fn buffer_settings() -> BufferSettings {
     BufferSettings::new(0, UNCHARGED_BYTES)
 }
@@ -94,6 +95,7 @@ impl codec::Decoder for Codec {
     type Error = tonic::Status;
 
     fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, tonic::Status> {
+        // `complete` decompresses the message and attaches its reservation from the memory budget.
         let message = self.0.borrow_mut().complete(source.copy_to_bytes(source.remaining()));
         message.map(Some).map_err(|status| self.fail(status))
     }
@@ -121,6 +123,7 @@ impl codec::Encoder for Encoder {
 
 pub(super) fn to_tonic(status: &Status) -> tonic::Status {
     let mut metadata = HeaderMap::new();
+    // If a configured limit caused the error, the `conclave-limit` header names its flag.
     status.write_limit(&mut metadata);
     tonic::Status::with_metadata((status.code as i32).into(), &*status.text, MetadataMap::from_headers(metadata))
 }

@@ -1,5 +1,8 @@
 //! Compares a stream's lock keys with the store, once a second while it has any.
 //!
+//! The *stream* is the session stream that `fallback` emulates for servers without one. When it fails, the session
+//! continues on a new one.
+//!
 //! `context.keys` lists the keys that the stream's acquisitions use. The store can differ from it in two ways:
 //!
 //! - A listed key is gone, for example because another client deleted it. Its acquisition is reported as lost.
@@ -57,7 +60,8 @@ pub(super) fn expect_late_writes(context: &Context) {
 
 /// Returns an event for each holder or waiter whose key is gone.
 pub(super) async fn lost_keys(context: &Context) -> Result<Vec<LockEvent>, Error> {
-    // A token is the key's create revision. It is 0 while the key is being created or released, and may be absent.
+    // A token is the key's create revision. The token is 0 while the key is being created or released. The store may
+    // rightly lack such a key, so it is not checked.
     let expected: Vec<_> = locked(&context.keys).values().filter(|event| event.token != 0).cloned().collect();
     let mut lost = Vec::new();
     for batch in expected.chunks(MAX_BATCH) {

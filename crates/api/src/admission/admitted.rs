@@ -1,7 +1,11 @@
-//! A request that a [`super::Gate`] has admitted, from its start to its record.
+//! A request that a [`super::Gate`] has admitted, from its start to its end.
 //!
 //! The gate calls `begin`, authenticates the sender, and passes the result to `decide`. The front end then runs its handler in
 //! `serve`, and sets the outcome with `end`.
+//!
+//! On drop, the request is *recorded*: written to the audit log, and counted in the metrics and the *load report*,
+//! which shows the busiest clients and keys. Requests are counted for that report only if it was requested recently
+//! (`Admission::is_reporting`).
 
 use std::{
     cell::{Cell, OnceCell},
@@ -36,7 +40,8 @@ pub struct Admitted {
     pub(super) audited: Cell<Option<Outcome>>,
     principal: Principal,
     name: &'static str,
-    /// Empty unless the audit log or a load report needs it.
+    /// The key that the request names, or empty if it names none outside its body. To save the copy, it is also left
+    /// empty while neither the audit log nor a load report would use it.
     key: String,
     /// The audited operations of a request that names its keys in its body.
     operations: OnceCell<Vec<(&'static str, String)>>,
@@ -60,7 +65,8 @@ impl Drop for Wait<'_> {
 }
 
 impl Admitted {
-    /// Starts the record. Only [`Self::decide`] may pass the result to a front end.
+    /// Starts tracking a request that is not authenticated yet. Only [`Self::decide`] may pass the result to a front
+    /// end.
     pub(super) fn begin(
         api: &Rc<Api>,
         identities: &Rc<Identities>,
@@ -96,13 +102,20 @@ impl Admitted {
     }
 
     /// Admits the request if its sender was authenticated and is within its rate. A rejected request is recorded too.
-    pub(super) fn decide(mut self, principal: Result<Principal, Status>) -> Result<Self, Status> {
-        let principal = principal.and_then(|principal| self.charge_user_rate(&principal).map(|()| principal));
+    pub(super) fn decide(mut self, authenticated: Result<Principal, Status>) -> Result<Self, Status> {
+        let decision = authenticated.and_then(|principal| self.charge_user_rate(&principal).map(|()| principal));
         if self.api.admission.is_reporting() {
             self.ticket.count_access(&self.api.admission, self.key.as_bytes(), self.kind == OperationKind::Write);
         }
 
-        self.principal = principal.inspect_err(|status| self.end(status.code))?;
+        match decision {
+            Ok(principal) => self.principal = principal,
+            Err(rejection) => {
+                // Returning drops `self`, which records the request with this code.
+                self.end(rejection.code);
+                return Err(rejection);
+            }
+        }
         if self.kind == OperationKind::Stream {
             // A stream may last indefinitely, so it is audited at its start.
             self.audit(Code::Ok);
@@ -117,6 +130,7 @@ impl Admitted {
         if matches!(self.kind, OperationKind::SignOfLife | OperationKind::Public) {
             return Ok(());
         }
+        // `take_turn` never waits. It fails if the user has used up its rate.
         self.api.admission.take_turn(self.ticket.sender().protocol, &caller.user).map_err(|_| RATE_LIMITED)
     }
 
@@ -188,6 +202,7 @@ impl Admitted {
         let single_operation = [(if is_read { "read" } else { "write" }, self.key.as_str())];
         let body_operations: Vec<_> =
             self.operations.get().into_iter().flatten().map(|(kind, key)| (*kind, key.as_str())).collect();
+        // A foreign call is a request in another protocol than etcd's, such as Consul's.
         audit.record(&ForeignCall {
             member: self.api.member,
             origin: sender.origin,

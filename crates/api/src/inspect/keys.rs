@@ -30,6 +30,10 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
     Ok(api.readers.run(move || codec::encode(&page(&scope, &request))).await?)
 }
 
+/// Builds one page from `scope`: a view of the store, limited to the key ranges that the caller may read.
+///
+/// The page ends when it is full, or when the call has spent its *allowance* of work. A search with few matches can
+/// therefore return an empty page with a `next` key.
 fn page(scope: &Scope, request: &pb::ListKeysRequest) -> pb::ListKeysResponse {
     let pb::ListKeysRequest { prefix, separator, contains, from, limit } = request;
     let limit = if *limit == 0 { MAX_ENTRIES } else { MAX_ENTRIES.min(*limit as usize) };

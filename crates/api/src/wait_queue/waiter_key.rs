@@ -121,7 +121,9 @@ impl Entry {
         metadata: &Metadata,
     ) -> Result<Entered, Error> {
         let caller = authorize_and_announce(api, metadata, &self.txn, &self.releases).await?;
-        // `answered` means that all writes under the lock have completed, so the next waiter need not wait for this request.
+        // A client that releases a lock and rejoins its long queue is delayed briefly, so that such requests share one
+        // write of the Raft log. That does not delay the next holder if the releases are `answered`, because
+        // `authorize_and_announce` has then already let it proceed.
         let rejoins_queue = !self.releases.is_empty()
             && self.releases.iter().all(|release| release.answered && release.key.starts_with(&self.prefix));
         if rejoins_queue {
@@ -150,7 +152,8 @@ impl Entry {
     /// Removes the key that a request with an unknown outcome may have written. It first repeats the request under the
     /// same idempotency key, to learn the revision of that write.
     pub(crate) async fn take_back(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) {
-        // A permanent error means that nothing was written. A deduplicated response contains no read results.
+        // A permanent error means that nothing was written, so there is nothing to remove. Only `waiter` is used: a
+        // deduplicated response has the revision of the original write, but no read results.
         if let Ok(Entered { waiter, .. }) = retry_transient(async || self.try_enter(api, metadata).await).await {
             waiter.clean_up(api, metadata, options).await;
         }
@@ -308,7 +311,8 @@ async fn commit(
     releases: &[ReleaseRequest],
 ) -> Result<pb::TxnResponse, Error> {
     let caller = authorize_and_announce(api, metadata, &txn, releases).await?;
-    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
+    let no_idempotency_key = Bytes::new();
+    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), no_idempotency_key).await?;
     Ok(response_with_header!(api, response, Txn))
 }
 
@@ -326,6 +330,7 @@ async fn authorize_and_announce(
     api.check_size(txn.encoded_len())?;
     let caller = api.permit(metadata, &state::Request::Txn(txn)).await?;
     for release in releases.iter().filter(|release| release.answered) {
+        // These followers are the runtimes that watch the wait queue. They have nothing to do with Raft.
         api.followers.release(&release.key, Revision(release.token));
     }
     Ok(caller)

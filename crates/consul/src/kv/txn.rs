@@ -136,6 +136,7 @@ impl<'a> TxnJson<'a> {
 
 impl Consul {
     pub(crate) async fn transaction(&self, txn: Transaction, params: &Params, principal: &Principal) -> Reply {
+        // The keys are in the body instead of the path, so the audit log must be told of them.
         let kind = |operation: &Operation| if operation.verb.access() == Access::Read { "read" } else { "write" };
         self.access.name_operations(txn.operations.iter().map(|operation| (kind(operation), operation.key.as_str())));
 
@@ -168,8 +169,8 @@ impl Consul {
             Err(status) => return Err(status.into()),
         };
 
+        // A read-only transaction gets the headers of a query, except for the index, because it cannot block.
         let mut response = if is_read_only { self.indexed(body, 0) } else { reply::json(body) };
-        // A transaction cannot block, so it has no index.
         response.headers_mut().remove("x-consul-index");
         *response.status_mut() = if is_success { StatusCode::OK } else { StatusCode::CONFLICT };
         Ok(response)

@@ -1,5 +1,8 @@
 //! Ends a session in steps, each of which is safe to repeat and to run on several members at once.
 //!
+//! Consul's data is stored in ordinary keys. A [`Table`] is one kind of those keys, and a *row* is one key of that
+//! kind. For example, `Values` has the value of each Consul key, and `Holders` the session that has locked it.
+//!
 //! 1. Remove its row in [`Table::Alive`], so that it can lock no more keys.
 //! 2. Release or delete its keys, a batch at a time. No session may lock them during the *lock delay*, which gives the
 //!    former holder time to notice. A row in [`Table::Delays`] enforces that, on a lease that lasts for the delay.
@@ -152,9 +155,11 @@ impl Ending<'_> {
         }
         if is_last {
             batch.delete(Table::Sessions.key(id));
+            // This row exists if the session depends on health checks.
             batch.delete(Table::Checked.key(id));
-            // Raises the index of session queries.
-            batch.mark(Table::SessionEnded.key(""), 0);
+            // Rewriting this empty row raises the index of session queries, so that blocked ones see the deletion.
+            let no_lease = 0;
+            batch.mark(Table::SessionEnded.key(""), no_lease);
         }
         (batch, released)
     }

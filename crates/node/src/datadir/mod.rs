@@ -14,6 +14,9 @@
 //! DATA/fixtures/   certificates generated for `--auto-tls` and `--peer-auto-tls`, at the same path as in etcd
 //! ```
 //!
+//! An *incarnation* is a random number that identifies a data directory. It lets peers notice that a member has lost
+//! its data.
+//!
 //! Other modules own the contents of `log/` and `kv/`. `node` checks the identity against the configured cluster.
 //!
 //! # Invariants
@@ -483,7 +486,8 @@ impl LockedDir {
                 .push(entry.map_err(|error| self.failed("list it", error))?.file_name().to_string_lossy().into_owned());
         }
 
-        if etcd::has_data(&self.path) && !names.iter().any(|name| name == conversion::FILE.name) {
+        let has_conversion_record = names.iter().any(|name| name == conversion::FILE.name);
+        if etcd::has_data(&self.path) && !has_conversion_record {
             return Err(DataDirError::Etcd(self.path.clone()));
         }
         if let Some(found) = names.iter().filter(|name| is_reserved(name)).min() {
@@ -496,6 +500,7 @@ impl LockedDir {
             etcd::MEMBER,
             etcd::BLOCKER,
             conversion::FILE.name,
+            // Temporary files that a crash during a write may leave.
             identity::FILE.new_name,
             unfinished::FILE.new_name,
         ];

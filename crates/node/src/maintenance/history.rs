@@ -47,6 +47,7 @@ pub(crate) struct ReclaimWork {
     pause_settings: ReclaimThrottle,
     /// History from here on may still take space.
     from: Revision,
+    /// The chunks that remain to be rewritten. Each is a key range of the store.
     ranges: Vec<CompactionRange>,
     /// The pause after each chunk that etcd's flags ask for. `paused_until` is the end of the current one.
     pause: Duration,

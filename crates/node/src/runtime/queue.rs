@@ -77,13 +77,17 @@ impl<T> Queue<T> {
             }
             let mut items = std::mem::take(&mut inner.items);
             drop(inner);
+            // Each step compares its next deadline with the consumer's planned wake-up, so only the last result
+            // matters.
             must_wake = step.step(&mut items);
             inner = self.lock();
         }
 
-        // Give the queue back to the consumer. If that has timed out meanwhile, it has cleared `sleeping` itself and
-        // now waits for this step to end, so it must be notified too.
+        // Drop this reference before the consumer can continue, as `allow_inline_steps` promises.
         drop(step);
+
+        // Give the queue back to the consumer. If the consumer's wait has timed out meanwhile, it has cleared
+        // `sleeping` itself and now waits for this step to end, so it must be notified too.
         inner.stepping_inline = false;
         if must_wake || !inner.items.is_empty() {
             inner.sleeping = false;

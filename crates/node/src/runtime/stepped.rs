@@ -38,11 +38,13 @@ pub struct Stepped<Io: LogIo> {
 impl<Io: LogIo> Stepped<Io> {
     #[must_use]
     pub fn new(mut replica: Replica<Io>) -> Self {
+        // Drop the history and log that the previous run had flushed but not yet dropped.
         replica.reclaim.resume();
         Self { replica, deferred: Vec::new() }
     }
 
-    /// Opens a handle. The caller must poll the returned task whenever it is woken.
+    /// Opens a handle, or returns `None` if the member has its maximum number of them. The caller must poll the
+    /// returned task whenever it is woken.
     #[must_use]
     pub fn handle(&self) -> Option<(Handle, impl Future<Output = ()> + Send + use<Io>)> {
         let Replica { shared, engine, read_log, limits, .. } = &self.replica;

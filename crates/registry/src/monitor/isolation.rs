@@ -3,7 +3,7 @@
 //! Such a leader would mark every instance critical. So a healthy check whose target is unreachable first becomes a
 //! *suspect*. It keeps its status, for at most [`MAX_HOLD`], while either of these is true:
 //!
-//! - The failure may be widespread: there are at least [`MIN_PROBES`] checks, and more than half of them are suspects
+//! - The failure may be widespread: there are at least [`MIN_CHECKS`] checks, and more than half of them are suspects
 //!   or still wait for their probe. A check's first failure is always assumed to be widespread among that many checks.
 //! - The status comes from an earlier leader, and this leader has not reached any target yet.
 
@@ -12,8 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// With fewer probes, the failure of one machine looks like isolation.
-const MIN_PROBES: usize = 20;
+/// With fewer checks, the failure of one machine looks like isolation.
+const MIN_CHECKS: usize = 20;
 /// After this long an unreachable instance is critical, whatever the cause.
 const MAX_HOLD: Duration = Duration::from_secs(60);
 
@@ -21,7 +21,7 @@ const MAX_HOLD: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Isolation {
     /// The number of tracked checks.
-    probes: Cell<usize>,
+    checks: Cell<usize>,
     /// Checks that are stored as healthy, but whose target is unreachable.
     suspects: Cell<usize>,
     /// Other healthy checks whose probe is queued or running. They may turn out to be suspects too.
@@ -32,7 +32,7 @@ pub(crate) struct Isolation {
 impl Isolation {
     /// Starts tracking a check. `inherited` means that an earlier leader determined its status.
     pub(crate) fn track(&self, inherited: bool) -> Reachability<'_> {
-        self.probes.update(|probes| probes + 1);
+        self.checks.update(|checks| checks + 1);
         Reachability { all: self, inherited, is_undecided: false, suspect_since: None }
     }
 
@@ -68,11 +68,12 @@ impl Reachability<'_> {
             return false;
         }
 
-        // Probes are spread over the interval, so the extent of a failure is known only one round later.
+        // The checks probe at different times within their interval. At this check's first failure, the others may not
+        // have failed yet. How many fail is known only by this check's next probe.
         let is_first_failure = self.suspect_since.is_none();
         all.suspects.update(|suspects| suspects + usize::from(is_first_failure));
         let silent = all.suspects.get() + all.undecided.get();
-        let is_widespread = all.probes.get() >= MIN_PROBES && (is_first_failure || 2 * silent > all.probes.get());
+        let is_widespread = all.checks.get() >= MIN_CHECKS && (is_first_failure || 2 * silent > all.checks.get());
         let leader_is_untested = self.inherited && !all.reached_any.get();
 
         let suspect_since = *self.suspect_since.get_or_insert(now);
@@ -95,6 +96,6 @@ impl Drop for Reachability<'_> {
     fn drop(&mut self) {
         self.set_undecided(false);
         self.clear_suspicion();
-        self.all.probes.update(|probes| probes - 1);
+        self.all.checks.update(|checks| checks - 1);
     }
 }

@@ -8,6 +8,9 @@
 //! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread looks for garbage
 //! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
 //!
+//! Methods that may need a fresh size take a function `measure`, which returns it. Margins below the quota are counted
+//! in *steps* of 1/64 of the quota.
+//!
 //! # Znodes
 //!
 //! Znodes have no history, so an overwritten one is garbage that no operator can prevent. It must therefore not raise
@@ -27,6 +30,9 @@ use std::{
 /// Garbage is reclaimed eagerly once only `1 / TIGHT_DIVISOR` of the quota is left. With etcd's default that is 256 MiB, more
 /// than the default memtables, whose counted size shrinks on flush.
 const TIGHT_DIVISOR: u64 = 8;
+
+/// A step is an eighth of what is left when the quota becomes tight.
+const STEPS_PER_QUOTA: u64 = TIGHT_DIVISOR * TIGHT_DIVISOR;
 
 /// During one full compaction, a member admits `1 / EXCESS_DIVISOR` of the quota beyond it.
 const EXCESS_DIVISOR: u64 = 4;
@@ -144,9 +150,11 @@ impl Quota {
     }
 
     /// Returns whether a store of `size` would have more than two [`Quota::step`]s left after a request of this cost.
+    ///
+    /// One step is the margin at which [`Quota::is_nearly_exhausted_by`] asks for a full compaction. The other is room
+    /// for further requests, without which the next compaction would be due at once.
     fn leaves_room(&self, size: u64, cost: u64) -> bool {
-        self.limit()
-            .is_some_and(|limit| size.saturating_add(cost) < limit - 2 * (limit / TIGHT_DIVISOR / TIGHT_DIVISOR))
+        self.limit().is_some_and(|limit| size.saturating_add(cost) < limit - 2 * (limit / STEPS_PER_QUOTA))
     }
 
     /// Returns the garbage that justifies rewriting `bytes`: a quarter of them, or less as free space runs out.
@@ -184,7 +192,7 @@ impl Quota {
     /// Returns 1/64 of the quota. That much growth justifies another search for garbage, and it is also the unit of the
     /// margins that are kept below the quota.
     pub fn step(&self) -> u64 {
-        self.limit().map_or(u64::MAX, |limit| limit / TIGHT_DIVISOR / TIGHT_DIVISOR)
+        self.limit().map_or(u64::MAX, |limit| limit / STEPS_PER_QUOTA)
     }
 }
 

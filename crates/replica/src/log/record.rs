@@ -10,6 +10,9 @@
 //! Numbers are little-endian. The *chain* is the CRC32C of the previous chain (derived from the segment header for the
 //! first record), bytes 0 to 40, and the body. A record is thus valid only after its original predecessors.
 //!
+//! Segment files are reused. Each use has a new *generation*, which distinguishes its records from leftover ones. The
+//! *epoch* is the number of times that the log has been opened.
+//!
 //! An entries record's body has `u32 length, u32 kind, u64 term, bytes` per entry, with consecutive indexes. An opened
 //! record's body is `u64 epoch`.
 
@@ -105,8 +108,11 @@ pub(super) fn write_entries(
 /// Length of the opened record.
 pub(super) const OPENED_LEN: usize = HEADER_LEN + 8;
 
-/// Appends the record written at each open. Its epoch is unique, so stale records after a torn one can never rejoin the
-/// chain.
+/// Appends the record that is written each time the log is opened.
+///
+/// Suppose that a crash tears record 5 but leaves record 6 intact. If the member wrote the same record 5 again, the
+/// stale record 6 would continue its chain and become valid. This record is written first, and its unique epoch makes
+/// the chain differ.
 pub(super) fn write_opened(out: &mut Vec<u8>, meta: Meta, epoch: u64, chain: u32) -> u32 {
     let start = write_header(out, meta, TYPE_OPENED, 0, 8);
     out.extend_from_slice(&epoch.to_le_bytes());

@@ -91,8 +91,10 @@ impl<'b> Changes<'b> {
         Self { collecting, ..self }
     }
 
-    /// Sets whether large values are stored once, which needs feature level 3. A key that already has such a value
-    /// proves that level.
+    /// Sets whether a large value is stored once, in a record of its own. That needs feature level 3.
+    ///
+    /// Even with `false`, a large value is stored that way if it replaces one that was, because the cluster must then
+    /// already have that level.
     #[must_use]
     pub fn separating_large_values(self, separating_large_values: bool) -> Self {
         Self { separating_large_values, ..self }
@@ -197,7 +199,8 @@ impl<'b> Changes<'b> {
             let encoded = encoded.expect("a key that is to be deleted exists");
             bytes += delete_cost(key, &encoded);
             kvs.push(self.delete_one(Bytes::clone(key), &encoded));
-            // This stops no later than the read did, so chunks are the same on all members.
+            // `get_each` may stop anywhere after `DELETE_BYTES` of records, depending on the engine. A key's cost is at
+            // least the size of its record, so this limit is reached no later, and all members delete the same keys.
             if bytes >= DELETE_BYTES {
                 break;
             }
@@ -260,6 +263,7 @@ impl<'b> Changes<'b> {
         let sub = self.next;
         log(self.batch, (self.revision, sub), record);
         if let Some(before) = record.before {
+            // If the old value has a record of its own, list that record for deletion by a later compaction.
             large::supersede(self.batch, self.revision, before.value);
         }
         self.next = sub.next();

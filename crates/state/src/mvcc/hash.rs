@@ -52,7 +52,8 @@ pub struct HashKv {
     pub revision: Revision,
 }
 
-/// Computes etcd's HashKV at `revision`, or at the current revision if 0.
+/// Computes etcd's HashKV at `revision`, or at the current revision if 0. `at` holds the current and the compacted
+/// revision of `read`.
 ///
 /// Reads all history above the compacted revision, so the result is valid only if that revision is unchanged
 /// afterwards. [`hash_published`] checks this.
@@ -67,7 +68,8 @@ pub fn hash_published(published: &Published, revision: Revision) -> Result<(Hash
         let hash = hash_kv(&view.view, view.position, revision);
         if published.load().position.compacted == view.position.compacted {
             let wanted = if revision.0 == 0 { view.position.revision } else { revision };
-            // No compaction ran during the read, so missing history means lost data.
+            // No compaction ran during the read, so missing history means lost data, and `lost_history` stops the
+            // process.
             if wanted >= view.position.compacted && hash == Err(Error::Compacted) {
                 super::lost_history(view.position, wanted);
             }

@@ -27,7 +27,8 @@ pub enum WaitMode {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitOutcome {
-    /// It is the waiter's turn.
+    /// It is the waiter's turn. A [`WaitMode::Endless`] waiter gets this even if its key was deleted, so the caller
+    /// must check that the key still exists.
     Granted,
     /// A try-lock is blocked by older keys.
     Blocked,

@@ -27,8 +27,8 @@ pub fn decide(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)])
 
 /// Raises Conclave's feature level once all members support a higher one.
 fn next_level(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
-    // A learner that runs an older version would stop at the first entry of a higher level. One that never joined is
-    // ignored.
+    // Learners count too, because one that runs an older version would stop at the first entry of a higher level. Only
+    // a learner that never joined is ignored. A member that has published nothing is assumed to support level 1.
     let levels = members
         .iter()
         .filter(|(limits_level, capabilities)| *limits_level || capabilities.is_some())
@@ -40,6 +40,8 @@ fn next_level(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)])
 }
 
 /// Moves etcd's cluster version to the lowest that a member serves, or to the target of a downgrade.
+///
+/// A cluster version has no patch number. The method [`Version::minor`] removes it: 3.6.4 becomes 3.6.0.
 fn next_cluster_version(agreed: &AgreedVersions, members: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
     let served_versions = || members.iter().map(|(_, published)| published.map(|capabilities| capabilities.serves));
     // `None` sorts first, so there is no lowest version until every member has published one.

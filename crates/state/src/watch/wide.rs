@@ -1,5 +1,8 @@
 //! Catch-up across a revision that is too large for memory, such as a wide delete.
 //!
+//! The [`Hub`] is the watch stage's state. Its watchers with identical requests form a *group*, and a watcher is
+//! *lagging* if it still needs a revision that was published earlier.
+//!
 //! The hub scans the revision once, a slice in each step, and records where each lagging group's events are. The streams then read
 //! only their own events, so the cost is the size of the revision plus the bytes sent.
 //!
@@ -45,7 +48,8 @@ struct EventIndex<E> {
     revision: Revision,
     /// The compacted revision when the scan began.
     compacted: Revision,
-    /// The events of each group that was lagging then, by the group's serial number. `None` if it has no events.
+    /// The events of each group that was lagging then, or `None` if it has no events. The key is the group's serial
+    /// number, because a group's ID may be reused by a new group while the index exists.
     groups: BTreeMap<u64, Option<E>>,
 }
 
@@ -74,13 +78,14 @@ impl Hub {
         self.wide.scan = Some((EventIndex { revision, compacted, groups: groups.collect() }, Sub(0)));
     }
 
-    /// Scans one slice.
+    /// Scans the next slice of the revision from `history`. Then calls `open_history` for the store's latest state, to
+    /// detect a compaction during the read.
     pub(super) fn continue_scan(&mut self, history: &History, open_history: &dyn Fn() -> History) {
         let Some((mut index, from)) = self.wide.scan.take() else { return };
         let interest = |key: &[u8]| self.groups.needs(key, |_, group| index.groups.contains_key(&group.serial));
         let mut changes = Vec::new();
         let mut bytes = 0;
-        let next = (history.changes)(index.revision, from, &interest, &mut |change| {
+        let read_result = (history.changes)(index.revision, from, &interest, &mut |change| {
             if bytes > self.options.catch_up_bytes {
                 return ControlFlow::Break(());
             }
@@ -95,10 +100,13 @@ impl Hub {
             // Drop the scan. On their next turn, its watchers are canceled or request another.
             return;
         }
-        let next =
-            next.unwrap_or_else(|error| panic!("revision {revision} is not compacted and cannot be read: {error}"));
+        // The first change of the next slice, or `None` at the end of the revision.
+        let resume_at = read_result
+            .unwrap_or_else(|error| panic!("revision {revision} is not compacted and cannot be read: {error}"));
         self.stats.add_catch_up_chunk();
 
+        // `match_all` fills each group's `hits` with the indexes of its events in `changes`, and lists the groups that
+        // have any in `touched`.
         self.groups.match_all(changes.iter(), |_, group| index.groups.contains_key(&group.serial), &mut self.touched);
         for group in self.touched.iter().map(|id| self.groups.group(*id)) {
             let events = index.groups.entry(group.serial).or_default().get_or_insert_with(|| {
@@ -109,8 +117,8 @@ impl Hub {
         }
         self.groups.clear_hits(&mut self.touched);
 
-        if let Some(next) = next {
-            self.wide.scan = Some((index, next));
+        if let Some(resume_at) = resume_at {
+            self.wide.scan = Some((index, resume_at));
         } else {
             let groups = index.groups.into_iter().map(|(serial, events)| (serial, events.map(Arc::from))).collect();
             self.wide.finished.push_front(EventIndex { revision, compacted, groups });

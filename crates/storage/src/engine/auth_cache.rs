@@ -49,7 +49,8 @@ struct State {
 
 impl AuthCache {
     pub(super) fn new() -> Self {
-        let entries = Cache::with_weighter(MAX_BYTES / 1024, MAX_BYTES as u64, Weight);
+        let expected_entries = MAX_BYTES / 1024;
+        let entries = Cache::with_weighter(expected_entries, MAX_BYTES as u64, Weight);
         Self(Mutex::new(State { entries, changed_by: 0 }))
     }
 
@@ -68,8 +69,9 @@ pub struct AuthValues<'v>(pub(super) &'v View);
 impl AuthValues<'_> {
     #[must_use]
     pub fn get<T: Any + Send + Sync>(self, name: &str) -> Option<Arc<T>> {
-        let state = lock(&self.0.caches.auth.0);
-        if self.0.batches < state.changed_by {
+        let Self(view) = self;
+        let state = lock(&view.caches.auth.0);
+        if view.batches < state.changed_by {
             return None;
         }
         let entry = state.entries.get(name)?;
@@ -78,8 +80,9 @@ impl AuthValues<'_> {
 
     /// Stores a value that was computed from this view and takes `bytes` of memory.
     pub fn insert<T: Any + Send + Sync>(self, name: &str, value: Arc<T>, bytes: usize) {
-        let mut state = lock(&self.0.caches.auth.0);
-        if self.0.batches >= state.changed_by {
+        let Self(view) = self;
+        let mut state = lock(&view.caches.auth.0);
+        if view.batches >= state.changed_by {
             state.entries.insert(name.to_owned(), Entry { value, bytes });
         }
     }

@@ -32,7 +32,10 @@ impl<'a> SkippingCursor<'a> {
         cursor
     }
 
-    /// Opens the first part at or above `from`.
+    /// Opens the first part at or above `from`. Returns `None` if the rest of the scan is known to be empty.
+    ///
+    /// All views share the known ranges, so `view.batches`, the number of write batches that the view includes, decides
+    /// which of them hold for this one. `view.gave_up` is the flag that a bounded scan sets at too many tombstones.
     fn open_part(&self, from: &[u8]) -> Option<(BoxedCursor<'a>, End)> {
         let view = self.view;
         let (from, end) = view.caches.empty.first_unknown(self.family, from, &self.end, view.batches)?;

@@ -10,25 +10,27 @@ const PROTOCOL_VERSION: i32 = 0;
 /// The connection state that every watch event reports.
 const SYNC_CONNECTED: i32 = 3;
 
-fn number(result: Result<(), Code>) -> i32 {
+fn error_code(result: Result<(), Code>) -> i32 {
     result.map_or_else(|code| code as i32, |()| 0)
 }
 
 impl Writer<'_> {
     /// Writes the response to a handshake. Without a session, it tells the client that its session has expired.
     pub(crate) fn connected(&mut self, connect: &Connect, session: Option<Attached>) {
+        // For a new session, the connection has already put a random password in `connect`.
         let (timeout_ms, id, password) = match session {
             Some(session) => (session.timeout_ms, session.session, &connect.password[..]),
             None => (0, 0, &[0; 16][..]),
         };
         self.frame(|out| {
             out.i32(PROTOCOL_VERSION).i32(timeout_ms.cast_signed()).i64(id).buffer(Some(password));
-            if connect.has_read_only_field { out.bool(false) } else { out }
+            let is_read_only = false;
+            if connect.has_read_only_field { out.bool(is_read_only) } else { out }
         });
     }
 
     pub(crate) fn reply_header(&mut self, xid: i32, zxid: Zxid, result: Result<(), Code>) -> &mut Self {
-        self.i32(xid).i64(zxid).i32(number(result))
+        self.i32(xid).i64(zxid).i32(error_code(result))
     }
 
     pub(crate) fn event(&mut self, zxid: Zxid, kind: EventKind, path: &str) {
@@ -69,7 +71,7 @@ impl Writer<'_> {
 
     /// Writes an error record, which has the code in its header and again as its body.
     pub(crate) fn multi_error(&mut self, result: Result<(), Code>) -> &mut Self {
-        self.i32(Opcode::Error.number()).bool(false).i32(number(result)).i32(number(result))
+        self.i32(Opcode::Error.number()).bool(false).i32(error_code(result)).i32(error_code(result))
     }
 
     /// Ends the operations or results of a multi.

@@ -82,12 +82,14 @@ impl Pipeline {
             return true;
         }
         let free = worker.handle.write_capacity();
+        // Fewer pending writes than free places means that less than half of the capacity is in use.
         self.queue.len() < worker.options().max_writes_per_connection
             && self.bytes < MAX_PIPELINED_BYTES.min(free.bytes / 16)
             && worker.handle.proposals_pending() < free.writes
     }
 
-    /// Makes the proposed writes fail if they have to wait for a leader. It is called once the client stops sending.
+    /// Makes the proposed writes fail if they have to wait for a leader. It is called once the client stops sending,
+    /// because the client may be gone, and its writes should not take effect much later.
     pub(super) fn forbid_delays(&self) {
         self.proposals.iter().for_each(PendingWrite::forbid_delay);
     }

@@ -33,6 +33,7 @@ impl ZooKeeperAdmission {
     /// its result, in a thread-local counter that `work::take` reads and resets.
     fn take_work_time(&self, record: &Record<'_, '_>) -> Duration {
         match record.permit.and_then(|permit| permit.issued) {
+            // `Sync` counts as a read, but it waits for the leader, and waiting is not work.
             Some(issued) if record.is_read && record.opcode != Opcode::Sync => {
                 self.started.elapsed().saturating_sub(issued)
             }
@@ -66,6 +67,7 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
     /// Returns `None` if the user exceeds its rate limit. Clients without a user have no limit.
     fn admit(&self, user: Option<&str>) -> Option<Permit> {
         if let Some(user) = user {
+            // This charges one request to the user's rate. It never waits.
             self.admission.take_turn(PROTOCOL, user).ok()?;
         }
         Some(Permit { issued: Some(self.started.elapsed()) })
@@ -76,6 +78,7 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
             work: self.take_work_time(record),
             received_bytes: record.request_bytes,
             sent_bytes: record.reply_bytes,
+            // The number of jobs that the request waited behind in the reader pool, for the slow-request log.
             jobs_ahead: conclave_api::take_jobs_ahead(),
         };
         let (outcome, error) = match record.result {
