@@ -154,7 +154,8 @@ pub(crate) struct Shared {
     pub(crate) deduplicates: std::sync::OnceLock<bool>,
     /// Serializes dialing, because all calls reconnect at once when a member fails.
     dialing: tokio::sync::Mutex<()>,
-    /// Recipe names, including their namespace, that have passed the check for nesting.
+    /// Recipe names, including their namespace, whose keys were found not to nest with those of another recipe, as
+    /// `jobs` and `jobs/urgent` could. `store::nesting` does not check these names again.
     checked_names: StdMutex<std::collections::BTreeSet<(store::Layout, String)>>,
 }
 

@@ -1,4 +1,6 @@
-//! Consumer groups: an assigner with one shard and one offset per partition.
+//! Consumer groups, which divide a topic's partitions among their consumers and store one offset per partition.
+//!
+//! An [`Assigner`] distributes numbered *shards* among workers. Each group has one, whose shards are the partitions.
 //!
 //! `extent/PARTITION` holds the range of offsets that a partition retains, `offset/GROUP/PARTITION` a group's position
 //! in it, and `group/GROUP/` the keys of the group's assigner.
@@ -51,7 +53,8 @@ impl Topic {
     /// # Errors
     /// [`Error::SessionLost`] or [`Error::BadArgument`].
     pub async fn consumer(&self, session: &(impl Lease + Clone), group: &str, name: &str) -> Result<Consumer, Error> {
-        let member = self.group(group)?.join(session, name, 1).await?;
+        let weight = 1;
+        let member = self.group(group)?.join(session, name, weight).await?;
         Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, next_partition: 0 })
     }
 
@@ -145,6 +148,7 @@ impl Consumer {
         let topic = &self.topic;
         let prefix = &topic.prefix;
         loop {
+            // Acquire and give up partitions, as the group's current assignment requires.
             let (moves, revision) = self.member.step().await?;
             if !moves.revoked.is_empty() {
                 // The next step releases the revoked partitions.
@@ -160,6 +164,7 @@ impl Consumer {
                 behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_partition))
             else {
                 // The range covers `extent/`, `group/` and `offset/`: new records, reassignments and seeks.
+                // It ends at `offset0` because `0` is the character after `/`.
                 prefix.wait(&*self.member.lease, prefix.between("extent/", "offset0"), revision, None).await?;
                 continue;
             };
@@ -194,6 +199,7 @@ impl Batch {
     pub async fn commit(self) -> Result<(), Error> {
         let next = self.offset + self.records.len().min(self.returned) as u64;
         let conditions = vec![self.partition.fence(), txn::written_at(self.key.clone(), self.committed_at)];
-        self.prefix.write(conditions, vec![txn::put(self.key, encode(&next))]).await?.map(drop).ok_or(Error::Fenced)
+        let written_at = self.prefix.write(conditions, vec![txn::put(self.key, encode(&next))]).await?;
+        if written_at.is_some() { Ok(()) } else { Err(Error::Fenced) }
     }
 }

@@ -80,9 +80,9 @@ pub(crate) enum List {
 
 /// The input of a [`List`].
 pub(crate) struct Listing {
-    /// The services that the caller may read. The records of nodes are one of them.
+    /// The services that the caller may read. The records of nodes are the instances of one special service.
     pub(crate) services: Vec<Arc<Service>>,
-    /// The node or the state, if the query has one.
+    /// The node's name or UUID, for a query about one node. For [`List::ChecksInState`], a check status or `any`.
     pub(crate) argument: String,
     pub(crate) criteria: Criteria,
     pub(crate) datacenter: String,
@@ -152,6 +152,8 @@ impl Listing {
                 ));
             }
             List::ChecksInState => {
+                // `at_least_one` adds a passing check for an instance without checks. Traefik reloads only when this
+                // list changes, and would otherwise miss that instance.
                 let service_checks =
                     selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::at_least_one);
                 let checks = node_checks(selected)

@@ -155,6 +155,9 @@ impl Change {
 
 impl Instance {
     /// Whether a check that stays critical may remove the instance.
+    ///
+    /// An instance is `withdrawn` if a check failed while the store had no space to record which. All its checks then
+    /// read as critical, including those that pass.
     pub(crate) fn may_be_reaped(&self) -> bool {
         self.health() != Health::Maintenance && !self.is_node() && !self.withdrawn
     }
@@ -189,6 +192,7 @@ fn with_status_of(check: &Check, former: &Check) -> Check {
         return check.clone();
     }
 
+    // `running_ttl_ms` is `Some` only for a TTL check with a healthy status.
     let claims_new_status = check.running_ttl_ms().is_some() && check.status != former.status;
     let has_new_target = check.target() != former.target() && !is_set_externally(former);
     if has_new_target || claims_new_status {

@@ -123,7 +123,8 @@ impl Registry {
             ));
         }
 
-        // One healthy result ends the wait.
+        // Start from `Abstained`, which any other answer beats. If no voter is connected, a later question may still
+        // succeed, so the result is `Unknown`. One healthy answer (`Passed` or `Warned`) ends the wait.
         let mut best = if asked.is_empty() { Opinion::Unknown } else { Opinion::Abstained };
         while best > Opinion::Warned
             && let Some(answer) = asked.join_next().await
@@ -163,6 +164,7 @@ impl Registry {
 
         let instance = store::registration(&handle.read_view(), &InstanceKey::from_internal(key)?)?;
         let spec = instance.check(&question.check)?.probe()?;
+        // The guard enforces the allowed targets, and also protects this member's machine and the cluster's own ports.
         let guard = Guard::strict(&self.options, &handle.read_view());
         guard.admit(&spec.probe, &spec.options).ok()?;
         Some(spec.probe.run(&spec.options, &guard, Duration::from_millis(spec.timeout_ms)).await)

@@ -1,9 +1,11 @@
 //! Reads instances from a view of the store.
 //!
-//! `keys` has the layout. An *exposed* prefix is one besides `SERVICE/` that holds endpoint records of a service.
+//! An *endpoint record* is the key `SERVICE/SUFFIX`, from which etcd clients learn an instance's address. A *managed*
+//! instance was registered through the registry, which writes that record. A *plain* record was defined by a client
+//! directly. The module `keys` describes all keys.
 //!
-//! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
-//! registered through the registry, which writes that record. A *plain* record was defined by a client directly.
+//! A service may also have one *exposed* prefix. If `web` exposes `/apps/web/`, then a record at `/apps/web/1`
+//! describes the same instance as one at `web/1` would.
 
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ use crate::{
     record,
 };
 
-/// Every endpoint record that changes is compared with each exposed prefix.
+/// The most exposed prefixes that are read. They are limited because each changed key is compared with all of them.
 const MAX_EXPOSED: usize = 10_000;
 
 /// The stored form of a registration.
@@ -56,8 +58,9 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
         check.overdue = mvcc::get(&view.view, &key.heartbeat(&check.id)).is_none();
     }
 
-    // In a full store below feature level 4, a failed check can only delete the endpoint record. So a healthy
-    // registration without its record means that a check has failed.
+    // Below feature level 4, a store that is out of space cannot record that a check has failed. Only the endpoint
+    // record is deleted. So if the record of a healthy instance on a healthy node is missing, a check has failed. It is
+    // unknown which, so all of them count as critical.
     let should_have_record = keys::is_service_name(&key.service)
         && instance.health().is_healthy()
         && instance.published_node_health.is_none_or(Health::is_healthy);
@@ -138,7 +141,8 @@ impl Sources {
         self.exposed.iter().map(|(_, prefix)| prefix_range(prefix)).chain([named]).collect()
     }
 
-    /// What [`Self::instances_of`] needs of a change to `key`.
+    /// Returns how much of a change to `key` must be read for [`Self::instances_of`]. An endpoint record is recognized
+    /// by its value, so both the old and the new value are needed. For any other key, the name is enough.
     pub(crate) fn needs(&self, key: &[u8]) -> mvcc::Needs {
         let is_exposed = self.exposed.iter().any(|(_, prefix)| key.starts_with(prefix));
         if is_exposed || InstanceKey::from_endpoint(key).is_some() {
@@ -150,6 +154,7 @@ impl Sources {
 
     /// Returns the instances that a key with this value may describe.
     pub(crate) fn instances_of(&self, key: &[u8], value: &[u8]) -> Vec<InstanceKey> {
+        // The key of a registration, a heartbeat or a check definition names its instance.
         if let Some(instance) = InstanceKey::from_internal(key) {
             return vec![instance];
         }
@@ -185,7 +190,7 @@ impl Sources {
             Some(Instance { checks: record::failing("the health check is not passing"), ..instance })
         };
 
-        // Only managed instances can have such a name.
+        // `is_service_name` accepts the names that plain records can have. Managed instances may have others too.
         if !keys::is_service_name(&key.service) {
             return registration(view, key);
         }

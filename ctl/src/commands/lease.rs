@@ -1,4 +1,7 @@
 //! `lease`: grants, revokes, lists and renews leases.
+//!
+//! A [`Session`] holds the command's connection settings and printer, and has nothing to do with leases. [`Repeat`]
+//! says whether a call with an unknown outcome may be retried. `Failure::within` wraps an error's text in context.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,8 @@
 //! Reads the tree of a ZooKeeper ensemble, from its files (`files`) or over its client protocol (`live`).
 //!
 //! The whole tree is read and validated in memory, as ZooKeeper holds it, before any of it is imported.
-//! `snapshot` also writes a tree for the way back, and `settings` translates a server's configuration.
+//! `snapshot` can also write a tree as a ZooKeeper snapshot, to migrate back from Conclave. `settings` translates a
+//! ZooKeeper server's configuration.
 
 pub(crate) mod files;
 pub(crate) mod live;

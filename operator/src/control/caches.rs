@@ -102,7 +102,8 @@ impl Caches {
 
         let pods = objects_of(&self.pods, by_label, cluster);
         let names = pods.iter().filter_map(node_of);
-        // A node that cannot be read counts as present, because Pods on a missing node are deleted by force.
+        // Without permission to list nodes, every node counts as present. Treating them as missing would make the
+        // operator delete their Pods by force.
         let node = |name: &str| match &self.nodes {
             Some(nodes) => nodes.get(&ObjectRef::new(name)).map(Arc::unwrap_or_clone),
             None => Some(Node::default()),

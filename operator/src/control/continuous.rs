@@ -4,8 +4,8 @@
 //! reconciliation of the schedule does one of three things: it creates a missing Pod, reports the progress of a usable
 //! one, or deletes any other, which a later reconciliation replaces if it is still needed.
 //!
-//! The [`Report`] becomes the schedule's conditions. Helm and Flux wait for a release while a schedule is
-//! `Reconciling`, so a Pod that stores nothing is reported that way only at first, and then as `BackupsFail`.
+//! The [`Report`] becomes the schedule's conditions. Helm and Flux do not finish an install or upgrade while a schedule
+//! is `Reconciling`. So a Pod that stores nothing is reported that way only at first, and then as `BackupsFail`.
 
 use std::net::{IpAddr, SocketAddr};
 

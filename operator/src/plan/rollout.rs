@@ -1,12 +1,16 @@
 //! Decides which revision (set of Pod settings) each member's Pod gets, so that a bad change costs at most one Pod.
 //!
 //! The status holds the *working* revision: the last one on which all voters were ready. A new Pod gets that revision,
-//! unless the rollout has *moved* its member to the desired one. A moved member is *on trial* until the desired revision
-//! becomes the working one, and the next member moves only while those on trial are healthy.
+//! unless the rollout has *moved* its member to the desired one. A member is *on trial* once its Pod has the desired
+//! revision, or once it has moved and its old Pod no longer runs. The trial ends when the desired revision becomes the
+//! working one. The next member moves only while those on trial are healthy.
 //!
 //! For example, three members run A, and the spec changes to a broken B. One member moves and fails, so the others stay
 //! on A, even if they are evicted. When the spec changes again, the move no longer applies and that member returns to A.
 //! B is then *abandoned*: it is neither the working revision nor the desired one.
+//!
+//! A member is *serving* if it is reachable and its Pod is ready now. It is *steadily ready* if that Pod has also been
+//! ready for `update.minReadySeconds`, which `has_been_ready` tests. A *retained* disk is kept, but has no member.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +24,8 @@ use super::{
 const START_TIMEOUT_S: u64 = 120;
 /// Without a leader no Pod is ready. A server that has run for this long has at least accepted its flags and data.
 const STARTED_AFTER_S: u64 = 10;
+/// After this long without a leader, a running Pod with an abandoned revision is suspected of preventing the election.
+const LEADERLESS_TIMEOUT_S: u64 = 10;
 
 impl Observed {
     /// Returns the revision that a new Pod of this member gets.
@@ -63,6 +69,7 @@ impl Observed {
             Some(list) => {
                 self.has_been_ready(pod) && list.find(serial).is_some_and(|(_, member)| member.is_reachable())
             }
+            // There is no member list because no leader has responded.
             None => pod.state == PodState::Running && !pod.failing && self.has_passed(pod.since_s, STARTED_AFTER_S),
         })
     }
@@ -77,7 +84,8 @@ impl Observed {
     fn trial_may_block_election(&self) -> bool {
         let runs = |serial: &Serial| self.pods.get(serial).is_some_and(|pod| pod.state == PodState::Running);
         let running: Vec<_> = self.voters_by_disk().filter(runs).collect();
-        self.member_list().is_none()
+        let has_leader = self.member_list().is_some();
+        !has_leader
             && running.len() > self.voters_by_disk().count() / 2
             && running.iter().any(|serial| self.is_on_trial(*serial))
     }
@@ -125,6 +133,7 @@ impl Observed {
 /// This needs no leader; otherwise a wrong image could never be corrected. If the Pod starts meanwhile, its resource
 /// version changes and the deletion fails.
 pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Plan> {
+    // A `Waiting` Pod is unscheduled, lacks its image or is crash-looping. A `Rejected` one cannot use its disk's data.
     let pod = observed.pods.get(&serial).filter(|pod| matches!(pod.state, PodState::Waiting | PodState::Rejected))?;
     if observed.is_off_revision(serial) {
         return observed.delete_pod(serial, format!("the Pod of {serial} is outdated and not running"));
@@ -142,7 +151,7 @@ pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Pla
 /// Replaces a voter's running Pod whose revision was abandoned, once there has been no leader for a while. That revision
 /// may be the cause, and then no leader could ever permit the restart.
 pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> Option<Plan> {
-    if observed.status.working.is_none() || !observed.has_passed(silent_since_s, STARTED_AFTER_S) {
+    if observed.status.working.is_none() || !observed.has_passed(silent_since_s, LEADERLESS_TIMEOUT_S) {
         return None;
     }
     let is_sole_voter = observed.voters_by_disk().count() == 1;
@@ -151,6 +160,7 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
         let is_abandoned = observed.is_off_revision(serial) && !pod.has(observed.desired.revision());
         // The members may have a quorum that only the operator cannot reach. A ready Pod may be part of it, and so may
         // a Pod that is unready because of a failing sidecar. Delete only one that is unready for no visible reason.
+        // A sole voter is exempt, because replacing its Pod interrupts the service whenever it is done.
         let is_cut_off = pod.state == PodState::Running && pod.ready_since_s.is_none() && !pod.failing;
         let reason = format!("the Pod of {serial} is outdated and does not respond");
         if is_abandoned && (is_sole_voter || is_cut_off) { observed.delete_pod(serial, reason) } else { None }
@@ -180,13 +190,15 @@ pub(super) fn record_working_revision(context: &Context<'_>) -> Option<Plan> {
     })
 }
 
-/// Resizes one running Pod in place, under the rules of a restart: too little memory stops a member as well.
+/// Resizes one running Pod in place. Too little memory can stop the member, so, as for a restart, the other members
+/// must be healthy enough to do its work.
 pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
     let observed = context.observed;
     let desired = observed.desired.revision();
     let due = context.member_list.members.iter().filter_map(|(id, member)| {
         let pod = context.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
-        (!pod.has(desired) && !context.needs_new_pod(pod)).then_some((*id, member, member.serial?, pod))
+        let only_resources_differ = !pod.has(desired) && !context.needs_new_pod(pod);
+        only_resources_differ.then_some((*id, member, member.serial?, pod))
     });
     // `false` sorts first: voters before read replicas, idle members before serving ones, and the leader last.
     let (id, _, serial, pod) = due.min_by_key(|&(id, member, ..)| {

@@ -1,4 +1,7 @@
 //! Fuzzes the hellos and frames of peer connections.
+//!
+//! A *hello* is the first message of the peer handshake. The `*_in` functions convert from protobuf, and the `*_out`
+//! functions convert back. `to_sender` and `to_receiver` are the two directions of a snapshot (archive) transfer.
 
 use bytes::{Bytes, BytesMut};
 use conclave_node::peers::handshake::{self, LocalIdentity, Membership};
@@ -12,7 +15,10 @@ use super::{
     wire::{self, Reader},
 };
 
-/// Frames each payload in `input`, which has a two-byte length prefix. Remaining bytes are appended unframed.
+/// Feeds `input` to the frame reader.
+///
+/// The input is a series of payloads, each with a two-byte length prefix. Each gets a valid frame header, because the
+/// fuzzer would rarely guess a checksum. The remaining bytes are appended as they are, to test invalid headers.
 pub(crate) fn frames(mut input: &[u8]) {
     let mut stream = BytesMut::new();
     while let Some((length, rest)) = input.split_first_chunk()
@@ -68,15 +74,20 @@ fn validate_handshake(payload: &[u8]) {
     let payload = Bytes::copy_from_slice(payload);
     let hello = pb::Hello::decode(payload.clone()).map(|hello| handshake::read_hello(&hello).0);
     let reply = pb::HelloReply::decode(payload).map(|reply| handshake::read_reply(&reply, local_id.member).0);
+    // A peer may be accepted only if it is of this cluster, and has the data directory that this member knows it by.
+    let known_incarnation = 4;
     for peer in [hello, reply].into_iter().flatten() {
-        let decision = conclave_node::peers::handshake::validate(&local_id, &peer, Membership::Current, Some(4));
-        assert!(decision.is_err() || (peer.cluster, peer.incarnation) == (local_id.cluster, 4));
-        let response = handshake::reply(&local_id, peer.last, decision, Some(4));
-        assert_eq!(handshake::read_reply(&response, peer.member).1, decision.err());
+        let decision = handshake::validate(&local_id, &peer, Membership::Current, Some(known_incarnation));
+        assert!(decision.is_err() || (peer.cluster, peer.incarnation) == (local_id.cluster, known_incarnation));
+
+        let response = handshake::reply(&local_id, peer.last, decision, Some(known_incarnation));
+        let (_, rejection) = handshake::read_reply(&response, peer.member);
+        assert_eq!(rejection, decision.err());
     }
 }
 
-/// Sends invalid messages to a member.
+/// Sends arbitrary Raft messages to one member of an in-memory cluster of three. The member must not panic, neither
+/// then nor when it ticks and proposes afterwards.
 ///
 /// The first byte selects the receiving member. Messages follow, each with a two-byte length prefix.
 pub(crate) fn messages(input: &[u8]) {

@@ -157,6 +157,7 @@ pub(super) struct KeepAliveBody {
     messages: Messages,
     stream: Rc<RenewalStream>,
     responses: FuturesUnordered<oneshot::Receiver<Bytes>>,
+    /// False once the client has closed its side of the stream. Its pending renewals are still answered.
     reads_requests: bool,
     finished: bool,
 }

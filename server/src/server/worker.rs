@@ -141,7 +141,9 @@ impl Workers {
 
     /// Takes a connection accepted elsewhere, or closes it if the limit is reached.
     pub(super) fn dispatch_within_limits(&self, wire: Wire, limits: &Arc<ConnectionLimits>) {
-        if let Ok(slot) = limits.take(None) {
+        // Without an address, only the limit on the total number of connections applies.
+        let client_address = None;
+        if let Ok(slot) = limits.take(client_address) {
             self.dispatch(wire, slot);
         }
     }

@@ -4,9 +4,12 @@
 //! within the session. Another task (`audit`) reports keys that have vanished, and *sweeps*: it deletes the session's
 //! lock keys that belong to no acquisition, which an earlier stream or a delayed write has left behind.
 //!
-//! The emulation follows the server's rules, so a session can move between both kinds of stream: a place contains the
-//! stream's number, and a key that was reported is deleted only after its release. A failure that leaves a key in doubt
-//! fails the stream.
+//! Requests come from the session's *table* of the locks that it holds or waits for. An *acquisition* is one entry of
+//! that table, and its key is *reported* once a [`LockEvent`] has told the table about it.
+//!
+//! The emulation follows the server's rules, so a session can move between real and emulated streams: a place contains
+//! the stream's number, and a reported key is deleted only after its release. If a failure leaves it unknown whether a
+//! key exists, the stream fails. The next stream is sent the whole table, and sweeps the keys that are not in it.
 
 mod audit;
 mod heartbeats;
@@ -56,7 +59,7 @@ type Done = watch::Receiver<()>;
 
 struct Acquisition {
     key: Bytes,
-    /// `None` once the lock is being released.
+    /// Dropping this sender tells the task to release the lock. `None` once the lock is being released.
     release_on_drop: Option<oneshot::Sender<()>>,
     done: Done,
 }
@@ -112,11 +115,13 @@ impl Fallback {
             fallback.handle(request)?;
         }
 
-        // The first status makes guards report their locks as safe again, so lost ones must be known by then.
+        // The first heartbeat status tells the application that its locks are safe again. So the same response must
+        // list the locks whose keys have vanished while there was no stream.
         let events = audit::lost_keys(&context).await.map_err(stream_failure)?;
         events.iter().for_each(|lost| fallback.stop(lost.id));
         fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
         if may_have_stale_keys {
+            // Sweep for as long as a write of an earlier stream may still arrive.
             audit::expect_late_writes(&context);
         }
         fallback.tasks.spawn(audit::run(context, Duration::from_millis(open.ttl_ms.unsigned_abs()), sweeping));
@@ -210,6 +215,8 @@ impl Fallback {
         Ok(())
     }
 
+    /// Returns `NAME/SESSION/PLACE`, with a suffix for a shared lock. If the request asks for the key layout of etcd's
+    /// own mutex (`etcd_key`), returns just `NAME/SESSION`.
     fn new_key(&mut self, request: &AcquireLock) -> Result<Bytes, Status> {
         self.places_taken = self.places_taken.checked_add(1).ok_or_else(ended)?;
         let session = self.context.session;

@@ -1,8 +1,8 @@
 //! The `members` file, which caches the last known peer addresses. It has a first line `conclave-members FORMAT
 //! CRC32C`, then JSON.
 //!
-//! It duplicates data in the state, so that a member that loses its state can still request a snapshot. It is best
-//! effort: an invalid file is treated as missing.
+//! It duplicates the store's member table, so that a member that loses its store still knows whom to ask for a
+//! snapshot. It is best effort: an invalid file is treated as missing.
 
 use std::io;
 

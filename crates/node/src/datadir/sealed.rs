@@ -84,7 +84,8 @@ impl Sealed {
 
         let mut bytes = vec![0; usize::try_from(len).expect("checked above")];
         io.read_at(&file, 0, &mut bytes)?;
-        self.decode::<IgnoredAny>(&bytes).map(|_| Some(bytes))
+        self.decode::<IgnoredAny>(&bytes)?;
+        Ok(Some(bytes))
     }
 
     /// Replaces the file atomically and durably.

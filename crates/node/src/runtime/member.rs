@@ -54,8 +54,8 @@ use crate::{
     startup::config::NodeConfig,
 };
 
-/// Maximum watch stream requests queued for the hub. Each stream has one or two. Beyond this, streams are rejected
-/// instead of queued.
+/// Maximum requests of watch streams that are queued for the *hub*, the part of the watch stage that holds all
+/// watchers. Each stream queues one or two. Beyond this limit, streams are rejected.
 const MAX_WATCH_INPUTS: usize = 65_536;
 /// Maximum bytes of changes queued for the watch hub. If the hub lags further, it reads them from the store.
 const MAX_PUBLISH_BYTES: usize = 32 << 20;
@@ -172,6 +172,7 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
         quota_bytes: config.quota_bytes,
         max_writes: config.max_writes,
         tokens: Tokens::new(config.token_ttl_ms),
+        // Replaying the log must not revive the authentication tokens of an earlier boot, which may have expired.
         tokens_above: parts.log.reader().last_index(),
     };
     let shared = Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, options);
@@ -257,11 +258,13 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
         shared.readiness.set_integrity(Integrity::Diverged);
     }
 
+    // The ballast reserves disk space, which the member can free when the disk is full.
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
     let space = SpaceMonitor::measured(config.data_dir, ballast, Arc::clone(&shared.space));
     let reader = catch_up_reader.reader.clone();
     let seed = config.host.random();
     let throttle = Arc::clone(&shared.throttle);
+    // Deleting large files loads the disk, so it is paced like other background work.
     removal::set_throttle(move |bytes| throttle.pause(throttle.charge(WorkClass::Background, bytes)));
 
     // Never joined: it ends with its queue, and by then Raft needs no more entries.

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 pub enum Integrity {
     #[default]
     Trusted,
-    /// A CORRUPT alarm or the leader doubts this member's data, or an alarm may do so once the log is replayed.
+    /// This member's data is in doubt, because of a CORRUPT alarm or a request from the leader. This also applies while
+    /// the entries that are still to be replayed could raise that alarm.
     Unverified,
     /// A majority holds a different state. This is final.
     Diverged,
@@ -37,7 +38,8 @@ impl Readiness {
         self.integrity == Integrity::Diverged || (self.is_stale && self.replay == Replay::Done)
     }
 
-    /// Whether contact with a leader may be all that the member lacks. Its data is unverified until then.
+    /// Whether contact with a leader may be all that the member lacks. [`Integrity::Unverified`] does not count
+    /// against that, because the member's data cannot be verified before it has caught up.
     #[must_use]
     pub fn waits_only_for_leader(self) -> bool {
         self.replay == Replay::NeedsLeader && self.integrity != Integrity::Diverged && !self.is_stale

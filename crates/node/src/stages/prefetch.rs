@@ -23,7 +23,7 @@ use crate::runtime::thread::spawn;
 const MIN_ENTRIES: usize = 4;
 /// Longer runs of entries are shared between the threads.
 const MAX_JOB_ENTRIES: usize = 128;
-/// Further entries are not prefetched.
+/// While this many jobs wait, new entries are not prefetched.
 const MAX_WAITING_JOBS: usize = 256;
 /// After this long, apply reads the keys itself.
 const MAX_WAIT: Duration = Duration::from_millis(20);
@@ -51,7 +51,7 @@ pub(crate) struct Prefetcher {
 }
 
 impl Prefetcher {
-    /// Starts the pool. Four threads read faster than apply can write.
+    /// Starts one thread per four cores. Four threads already read faster than apply can write, so that is the most.
     pub(crate) fn start(self: &Arc<Self>, engine: &Engine) -> std::io::Result<Vec<JoinHandle<()>>> {
         lock(&self.jobs).engine = Some(engine.clone());
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -4,7 +4,8 @@
 //! a heartbeat. The queue holds batches of proposals and reads (bounded by the mailbox slots), one report per sync, and
 //! up to `MAX_MESSAGES` messages.
 //!
-//! While it sleeps, the producer of a proposal, message or sync report runs the step inline (`queue`).
+//! While the Raft thread sleeps, a thread that queues a proposal, message or sync report runs the step itself instead
+//! of waking it. That is an *inline* step (see `runtime::queue`).
 //!
 //! An idle member *rests*: its thread sleeps through several ticks, and the next step gives them to Raft late (`rest`).
 //!
@@ -87,6 +88,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) housekeeping: Housekeeping,
     /// Whether another version of Conclave created the data directory.
     pub(crate) is_upgraded: bool,
+    /// Compares digests of this member's data with those of its peers, to detect divergence.
     pub(crate) comparing: DigestComparison,
     /// An active alarm that names a member without a vote, and when this leader first saw it.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
@@ -94,6 +96,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) heals: bool,
     /// Reads old entries for followers.
     pub(crate) catch_up_reader: Arc<Queue<Fetch>>,
+    /// A reusable buffer that groups the outcomes of requests by the async runtime that waits for them.
     pub(crate) by_runtime: OutcomesByRuntime,
     pub(crate) timers: Timers,
     /// The applied index that the driver was last given.
@@ -201,7 +204,8 @@ impl<Io: LogIo> RaftStage<Io> {
             return Duration::ZERO;
         }
 
-        // End on a tick. Times in milliseconds are rounded down, which must not select the tick before.
+        // The rest lasts a whole number of ticks. `until_ms` was rounded down, so add 1 ms: otherwise a limit that
+        // falls on a tick would seem to lie just before it, and the rest would end one tick early.
         let spare_ms = self.shared.instant(until_ms + 1).saturating_duration_since(timers.next_tick).as_millis() as u64;
         let rest = Duration::from_millis(spare_ms - spare_ms % TICK_MS);
         timers.wakes_at += rest;
@@ -252,6 +256,7 @@ impl<Io: LogIo> RaftStage<Io> {
         if thread == StepThread::Raft {
             self.run_timers(now_ms, &mut inputs);
         }
+        // Propose the expensive writes whose client's turn has come.
         inputs.extend(self.release_writes());
         let applied = self.shared.applied();
         if applied > self.reported_applied {
@@ -283,7 +288,9 @@ impl<Io: LogIo> RaftStage<Io> {
             Event::Read(tokens) => Input::Read(tokens),
             Event::Persisted(persisted) => Input::Persisted(persisted),
             Event::Message(message) => {
+                // Messages that compare digests are handled here, and never reach Raft.
                 let message = self.intercept_comparison(now_ms, message)?;
+                // Forwarded ZooKeeper commands take their time from the leader's clock.
                 Input::Message(leader_clock::stamp(message, || self.shared.host.wall_clock_ms()))
             }
             Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
@@ -304,6 +311,8 @@ impl<Io: LogIo> RaftStage<Io> {
         })
     }
 
+    /// Starts a leadership transfer if this member leads, and `to` is a voter that could take over at once.
+    /// `response` gets the result of that check, not the result of the transfer.
     fn request_transfer(
         &self,
         now_ms: u64,
@@ -351,6 +360,7 @@ impl<Io: LogIo> RaftStage<Io> {
     /// consecutive batches.
     fn propose_lease_commands(&self, inputs: &mut Vec<Input>, due: impl FnOnce(&Lessor, Term) -> Vec<Kind>) {
         let term = self.driver.raft_status().term;
+        // Only a leader expires leases. It must first apply the entries of earlier terms, which may record a renewal.
         if !self.driver.has_applied_earlier_terms() {
             return;
         }
@@ -368,7 +378,8 @@ impl<Io: LogIo> RaftStage<Io> {
         inputs.push(Input::ProposeAsLeader(due.into_iter().map(encode).collect()));
     }
 
-    /// Adds the due housekeeping proposals.
+    /// Adds the due housekeeping proposals: first those that only a leader makes, and then those that every member
+    /// makes about itself, such as publishing its name and client URLs.
     fn propose_housekeeping(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let term = self.driver.raft_status().term;
         let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
@@ -449,6 +460,8 @@ impl<Io: LogIo> RaftStage<Io> {
         let status = effects.raft_status;
         self.shared.publish_raft_status(status, effects.local_reads_from);
         self.shared.set_connected_since(effects.connected_since_ms);
+        // Calls that waited while this member was cut off must not propose. Their clients may have given up and written
+        // newer values through another member.
         self.shared.calls_overtaken_before_ms.store(effects.calls_overtaken_before_ms, Relaxed);
         self.shared.readiness.set_replay(effects.replay);
 
@@ -473,6 +486,7 @@ impl<Io: LogIo> RaftStage<Io> {
 
     /// Records when this leader sends heartbeats, and reports late ones.
     fn track_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
+        // `publish_leadership` has already updated `was_leading` for this step.
         if !self.was_leading {
             self.timers.last_heartbeat_ms = None;
         } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {

@@ -43,7 +43,7 @@ pub trait Volume: Sized {
     fn files(&self, area: Area, config: &NodeConfig) -> Self::Io;
     /// Access for callers that must not modify anything.
     fn files_read_only(&self, area: Area) -> Self::Io;
-    /// Frees reserved space if the disk is too full to start.
+    /// Frees the *ballast*, the disk space that the member reserves, if the disk is too full to start.
     fn release_ballast_if_full(&self);
 
     fn open_store(&self, options: &EngineOptions) -> Result<Engine, engine::OpenError>;
@@ -90,10 +90,14 @@ impl Volume for LocalVolume {
 
     fn files(&self, area: Area, config: &NodeConfig) -> RealIo {
         let io = RealIo::new(&path_of(&self.dir, area));
+        // The root's files are small. They are synced even with `unsafe_no_sync`.
         if area == Area::Root {
             return io;
         }
-        let io = if config.unsafe_no_sync { io.without_sync() } else { io }.of_large_files();
+
+        let io = if config.unsafe_no_sync { io.without_sync() } else { io };
+        // Log segments and snapshots are large, so their space is freed in small steps when they are deleted.
+        let io = io.of_large_files();
         if config.hold_ballast { io.with_ballast(Ballast::of(self.dir.path())) } else { io }
     }
 
@@ -106,6 +110,7 @@ impl Volume for LocalVolume {
     }
 
     fn open_store(&self, options: &EngineOptions) -> Result<Engine, engine::OpenError> {
+        // The guard lets the store raise the format number of the data directory.
         let guard = std::sync::Arc::new(crate::datadir::DirectoryFormat(self.dir.path().to_owned()));
         self.opener.open(&self.dir.kv_dir(), &EngineOptions { format_guard: Some(guard), ..options.clone() })
     }

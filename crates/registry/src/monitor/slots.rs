@@ -73,7 +73,7 @@ impl Slots {
         loop {
             let share = if *is_slow { &self.slow } else { &self.fast };
             let slot = share.acquire().await;
-            // Boxed, because most checks are between probes.
+            // Unboxed, the probe's future would enlarge every check's task, although most checks are between probes.
             let mut running = Box::pin(probe());
             if let Ok(outcome) = timeout(SLOW_AFTER, &mut running).await {
                 *is_slow = false;

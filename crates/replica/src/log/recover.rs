@@ -105,6 +105,7 @@ pub(super) fn create<I: LogIo>(io: &Arc<I>, log_id: u64, size: u64) -> Result<()
     // Use a number above those of the deleted files, which a crash might bring back.
     let highest_number = names.iter().filter_map(|name| segment::file_number(name)).max();
     let file_number = highest_number.map_or(0, |number| number + 1);
+    // `Spares` creates the zero-filled files that become segments.
     let file = Spares::new(Arc::clone(io), size, file_number).take()?;
     io.write_at(&file.file, 0, &header.encode_head()).map_err(|source| LogFailed::new("write", &file.name, source))?;
     io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
@@ -257,7 +258,8 @@ struct IndexBuilder<'a, I: LogIo> {
 }
 
 impl<I: LogIo> IndexBuilder<'_, I> {
-    /// Reads a closed segment. It was synced before the next header recorded its end.
+    /// Reads a closed segment. All its records were synced before the header `next` was written, so a mismatch with
+    /// that header is corruption, and never an interrupted write.
     fn read_closed(
         &mut self,
         header: &Header,
@@ -329,6 +331,8 @@ impl<I: LogIo> IndexBuilder<'_, I> {
         Ok(scanned)
     }
 
+    /// Describes damage at `offset`. The entries indexed so far are readable, and those up to `durable_to` are known to
+    /// have been synced.
     fn corruption(
         &self,
         file: &Arc<SegmentFile<I::File>>,

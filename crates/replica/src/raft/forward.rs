@@ -43,7 +43,7 @@ const WORDS: usize = (WINDOW / 64) as usize;
 pub(crate) struct ReplayWindow {
     /// The highest number received, or 0 if none. Numbers start at 1.
     newest: u64,
-    /// Bit `number % WINDOW` of those in `newest - WINDOW < number <= newest`.
+    /// For each number with `newest - WINDOW < number <= newest`, bit `number % WINDOW` tells whether it was received.
     bits: [u64; WORDS],
 }
 

@@ -15,13 +15,14 @@ use super::{
     query::{KeyRange, Span},
 };
 
-/// The most effort that is spent on correcting a count. Counting again takes about as much.
+/// The most work, in the units of [`Effort`], that is spent on correcting a count. Counting again takes about as much.
 const MAX_CORRECTION_UNITS: u64 = 512;
 
 /// The counts available to one read.
 pub(super) struct Totals<'r> {
-    /// `None` during apply, which has no cached counts.
+    /// The view through which the cache of counts is reached. `None` during apply, which has no cached counts.
     view: Option<&'r View>,
+    /// The store's current and compacted revisions.
     at: Position,
     /// The revision that the request names, if any.
     fixed: Option<Revision>,
@@ -45,6 +46,10 @@ impl<'r> Totals<'r> {
         Some(keys)
     }
 
+    /// Caches the number of keys in `range` for later reads.
+    ///
+    /// After a crash, the store can hold the first part of the next revision. Nothing is cached then, because the
+    /// count could include those changes.
     pub(super) fn insert(&self, range: &KeyRange, keys: u64) {
         if let Some(view) = self.view
             && let Some(key) = self.key(range)
@@ -58,6 +63,7 @@ impl<'r> Totals<'r> {
         self.fixed.unwrap_or(self.at.revision)
     }
 
+    /// Returns the range's key in the cache. An empty range and a single key are not cached, and get `None`.
     fn key(&self, range: &KeyRange) -> Option<CountKey> {
         let Span::List { from, to } = range.span() else { return None };
         Some(CountKey { from: from.to_vec(), to: to.map(<[u8]>::to_vec), revision: self.fixed })
@@ -69,7 +75,10 @@ impl<'r> Totals<'r> {
             return None;
         }
 
-        let mut growth = Growth::new(view, known.revision, self.at, known.keys.min(MAX_CORRECTION_UNITS))?;
+        // `Growth` reads the change log since the known count, and sums the keys created minus those deleted. It gives
+        // up after `max_units`, which is lower for a range with few keys. So the step needs no limit of its own.
+        let max_units = known.keys.min(MAX_CORRECTION_UNITS);
+        let mut growth = Growth::new(view, known.revision, self.at, max_units)?;
         let mut effort = Effort::UNLIMITED;
         let GrowthStep::Done(gained) = growth.step(view, range, &mut effort) else { return None };
         // A compaction may have dropped changes while they were read.

@@ -93,7 +93,8 @@ impl Hold {
     /// Creates a hold for a renewal to the full TTL, requested at `requested_ms`.
     #[must_use]
     pub fn renewed(terms: Terms, requested_ms: u64, lease_ttl_ms: i64) -> Self {
-        // Use the lease's TTL, because the session may have been opened with other terms.
+        // Use the lease's TTL, because the session may have been opened with other terms. The holder is promised
+        // neither the lock delay nor the time by which the leader's clock may run fast, so subtract both.
         let ttl_ms = u64::try_from(lease_ttl_ms).unwrap_or(0).saturating_sub(terms.delay_ms);
         let until_ms = requested_ms + ttl_ms - ttl_ms / DRIFT;
         Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 3 }

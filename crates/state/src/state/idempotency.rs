@@ -50,6 +50,8 @@ const OUTCOME_MAX_BYTES: usize = 4_096;
 /// older releases may apply it too, and all members must store the same bytes.
 pub const SHA256_LEVEL: u32 = 2;
 
+// The first byte of a stored value, which `after_version` strips. A `Remembered` with a SHA-256 fingerprint starts with
+// `VERSION_SHA256`, and every other value with `VERSION`.
 const VERSION: u8 = 1;
 const VERSION_SHA256: u8 = 2;
 
@@ -261,7 +263,7 @@ impl Remembered {
                 let mut path = outcome.path.iter();
                 count_deletes(txn, &mut path) == Some(outcome.deleted.len()) && path.next().is_none()
             }
-            // Expect no branches of other commands, and a count only of a range delete.
+            // Any other command has no branches. A range delete has one delete count, and the rest have none.
             (Ok(StoredResult::Complete(outcome)), kind) => {
                 let deletes = usize::from(matches!(kind, Some(Kind::DeleteRange(_))));
                 outcome.path.is_empty() && outcome.deleted.len() == deletes

@@ -127,6 +127,7 @@ impl<'b> Edit<'b> {
         let zxid = self.zxid;
         let slot = self.slot(path);
         slot.after = None;
+        // If this edit creates the znode again, it must not inherit the child list that is still stored.
         slot.list = Some(Vec::new());
 
         let fields = &mut self.existing(parent).fields;
@@ -152,7 +153,8 @@ impl<'b> Edit<'b> {
         self.events.clear();
     }
 
-    /// Stores the changes and the summary, and adds the events and versions to `changes`.
+    /// Stores the changed znodes and the summary. Adds the watch events, and the new state of each changed znode (its
+    /// [`Version`]), to `changes`.
     pub(super) fn commit(self, changes: &mut Changes) {
         let Self { batch, mut summary, slots, events, zxid } = self;
         // Children come first, because a rebuild of their parent's list reads them.

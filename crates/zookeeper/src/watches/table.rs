@@ -51,9 +51,10 @@ struct Watched {
 pub(super) struct Table {
     by_path: BTreeMap<Arc<str>, BTreeMap<ClientId, Modes>>,
     by_client: BTreeMap<ClientId, Watched>,
-    /// Recursive watches again, so that an event does not visit the other watches of its ancestors.
+    /// A second index of only the recursive watches. An event looks up the ancestors of its path here, and so does not
+    /// visit their other watches.
     recursive: BTreeMap<Arc<str>, BTreeSet<ClientId>>,
-    /// Pairs of a connection and a path.
+    /// The number of watches. All modes in which one connection watches one path count as one.
     pub(super) watches: usize,
     pub(super) bytes: usize,
 }

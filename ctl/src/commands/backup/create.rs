@@ -77,7 +77,9 @@ impl CompletedBackup {
     }
 }
 
-/// Takes one backup atomically. `chain` names the series of increments that continues it, if there is one.
+/// Takes one full backup, which is stored completely or not at all.
+///
+/// In a continuous backup, `chain` names the series of increments (batches of later log entries) that continues it.
 pub(super) async fn create(
     session: &Session,
     location: &Location,

@@ -35,8 +35,8 @@ impl<'s> Shipper<'s> {
 
     /// Stores all acknowledged writes, starting a new chain if this one cannot continue.
     pub(super) async fn ship(&mut self) -> Result<(), Failure> {
-        // A response may hold only a part of the backlog. Fetch until the chain reaches the applied index of the first
-        // response. On a busy cluster, it might never reach that of the latest response.
+        // A response may hold only a part of the backlog. The goal is the applied index in the first response. On a
+        // busy cluster each response has a higher index, so the loop might never end if the goal moved too.
         let mut goal = None;
         loop {
             let Some((mut next, response)) = self.fetch_increment().await? else {
