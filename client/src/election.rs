@@ -133,6 +133,7 @@ impl Observer {
                 None => {
                     let request = LeaderRequest { name: Bytes::from(self.name.clone()) };
                     // etcd responds only once there is a leader and the request stream is closed.
+                    // The `()` stands for the sender of further requests, which this stream does not have.
                     let begin = || (tokio_stream::once(request.clone()), ());
                     match self.client.stream("/v3electionpb.Election/Observe", begin).await {
                         Ok((responses, (), _)) => self.responses.insert(responses),

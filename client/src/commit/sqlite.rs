@@ -1,4 +1,4 @@
-//! A SQLite database as a participant.
+//! A SQLite database as a participant in a distributed transaction.
 //!
 //! SQLite has no `PREPARE TRANSACTION`, and its locks end with the process. Prepare therefore runs the statements,
 //! rolls them back and stores their text. Triggers then reject other writers, so that commit reruns the statements on
@@ -110,6 +110,7 @@ impl Participant for Sqlite {
         let id = id.to_owned();
         Box::pin(self.transact(move |db| {
             let (before, work) = stage(db, &id)?;
+            // The stage stays as it is if the protocol forbids the step to `goal`, such as from aborted to committed.
             let after = before.towards(goal);
             if after != before {
                 // The stage comes first, because the triggers reject these statements too until it is final.

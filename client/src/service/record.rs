@@ -129,10 +129,10 @@ impl Record {
             return Err(Error::BadArgument(BadRecord::TooLong(bytes).to_string()));
         }
 
-        let is_listed = service.len() <= 128
+        let is_service_name = service.len() <= 128
             && service.starts_with(|first: char| first.is_ascii_alphanumeric())
             && service.split('.').all(is_word);
-        Ok((!is_listed).then(|| {
+        Ok((!is_service_name).then(|| {
             format!(
                 "DNS and the list of services omit {service:?}, which is not a service name, until \
                  `conclavectl service expose` gives its prefix a name"
@@ -180,6 +180,7 @@ fn is_host(host: &str) -> bool {
         return host.parse::<Ipv4Addr>().is_ok();
     }
     let name = host.strip_suffix('.').unwrap_or(host);
+    // These are the limits of DNS on the length of a name and of a label.
     name.len() <= 253 && name.split('.').all(|label| (1..=63).contains(&label.len()) && is_word(label))
 }
 

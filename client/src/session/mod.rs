@@ -149,7 +149,8 @@ impl Session {
         self.inner.shared.ended().await;
     }
 
-    /// Completes when the session is in jeopardy or has ended, so other clients may hold its locks.
+    /// Completes when other clients may hold the session's locks. Either the session has ended, or it is *in jeopardy*:
+    /// the cluster has not confirmed it recently, though it may still recover.
     pub async fn unprotected(&self) {
         self.unprotected_within(Duration::ZERO).await;
     }

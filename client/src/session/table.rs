@@ -1,6 +1,7 @@
 //! The locks that a session holds or waits for.
 //!
-//! Each new stream is sent the whole table, and releases whatever is not in it. No request needs a retry of its own.
+//! The client sends the whole table on each new stream, and the member releases the session's locks that are not in the
+//! table. A request that was lost with a broken stream therefore needs no retry of its own.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ struct Entry {
 pub(crate) struct LockTable {
     last_id: u64,
     entries: BTreeMap<u64, Entry>,
-    /// The current stream, or `None` once the session has ended. It is replaced if it stops reading, which bounds its queue.
+    /// The current stream's request queue, or `None` once the session has ended. The queue needs no limit, because a
+    /// stream that stops taking requests is replaced.
     stream: Option<mpsc::UnboundedSender<Request>>,
     max_request_bytes: Option<u64>,
     /// The prefix of the session's keys, if a member has reported it.
@@ -47,7 +49,7 @@ impl LockTable {
         // When the request is repeated on a new stream, it also carries its key, which contains the name again.
         let bytes = 2 * request.name.len() + request.value.len() + REQUEST_OVERHEAD_BYTES;
         if self.max_request_bytes.is_some_and(|max| bytes as u64 > max) {
-            // It would break this stream and each later one.
+            // An oversized request breaks the stream. Once in the table, it would be resent and break every new stream.
             return Err(Error::Refused {
                 code: Code::InvalidArgument,
                 text: "etcdserver: request is too large".into(),

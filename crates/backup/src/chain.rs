@@ -2,9 +2,9 @@
 //!
 //! An increment holds a run of Raft log entries. A restore applies them on top of a full backup.
 //!
-//! Each increment starts with the previous one's last entry, so a chain has a single history even if a cluster is
-//! bootstrapped again with the same ID. A backup names the chain that was active when it started. Increments are
-//! selected by name alone:
+//! Each increment must start with the previous one's last entry. A cluster that is bootstrapped again with the same ID
+//! has a different entry at that index, so it cannot continue the old chain. A full backup names the chain that was
+//! active when the backup started. Increments are selected by name alone:
 //!
 //! ```text
 //! CHAIN-LAST-TIME-REVISION-MARK.increment

@@ -2,6 +2,9 @@
 //!
 //! Health must stay current in a full store. A write that adds nothing is therefore *essential*: it is exempt from
 //! quotas and from the NOSPACE alarm. Each member has an *allowance* of bytes that it may write during an alarm.
+//!
+//! A *node* is a machine in Consul's catalog. It is stored as an [`Instance`] too, and its health affects the instances
+//! that run on it. An *endpoint record* is the key from which clients read an instance's address.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
@@ -25,8 +28,10 @@ const ALARM_ALLOWANCE_BYTES: usize = 64 << 20;
 /// An estimate for the keys and the fixed fields that one change writes.
 const CHANGE_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// The user as which the server writes registry keys. Apply rejects it if any permission has changed since `view`,
-/// except in an essential write, which needs only the root role.
+/// Returns the user as which the server writes registry keys, or `None` while authentication is off.
+///
+/// Apply rejects this caller's write if any permission has changed since `view`. An essential write is exempt, and
+/// needs only the root role.
 #[must_use]
 pub fn system_caller(view: &ReadView) -> Option<Caller> {
     view.guarded.then(|| Caller { user: auth::ROOT.to_owned(), auth_revision: auth::status(&view.view).revision })
@@ -49,8 +54,8 @@ impl Registry {
             return Err(RegistryError::Rejected(reason));
         }
 
-        // A commit waits for apply. If that is slow, a heartbeat renews its lease meanwhile, which may be all that it
-        // needs.
+        // A commit waits for apply, and the instance's lease could expire while apply is slow. So a heartbeat also
+        // renews the lease directly. If the check's status is unchanged, that renewal completes the write.
         tokio::select! {
             biased;
             outcome = self.commit(handle, write, authorize) => outcome,
@@ -80,7 +85,8 @@ impl Registry {
         Err(RegistryError::Conflict)
     }
 
-    /// Returns an instance's current and next state. A request of several writes calls this first for each of them.
+    /// Returns an instance's state before and after `write`, without storing anything. `None` means that the instance
+    /// is not registered at that point. A request of several writes calls this first for each of them.
     ///
     /// # Errors
     /// Fails if the change does not fit the instance, this member's settings or the registry's limits.
@@ -95,6 +101,7 @@ impl Registry {
         let Some(mut next) = change.apply(key, current.as_ref())? else { return Ok([current, None]) };
 
         if matches!(change, Change::Register { .. } | Change::AddCheck(_)) {
+            // Reject probes of forbidden targets, which include this machine and the cluster's own ports.
             for spec in change.new_checks().iter().filter_map(Check::probe) {
                 Guard::strict(&self.options, view)
                     .admit(&spec.probe, &spec.options)
@@ -107,6 +114,7 @@ impl Registry {
             self.check_limits(totals, current.as_ref(), &next)?;
             next.node_record = store::node_of(view, &next);
         }
+        // Remember which health of the node the endpoint record will reflect after this write.
         next.published_node_health = next.node_health();
         Ok([current, Some(next)])
     }
@@ -122,6 +130,8 @@ impl Registry {
         let [current, mut next] = self.plan(handle, view, write).await?;
         let current = current.as_ref();
         if let (Change::Heartbeat { .. }, Some(current), Some(next)) = (change, current, &mut next) {
+            // A heartbeat can carry a note, the output of its check. If the status is unchanged and a note was stored
+            // recently, this keeps the new note in memory and puts the stored note back into `next`.
             self.notes.defer_frequent(change, current, next, Instant::now());
         }
         let next = next.as_ref();
@@ -134,7 +144,8 @@ impl Registry {
         match outcome {
             // A transaction with nothing to write returns the view's revision.
             Ok(revision) if revision != view.position.revision => self.charge_allowance(handle, next.text_bytes()),
-            // Below feature level 4, no put is exempt from quotas. Deletes still take the instance out of service.
+            // Below feature level 4, no put is exempt from quotas, so a full store cannot record a failed check.
+            // `withdraw` takes the instance out of service anyway, by deleting its endpoint record.
             Err(RegistryError::Store(Error::NoSpace | Error::PrefixFull))
                 if change.is_failure() && !next.health().is_healthy() =>
             {

@@ -39,6 +39,7 @@ pub struct Host {
     pub level: u32,
     /// Derives an initial member's ID from its peer URLs and the cluster token.
     pub member_id: fn(&[String], &str) -> MemberId,
+    /// Limits on the log entries that a leader caches and reads for followers that are catching up.
     pub feed: FeedConfig,
     /// Must be the same on all members.
     pub snapshot_chunk_bytes: usize,
@@ -68,7 +69,7 @@ impl Host {
         self.simulator.as_deref().map_or_else(rand::random, Simulator::random)
     }
 
-    /// Milliseconds since 1970. Only the leader's affects the state, through ZooKeeper commands.
+    /// Milliseconds since 1970. Only the leader's clock affects the state, through ZooKeeper commands.
     pub fn wall_clock_ms(&self) -> i64 {
         let system = || {
             let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

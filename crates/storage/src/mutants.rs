@@ -67,7 +67,7 @@ pub enum Mutant {
     DivergedMemberLeads,
     /// The hash check counts learners and read replicas as voters.
     NonVotersOutvote,
-    /// A restart deletes the fence of a store that came from a snapshot.
+    /// A restart deletes the files that mark a store as damaged or diverged, if the store came from a snapshot.
     FenceLostAfterSnapshot,
     /// A voter waits for the snapshots of members without a vote.
     NonVotersKeepSnapshotSlots,

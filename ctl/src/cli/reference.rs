@@ -35,6 +35,8 @@ fn argument_row(arg: &Arg) -> String {
     format!("| `{short}{name}` | {} | {help} |\n", defaults.join(", "))
 }
 
+/// Appends the sections of a command and its subcommands to `page`. `path` is the command as the user types it, such as
+/// `conclavectl member add`. The options that all commands share are listed only for the root, at depth 0.
 fn describe(command: &mut Command, path: &str, page: &mut String) {
     let depth = path.matches(' ').count();
     let heading = if depth < 2 { "##" } else { "###" };

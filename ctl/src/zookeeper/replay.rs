@@ -27,7 +27,8 @@ pub(super) struct Replay {
 
 struct Node {
     record: Record,
-    /// `None` if the ACL is newer than the snapshot's table.
+    /// A snapshot lists all ACLs in a table before the znodes. This is `None` if the znode got its ACL after that table
+    /// was written. A replayed transaction then supplies the ACL.
     acl: Option<Vec<Acl>>,
     /// The session of an ephemeral znode.
     owner: Option<SessionId>,

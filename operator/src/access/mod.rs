@@ -25,8 +25,8 @@ use crate::resource::{Access, Auth, ConclaveUser, Permission, declared_users};
 
 /// The administrator role, and the user required to enable authentication. The operator connects as this user.
 pub const ROOT: &str = "root";
-/// The user for conclavectl in Pods and for backups. It has full access, because a member's key already allows writing
-/// the log.
+/// The user for conclavectl in Pods and for backups. It has full access, because a member's TLS key already allows
+/// writing the Raft log.
 pub const MEMBERS: &str = "members";
 /// A role without permissions. Members accept the certificates of its users on the ZooKeeper port.
 pub const ZOOKEEPER_ROLE: &str = "conclave.dev-zookeeper";
@@ -192,6 +192,7 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
         ensure_user_with_role(&mut changes, current, user, &role);
     }
 
+    // `recreate_user` deletes a user and adds it again. If it was interrupted, give the user its roles back.
     recreation::finish_interrupted(&mut changes, desired, current);
 
     // A declared user no longer counts as restored, and has the ZooKeeper role only if its resource allows that.

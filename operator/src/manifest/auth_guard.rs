@@ -52,8 +52,8 @@ pub(super) fn apply(cluster: &ConclaveCluster, pod: &mut Pod) {
     }
 
     let is_open = |argument: &String| OPEN_ARGUMENTS.iter().any(|start| argument.starts_with(start));
-    let is_older = ["0.0.", "0.1."].iter().any(|start| cluster.spec.version.starts_with(start));
-    let guard = if cluster.spec.auth == Auth::Enabled && !is_older {
+    let lacks_server_guard = ["0.0.", "0.1."].iter().any(|start| cluster.spec.version.starts_with(start));
+    let guard = if cluster.spec.auth == Auth::Enabled && !lacks_server_guard {
         set("CONCLAVE_PRE_AUTH_USERS", format!("{ROOT},{MEMBERS}"));
         BY_SERVER
     } else if awaits_auth(cluster) && arguments.iter().any(is_open) {

@@ -27,7 +27,8 @@ fn desired_count(context: &Context<'_>) -> usize {
     context.observed.desired.read_replicas as usize
 }
 
-/// Removes a surplus replica, preferring an unhealthy one and then the newest.
+/// Removes a surplus replica. Prefers a replica that serves no clients, then one that became ready only recently, and
+/// then the newest.
 pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
     let desired = desired_count(context);
     if replicas(context).count() <= desired {
@@ -83,6 +84,7 @@ pub(super) fn ensure_pods(context: &Context<'_>) -> Option<Plan> {
 
 /// Adds a replica once all earlier members run.
 pub(super) fn grow(context: &Context<'_>) -> Option<Plan> {
+    // The Pod that created the cluster admits no peers, so it must be replaced by a normal Pod first.
     let is_bootstrapping = context.observed.pods.values().any(|pod| pod.mode == Mode::Bootstrap);
     let all_steady = context.member_list.members.values().all(|member| context.is_steadily_ready(member));
     if replicas(context).count() >= desired_count(context) || is_bootstrapping || !all_steady {
@@ -90,6 +92,7 @@ pub(super) fn grow(context: &Context<'_>) -> Option<Plan> {
     }
     let serial = adoption::unused_serial(context.observed);
     let add = Plan::act(Step::AddReadReplica { serial }, format!("adding {serial} as a read replica"));
+    // The observation may be stale, so the step runs only if the serial still has no disk and no Pod.
     Some(add.only_if(Guard::Unused(serial)))
 }
 

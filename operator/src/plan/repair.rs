@@ -33,7 +33,8 @@ pub(super) fn loss(context: &Context<'_>, member: &ListedMember) -> Option<Loss>
     if disk != Some(DiskState::Intact) && !member.is_reachable() {
         return Some(Loss::Proven(format!("the disk of {serial} is gone")));
     }
-    // New Pod settings that have worked for no member yet may be at fault instead of the disk.
+    // `Rejected` means that the server refused to start on its data directory. That proves a loss unless the Pod has an
+    // *unproven revision*: new settings that have worked for no member yet, and may be at fault instead of the disk.
     let has_rejected_disk = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
     if has_rejected_disk && !observed.has_unproven_revision(serial) {
         return Some(Loss::Proven(format!("the disk of {serial} no longer holds its data")));
@@ -109,7 +110,8 @@ pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
     })
 }
 
-/// Removes a learner that misses its catch-up deadline, which grows with the database size.
+/// Removes a learner that misses its catch-up deadline, which grows with the database size. The deadline counts from
+/// `since_s`. A slow learner is a suspected loss, so its removal shares the hourly limit, through `suspected_s`.
 pub(super) fn remove_stalled_learner(
     context: &Context<'_>,
     serial: Serial,

@@ -66,7 +66,8 @@ fn request() -> String {
     format!("GET {PATH} HTTP/1.0\r\n\r\n")
 }
 
-/// Serves the current ballot until `work` completes. Connections that speak the peer protocol are closed.
+/// Serves the current ballot until `work` completes. Connections that speak the peer protocol are closed, as are all
+/// connections while `ballot` holds `None`.
 pub async fn serve<T>(
     listeners: Vec<PeerPort>,
     ballot: watch::Receiver<Option<Ballot>>,

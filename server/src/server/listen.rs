@@ -87,8 +87,9 @@ pub(super) async fn accept(
 
 /// Accepts and serves on this thread until `stop` is set. `make_handler` creates each connection's request handler.
 ///
-/// With `memory`, requests carry the connection's `Origin` and [`Backlog`], and a connection that stalls is closed.
-/// It stalls if it makes no progress while it holds memory that other clients need. The backlog tracks both.
+/// With `memory`, a connection is closed if it *stalls*: it makes no progress while it holds memory that other clients
+/// need. Each request then carries the client's address (`Origin`) and the connection's [`Backlog`], which tracks that
+/// memory and progress.
 pub(super) async fn serve_on_this_thread<F, R>(
     port: Port,
     settings: Settings,

@@ -186,6 +186,7 @@ impl Activity {
             self.restart_sampling();
         }
         if let Some(windows) = guard.as_mut().filter(|windows| windows.current_start.elapsed() > WINDOW) {
+            // The window that ends becomes the previous one. The new window is empty, so it adds nothing to `both`.
             windows.both = mem::take(&mut windows.current);
             windows.previous_start = mem::replace(&mut windows.current_start, Instant::now());
             self.restart_sampling();
@@ -273,7 +274,8 @@ fn busiest<K>(rows: BTreeMap<K, Counts>) -> impl Iterator<Item = (K, pb::Load)> 
     ranked(rows).take(MAX_REPORTED).map(|(name, counts)| (name, counts.into()))
 }
 
-/// Returns the first two directories of a key, or the key itself if it has none.
+/// Returns the first two directories of a key, or the key itself if it has none. A leading slash ends no directory, so
+/// `/registry/pods/default/web` gives `/registry/pods/`.
 pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(MAX_PREFIX_BYTES)];
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');

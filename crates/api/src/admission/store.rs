@@ -34,7 +34,7 @@ use crate::{
 const INLINE_BYTES: usize = 256 << 10;
 /// Visiting a key counts as much work as reading this many bytes.
 const KEY_BYTES: usize = 1 << 10;
-/// Memory is charged in whole steps, so a small read takes no lock.
+/// A read's charge is rounded down to a multiple of this, so a small read never takes the budget's lock.
 const CHARGE_STEP_BYTES: usize = 16 << 10;
 /// The pause before a lost watcher is replaced.
 const REWATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -100,8 +100,8 @@ impl ReadMeter {
 }
 
 impl Admitted {
-    /// Runs `read` on this thread. If it turns out long or short of memory, runs it again on a reader thread. The charge covers
-    /// what it holds.
+    /// Runs `read` on this thread, and again on a reader thread if it exceeds the limit on work or memory. The returned
+    /// charge covers the bytes that `read` reported to [`ReadMeter::hold`].
     ///
     /// # Errors
     /// `ResourceExhausted` if the read does not fit the budget in time.
@@ -120,6 +120,8 @@ impl Admitted {
             }
         }
 
+        // `build` runs the closure on a reader thread, and repeats it once more memory is free. The 0 means that there
+        // is no estimate of the memory to wait for first.
         let view = Arc::clone(view);
         Box::pin(self.api.build(0, move |memory| {
             let mut meter = ReadMeter::new(memory, usize::MAX);
@@ -137,6 +139,7 @@ impl Admitted {
     /// # Errors
     /// `PrefixBusy` if a quota is used up.
     pub fn charge_write_rates(&self, keys: impl IntoIterator<Item = Bytes>) -> Result<(), Error> {
+        // The rate limiter takes an etcd request, so describe the writes as a transaction. It is never proposed.
         let puts =
             keys.into_iter().map(|key| request_op::Request::RequestPut(PutRequest { key, ..Default::default() }));
         let txn = TxnRequest { success: ops(puts), ..Default::default() };

@@ -22,6 +22,7 @@ fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
     let exempt = match method {
         // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
         Method::Status | Method::AdminInfo | Method::InspectOverview => readiness.replay != Replay::Running,
+        // After the replay, alarms can be listed and cleared even on a member whose state is wrong or too old.
         Method::Alarm => readiness.replay == Replay::Done,
         _ => false,
     };

@@ -118,6 +118,7 @@ async fn user_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
     Ok(codec::encode(&pb::AuthUserAddResponse { header }))
 }
 
+/// Serves Admin.UserOptions. `policy::authz` has already required the root role.
 pub(crate) async fn user_options(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::AuthUserGetRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await?;

@@ -155,7 +155,7 @@ fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) ->
     last
 }
 
-/// The memory that an entry takes.
+/// The memory that an entry takes. The struct counts twice, because a growing vector may be half empty.
 pub(super) fn memory_bytes(entry: &Entry) -> usize {
     2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
 }
@@ -200,6 +200,7 @@ fn read_names(
         let cut = (prefix.len()..key.len())
             .find(|at| !separator.is_empty() && key[*at..].starts_with(separator))
             .map(|at| at + separator.len());
+        // If the meter refuses, `browse` stops at the next key.
         meter.hold(size_of::<String>() + key.len());
         names.push(String::from_utf8_lossy(&key[..cut.unwrap_or(key.len())]).into_owned());
         // Skip the other keys that would be cut to the same name.

@@ -29,8 +29,8 @@ use crate::{
 /// The snapshot actions requested by one driver step.
 #[derive(Default)]
 pub(crate) struct SnapshotActions {
-    /// A snapshot for the apply thread to install. Must be queued first, before later committed entries and before any
-    /// promotion that depends on it.
+    /// A snapshot for the apply thread to install. It must be queued before later committed entries, and before the
+    /// notice that this member became leader (`ApplyItem::Promoted`), because both act on the snapshot's state.
     pub install: Option<SnapshotMeta>,
     /// A staged snapshot for the apply thread to discard.
     pub discard: Option<SnapshotMeta>,
@@ -69,7 +69,8 @@ impl SnapshotActions {
             }
             actions.recoveries.extend(outgoing);
         }
-        // Raft's snapshot message is not sent as it is. It starts a transfer on a separate connection.
+        // Raft's snapshot message is replaced by a transfer on a separate connection. `snapshots.send` only prepares
+        // that transfer, and returns `None` if the snapshot is no longer open.
         for message in effects.send.extract_if(.., |message| message.kind == MessageKind::Snapshot) {
             match snapshots.send(&message) {
                 Some(outgoing) => actions.outgoing.push(outgoing),
@@ -85,7 +86,7 @@ impl<Io: LogIo> RaftStage<Io> {
     pub(crate) fn execute_snapshot_actions(&mut self, now_ms: u64, effects: &mut Effects) {
         let shared = &self.shared;
         if shared.readiness.has_diverged() {
-            // A snapshot would spread the wrong state.
+            // This member's state differs from the majority's, and a snapshot would spread the difference.
             effects.wants_snapshot.clear();
             effects.recoveries.clear();
         }
@@ -117,13 +118,15 @@ impl<Io: LogIo> RaftStage<Io> {
         }
     }
 
-    /// Closes stalled transfers and reports the needed entries to the reclaim thread. Called periodically.
+    /// Closes stalled transfers. Also publishes the followers' progress, and the oldest log entry that they still need,
+    /// which the reclaim thread consults before the log is truncated. Called periodically.
     pub(crate) fn poll_snapshots(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let status = self.driver.raft_status();
         let followers = self.driver.followers(now_ms);
         let shared = &self.shared;
         let mut closed = shared.snapshots.close_stalled(&status, &followers, now_ms);
-        // Pinned history takes space, so a slow replica could otherwise drive the leader into NOSPACE.
+        // An open snapshot keeps compacted history from being reclaimed. When space is short, close the snapshots of
+        // read replicas that do so. A slow replica could otherwise drive the leader into NOSPACE.
         if shared.quota.is_tight() || shared.space.is_low() {
             closed.extend(shared.snapshots.release_history(shared.published.load().position.compacted));
         }

@@ -55,6 +55,7 @@ impl<V: Volume> Prepared<V> {
             return StartRole::Joining;
         }
 
+        // `origin` describes the data with which the cluster began, and is `None` if it began empty.
         let is_restored = self.identity().origin.is_some();
         match self.config.mode {
             // `--initial-cluster-state` is `new` or `existing`. A restored member is an initial member with either.

@@ -3,6 +3,9 @@
 //! These steps are generic over the [`Volume`], so the simulator runs them too. [`Node`] adds the real data directory
 //! and the threads.
 //!
+//! Two fields of the directory's stored identity guide the steps. `initialised` is set once the first start has created
+//! the log and the store. `origin` is set if the cluster began with existing data, as after a restore.
+//!
 //! # Invariants
 //!
 //! - A member that lost synced data acknowledges nothing until it again has all that it may have acknowledged
@@ -73,7 +76,7 @@ pub struct Node {
 }
 
 /// A member whose storage is open but whose Raft has not started. It cannot vote or acknowledge, but provides the
-/// identity that `peer` needs to ask whether it may start.
+/// identity with which `server::peer` asks the other members whether it may start.
 pub struct Prepared<V: Volume = LocalVolume> {
     pub(super) config: NodeConfig,
     pub(super) dir: V,
@@ -96,7 +99,7 @@ pub(super) struct ConsistentLog<Io: LogIo> {
     pub(super) log: LogStore<Io>,
     /// The result of opening the log. It is unrelated to a recovery from peers.
     pub(super) recovered: Recovered,
-    /// The initial members to bootstrap with, or `None` if a state exists.
+    /// The initial members to bootstrap with, or `None` if the store has been bootstrapped already.
     initial_members: Option<Vec<Member>>,
     /// Whether the member has just recovered from its peers.
     pub(super) healed: bool,
@@ -134,7 +137,8 @@ impl<V: Volume> Opening<V> {
         Self { config, dir: Mounted::Member(dir) }
     }
 
-    /// Returns the claim to send to the cluster before this directory may be used, if one is needed.
+    /// Returns the *claim* for a join request: the IDs that this directory already has, or `Unknown` if it is empty.
+    /// Returns `None` if the member may start without asking to join.
     #[must_use]
     pub fn claim(&self) -> Option<Claim> {
         match &self.dir {
@@ -176,6 +180,7 @@ impl<V: Volume> Opening<V> {
             return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", missing_hint });
         };
 
+        // The ballast is disk space that was reserved so that a member can start on a full disk.
         dir.release_ballast_if_full();
         let engine = recovery::open_state(&config, &dir)?;
         let mut state = State::open(engine.clone());
@@ -185,6 +190,7 @@ impl<V: Volume> Opening<V> {
         let condition = match open_log(&config, &dir, &mut state, &mut staging) {
             Ok(consistent) => DataCondition::Intact(Box::new(consistent)),
             Err(error) => {
+                // `diagnose` fails unless the peers can repair this kind of error.
                 DataCondition::NeedsRecovery(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?))
             }
         };
@@ -286,13 +292,16 @@ impl<V: Volume> Prepared<V> {
             state.bootstrap(&all, core::first_conf_state(&voters));
         }
         dir.mark_initialised()?;
+        // A recovery sets the damaged store aside. The member has a working store now, so that copy can go.
         dir.remove_quarantined_store()?;
 
         let stored = dir.identity();
         let reader = log.reader();
+        // Check that the log and the store belong together, and derive Raft's starting state from them.
         let start = reconcile::fit(&recovered, |index| reader.term(index), state_position(&state))?;
         let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
-        // The simulator catches panics itself, and compares the full responses of all members.
+        // The observer reports the entry at which apply panics. The recipients limit full responses to this process's
+        // own proposals. The simulator uses neither: it catches panics itself, and compares all members' responses.
         if config.host.simulator.is_none() {
             state.set_observer(crate::stages::poison::observer(recovered.last));
             state.set_recipients(identity.recipients(config.max_reply_bytes));
@@ -314,6 +323,7 @@ impl<V: Volume> Prepared<V> {
             Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config, is_upgraded };
         let replica = member::assemble(parts)?;
         if healed {
+            // Tell the leader that this member's log is intact again.
             transport.send(recovery::recovered_messages(&members, identity.member, &recovered));
         }
         Ok((replica, dir))

@@ -188,6 +188,7 @@ impl Sorter {
 impl Drop for Sorter {
     fn drop(&mut self) {
         if let Some(file) = self.file.take() {
+            // Closes the file, and frees its disk space in the background.
             removal::release(file);
         }
     }

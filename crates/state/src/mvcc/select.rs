@@ -6,7 +6,8 @@ use conclave_storage::types::{LeaseId, Revision};
 
 use super::query::{Sort, SortTarget, VersionRef};
 
-/// Keeps the first `limit` versions in a sort order. They are always sorted, so no single call takes long.
+/// Keeps the first `limit` versions in a sort order. A range read offers every version in its range, and then pops the
+/// rows in order. Each row is inserted in its place, because one large sort at the end could not pause for other reads.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TopN {
     rows: BTreeSet<Row>,
@@ -24,7 +25,8 @@ pub(super) struct Row {
     version: i64,
     lease: LeaseId,
     sort: Sort,
-    /// If false, only the key and the sort target are certain, and the version must be read again.
+    /// False if the scan saved work by reading only the key and the field to sort by. The other fields may then be
+    /// wrong, so the caller must read the version again before returning it.
     pub(super) is_complete: bool,
 }
 
@@ -62,12 +64,12 @@ impl PartialEq for Row {
 impl Eq for Row {}
 
 impl TopN {
-    /// The most memory that the rows take until more are offered.
+    /// An upper bound on the memory of the rows. [`Self::pop_first`] does not lower it.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Keeps `version` if it is among the first `limit` so far. A limit of 0 means none.
+    /// Keeps `version` if it is among the first `limit` so far. A limit of 0 keeps every version.
     pub(super) fn offer(&mut self, version: VersionRef<'_>, is_complete: bool, sort: Sort, limit: usize) {
         if self.rows.len() == limit
             && let Some(last) = self.rows.last()

@@ -38,6 +38,7 @@ pub(super) enum Fields {
 impl Fields {
     /// The effort of visiting a version, and of loading its value if that is needed.
     pub(super) fn units(self, key: &[u8], version: &Stored<'_>) -> usize {
+        // `encoded` is what the record itself holds: a small value, or only the reference to a large one.
         let value_bytes = if self == Self::All { version.value.len() } else { version.value.encoded().len() };
         Effort::of_record(key.len() + value_bytes)
     }

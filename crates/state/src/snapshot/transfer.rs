@@ -175,7 +175,8 @@ impl Receiver {
         self.checker.applied()
     }
 
-    /// Passes each block that the chunk completes to `on_block`.
+    /// Validates a chunk. A snapshot groups its records in *blocks*, whose boundaries are unrelated to those of chunks.
+    /// Each block that this chunk completes is passed to `on_block`.
     ///
     /// # Errors
     /// Fails if the chunk does not belong to the announced snapshot. The receiver must then be discarded.

@@ -1,7 +1,11 @@
 //! Writes a view as a snapshot, in numbered chunks generated on demand.
 //!
-//! Only the data being split into chunks is buffered, so memory does not depend on the state's size. An earlier chunk
-//! is regenerated from the nearest preceding checkpoint.
+//! A snapshot is a sequence of *parts*: a header, *blocks* of records for each column family, and a footer with the
+//! record counts and a digest. Its bytes are cut into *chunks* of a fixed size, regardless of where the parts end.
+//!
+//! Only the parts being cut are buffered, so memory does not depend on the state's size. After a reconnect, the
+//! receiver may ask for an earlier chunk. The writer then regenerates it from the nearest preceding *checkpoint*, a
+//! copy of the writer's state between two parts.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -21,7 +25,7 @@ const MAX_CHECKPOINT_BYTES: usize = 4 << 20;
 /// Maximum number of checkpoints, enforced the same way.
 const MAX_CHECKPOINTS: usize = 1_024;
 
-/// A numbered part of a snapshot. All but the last have the same size, which both ends know.
+/// A numbered byte range of a snapshot. All but the last have the same size, which both ends know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
     pub number: u64,
@@ -134,6 +138,7 @@ impl SnapshotWriter {
 
     /// Returns the oldest format version that can hold the view.
     fn version(&self) -> u32 {
+        // An optional family is created by its first write, and the older format does not know it.
         let is_used = |family: Family| family.is_optional() && self.view.scan(family, &[], None).valid();
         if Family::ALL.into_iter().any(is_used) { format::VERSION } else { format::COMPATIBLE_VERSION }
     }
@@ -201,7 +206,7 @@ impl SnapshotWriter {
         {
             if is_included(family, key, value, self.compacted) {
                 block.add(key, value);
-                // Only a full block has a successor in its family, so no other key is copied.
+                // The family's next block resumes after the key that fills this block, so only that key is copied.
                 last_key = block.is_full().then(|| key.to_vec());
             }
             sweep.advance();
@@ -258,10 +263,13 @@ impl Checkpoint {
     }
 }
 
-/// Returns whether to include a record. Resume points are local, and members drop compacted history at different times.
+/// Returns whether to include a record. Two kinds are left out, because they differ between members:
+///
+/// - `MetaKey::Resume`, this member's progress within a log entry that it applies in several batches;
+/// - compacted history, which each member drops in its own time.
 fn is_included(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
     match family {
-        // Include all other keys, even future ones: a member that missed one would diverge permanently.
+        // Include all other keys, even unknown ones: a member that missed one would diverge permanently.
         Family::Meta => !matches!(Key::decode(family, key), Ok(Key::Meta(MetaKey::Resume))),
         // Planted defect for tests: removed members, whose flags byte is 2, are left out.
         Family::Members if mutants::is(Mutant::ArchiveForgetsRemoved) => value.get(1) != Some(&2),

@@ -71,8 +71,8 @@ pub fn check_delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error>
 
 /// Checks the structure (empty keys, operation count, options), then duplicate writes.
 ///
-/// `max_ops` bounds the longest list at each level. A nested transaction gets its parent's remainder, which also bounds
-/// the recursion.
+/// `max_ops` bounds the longest of `compare`, `success` and `failure`. A nested transaction's limit is its parent's
+/// limit minus the length of the parent's longest list, which also bounds the recursion.
 pub fn check_txn(request: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_shape(request, max_ops)?;
     check_duplicate_writes(&request.success)?;

@@ -30,6 +30,7 @@ pub(super) struct WatchOptions {
     pub(super) ranges: Vec<KeyRange>,
     pub(super) no_put: bool,
     pub(super) no_delete: bool,
+    /// The options that decide how an event is encoded, such as `prev_kv`.
     pub(super) shape: Shape,
 }
 
@@ -73,7 +74,7 @@ pub(super) struct StreamMembers {
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) options: WatchOptions,
-    /// Unlike a `GroupId`, this is never reused.
+    /// Identifies the group in the indexes of `wide`, which can outlive it. Unlike a `GroupId`, it is never reused.
     pub(super) serial: u64,
     /// Watchers in any state. The group is removed at zero.
     watchers: usize,
@@ -263,11 +264,13 @@ impl Groups {
             if let Some(ids) = keys.get(change.kv.key.as_ref()) {
                 record_hit(ids);
             }
+            // `stab` visits every interval that contains the key.
             ranges.stab(&change.kv.key, &mut record_hit);
         }
     }
 
-    /// Returns the most that any group which `is_affected` accepts needs of a change to `key`.
+    /// Returns how much of a change to `key` must be read to serve every group that watches the key: nothing, the
+    /// metadata, or values too. Considers only groups that `is_affected` accepts.
     pub(super) fn needs(&self, key: &[u8], is_affected: impl Fn(GroupId, &Group) -> bool) -> Needs {
         let mut needs = Needs::Nothing;
         let mut add = |ids: &Vec<GroupId>| {

@@ -14,6 +14,8 @@ use conclave_storage::types::Revision;
 use super::{Frame, Outbox, groups::GroupId};
 
 /// A watcher is in exactly one of these states.
+///
+/// `had_events` means that the watcher got an event in the current progress period, and so needs no notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Watcher {
     /// All events up to the hub's revision were queued. Its group holds its `had_events` flag.
