@@ -120,6 +120,7 @@ impl KeyPrefix {
 
     /// Waits until one of the keys changes after revision `after`, or `ms` elapses. Fails if the lease ends first.
     pub(crate) async fn wait(&self, lease: &dyn Lease, keys: Keys, after: i64, ms: Option<u64>) -> Result<(), Error> {
+        // `before(end, work)` returns the result of `work`, or `None` if `end` completes first.
         let waited = before(self.store.pause(ms.unwrap_or(MAX_MS)), self.store.changed(keys, after));
         let Some(changed) = before(lease.ended(), waited).await else { return Err(Error::SessionLost) };
         // `None` is the timeout, which is no error.
@@ -170,6 +171,8 @@ impl KeyPrefix {
             }
 
             let about = RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
+            // A new recipe's keys must not overlap another recipe's. `check_nesting` verifies that, and returns
+            // conditions that fail if an overlapping name is declared meanwhile.
             let mut conditions = if former.is_none() { self.check_nesting().await? } else { Vec::new() };
             conditions.push(txn::written_at(self.key("about"), mod_revision));
             let put = vec![txn::put(self.key("about"), encode(&about))];

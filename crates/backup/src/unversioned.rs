@@ -45,6 +45,7 @@ impl Inventory {
         let mut inventory = Self::read(location).await?;
         for position in 0..inventory.histories.len() {
             let history = &inventory.histories[position];
+            // The full backup that, with its increments, reaches the latest point of this history.
             let backup = &history.furthest().backup;
             let is_displaced =
                 inventory.histories[position + 1..].iter().any(|later| later.newest().cluster == backup.cluster);

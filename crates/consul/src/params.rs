@@ -18,6 +18,7 @@ pub(crate) struct Params {
     pub(crate) index: i64,
     pub(crate) wait: Duration,
     pub(crate) stale: bool,
+    /// Selects the instances to list, by health, tags and node metadata.
     pub(crate) criteria: Criteria,
     /// The oldest data that a stale read accepts.
     pub(crate) max_stale: Option<Duration>,

@@ -86,6 +86,7 @@ fn valid_record_len(block: &[u8], at: usize) -> Option<usize> {
     let head = block.get(at..)?.first_chunk::<HEADER_BYTES>()?;
     let masked_checksum = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
     let length = HEADER_BYTES + usize::from(u16::from_le_bytes([head[4], head[5]]));
+    // The checksum covers the type, which is the header's last byte, and the data.
     let covered = block.get(at + HEADER_BYTES - 1..at + length)?;
     let is_known_type = (1..=LAST_TYPE).contains(&head[6]);
     (is_known_type && masked_checksum.wrapping_sub(MASK).rotate_left(15) == crc32c::crc32c(covered)).then_some(length)

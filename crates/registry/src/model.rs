@@ -78,6 +78,7 @@ pub struct ConsulFields {
     /// The instance's own address is also listed under the tags that a Consul agent adds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tags_own_address: bool,
+    /// Consul's `EnableTagOverride`. It is stored and returned, and has no other effect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tag_override: bool,
     /// An import from Consul made this copy, and no registration has replaced it.
@@ -189,7 +190,8 @@ impl Instance {
         }
     }
 
-    /// Whether two states of an instance differ in nothing but health.
+    /// Whether two states of an instance have the same address, zone, `weight`, tags, metadata and Consul fields. The
+    /// catalog treats any other difference as a change of health.
     pub(crate) fn is_registered_like(&self, other: &Self) -> bool {
         (&self.host, self.port, &self.zone, self.weight) == (&other.host, other.port, &other.zone, other.weight)
             && (&self.tags, &self.meta, &self.consul) == (&other.tags, &other.meta, &other.consul)

@@ -42,7 +42,7 @@ pub(crate) struct Transaction<'a> {
     max_leases: u64,
     request: pb::TxnRequest,
     is_essential: bool,
-    /// When the write began to wait for its first view.
+    /// When the write's first attempt began. [`Self::propose`] refuses a write that its client may have given up on.
     started: Instant,
     /// Leases that gain their key if the transaction commits.
     granted: Vec<LeaseId>,
@@ -228,6 +228,7 @@ impl<'a> Transaction<'a> {
     async fn revoke_unused(&self, leases: &[LeaseId]) {
         for &id in leases {
             let view = self.handle.read_view();
+            // Revoking a lease deletes its keys, so look for a first key that is still attached.
             let has_no_keys = lease::attached_keys(&view.view, &[id], &[], 1).is_empty();
             if has_no_keys {
                 let revoke = Kind::LeaseRevoke(LeaseRevoke { id: id.0 });

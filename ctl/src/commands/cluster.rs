@@ -150,6 +150,7 @@ async fn certificates(session: &Session) -> Result<(), Failure> {
             let fingerprint: Vec<_> = certificate.sha256.iter().map(|byte| format!("{byte:02X}")).collect();
             // An authority is a CA that the member trusts. `door` names the port that uses the certificate.
             let usage = if certificate.authority { "trusted" } else { "shown" };
+            // `trouble` is the error from reloading the files, or empty.
             if !certificate.trouble.is_empty() && !certificate.authority {
                 warnings += &format!(
                     "{} {}: cannot load the current certificate files: {}\n",

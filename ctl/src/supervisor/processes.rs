@@ -71,7 +71,8 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
     }
 }
 
-/// Kills every descendant of this process, which must be a subreaper.
+/// Kills every descendant of this process, which must be a *subreaper*: Linux then makes it the parent of its orphaned
+/// descendants, so none is left once it has no children.
 pub(super) async fn kill_all() {
     while reap(|_, _| {}) {
         signal_descendants(getpid(), Signal::KILL);

@@ -58,6 +58,7 @@ pub struct Observed {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Desired {
     pub lifecycle: Lifecycle,
+    /// The number of voters.
     pub replicas: u32,
     pub read_replicas: u32,
     /// Hash of the settings whose change requires a new Pod. It excludes the operator's version, so that operator
@@ -100,7 +101,8 @@ pub struct Revision {
     pub resources_hash: u64,
 }
 
-/// The members that a rollout has taken off the working revision. It applies only while `to` is desired.
+/// The members that a rollout has moved from the last Pod settings that worked ([`Status::working`]) to the settings
+/// `to`. This record applies only while `to` is the desired revision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Moved {
     pub to: Revision,

@@ -59,6 +59,9 @@ fn continue_operation(context: &Context<'_>) -> Option<Plan> {
 }
 
 /// Returns the next plan. `cluster` and `operation` are those recorded in the status.
+///
+/// If there is no step to take, a terminated Pod that waits to be recreated (`await_backoff`) is reported before any
+/// other reason to wait.
 pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option<&Operation>) -> Plan {
     match &observed.cluster {
         Cluster::Split(ids) => report_split_brain(cluster, ids),
@@ -72,6 +75,8 @@ pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option
             next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| context.explain_pending())
         }
         Cluster::Silent { since_s } => {
+            // No leader responds, so the membership cannot change. `replace_silent_voter` replaces only a Pod, whose
+            // abandoned settings may be what prevents an election.
             let next = maintenance::ensure_pods(observed, None)
                 .or_else(|| rollout::replace_silent_voter(observed, *since_s))
                 .or_else(|| recovery::begin(observed, cluster));
@@ -98,7 +103,8 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
 
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
-    // If the missing member fails on new Pod settings, reverting them restores the quorum without losing data.
+    // `failing_trial` lists the members that a rollout gave new Pod settings and that are not healthy. If the quorum
+    // lacks only such a member, reverting the settings restores the quorum without losing data.
     let one_more_makes_quorum = running_pods + 1 > voters / 2;
     if one_more_makes_quorum && let Some(serial) = rollout::failing_trial(observed).next() {
         return rollout::report_halt(serial);
@@ -133,7 +139,8 @@ impl Context<'_> {
         self.observed.pods.get(&member.serial?)
     }
 
-    /// Returns whether the Pod is outdated in a way that resizing cannot correct.
+    /// Returns whether the Pod is outdated in a way that resizing cannot correct. A Pod has no `resources_hash` if its
+    /// CPU and memory cannot be changed in place.
     pub(super) fn needs_new_pod(&self, pod: &Pod) -> bool {
         pod.mode == Mode::Bootstrap
             || pod.template != self.observed.desired.template

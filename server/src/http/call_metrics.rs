@@ -15,6 +15,7 @@ use super::{Shared, metrics::seconds};
 pub struct MethodLabels {
     pub service: &'static str,
     pub name: &'static str,
+    /// The `grpc_type` label: whether the method is unary, or which sides stream.
     pub shape: &'static str,
 }
 
@@ -158,6 +159,7 @@ pub(super) fn durations(text: &mut Text, shared: &Shared) {
     let threads = || shared.calls.iter();
     text.family("etcd_server_request_duration_seconds", Kind::Histogram, "Duration of unary calls, by request type.");
     for (number, method) in shared.methods.iter().enumerate() {
+        // The `type` label uses etcd's names for requests, some of which differ from the names of the methods.
         let request = match (method.service, method.name) {
             ("etcdserverpb.KV", "Compact") => "Compaction".to_owned(),
             ("etcdserverpb.Auth", name) if !name.starts_with("Auth") => format!("Auth{name}"),

@@ -3,8 +3,12 @@
 //!
 //! Bodies, status codes and headers match etcd 3.7, so that existing probes and dashboards work (`tests`, recorded from
 //! a running etcd). They are served on the client port and, except for `/debug/`, on `--listen-metrics-urls`. The peer
-//! port has only `/version`, `/members/hashkv` for comparing members, `/members/status` for the web console, and
-//! `/members/conversion` for members that still have etcd's data.
+//! port has only `/version` and these pages:
+//!
+//! - `/members/hashkv`, for comparing the members' data;
+//! - `/members/status` and `/members/lockclients`, for the web console and the list of locks;
+//! - `/members/probe`, where the leader asks for a *second opinion*: a service's health check, run from this member;
+//! - `/members/conversion`, for members that still have etcd's data.
 //!
 //! # Invariants
 //!
@@ -263,7 +267,7 @@ impl Http {
         }
     }
 
-    /// Performs a serializable or linearizable read.
+    /// Tests for a health check whether this member can serve a serializable or linearizable read.
     async fn read(&self, serializable: bool) -> Result<(), Error> {
         let view = if serializable {
             self.handle.read_view()

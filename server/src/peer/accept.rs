@@ -85,6 +85,8 @@ impl Inbound {
                 (Reader::new(read), write)
             }
             Wire::Secure(mut stream, first) => {
+                // The listener did the TLS handshake on its own thread, and has already read the bytes in `first`.
+                // `adopt` registers the socket with this thread's runtime.
                 stream::adopt(stream.get_mut().0)?;
                 let (read, write) = stream::secure(*stream);
                 (Reader::with_buffered(read, first), write)
@@ -218,7 +220,8 @@ impl Inbound {
         }
     }
 
-    /// Sends a pong, best effort: a full buffer means that the peer has not read the earlier ones.
+    /// Sends a pong, best effort: a full buffer means that the peer has not read the earlier ones. A partial write
+    /// ends the connection, because the peer could not parse anything after half a frame.
     fn pong(&mut self, number: u64) -> Result<(), WireError> {
         let mut out = BytesMut::with_capacity(32);
         wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number }));

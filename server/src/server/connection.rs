@@ -134,6 +134,7 @@ async fn serve(
     shutdown: ShutdownSignal,
 ) -> Ended {
     let (first, is_http2) = Box::pin(tokio::time::timeout(settings.header_timeout, first_bytes(&mut stream))).await??;
+    // `Resumed` returns the bytes in `first` again, so the HTTP server reads the connection from its start.
     let stream = Resumed { first, stream };
     // All streams share this count, for the limit on watchers per connection.
     let watcher_count = WatcherCount::default();

@@ -4,8 +4,9 @@
 //!
 //! Each member reports its hash at a revision on its peer port (`/members/hashkv`, see `http`). A mismatch raises the
 //! CORRUPT alarm for voters that differ from the majority of voters, or for member 0 if there is no majority. All
-//! members then reject writes, and the named member stops serving (see `fence`). A member without a vote is told
-//! directly instead, so that writes continue. Unreachable or lagging members are compared next time.
+//! members then reject writes, and the named member stops serving (see `fence`). A member without a vote gets no alarm,
+//! so that writes continue. The leader asks it to verify its own data instead. Unreachable or lagging members are
+//! compared next time.
 
 mod comparison;
 mod decision;
@@ -41,6 +42,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     if !config.checks.initial {
         return Ok(());
     }
+    // There is nothing to compare if this member is alone, or could not compute its own hash.
     let Some(comparison) = Comparison::with_voters(handle, tls, CURRENT_REVISION, STARTUP_TIMEOUT).await else {
         return Ok(());
     };
@@ -70,6 +72,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
 
 /// Starts the periodic checks. Must be called within a `LocalSet`.
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
+    // This task takes the member out of service if any check finds that its data differs, so it always runs.
     fence::start(handle, tls, config);
     if !config.checks.periodic.is_zero() {
         tokio::task::spawn_local(check_periodically(handle.clone(), Arc::clone(tls), config.checks.periodic));

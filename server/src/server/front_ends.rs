@@ -142,6 +142,7 @@ pub(super) fn start(
     let mut stopping = services.stopping();
     threads.started.push(spawn_runtime("registry", node, |handle| async move {
         tokio::select! {
+            // Ends Consul sessions. It runs even without a Consul port, because any member may become the leader.
             () = conclave_consul::run_reaper(&registry, &handle) => {}
             () = Arc::clone(&registry).run(handle.clone(), check_counters.unwrap_or_default()) => {}
             _ = stopping.wait_for(|stopping| *stopping) => {}
@@ -164,7 +165,7 @@ fn spawn_runtime<F: Future<Output = ()>>(
     };
     let run = move || {
         LocalSet::new().block_on(&runtime, async { work(handle).await });
-        // A probe may be blocked in the system's resolver.
+        // Dropping the runtime would wait for blocking tasks, and a health check may be stuck in a DNS lookup.
         runtime.shutdown_background();
     };
     thread::Builder::new().name(name.to_owned()).spawn(run).map_err(thread_failed)
@@ -256,7 +257,8 @@ impl Threads<'_> {
                 let per_connection = move || {
                     let handler = Rc::clone(&handler);
                     move |request: Request<Incoming>| {
-                        // Recording how much the client reads keeps its connection from being closed as stalled.
+                        // `serve_on_this_thread` attached the connection's `Backlog` to the request. Recording there
+                        // how much the client reads keeps the connection from being closed as stalled.
                         let backlog = request.extensions().get().cloned().unwrap_or_default();
                         handler(request).map(move |response| response.map(|body| body.with_progress(backlog)))
                     }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 const MAX_TEXT_BYTES: usize = 255;
-/// More than a page of locks has.
+/// Bounds the work of a query. One page of ListLocks has fewer keys than this.
 const MAX_KEYS_PER_QUERY: usize = 256;
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -111,6 +111,7 @@ pub(super) async fn fill(api: &Api, locks: &mut [LockEntry]) {
     let key_id = |entry: &QueueEntry| entry.key.as_ref().map(|key| (LeaseId(key.lease), Revision(key.create_revision)));
     let keys: Vec<_> = locks.iter().flat_map(|lock| &lock.queue).filter_map(key_id).collect();
 
+    // Start with this member's directory. `probe` queries the other members through their peer ports.
     let mut clients = api.inspector.lock_clients.find(&keys);
     if !keys.is_empty()
         && let Some(probe) = &api.inspector.samples.probe

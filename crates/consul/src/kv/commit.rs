@@ -82,6 +82,8 @@ impl Consul {
                 let writes = txn.operations.iter().filter(|operation| operation.verb.access() == Access::Write);
                 self.access.charge_write_rates(writes.map(|operation| Table::Values.key(&operation.key)))?;
             }
+            // `quotas` says whether the write must fit the quotas. `None` means that the batch had no effect, because
+            // the data, the permissions or the leader changed, so the loop tries again.
             if let Some(revision) = propose(handle, &view, Kind::Txn(request), quotas).await? {
                 // The plan could not know the revision of its own writes, and used `COMMIT_INDEX` as a placeholder.
                 let indexes =

@@ -75,7 +75,7 @@ impl Trust {
                 (Err(error), _) => error.to_string(),
                 (_, Err(error)) => error.to_string(),
             };
-            // Skip invalid system certificates, as is customary.
+            // An invalid certificate in the user's file is an error. One from the system is skipped, as is customary.
             if let Some(file) = file {
                 return Err(file.fail(reason));
             }

@@ -17,6 +17,7 @@ use super::{
     sealed::{SealError, Sealed, from_hex},
 };
 
+/// Describes the marker to `sealed`, which adds the checksum line, writes to `new_name` and then renames the file.
 pub(super) const FILE: Sealed = Sealed {
     name: "unfinished",
     new_name: "unfinished.new",
@@ -43,6 +44,7 @@ pub struct Successor {
     pub incarnation: u64,
     /// The amount added to the revision.
     pub bump: u64,
+    /// When the first attempt of the recovery began.
     pub unix_seconds: u64,
 }
 

@@ -116,9 +116,12 @@ pub(crate) struct Shared {
     committed: AtomicU64,
     /// Reads need no ReadIndex round once this index is applied.
     local_reads_from: AtomicU64,
-    /// This and the next two fields are the [`LeaderTimes`].
+    /// When this member learned of the current or last leader, or [`NEVER`]. This and the next two fields let a request
+    /// that timed out name the likely cause.
     elected_ms: AtomicU64,
+    /// Since when no leader has been known, or [`NEVER`] while there is a leader.
     lost_ms: AtomicU64,
+    /// Since when the leader, or on the leader a quorum, has been connected. [`NEVER`] while disconnected.
     connected_since_ms: AtomicU64,
     /// A call that began before this time has waited through a partition, and must not propose: its client may have
     /// written through another member since. Stored before reads are confirmed, so that a call sees it on waking.
@@ -130,6 +133,7 @@ pub(crate) struct Shared {
     /// The latest view of the store, for reads.
     pub(crate) published: Published,
     applied: AtomicU64,
+    /// Wakes one task when the applied index advances: the task that keeps the registry's catalog current.
     pub(crate) applied_more: Notify,
     pub(crate) member_list: Arc<MemberListPublisher>,
     read_replica: AtomicBool,
@@ -157,8 +161,10 @@ pub(crate) struct Shared {
     pub(crate) findings: Findings,
     pub(crate) readiness: ReadinessGate,
     stopping: AtomicBool,
-    /// Mirrors `draining_channel`, which wakes the calls that must end. Every call reads this, so it avoids that channel's lock.
+    /// Whether the member is *draining*: sending its clients to other members before a planned stop. Every call reads
+    /// this copy of `draining_channel`, which needs no lock.
     draining: AtomicBool,
+    /// Wakes the open calls that must end when draining begins.
     draining_channel: watch::Sender<bool>,
 }
 
@@ -249,7 +255,7 @@ impl Shared {
         entry
     }
 
-    /// Registers a token. Called by the apply thread before the client receives it.
+    /// Registers an authentication token. Called by the apply thread before the client receives it.
     pub(crate) fn add_token(&self, issued: Issued) {
         if issued.index > self.tokens_above {
             let now_ms = self.now_ms();
@@ -257,7 +263,8 @@ impl Shared {
         }
     }
 
-    /// Looks up a token. Returns `None` if it is unknown or expired.
+    /// Looks up an authentication token by its hash and the index of the entry that issued it.
+    /// Returns `None` if it is unknown or expired.
     pub(crate) fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         let now_ms = self.now_ms();
         lock(&self.tokens).lookup(hash, index, now_ms)
@@ -370,7 +377,8 @@ impl Shared {
         self.committed.load(Relaxed).saturating_sub(self.applied.load(Relaxed))
     }
 
-    /// Returns whether reads may use the published view without a ReadIndex round. See `handle`.
+    /// Returns whether reads may use the published view without a ReadIndex round. That is safe in a cluster of one
+    /// member, once its view includes every acknowledged write.
     pub(crate) fn reads_are_local(&self) -> bool {
         self.applied.load(SeqCst) >= self.local_reads_from.load(SeqCst)
     }
@@ -425,7 +433,8 @@ impl Shared {
         self.stopping.store(true, Relaxed);
     }
 
-    /// Adds a mailbox for another runtime. Returns `None` if a token cannot address any more.
+    /// Adds a mailbox for another runtime. Returns `None` if the mailbox numbers are used up: a [`RequestToken`] has
+    /// one byte for the number, and one value is reserved for lease queries.
     pub(crate) fn open_mailbox(&self) -> Option<Arc<Mailbox>> {
         let mut all = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
         let runtime = u8::try_from(all.len()).ok().filter(|runtime| usize::from(*runtime) != LEASE_QUERY_RUNTIME)?;
@@ -508,7 +517,8 @@ impl Shared {
         self.deliver(reads.tokens.into_iter().map(|token| (token, Outcome::Read(Ok(())))), by_runtime);
     }
 
-    /// Advances the applied index and releases waiting reads. The apply thread calls this after publishing the view.
+    /// Advances the applied index, and moves the reads that waited for it to `ready`, for the caller to deliver. The
+    /// apply thread calls this after publishing the view.
     pub(crate) fn set_applied(&self, index: LogIndex, ready: &mut Vec<(RequestToken, Outcome)>) {
         self.applied.store(index.0, SeqCst);
         self.applied_more.notify_one();

@@ -22,8 +22,8 @@ use crate::{
 
 /// Delay before reconnecting, about the time a follower needs to restart.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// Maximum incoming connections. There is one staging slot, but a reconnect or a newer leader adds a second connection,
-/// and a third may overlap while those close.
+/// Maximum incoming connections. A member receives only one snapshot at a time, but a reconnect or a newer leader adds
+/// a second connection, and a third may overlap while those close.
 const MAX_INCOMING: usize = 3;
 
 /// Starts one dispatcher thread per direction. They exit when the queue closes and the transport is dropped,
@@ -64,6 +64,7 @@ fn start_sending(
 }
 
 fn start_receiving(endpoint: Weak<SnapshotEndpoint>, transport: &Transport) -> io::Result<()> {
+    // A pipe is one snapshot connection. `None` means that another caller already receives the incoming pipes.
     let Some(mut incoming) = transport.accepted_pipes() else { return Ok(()) };
     let slots = Arc::new(Semaphore::new(MAX_INCOMING));
     spawn("archives-in", move || {
@@ -88,6 +89,8 @@ fn with_slot<F: FnOnce()>(slots: &Arc<Semaphore>, job: F) -> Option<impl FnOnce(
     })
 }
 
+/// Reconnects until the transfer is over or the snapshot is closed. `endpoint.send` returns false if the connection
+/// broke before the transfer was over.
 fn send_snapshot(endpoint: &SnapshotEndpoint, mut outgoing: Outgoing, transport: &Transport) {
     while endpoint.is_open(&outgoing) {
         if let Some(mut pipe) = transport.open_pipe(outgoing.to)

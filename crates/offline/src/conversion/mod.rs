@@ -187,7 +187,8 @@ impl EtcdPaths {
 
         // From here on, etcd's files exist. `current` has the fingerprint of its database as it is now.
         let current = Conversion::new(dir)?;
-        // An interrupted conversion may have written the identity already. `may_begin` accepts such a directory.
+        // A conversion writes Conclave's files as a restore does, and may be interrupted after writing the identity.
+        // `may_begin` then succeeds, because an unfinished restore may start again.
         if !has_member(dir) || RestoreDir::may_begin(dir).is_ok() {
             return Ok(Phase::Unconverted);
         }

@@ -45,7 +45,8 @@ impl Service {
         }
     }
 
-    /// Joins the services whose names differ only in case.
+    /// Joins `spellings`, services whose names differ only in case, into one snapshot with the given index. It takes
+    /// the name of the first. Returns `None` if there are none.
     pub(super) fn merged(index: i64, spellings: &[Arc<Self>]) -> Option<Arc<Self>> {
         match spellings {
             [] => None,

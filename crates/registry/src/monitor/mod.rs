@@ -66,6 +66,7 @@ struct Leadership {
     write_slots: Semaphore,
 }
 
+/// Returns the current term if this member is the leader and its state is fit to serve clients.
 fn leading_term(handle: &Handle) -> Option<Term> {
     let status = handle.status();
     (status.leader == Some(status.member) && handle.readiness().is_open()).then_some(status.term)
@@ -130,7 +131,7 @@ impl Drop for Running {
 
 /// The running jobs of one service.
 struct ServiceJobs {
-    /// The service's index when its jobs were last reconciled.
+    /// The service's index (the revision of its last change) when its jobs were last reconciled.
     index: i64,
     /// Limits the service's probes in flight.
     slots: Rc<Slots>,

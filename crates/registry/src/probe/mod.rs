@@ -249,7 +249,8 @@ impl Attempt<'_> {
         timeout_at(self.deadline, step).await.unwrap_or_else(|_| Err(self.timed_out())).map_err(Outcome::from)
     }
 
-    /// Connects to `address`, and starts TLS if `tls` is set. `host` is the TLS name, or empty for the address's.
+    /// Connects to `address`, and starts TLS if `tls` is set. The TLS name is the first of these that is not empty:
+    /// the option `server_name`, `host`, and the host in `address`.
     async fn open(
         &self,
         address: &str,
@@ -318,6 +319,7 @@ async fn ping(stream: Box<dyn Connection>) -> Option<()> {
 async fn grpc(stream: Box<dyn Connection>, server: &str, service: &str) -> Result<ServingStatus, ExchangeError> {
     let request = HealthCheckRequest { service: service.to_owned() };
     let path = "/grpc.health.v1.Health/Check";
+    // The stream is already connected, so it needs no connection timeout. The empty string means no token.
     let response = unary::call(async { Ok(stream) }, Duration::MAX, server, "", path, &request).await;
     // Cut the error at the colon, because the target's own message follows it.
     let response: HealthCheckResponse = response

@@ -78,7 +78,7 @@ pub trait RawView: Send + Sync {
     /// An unbounded cursor that has no position until its first seek.
     fn walk(&self, family: Family) -> BoxedCursor<'_>;
 
-    /// The last entry below `bound`, or at it unless the bound is open.
+    /// The last entry with `key < bound` if `open` is true, and otherwise with `key <= bound`.
     fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)>;
 }
 

@@ -1,4 +1,5 @@
-//! Jute's primitive types: big-endian integers, and buffers, strings and lists that start with a count, -1 being null.
+//! The primitive types of Jute, ZooKeeper's serialization format. Integers are big-endian. Buffers, strings and lists
+//! start with a count, which is -1 for null.
 
 use conclave_state::znode::{Acl, Stat};
 

@@ -34,6 +34,8 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             let session = Session::new(globals)?;
             // Create the file first, so that a bad path cannot fail a backup that is already stored.
             let manifest_file = if manifest.is_empty() { None } else { Some(File::create(&manifest)?) };
+            // `taken` holds the flags for taking the snapshot. A single backup has no chain of increments, hence
+            // `None`. `Stop` aborts it cleanly on SIGINT or SIGTERM.
             let created = create(&session, &location, &taken, None, &mut Stop::new()?).await?;
             if let Some(mut manifest_file) = manifest_file {
                 manifest_file.write_all(&created.manifest.encode())?;

@@ -34,6 +34,7 @@ use crate::{
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        // True if work can continue with a new session: the error is transient, or a session or lock was lost.
         let can_rejoin = error.can_rejoin();
         Self::from(Fault::from(error)).retryable(can_rejoin)
     }
@@ -179,6 +180,8 @@ fn read_batch(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
         if is_at_end {
             break;
         }
+        // Strip the line ending and byte order mark. A line that was cut off is kept even if it is blank so far, so
+        // that it is rejected.
         let line = content(&line);
         if !line.trim_ascii().is_empty() || line.len() > MAX_BATCH_BYTES {
             batch.push(Bytes::copy_from_slice(line));

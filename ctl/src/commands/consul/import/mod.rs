@@ -176,6 +176,7 @@ impl Import<'_> {
             _ => match write.await {
                 Ok(true) => done,
                 Ok(false) => Outcome::Failed("it changed in the cluster during the import".to_owned()),
+                // These refusals concern only this entry, so the import continues with the next.
                 Err(ApiError::Refused { status: 400 | 403 | 409 | 413 | 414, body, .. }) => Outcome::Failed(body),
                 Err(ApiError::Refused { status: 301, .. }) => Outcome::Failed("a URL cannot name it".to_owned()),
                 Err(error) => return Err(error),
