@@ -111,13 +111,15 @@ impl LeaderLatch {
         let work = &work;
         let term = |session: Session| async move {
             let leader = Arc::new(session.election(&self.name).campaign(self.value.clone()).await?);
-            // In jeopardy, `run` would cancel the work at once. Wait until the session recovers or is lost.
+            // A session is in jeopardy while it cannot confirm that it is alive. `Leader::run` would then cancel the
+            // work at once, so wait until the session recovers or is lost.
             while session.state() == State::InJeopardy {
                 sleep(Backoff::FIRST).await;
             }
             let outcome = leader.run(async { work(leader.clone()).await }).await;
             // This resigns even if `work` kept a clone of the leader.
             session.close().await;
+            // The outer error reports lost leadership. The inner result is that of `work`.
             outcome?
         };
         self.client.with_session(self.options, term).await

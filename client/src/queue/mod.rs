@@ -183,7 +183,11 @@ impl Queue {
         }
     }
 
-    /// Returns `None` after a conflict with another producer.
+    /// Makes one attempt to enqueue the jobs. Returns `None` after a conflict with another producer.
+    ///
+    /// It reads the batch number, the number of stored jobs, and the jobs' deduplication keys, each of which holds the
+    /// ID of the job that first used it. It also deletes deduplication keys that have expired. One transaction then
+    /// writes the new jobs, if their keys are still unused and the queue still has room.
     async fn try_put(&self, jobs: &[Job]) -> Result<Option<Vec<String>>, Error> {
         let prefix = &self.prefix;
         let known_keys = IdempotencyKeys(prefix);

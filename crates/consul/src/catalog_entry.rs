@@ -14,7 +14,7 @@ use crate::{
     reply::Error,
 };
 
-/// Each check can be a write of its own.
+/// Bounds the writes that one request causes, because each check may need a write of its own.
 const MAX_CHECKS_PER_REQUEST: usize = 128;
 
 pub(crate) struct Registration {
@@ -91,6 +91,7 @@ fn parse_node(fields: &mut Fields, name: &str) -> Result<Option<Instance>, Error
     let meta = fields.take_map("NodeMeta")?;
     let tagged = fields.take::<BTreeMap<Box<str>, Box<str>>>("TaggedAddresses")?.into_iter();
     let consul = ConsulFields {
+        // Set only if the address is more than a host, such as a URL, so that replies can repeat it.
         address: registration::address_unless_host(&address),
         tagged_addresses: tagged.map(|(tag, address)| TaggedAddress { tag, address, port: 0 }).collect(),
         node_id: fields.take("ID")?,
@@ -107,7 +108,7 @@ fn parse_node(fields: &mut Fields, name: &str) -> Result<Option<Instance>, Error
 
 /// Returns a check with the ID of its instance, which is empty for a check of the node.
 ///
-/// As in Consul, nothing runs such a check. Its definition is for an external monitor.
+/// As in Consul, no member runs a check that is registered on this route. Its definition is for an external monitor.
 fn parse_check(mut fields: Fields, node: &str) -> Result<(String, Check), Error> {
     let own_node = fields.text_or("Node", node)?;
     if !own_node.eq_ignore_ascii_case(node) {

@@ -114,7 +114,8 @@ impl Census {
     }
 
     fn add_service(&mut self, key: &[u8], value: &[u8]) {
-        // A snapshot may store a large value far from its key. Ignoring all of them makes the formats agree.
+        // Conclave stores a large value apart from its key, so `add_record` does not see it. Ignore large values from
+        // an etcd snapshot too, so that the same data has the same count in either format.
         let value = if value.len() < LARGE_VALUE_BYTES { value } else { &[] };
         if self.service_by_key.len() < MAX_SERVICE_KEYS
             && let Some(service) = conclave_registry::service_of(key, value)

@@ -79,7 +79,7 @@ fn report(report: &ClusterReport, findings: &[Finding]) -> String {
     out += &match (count(Severity::Error), count(Severity::Warning), count(Severity::Note)) {
         (0, 0, 0) => "\nNo problems found.\n".to_owned(),
         (0, 0, notes) => format!("\nNo action needed. Notes: {notes}.\n"),
-        (wrong, soon, notes) => format!("\nErrors: {wrong}, warnings: {soon}, notes: {notes}.\n"),
+        (errors, warnings, notes) => format!("\nErrors: {errors}, warnings: {warnings}, notes: {notes}.\n"),
     };
     out
 }

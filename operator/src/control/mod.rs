@@ -93,6 +93,7 @@ struct ClusterMemory {
     backoff: Backoff,
     /// Consecutive steps that failed because their view was out of date.
     stale_steps: u32,
+    /// The users, roles and passwords that were last applied to the cluster.
     applied_access: Option<AppliedAccess>,
     /// Consecutive failed reconciliations.
     failures: u32,
@@ -195,7 +196,8 @@ async fn reconcile(
     memories.insert(key, memory);
     let requeue_after = result?;
 
-    // Deleting a cluster triggers no reconciliation, so prune its state here.
+    // A pass returns no delay if its cluster is being deleted. The final removal of a cluster triggers no
+    // reconciliation, so the pass of any other cluster also drops the state of those that are gone.
     let is_deleted = requeue_after.is_none();
     if is_deleted || memories.len() > operator.clusters.len() {
         let is_present =

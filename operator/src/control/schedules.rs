@@ -64,6 +64,7 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
     let mut new = old.clone();
     let Report { state, reason, message, requeue_s, restorable, current_at } =
         match advance(backups, schedule, &mut new).await {
+            // A *stale* error comes from an outdated view of an object. It is retried without being reported.
             Err(error) if !error.is_stale() => {
                 Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S)
             }

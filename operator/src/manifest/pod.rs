@@ -1,5 +1,7 @@
-//! Builds a member's Pod. The start mode is encoded in the arguments, which are immutable and regenerated for each new
-//! Pod.
+//! Builds a member's Pod.
+//!
+//! The *start mode* says whether the member bootstraps, joins, resumes or recovers a cluster ([`Start`]). It is encoded
+//! in the container's arguments. Those are immutable, so another mode needs a new Pod.
 
 use k8s_openapi::{
     api::core::v1::{
@@ -55,8 +57,8 @@ pub enum Start {
     Join { through: Vec<Serial> },
     /// Start from the data on the disk. The server rejects a disk whose IDs differ from those given.
     Resume { cluster: Option<ClusterId>, member: Option<MemberId> },
-    /// Convert the data into a new cluster, unless it was already recovered from `lost`. A delayed call can create this
-    /// Pod a second time.
+    /// Convert the data of the cluster `lost` into a new cluster. Data that was already converted is left alone,
+    /// because a delayed request to the API server can create this Pod a second time.
     Recover { lost: ClusterId },
 }
 
@@ -155,6 +157,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
         ),
         ..common_spec(cluster)
     };
+    // Without an `fsGroup`, the certificate files need wider permissions for the server to read them.
     share_secrets(&mut spec);
     spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned().chain(front_ends::volume(cluster)));
     // A sidecar would keep the recovery Pod from completing.
@@ -359,7 +362,7 @@ fn tls_arguments(names: Names<'_>) -> Vec<String> {
         ]);
     }
     arguments.push(format!("--peer-cert-allowed-hostname={}", names.shared_member_host()));
-    // The check needs a reverse lookup of the peer's address, which not every DNS server supports.
+    // Matching a peer's address with its certificate needs a reverse lookup, which not every DNS server supports.
     arguments.push("--peer-skip-client-san-verification=true".to_owned());
     arguments
 }

@@ -22,15 +22,34 @@ struct DueRestart<'a> {
     status: Status,
 }
 
-/// Restarts one Pod: those that serve no clients first, then by descending lag, the leader last. All other voters must
-/// be healthy, not only a quorum, because a restart can wait. Read replicas follow the voters.
+/// The member with the least value restarts first. Fields are compared from the top, and `false` sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RestartOrder {
+    is_read_replica: bool,
+    /// Whether a Service routes clients to the member.
+    is_serving: bool,
+    is_leader: bool,
+    is_reachable: bool,
+    /// The number of log entries that the member lacks. The member that lacks the most goes first.
+    lag: Reverse<u64>,
+    id: MemberId,
+}
+
+/// Restarts the first Pod in [`RestartOrder`] that is due.
+///
+/// A restart can wait, so it is not enough that a quorum remains (`may_stop`). All other voters must be healthy
+/// (`others_can_cover`).
 pub(super) fn begin(context: &Context<'_>) -> Option<Plan> {
     let due = context.member_list.members.iter().filter_map(|(id, member)| due_restart(context, *id, member));
-    let DueRestart { id, serial, pod, reason, status, .. } = due.min_by_key(|&DueRestart { id, member, .. }| {
-        let is_leader = id == context.member_list.leader;
-        // The smallest key wins, and `false` sorts first.
-        (member.read_replica, context.is_serving(member), is_leader, member.is_reachable(), Reverse(member.lag), id)
-    })?;
+    let DueRestart { id, serial, pod, reason, status, .. } =
+        due.min_by_key(|&DueRestart { id, member, .. }| RestartOrder {
+            is_read_replica: member.read_replica,
+            is_serving: context.is_serving(member),
+            is_leader: id == context.member_list.leader,
+            is_reachable: member.is_reachable(),
+            lag: Reverse(member.lag),
+            id,
+        })?;
 
     // Restarting a sole voter causes an outage, so wait if more voters are about to be added. The bootstrap Pod cannot
     // wait for them, because no member is added until it has been replaced.

@@ -1,4 +1,7 @@
 //! ListLeases, and the paged walk over leases that ListLocks also uses.
+//!
+//! A [`Scope`] is a view of the store, with the key ranges that the caller may read. An [`Allowance`] is the number of
+//! keys and bytes that may still be examined, which bounds the work of a call.
 
 use std::{ops::ControlFlow, time::Duration};
 
@@ -66,6 +69,7 @@ fn entry(
     let mut is_readable = true;
     let mut bytes = 0;
     entry.truncated = visit_keys(scope, id, allowance, |key| {
+        // `reach` returns `None` for a key that is in no permitted range.
         is_readable &= scope.readable.reach(key).is_some();
         entry.key_count += 1;
         if entry.keys.len() < max_keys && bytes < PAGE_BYTES {

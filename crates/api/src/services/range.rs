@@ -1,4 +1,5 @@
-//! Range. A response is built in memory if it fits the budget. Otherwise an unsorted range is streamed, and any other waits.
+//! Serves `Range`. A response is built in memory if it fits the memory budget. Otherwise it is streamed from the store
+//! if the query allows that ([`can_stream`]). Any other query waits for memory to become free.
 //!
 //! A read starts on the connection's thread, with a bounded effort. If that is not enough, it continues on the reader pool in
 //! *slices* of a few milliseconds, between which other reads get a turn.
@@ -58,6 +59,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
 
+    // Try the read on this thread first. `inline_reads` chooses how much effort it may spend here.
     let attempt = api.inline_reads.attempt(ReadCost::of(&query, &view), &view, |view, effort| {
         BufferedRange::new(&api.memory, &query, &header).step(api.handle.published(), view, effort)
     });
@@ -71,6 +73,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     Box::pin(read_long(api, view, query, header, started)).await
 }
 
+/// Returns whether the query is for a range of keys, with neither a sort order nor bounds on their revisions.
 fn can_stream(query: &Query) -> bool {
     query.is_plain() && !matches!(query.range, KeyRange::One(_))
 }
@@ -126,6 +129,7 @@ impl BufferedRange {
         view: &ReadView,
         effort: &mut Effort,
     ) -> Result<Slice<Box<Self>, Encoded>, BuildError> {
+        // `read_past` fails the read if its revision was compacted while it ran.
         let progress = mvcc::read_past(published, view, self.read.query().revision, |view| {
             self.read.step(&view.view, view.position, &mut self.reply, effort)
         })?;
@@ -149,6 +153,7 @@ pub(crate) struct LargeRange {
     /// The encoded response header.
     head: Bytes,
     cursor: RangeCursor,
+    /// Keeps the cursor's view of the store open, for a limited time.
     _view: ViewGuard,
 }
 
@@ -158,9 +163,10 @@ impl LargeRange {
         let mut cursor = start.clone();
         let mut length = 0;
         let Summary { count, more } = loop {
-            // Only one large range at a time may occupy a reader for this.
+            // Measuring may occupy only one thread of the reader pool at a time. It builds no response.
             let _permit = api.measuring.acquire().await;
-            let slice = api.build(0, move |_| {
+            let needed_bytes = 0;
+            let slice = api.build(needed_bytes, move |_| {
                 let mut bytes = 0;
                 let next = cursor.advance(|version| {
                     bytes += range_encoder::field_len(version);
@@ -195,11 +201,12 @@ impl LargeRange {
                 if let Next::Done(summary) = next {
                     chunk.write_summary(summary);
                 }
+                // Until the client reads the chunk, its memory counts towards the connection's backlog.
                 Ok((chunk.finish_part().pending_in(&backlog), next))
             });
             let (chunk, next) = chunk.await?;
 
-            // Only now, so that a failure of the first chunk does not leave half a message.
+            // Send the length and header only once the first chunk is built, so its failure leaves no partial message.
             if let Some(head) = head.take() {
                 out.start(self.length, head).await;
             }

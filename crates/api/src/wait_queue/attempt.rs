@@ -13,8 +13,9 @@
 //! 2. The attempt that created the key deletes it if it is unchanged: by rule 1, no other attempt was granted.
 //! 3. Any other attempt deletes the key in a transaction that also checks that older keys still block it.
 //!
-//! Rule 3 needs the blocking keys to be deleted before the grant. A waiter is therefore granted a lock ahead of the logged
-//! release only if its client cleans up by itself (`AcquireOptions::client_cleans_up`), which turns rule 3 off.
+//! Rule 3 assumes that a key which older keys still block was never granted. That fails if a waiter is granted the lock
+//! early, before the deletion of the previous holder's key is in the log. So an early grant goes only to a client that
+//! deletes its own abandoned keys (`AcquireOptions::client_cleans_up`), and rule 3 is off for that client.
 //!
 //! An acquisition that is sent once costs no additional write.
 
@@ -78,8 +79,11 @@ impl RecentGrants {
 }
 
 impl WaiterKey {
-    /// Writes a key that another attempt created (rule 1). Returns `false` if the key is gone, or no longer has the
-    /// value `found`: the write may outlive its call, and must not undo a later proclamation.
+    /// Writes `value` to a key that another attempt created (rule 1). Returns `false` if the key is gone, or no longer
+    /// has the value `found`, which this attempt read earlier.
+    ///
+    /// The value is compared because this write may be applied after its call has ended. By then the client may have
+    /// won the election and set a new value with `Proclaim`, which this write must not undo.
     pub(crate) async fn rewrite(
         &mut self,
         api: &Api,
@@ -120,13 +124,14 @@ impl WaiterKey {
             return Ok(());
         }
 
-        // Rule 3. A round is repeated only if an older key was deleted, and no older key can be added.
+        // Rule 3. The deletion is tried again if a blocking key was deleted first. No older key can be added, so the
+        // loop ends.
         loop {
-            // Stop if the key is gone, as after a successful round, or if another attempt has written it.
+            // Stop if the key is gone, as after a successful deletion, or if another attempt has written it.
             let current = mvcc::get(&api.handle.read_view().view, &self.key);
             let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
-            let older =
-                waiter_key::older_keys(api, &self.prefix, Revision(current.create_revision), Revision(0)).await?;
+            let latest = Revision(0);
+            let older = waiter_key::older_keys(api, &self.prefix, Revision(current.create_revision), latest).await?;
             // If no older keys block this one, an earlier attempt may hold the lock, so the key must stay.
             let Some(blockers) = options.kind.rule().blockers(&older) else { return Ok(()) };
             let blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
@@ -174,6 +179,8 @@ pub(crate) async fn deleted(api: &Api, key: &Bytes, created: Revision) -> Result
     }
 }
 
+/// Proposes a transaction with the caller's permissions. An empty `idempotency` means no idempotency key.
+///
 /// `--max-txn-ops` does not apply: the clean-up of a semaphore's waiter compares one key for each permit.
 async fn propose(
     api: &Api,

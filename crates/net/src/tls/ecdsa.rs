@@ -1,4 +1,4 @@
-//! ECDSA where ring has none: P-521, SHA-512, and private keys that are stored without their public half.
+//! The ECDSA cases that the `ring` crate lacks: P-521, SHA-512, and private keys stored without their public half.
 
 use std::fmt;
 
@@ -84,8 +84,9 @@ impl PrivateKey {
         let curve =
             [Curve::P256, Curve::P384, Curve::P521].into_iter().find(|curve| scalar.len() <= curve.scalar_bytes())?;
         let scalar = curve.pad(&scalar);
+        let compress = false;
         let public_point = with_curve!(curve, module => {
-            module::SigningKey::from_slice(&scalar).ok()?.verifying_key().to_sec1_point(false).as_bytes().to_vec()
+            module::SigningKey::from_slice(&scalar).ok()?.verifying_key().to_sec1_point(compress).as_bytes().to_vec()
         });
         Some(Self { curve, scalar, public_point })
     }

@@ -46,8 +46,9 @@ impl Histogram {
 #[derive(Debug, Default)]
 pub struct Stats {
     pub proposals_failed: AtomicU64,
-    /// Expensive writes that were given a turn, and the number that now wait for one.
+    /// Expensive writes that have left the queue in which their clients take turns.
     pub write_turns: AtomicU64,
+    /// Current number of writes in that queue.
     pub writes_waiting: AtomicU64,
     pub leader_changes: AtomicU64,
     pub zookeeper_sessions_expired: AtomicU64,
@@ -67,6 +68,7 @@ pub struct Stats {
     pub scrubs: AtomicU64,
     /// 1 if the last scrub found damage.
     pub damaged: AtomicU64,
+    /// Times that this member began a leadership transfer because its disk was much slower than its peers'.
     pub slow_disk_transfers: AtomicU64,
     pub reads_confirmed: AtomicU64,
     pub flushes: Histogram,
@@ -107,7 +109,7 @@ pub struct Traffic {
     pub send_failures: AtomicU64,
     /// Incoming connections closed because of invalid input.
     pub receive_failures: AtomicU64,
-    /// Lanes that are connected now. A peer has two: one for control messages and one for entries.
+    /// Lanes that are connected now. A *lane* is one of the two connections to a peer: for control messages or entries.
     pub connected: AtomicU64,
     /// Lanes whose connection ended.
     pub disconnects: AtomicU64,

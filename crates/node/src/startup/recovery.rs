@@ -1,4 +1,8 @@
-//! Runs [`Recovering`], taking a member from detecting lost synced data to a normal start.
+//! Takes a member that has lost synced data to a normal start, with the help of its peers.
+//!
+//! [`Recovering`] is the protocol's state machine, [`RecoveryLoop`] runs it, and [`Recovery`] reports its progress.
+//! The *state* is the applied data in the store. A snapshot is *staged* once it is complete on disk, ready to be
+//! installed. To *quarantine* files is to rename them out of the way instead of deleting them.
 //!
 //! # Recoverable damage
 //!
@@ -175,6 +179,7 @@ pub(crate) fn diagnose(
         return Err(error);
     }
 
+    // An empty store lists no members. They then come from the `members` file, or else from the command line.
     let store_is_empty = state.conf_state().is_empty();
     let members = if store_is_empty { startup::members_without_store(config, dir) } else { stored_members(engine) };
     let others: Vec<_> = members.iter().map(|member| member.id).filter(|id| *id != identity.member).collect();
@@ -245,14 +250,16 @@ fn quarantine(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<boo
 
 /// Stops a sole voter from opening its store for writing if that would destroy the remaining data.
 ///
-/// A manifest that lost its last record looks like a crash during a flush: the store reverts to the previous flush and
-/// deletes the newer tables. Only the log shows that it was truncated after that flush, so that those tables are the
-/// only copy.
+/// If RocksDB's manifest has lost its last record, RocksDB assumes a crash during the last flush. It reverts to the
+/// flush before, and deletes the newer table files. After a real crash that is safe, because the Raft log still has
+/// their entries. But if the last flush had completed, the Raft log may have been truncated since, and those files are
+/// the only copy. A gap between the store's applied index and the start of the Raft log reveals this case.
 fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
     let identity = dir.identity();
     let known = stored_members(engine);
     let members = if known.is_empty() { startup::members_without_store(config, dir) } else { known.clone() };
-    // A log may also start after a snapshot. A member that received one has peers, regardless of its table.
+    // A snapshot that is not installed yet also leaves such a gap. A member that has received a snapshot has peers,
+    // even if its store lists none.
     let received_snapshot = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
     if !identity.initialised || received_snapshot || knows_another_voter(config, dir, &members) {
         return Ok(());
@@ -388,6 +395,7 @@ pub struct RecoveryLoop<Io: LogIo> {
 impl<Io: LogIo> RecoveryLoop<Io> {
     /// Steps until the log can be replaced. Returns `None` if `stop` is set first.
     fn run(&mut self, stop: &AtomicBool) -> Option<Begin> {
+        // Each *pipe* is an incoming snapshot connection. Their queue is handed back below, for the running member.
         let mut pipes = self.transport.accepted_pipes()?;
         let mut begin = None;
         while begin.is_none() && !stop.load(Acquire) {
@@ -470,7 +478,8 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         let handle_frame = self.frame_handler();
         let incoming = Arc::clone(&self.incoming);
         let receiver_thread = spawn("archive-in", move || {
-            if let Err(failed) = receive(&mut pipe, handle_frame, || false) {
+            let is_stopping = || false;
+            if let Err(failed) = receive(&mut pipe, handle_frame, is_stopping) {
                 stop_process(failed);
             }
             incoming.fetch_sub(1, Relaxed);

@@ -68,6 +68,7 @@ impl DryRun {
         let scratch = parent.join(SCRATCH);
         delete(&scratch)?;
         let database_bytes = size(&database).map_err(io_error(&database))?;
+        // The store's size is not known yet, so allow for twice that of etcd's database.
         ensure_space(parent, 2 * database_bytes + HEADROOM_BYTES)?;
 
         DirBuilder::new().mode(0o700).create(&scratch).map_err(io_error(&scratch))?;

@@ -47,7 +47,8 @@ impl Definition {
         Ok(definition)
     }
 
-    /// The longest time from one result to the next, unless this process is paused. The other voters may repeat the probe.
+    /// The longest time from one result to the next, unless this process is paused. The timeout counts twice, because
+    /// the other voters may repeat a probe that got no answer.
     pub fn max_round_time(&self) -> Duration {
         Duration::from_millis(self.every_ms + 2 * self.timeout_ms)
     }

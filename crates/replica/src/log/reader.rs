@@ -145,6 +145,7 @@ impl<I: LogIo> LogReader<I> {
         let buf = Bytes::from(buf);
         let mut entries = Vec::new();
         let mut offset = 0;
+        // Each record's checksum, its *chain*, also covers the chain of the record before it.
         let mut chain = extent.chain;
         while offset < buf.len() {
             let rest = &buf[offset..];

@@ -42,7 +42,8 @@ pub enum MessageKind {
     RecoverResponse,
     /// The sender has recovered, and its log ends at `index`.
     Recovered,
-    /// Requests the digest sum for a range of entries that ends at `index` (`compare`).
+    /// Requests a checksum of the results of applying a range of entries that ends at `index`. Members compare these
+    /// sums to detect that their data has diverged (`compare`).
     CompareRequest,
     CompareResponse,
 }
@@ -69,6 +70,7 @@ pub struct Message {
     pub request_snapshot: LogIndex,
     /// For a heartbeat, the ReadIndex round that it confirms.
     pub context: Bytes,
+    /// The election priority of raft-rs, which is unused. A message with any value but 0 is rejected.
     pub priority: i64,
     /// For `Snapshot`, the snapshot's metadata.
     pub snapshot: Option<SnapshotMeta>,

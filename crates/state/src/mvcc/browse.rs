@@ -32,7 +32,7 @@ pub enum Browse {
 
 /// Visits the keys of ascending, disjoint `ranges` in order.
 pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyInfo<'_>) -> Browse) {
-    // A skipped prefix may extend into later ranges.
+    // The first key after the last skipped prefix. It is kept across ranges, because a prefix may span several.
     let mut resume = Vec::new();
     for range in ranges {
         let (from, to) = match range.span() {

@@ -67,6 +67,7 @@ impl<'a> Properties<'a> {
             Kind::LeaseGrant(_) => data(AnyUser, LEASE_COST),
             Kind::LeaseRevoke(revoke) => data(Permission::WriteLease(LeaseId(revoke.id)), 0).urgent(),
             Kind::LeaseExpire(_) => data(Open, 0),
+            // These are a transaction and a lease grant that are exempt from quotas and NOSPACE, so they cost nothing.
             Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => data(Root, 0).since_level(4),
             Kind::Zookeeper(command) => Self::of_zookeeper(command),
 
@@ -74,6 +75,7 @@ impl<'a> Properties<'a> {
             Kind::MemberAdd(_) | Kind::MemberRemove(_) | Kind::MemberPromote(_) | Kind::MemberReplace(_) => {
                 membership(Root)
             }
+            // A join records an added member's first start. Raft's configuration changes only if it now begins to vote.
             Kind::MemberJoin(join) if join.voter => membership(Open),
             Kind::MemberJoin(_) => metadata(Open).urgent(),
             Kind::MemberUpdate(_) => metadata(Root).urgent(),

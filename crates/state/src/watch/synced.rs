@@ -26,7 +26,8 @@ use super::{
 use crate::mvcc::Change;
 
 impl Hub {
-    /// Delivers the next revision's changes.
+    /// Delivers the next revision's changes, whose size is `bytes`. Also keeps them in the *ring*, the buffer of recent
+    /// changes from which a watcher that lags only a little catches up.
     pub(super) fn publish(&mut self, revision: Revision, changes: Arc<[Change]>, bytes: usize) {
         if revision != self.revision.next() {
             // Either the hub already has this revision, or earlier ones are missing.
@@ -65,7 +66,7 @@ impl Hub {
         }
     }
 
-    /// Removes and returns a future watcher whose start revision has been reached.
+    /// Removes a future watcher whose start revision has been reached. Returns that revision, its stream and its ID.
     fn take_started(&mut self) -> Option<(Revision, StreamId, i64)> {
         let first = self.future.first().filter(|(start, ..)| *start <= self.revision)?;
         let (start, stream, watch_id) = *first;
@@ -90,6 +91,8 @@ impl Hub {
 
     /// Delivers the current revision's changes to all matching synced watchers.
     fn deliver(&mut self, changes: &[Change]) {
+        // `match_all` lists the groups that match any change in `touched`, a reused buffer. It sets the `hits` of each
+        // to the positions in `changes` that the group matches.
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
 
@@ -128,6 +131,7 @@ impl Hub {
             if offered.needs_wake {
                 self.pending_wakes.push(members.outbox.clone());
             }
+            // The outbox had room for the first `offered.served` watchers. They can skip their next progress report.
             for member in &mut members.ids[..offered.served] {
                 member.had_events = true;
             }
@@ -138,10 +142,11 @@ impl Hub {
         }
         self.stats.add_events(served * response.events);
 
-        // The watchers that got nothing will read this revision from history.
-        for (stream, served) in full_streams {
-            self.hold(stream, [].into());
-            for member in self.groups.unsync_rest(id, stream, served) {
+        // Pause each full stream until it has drained. Its watchers that got nothing read this revision from history.
+        for (stream, first_unserved) in full_streams {
+            let unsent_control_responses = [].into();
+            self.hold(stream, unsent_control_responses);
+            for member in self.groups.unsync_rest(id, stream, first_unserved) {
                 self.mark_lagging(stream, id, self.revision, member);
             }
         }

@@ -1,7 +1,7 @@
 //! Opens, resumes and ends sessions, and orders their writes. The leader's lessor tracks their deadlines.
 //!
-//! Each connection that attaches to a session starts a new *generation*, identified by the log index of that entry, and
-//! numbers its writes from 1. A write applies only if it is the next one of the current generation.
+//! A connection attaches to a session with a log entry. That starts a new *generation*, identified by the entry's
+//! index, in which writes are numbered from 1. A write applies only if it is the next one of the current generation.
 
 use std::cmp::Ordering;
 
@@ -140,8 +140,10 @@ pub(crate) fn end_all_sessions(writer: &mut impl ChunkedWriter, changes: &mut Ch
     }
 }
 
-/// Deletes a session and its ephemeral znodes at one zxid, which it returns. The session's record and the tree's zxid
-/// change last, so a repetition after a crash has the same result.
+/// Deletes a session and its ephemeral znodes at one zxid, which it returns.
+///
+/// Many znodes take several batches, and after a crash between two of them, this runs again from the start. The
+/// session's record and the tree's zxid change last, so the second run still finds the session, and uses the same zxid.
 fn end(writer: &mut impl ChunkedWriter, session: SessionId, changes: &mut Changes) -> Zxid {
     let mut from = String::new();
     // Planted defect for tests: the loop is skipped, so the ephemeral znodes stay.

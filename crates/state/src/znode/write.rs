@@ -63,8 +63,8 @@ pub(super) fn apply(
     edit.commit(changes);
     changes.writes.push((write.order.unwrap_or_default(), zxid));
 
-    // A new quota starts with the usage of its existing subtree.
-    // A multi can create one znode many times, and each measurement scans a subtree.
+    // Creating a quota's stats znode starts the quota, so measure what its subtree already uses. Each measurement is a
+    // scan, and a multi can create and delete one znode many times, so measure each path only once.
     let mut measured = BTreeSet::new();
     for result in results.iter().flatten() {
         if let OpResult::Created { path, .. } = result
@@ -190,7 +190,10 @@ impl Executor<'_, '_> {
         Ok(OpResult::Checked)
     }
 
-    /// A version that wraps skips [`ANY_VERSION`], at which every conditional write would succeed.
+    /// Checks the version that the client expects, and returns the one after `current`.
+    ///
+    /// From [`VERSION_SKIP_LEVEL`] on, a version that wraps around skips [`ANY_VERSION`]. A client that read that value
+    /// and sent it back as its condition would overwrite any version.
     fn next_version(&self, current: i32, expected: i32) -> Result<i32, Code> {
         check_version(current, expected)?;
         let next = current.wrapping_add(1);

@@ -66,6 +66,8 @@ impl fmt::Display for Escaped<'_> {
 }
 
 /// Returns whether the call counts as a read for auditing. Methods that are not listed here are always logged.
+///
+/// `call` also uses this to tell reads from writes, so a method that changes the store must never be listed.
 pub(crate) fn is_read(method: Method, message: &Bytes) -> bool {
     match method {
         Method::Txn => codec::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
@@ -269,7 +271,8 @@ impl Operations {
         })
     }
 
-    /// Describes an authorization request.
+    /// Describes a request in the form in which its permissions are checked. The variants that only say who may call,
+    /// such as `Root`, name no key or other object, and yield no items.
     pub(super) fn of(request: &Request<'_>) -> Self {
         let mut operations = Self::default();
         match *request {

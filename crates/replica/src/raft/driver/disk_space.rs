@@ -89,7 +89,8 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     pub(super) fn other_voters_with_space(&self, now_ms: u64) -> usize {
-        // A connection that drops for a moment must not raise the alarm, so only silence counts here.
+        // `since_ms` is `None` only once the voter has sent nothing for a while. The state of its connection is
+        // ignored, because a connection that drops for a moment must not raise the NOSPACE alarm.
         let has_space = |voter: &MemberId| {
             self.space.is_low(*voter) == Some(false) && self.links.since_ms(*voter, now_ms).is_some()
         };
