@@ -12,7 +12,8 @@ const RETRY_COST: i64 = 1_000;
 /// Limits a client's retries to a fraction of its calls, so that they do not worsen an overload.
 ///
 /// Each window allows `ratio` retries per call, plus `min_per_second` for clients that call rarely. Unused budget
-/// expires with the window. Hedges use the same budget. O(1), with ten counters.
+/// expires with the window. A *hedge*, which is a second attempt sent while the first is still running, costs as much
+/// as a retry. Each method takes constant time.
 ///
 /// Source: Finagle's `RetryBudget`.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub struct RetryBudget {
     deposit: i64,
     /// Credit available regardless of calls.
     reserve: i64,
-    slot: Duration,
+    slot_duration: Duration,
     /// Ring buffer of deposits minus withdrawals per time slot.
     slots: [i64; SLOTS],
     current: usize,
@@ -38,7 +39,7 @@ impl RetryBudget {
         check("window in seconds", window.as_secs_f64(), 1.0..=3_600.0)?;
         let deposit = (ratio * RETRY_COST as f64).round() as i64;
         let reserve = (f64::from(min_per_second) * window.as_secs_f64() * RETRY_COST as f64) as i64;
-        Ok(Self { deposit, reserve, slot: window / SLOTS as u32, slots: [0; SLOTS], current: 0, since: now })
+        Ok(Self { deposit, reserve, slot_duration: window / SLOTS as u32, slots: [0; SLOTS], current: 0, since: now })
     }
 
     /// Records the first attempt of a call.
@@ -61,7 +62,7 @@ impl RetryBudget {
 
     /// Moves to the slot that contains `now`, clearing expired slots.
     fn advance(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.since).as_nanos() / self.slot.as_nanos();
+        let passed = now.saturating_duration_since(self.since).as_nanos() / self.slot_duration.as_nanos();
         if passed >= SLOTS as u128 {
             self.slots = [0; SLOTS];
             self.since = now;
@@ -70,7 +71,7 @@ impl RetryBudget {
         for _ in 0..passed {
             self.current = (self.current + 1) % SLOTS;
             self.slots[self.current] = 0;
-            self.since += self.slot;
+            self.since += self.slot_duration;
         }
     }
 }

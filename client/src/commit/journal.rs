@@ -66,7 +66,8 @@ pub(super) struct Entry {
     pub(super) token: i64,
     /// The claim has succeeded or may still succeed, and has not been released.
     needs_release: bool,
-    /// The write to `void/LEASE`. Empty once the claim request has a response.
+    /// The write to `void/LEASE`, which `drop` sends if the claim may still be in flight. Empty once the claim request
+    /// has a response.
     cancel_claim: Vec<RequestOp>,
 }
 
@@ -123,7 +124,8 @@ impl Journal {
             txn::none_written_after(cancel_key, revision),
         ];
 
-        // Create the guard first, so that a cancelled claim is released.
+        // Create the `Entry` before sending the claim. If this future is dropped during the write, the entry's `drop`
+        // releases or cancels the claim. The two revisions are filled in from the response.
         let mut entry = Entry {
             prefix: prefix.clone(),
             id: id.to_owned(),

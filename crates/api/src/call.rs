@@ -6,6 +6,10 @@
 //!
 //! Three values follow a call. Its `Ticket` collects the sender and the cost, its `Record` is the audit entry, and its `Tally`
 //! reports both, with the metrics, when the call ends.
+//!
+//! A unary call goes from [`Call::unary`] to `Call::dispatch`, which authorizes it and runs the reads and writes of
+//! keys and the lease reads itself. All other methods go through `dispatch_boxed`, which boxes their future, and
+//! `run_handler_within_memory`, which repeats a read whose reply does not fit, to the table in `run_handler`.
 
 use std::{
     future::poll_fn,
@@ -84,7 +88,8 @@ pub struct Call {
     api: Rc<Api>,
     method: Method,
     metadata: Metadata,
-    /// Shared by all calls of the connection: its writes, its unread responses and the client's address.
+    /// The state that all calls of the connection share. Besides the writes in flight, after which its type is named,
+    /// it holds the client's address and the *backlog*: the charged bytes that only the client can free.
     connection: InFlightWrites,
     /// `None` once a streamed response has taken it over.
     tally: Option<Tally>,
@@ -191,7 +196,8 @@ impl Call {
     /// and writes a newer value through another member. If the put were proposed after the partition, it would
     /// replace that newer value.
     fn check_not_overtaken(&self, message: &Bytes) -> Result<(), Status> {
-        // `is_read` may decode the message, so it comes last. Range is exempted first, which saves reading the clock.
+        // `audit::is_read` treats a method that it does not list as a write, which is the safe default here too. It may
+        // decode the message, so it comes last. Range is exempted first, which saves reading the clock.
         let is_overtaken_write = self.method != Method::Range
             && self.api.handle.may_be_overtaken(self.received_at.elapsed())
             && !audit::is_read(self.method, message);
@@ -286,19 +292,22 @@ impl Call {
 impl Api {
     /// Runs the checks that etcd's interceptors make before a handler.
     fn check_call(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
-        let presented = parts.extensions.get::<tls::PresentedCertificate>();
-        let certificate = presented.and_then(|tls::PresentedCertificate(verified)| verified.clone());
-        let certified = presented.and_then(tls::PresentedCertificate::user).map(str::to_owned);
+        // This is `None` without TLS. With TLS, it holds the client's verified certificate, if the client sent one.
+        let tls_client = parts.extensions.get::<tls::PresentedCertificate>();
+        let certificate = tls_client.and_then(|tls::PresentedCertificate(verified)| verified.clone());
+        // The certificate stands for a user only with `--client-cert-auth`.
+        let certificate_user = tls_client.and_then(tls::PresentedCertificate::user).map(str::to_owned);
         let watcher_count = parts.extensions.get().cloned();
         // With `--pre-auth-users` or `--client-cert-optional`, some clients are served only while authentication is on.
-        let needs_auth = !self.limits.pre_auth.admits(presented);
+        let is_served_only_with_auth = !self.limits.pre_auth.admits(tls_client);
         let metadata = Metadata {
             is_sign_of_life: method == Method::RegistrySetCheck,
             is_for_services: method.is_registry(),
+            // A unary call counts once towards its user's rate limit, however often it is authorized.
             counts_once: method.shape() == Shape::Unary,
-            certified,
+            certified: certificate_user,
             certificate,
-            needs_auth,
+            needs_auth: is_served_only_with_auth,
             watcher_count,
             record,
             ..Metadata::read(&parts.headers)?
@@ -308,7 +317,8 @@ impl Api {
         }
 
         let is_health_check = matches!(method, Method::HealthCheck | Method::HealthWatch | Method::HealthList);
-        if needs_auth && !self.is_guarded() && !is_health_check {
+        let is_auth_enabled = || self.is_guarded();
+        if is_served_only_with_auth && !is_auth_enabled() && !is_health_check {
             return Err(AUTH_IS_OFF);
         }
         if let Some(encoding) = parts.headers.get("grpc-encoding")
@@ -429,6 +439,7 @@ impl Api {
             Method::HealthCheck => health::check(self, message),
             Method::HealthList => health::list(self, message),
             _ if method.is_registry() => registry::call(self, method, message, metadata).await,
+            // The only unary methods left are those of the Auth service.
             other => auth::call(self, other, message, metadata).await,
         }
     }

@@ -29,6 +29,7 @@ pub async fn read<E: From<BackupError>>(
     manifest: &Manifest,
     mut consume: impl FnMut(&[u8], u64) -> Result<(), E>,
 ) -> Result<Counts, E> {
+    // Reject an encrypted backup if no key was given, and an unencrypted backup if a key was given.
     location.may_read(manifest)?;
     let name = manifest.parsed_name();
     let damaged = |reason: &dyn std::fmt::Display| {
@@ -44,15 +45,18 @@ pub async fn read<E: From<BackupError>>(
     let mut digest = Context::new(&SHA256);
     let mut census = Census::default();
     let mut prefetch = fetch(location, &object, 0);
-    let mut opener = location.keys.opener();
+    let mut decryptor = location.keys.opener();
     let mut offset = 0;
     while offset < object.bytes {
         let chunk = prefetch.await.expect("the task neither panics nor is aborted");
         let chunk = chunk.map_err(|error| location.failed(Operation::Reading, &error))?;
         offset += chunk.len() as u64;
         prefetch = fetch(location, &object, offset);
+
+        // The manifest's hash covers the bytes as they are stored, before decryption.
         digest.update(&chunk);
-        let chunk = opener.open(chunk, offset == object.bytes).map_err(|error| damaged(&error))?;
+        let is_last = offset == object.bytes;
+        let chunk = decryptor.open(chunk, is_last).map_err(|error| damaged(&error))?;
         validator.push(&chunk, &mut |records| census.add_block(&records)).map_err(|error| damaged(&error))?;
         consume(&chunk, object.bytes - offset)?;
     }

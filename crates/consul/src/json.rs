@@ -1,5 +1,8 @@
 //! Consul's JSON objects, as views of the registry's instances. Every field that Consul always sends is present, because some
 //! clients reject a reply without it.
+//!
+//! A *node* is Consul's term for a machine. The registry stores a node as an [`Instance`] too, called its *record*, but
+//! an instance may be on a node that has no record. `instance.consul` holds the fields that only Consul's API uses.
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
@@ -8,8 +11,9 @@ use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 use twox_hash::XxHash3_128;
 
-/// The ID of the check that stands for maintenance. That of a service is followed by the instance's ID.
+/// The ID of the extra check that shows a node to be in maintenance.
 pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// Followed by an instance's ID, the ID of the extra check that shows the instance to be in maintenance.
 pub(crate) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
 /// Serializes an iterator as an array, without collecting it.
@@ -103,7 +107,8 @@ impl<'a> Node<'a> {
     }
 
     pub(crate) fn of(instance: &'a Instance, datacenter: &'a str) -> Self {
-        // Nodes are stored as instances too. If this node has no such record, it is described from `instance` alone.
+        // `record` is `instance` itself if that is a node, and otherwise the record of the node that it is on. Without
+        // a record, the node's fields are derived from `instance`.
         let record = instance.described_node();
         let described = record.unwrap_or(instance);
         let fields = record.and_then(|record| record.consul.as_deref());
@@ -144,7 +149,7 @@ fn tagged_endpoints(instance: &Instance) -> BTreeMap<&str, Endpoint> {
     added.chain(given.map(|one| (&*one.tag, Endpoint { address: one.address.to_string(), port: one.port }))).collect()
 }
 
-/// The settings of a service that is not a proxy of the mesh.
+/// Empty proxy settings, which Consul sends even for a service that is not part of its service mesh.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NoProxy {
@@ -307,6 +312,7 @@ impl<'a> Check<'a> {
     /// Like [`Self::all`], with a passing check for an instance that has none. Traefik's watch mode reloads only when the list
     /// of all checks differs, and would miss such instances.
     pub(crate) fn at_least_one(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
+        // `MEMBERS_SERVICE` is the built-in service `consul`, which lists the cluster's members.
         let needs_placeholder = instance.checks.is_empty() && *instance.service != *MEMBERS_SERVICE;
         let unchecked = needs_placeholder.then_some(instance).into_iter();
         Self::all(instance).chain(unchecked.map(|instance| {

@@ -125,7 +125,7 @@ impl Responder {
 
     /// Waits for `lookup` and any further ones, and then responds. Hosts that do not resolve in time get no addresses.
     pub async fn respond_after(&self, mut lookup: Lookup, request: &[u8], arrival: Arrival) -> Option<Vec<u8>> {
-        /// Each attempt may draw an instance with another host name.
+        /// Each rebuilt response picks instances at random, so it may need yet another host name.
         const MAX_LOOKUPS: usize = 16;
 
         let deadline = Instant::now() + MAX_RESOLVER_WAIT;
@@ -179,6 +179,8 @@ impl Responder {
         self.gate.admit_anonymous(SocketAddr::new(source.ip().to_canonical(), source.port()), operation)
     }
 
+    /// Finds at most `capacity` records for an admitted query, and reports its outcome and cost through `access`. If a
+    /// host name is not resolved yet, this omits its addresses and sets `pending_lookup`.
     fn answer(&self, access: &Admitted, query: &Query, capacity: usize, arrival: Arrival) -> Result<Answer, Status> {
         let catalog = access.catalog().inspect_err(|status| access.end(status.code))?;
         let may_read = &|service: &str| access.principal().may_read(service);

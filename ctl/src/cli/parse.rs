@@ -19,7 +19,7 @@ use crate::failure::{Failure, code};
 /// Environment variable prefixes, in order of precedence.
 const PREFIXES: [&str; 2] = ["CONCLAVECTL_", "ETCDCTL_"];
 /// Variables that have no flag. `watch`, `contexts` and `recover` read them.
-const NO_FLAGS: [&str; 4] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID"];
+const VARIABLES_WITHOUT_FLAG: [&str; 4] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID"];
 
 /// The result of parsing a command line.
 pub(crate) enum Read {
@@ -157,7 +157,7 @@ fn check_environment(
     for (variable, _) in environment {
         let Some(full) = variable.to_str() else { continue };
         let Some(name) = PREFIXES.iter().find_map(|prefix| full.strip_prefix(prefix)) else { continue };
-        if !NO_FLAGS.contains(&name) && !flags.iter().any(|(known, _)| known == name) {
+        if !VARIABLES_WITHOUT_FLAG.contains(&name) && !flags.iter().any(|(known, _)| known == name) {
             warn(format!("unrecognized environment variable {full}"));
         }
     }

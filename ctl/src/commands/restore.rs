@@ -88,8 +88,8 @@ pub(super) fn with_progress(
     restore: impl FnOnce(&mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed>,
 ) -> Result<Restored, Failure> {
     let mut progress = Progress::new();
-    let outcome = restore(&mut |stage, at, total| {
-        progress.report(|| format!("{stage:?}: {} of {}", humanize(at), humanize(total)));
+    let outcome = restore(&mut |stage, bytes_done, total| {
+        progress.report(|| format!("{stage:?}: {} of {}", humanize(bytes_done), humanize(total)));
     });
     progress.end();
     outcome.map_err(|error| failure(&error))

@@ -69,7 +69,8 @@ fn parse(file: &[u8]) -> Result<Replay, FileError> {
             path => path.to_owned(),
         };
         let data = fields.buffer()?.map(Bytes::copy_from_slice);
-        // An ACL that was created after the table was written is missing here. The logs supply it.
+        // ZooKeeper keeps serving while it writes a snapshot, so a znode may use an ACL that is newer than the table.
+        // `acl` is then `None`, and the replay of the transaction logs supplies it.
         let acl = acls.get(&fields.i64()?).cloned();
         let (record, owner) = read_stat(&mut fields)?;
         replay.insert(Record { path, data, ..record }, acl, owner);

@@ -34,7 +34,8 @@ pub struct MemberResponses {
     pub infos: BTreeMap<MemberId, admin::InfoResponse>,
     /// The leader's view. If there are several clusters, it comes from any one of them.
     pub leader_view: Option<LeaderView>,
-    /// A restarted member rejects calls while it applies its log. It may be the leader.
+    /// Some member rejected the query because it is replaying its log after a restart. That member may be the leader,
+    /// so a missing `leader_view` does not prove that there is none.
     pub replaying: bool,
 }
 
@@ -114,7 +115,8 @@ pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Dura
     endpoint.connect().await.ok()
 }
 
-/// Asks the leader about all members. The linearizable member list fails unless there is a quorum.
+/// Asks the leader about all members. Fails unless there is a quorum, because it reads the member list linearizably.
+/// Returns `None` only if `status` has no header.
 async fn query_leader(
     url: String,
     channel: &Channel,

@@ -40,6 +40,8 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
     Some(observed.enter_stage(stage, format!("the quorum is lost; recovering from {survivor}")))
 }
 
+/// Returns whether no leader has responded (`Cluster::Silent`) for `lost_after_s`, which users set as
+/// `repair.silentSeconds`.
 fn is_quorum_lost(observed: &Observed) -> bool {
     matches!(observed.cluster, Cluster::Silent { since_s } if observed.has_passed(since_s, observed.desired.lost_after_s))
 }
@@ -74,6 +76,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
     if let Some(plan) = stop_others(observed, survivor) {
         return plan;
     }
+    // If the kubelet will not restart the survivor's Pod, delete the Pod after its back-off, so that it is recreated.
     if let Some(plan) = maintenance::delete_ended(observed).or_else(|| maintenance::await_backoff(observed)) {
         return plan;
     }
@@ -84,6 +87,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         if !recreated && !is_quorum_lost(observed) {
             return Plan::wait("the cluster to have had no leader for `repair.silentSeconds`");
         }
+        // `Resume(None)` starts from the disk's data without expecting a particular member ID.
         let mode = if recreated { Mode::Resume(None) } else { Mode::Recover };
         let reason = if recreated {
             "starting the recovered cluster"
@@ -135,6 +139,7 @@ fn stop_others(observed: &Observed, survivor: Serial) -> Option<Plan> {
 fn finish(observed: &Observed, recovery: Recovery) -> Plan {
     let survivor = recovery.survivor;
     let wait = || Plan::wait(format!("{survivor} to lead the new cluster"));
+    // The member list comes from the leader, so there is none until the survivor leads.
     if observed.member_list().is_none() {
         return wait();
     }

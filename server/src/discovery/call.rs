@@ -1,4 +1,6 @@
 //! Calls to the discovery cluster, in which the initial members of a new cluster find each other. A member makes only a few.
+//!
+//! [`Registry`] holds the `--discovery-*` flags. It is unrelated to the service registry.
 
 use std::{io, path::Path, sync::Arc};
 

@@ -94,7 +94,7 @@ impl Replies {
     /// Appends to the input. Returns false at the end of the call.
     async fn read(&mut self) -> bool {
         while self.frame.is_empty() {
-            // Releases the frame's charge before the call may wait for memory.
+            // Even an empty frame can hold its charge. Drop it now, because the call may wait for that memory.
             self.frame = Bytes::new();
             let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else {
                 return false;
@@ -151,7 +151,8 @@ impl http_body::Body for Lines {
             Err(status) => {
                 // An error gets a line of its own, also after half a message.
                 let newline = if replies.is_inside_message() { "\n" } else { "" };
-                Bytes::from(format!("{newline}{}", json::rejection(&status, true)))
+                let streamed = true;
+                Bytes::from(format!("{newline}{}", json::rejection(&status, streamed)))
             }
         };
         Poll::Ready(Some(Ok(Frame::data(line))))

@@ -7,6 +7,9 @@
 //! *outbox* for a peer has two queues, called *lanes*: one for urgent messages such as heartbeats, and one for log
 //! entries.
 //!
+//! The *hello* is the first message of a handshake. It names the connection's *purpose*: one of the lanes, a
+//! snapshot, or a request to join.
+//!
 //! # Invariants
 //!
 //! - *Every peer is validated.* Both ends call the pure function `handshake::validate` before reading any frame

@@ -7,6 +7,9 @@
 //! - On the sending member, `node` opens a pipe, and [`connect_all`] dials the recipient. This module stands in for the
 //!   remote receiver, so it holds the pipe's `ReceiverEnd`.
 //! - On the receiving member, [`receive`] gets the connection after its handshake, and opens a pipe to `node`.
+//!
+//! `convert::to_receiver_*` converts a snapshot frame, and `convert::to_sender_*` a response. The suffix `_out` means
+//! to the wire format, and `_in` from it. The peer's `outbox` is used here only for its traffic counters.
 
 use std::{rc::Rc, time::Instant};
 

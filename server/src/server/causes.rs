@@ -59,7 +59,8 @@ pub(super) fn removed(member: MemberId, by: MemberId) -> Failure {
     Failure { code: EXIT_REMOVED, cause: "removed", text }
 }
 
-/// Returns `Ok` for a removal, which allows a graceful stop. Other failures stop the member immediately.
+/// Sorts a failure by how the member must stop. A removal is returned as `Ok`, so the caller can stop gracefully before
+/// it reports the failure. Any other failure is returned as `Err`, and stops the member immediately.
 pub(super) fn accept_only_removal(failure: Failure) -> Result<Failure, Failure> {
     if failure.code == EXIT_REMOVED { Ok(failure) } else { Err(failure) }
 }

@@ -64,7 +64,8 @@ struct Scope {
 impl Scope {
     async fn of(api: &Api, metadata: &Metadata) -> Result<Self, Error> {
         api.permit(metadata, &Request::AnyUser).await?;
-        // `permit` has rate-limited and audited the call. The permissions must come from the view that is listed.
+        // `permit` has rate-limited and audited the call, but may have used another view. Authorize again, so that the
+        // permissions and the listed keys come from the same view.
         let store = api.handle.read_view();
         let caller = api.authorize_in_view(&store, metadata, &Request::AnyUser)?;
         let readable = state::readable_ranges(&store.view, caller.as_ref())?;

@@ -8,6 +8,9 @@
 //! linearizable view. A read permitted by a stale view reads that same view, and writes are authorized again in apply.
 //!
 //! With authentication disabled, the cost is one load of the published view, with no lock or allocation.
+//!
+//! A view is *guarded* if authentication is enabled in it. In a call's `Metadata`, `record` is the call's audit entry,
+//! and `ticket` collects its sender and cost for *load reports*, which show the busiest clients and keys.
 
 use std::{sync::Arc, time::Instant};
 
@@ -71,7 +74,10 @@ pub(crate) fn requirement(method: Method) -> Requirement {
     }
 }
 
-/// Authorizes a request while authentication is off. Its call may have started while authentication was still on.
+/// Authorizes a request while authentication is off.
+///
+/// `needs_auth` marks a client that is served only while authentication is on (`pre_auth`). Its new calls are rejected
+/// when they start, but a call such as a watch stream may have started before authentication was disabled.
 fn without_auth(metadata: &Metadata) -> Result<Option<Caller>, Error> {
     if metadata.needs_auth { Err(Error::PermissionDenied) } else { Ok(None) }
 }
@@ -142,6 +148,8 @@ impl Api {
         self.charge_user_rate(metadata, caller, request)
     }
 
+    /// Counts the request's key for the load report, if such a report was requested recently (`is_reporting`). A nested
+    /// call is skipped, because it is part of another front end's request.
     #[inline]
     fn count_activity(&self, metadata: &Metadata, request: &Request<'_>) {
         if self.admission.is_reporting()
@@ -173,8 +181,10 @@ impl Api {
         // health checks (signs of life) and writes to leases are exempt, so that a throttled user keeps them.
         let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
         if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
+            // A unary call (`counts_once`) is charged only at its first authorization, and a stream at each.
             let is_already_charged = metadata.counts_once && ticket.is_rate_charged.get();
             if !is_already_charged {
+                // This does not wait. It fails if the user has exceeded its rate.
                 self.admission.take_turn(ticket.sender().protocol, &caller.user)?;
                 ticket.is_rate_charged.set(true);
             }
@@ -220,6 +230,7 @@ impl Api {
             return Ok(());
         }
 
+        // The local view may be stale, so confirm its denial against a linearizable view.
         let decision = check(self.handle.linearizable().await?);
         if let Some(record) = &metadata.record {
             record.record_authorization(&request, decision.err());
@@ -279,6 +290,7 @@ impl Api {
             ticket.identify(&caller.user);
         }
 
+        // The registry's methods also honour a user's permission on all services.
         if metadata.is_for_services {
             all_services::authorize(view, caller.as_ref(), request)?;
         } else {
@@ -319,6 +331,8 @@ impl Api {
         let (hash, index) = tokens::parse(token).ok_or(Error::InvalidAuthToken)?;
         let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
         let account = auth::account(&view.view, &issued.user);
+        // The token is invalid if, since it was issued, authentication was disabled, or its user was deleted or given a
+        // new password.
         if !issued.holds(account.status, account.user.as_ref()) {
             return Err(Error::InvalidAuthToken);
         }

@@ -48,8 +48,8 @@ const MAX_RELEASED: usize = 1_024;
 /// How long an idle queue stays watched, so that two alternating clients do not reload it each time.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// With this many waiters on one runtime, a queue does not run empty during [`BATCH_DELAY`]
-/// (`docs/decisions/leases-and-locks.md`).
+/// [`WaitQueues::batch_delay`] applies only to a queue with at least this many waiters on the runtime. A shorter queue
+/// could run empty during [`BATCH_DELAY`], and leave the lock idle (`docs/decisions/leases-and-locks.md`).
 const LONG_QUEUE_WAITERS: usize = 3;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 
@@ -89,7 +89,8 @@ impl Followers {
         receiver
     }
 
-    /// Must be called after one of the queue's receivers is dropped.
+    /// Removes the senders of a queue whose receivers were dropped. A task calls this when it stops following the
+    /// queue.
     fn leave(&self, prefix: &Bytes) {
         let mut all = self.lock();
         if let Some(followers) = all.get_mut(prefix) {
@@ -142,6 +143,7 @@ impl WaitQueues {
         notify(already_decided);
         let _guard = WaiterGuard { followed: &followed, waiter_id };
         let outcome = receiver.await.unwrap_or(Err(Error::Stopped))?;
+        // Unless the client has promised to release a key that it abandons, a cancelled call cleans up on the server.
         if outcome == WaitOutcome::Granted && !options.client_cleans_up {
             // The turn may have come from a release that was only announced, so the old holder's key may still be
             // stored. If the client sent this acquisition twice and cancelled one call, that call's clean-up would see
@@ -188,7 +190,8 @@ impl WaitQueues {
             let released = api.followers.join(&prefix);
             let outcome = queue.keep_up(&api, &prefix, released).await;
             api.followers.leave(&prefix);
-            // No waiter can join in between, because there is no await before the removal.
+            // There is no await between the end of `keep_up` and this removal, so no waiter can join a queue that is no
+            // longer followed.
             api.wait_queues.followed.borrow_mut().remove(&prefix);
             api.wait_queues.update_key_count(queue.0.borrow().key_count(), 0);
             let error = outcome.err().unwrap_or(Error::Stopped);

@@ -36,8 +36,10 @@ pub(super) const FILE: Sealed = Sealed {
 /// The incarnations of the data directories that created a cluster.
 pub type Cohort = BTreeMap<MemberId, u64>;
 
-/// The only entry in the cohort of a cluster that was converted from etcd. Its value identifies the attempt, because an
-/// abandoned one has the same cluster and member IDs but another history. No member has this ID.
+/// A placeholder ID that no member has. It is the only key in the cohort of a cluster that was converted from etcd.
+///
+/// Its value identifies the attempt to convert. An abandoned attempt has the same cluster and member IDs as a later
+/// attempt but another history, so the IDs alone could not tell their members apart.
 pub const CONVERSION_ATTEMPT: MemberId = MemberId(0);
 
 /// The recorded incarnations. A change is durable before it takes effect.
@@ -56,7 +58,7 @@ struct Content {
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// Both in hexadecimal.
+    /// Maps member IDs to incarnations, both in hexadecimal.
     incarnations: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     cohort: BTreeMap<String, String>,

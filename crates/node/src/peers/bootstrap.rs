@@ -13,6 +13,10 @@
 //! cohort and starts with A as its only witness.
 //!
 //! `admission::Gate` runs the handshakes, and calls [`try_start`] with their results.
+//!
+//! The [`StartRole`] says what a member may do. `Initial` and `Restored` (with restored data) have never run, and may
+//! create the cluster with a majority. `StrictInitial` waits for all initial members. `Established` has run and has
+//! data.
 
 use std::{collections::BTreeSet, io, time::Duration};
 
@@ -101,7 +105,7 @@ pub(crate) fn add_to_cohort(known: &mut KnownPeers<impl LogIo>, member: MemberId
 }
 
 /// Returns whether Raft may start, once the decision is durable. `accepted` holds the other initial members that have
-/// recorded this directory, and `size` counts all initial members.
+/// recorded this directory, and `cluster_size` counts all initial members.
 ///
 /// The member always starts once all the others have accepted it, and a `StrictInitial` one only then. Otherwise:
 ///
@@ -118,11 +122,11 @@ pub(crate) fn try_start(
     role: StartRole,
     known: &mut KnownPeers<impl LogIo>,
     accepted: &BTreeSet<MemberId>,
-    size: usize,
+    cluster_size: usize,
     waited: Duration,
 ) -> io::Result<bool> {
-    let majority = size / 2 + 1;
-    let all_accepted = accepted.len() + 1 == size;
+    let majority = cluster_size / 2 + 1;
+    let all_accepted = accepted.len() + 1 == cluster_size;
     let may_start = if all_accepted {
         true
     } else if role == StartRole::StrictInitial || waited < GRACE_PERIOD {
@@ -130,8 +134,11 @@ pub(crate) fn try_start(
     } else if known.cohort().is_empty() {
         is_undecided(role, known) && accepted.len() + 1 >= majority
     } else {
-        // A late member does not count itself, so its majority includes a witness of any earlier directory.
-        // A listed member needs witnesses too: the others in its cohort may have chosen one without it.
+        // A late member does not count itself. If an earlier directory ran under its ID with a majority of witnesses,
+        // that majority overlaps this one, and the shared witness rejects the new directory.
+        //
+        // A listed member counts itself, but being listed is not enough: the other members of its stored cohort may
+        // have created the cluster with a different cohort that omits it.
         let is_listed = known.cohort().contains_key(&local.member);
         accepted.len() + usize::from(is_listed) >= majority
     };

@@ -29,10 +29,13 @@ pub(crate) fn operation(committed: &Committed) -> usize {
     }
 }
 
-/// Written only by the thread that is applying.
+/// Counters of applied entries, written only by the thread that is applying.
+///
+/// `Durations<FIRST_US, BUCKETS>` is a histogram whose first bucket ends at `FIRST_US` microseconds. Each further bound
+/// doubles.
 #[derive(Debug, Default)]
 pub struct ApplyStats {
-    /// By operation: failed and successful.
+    /// For each of [`OPERATIONS`], the failed entries at index 0 and the successful entries at index 1.
     durations: [[Durations<100, 20>; 2]; OPERATIONS.len()],
     puts: Counter,
     put_bytes: Counter,

@@ -108,6 +108,7 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
 
 fn decode_committed(logged: admin::LogEntry) -> Result<Committed, BadIncrement> {
     let admin::LogEntry { index, term, membership, data } = logged;
+    // The command of a membership change is wrapped in Raft's own message for a configuration change.
     let data = if membership { unwrap_change(&data).map_err(|_| BadIncrement::Damaged)? } else { Some(data) };
     let entry = match data {
         Some(data) if !data.is_empty() => Some(decode_entry(data).map_err(|_| BadIncrement::Damaged)?),
@@ -136,6 +137,7 @@ impl Increments {
 
     /// Replays the increments onto the snapshot's state, using the normal apply code.
     pub(super) fn apply(&self, snapshot: &SnapshotMeta, state: &mut State) -> Result<(), BadIncrement> {
+        // A restore has no watchers and no clients, so apply need not collect events or key-values for responses.
         state.set_watched(false);
         state.set_recipients(Recipients::None);
         let revision = |state: &State| state.read_view().position.revision;

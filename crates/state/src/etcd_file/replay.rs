@@ -118,11 +118,14 @@ pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<(), I
     apply(None)
 }
 
+/// Fails if etcd may have given this entry another outcome than Conclave would. A guess could drop an acknowledged
+/// write, or apply a rejected one.
 fn check_outcome_is_known(state: &State, entry: &entry::Entry, database: &Contents) -> Result<(), InvalidFile> {
     let kind = entry.command.as_ref().and_then(|command| command.kind.as_ref());
     let caller = entry.header.as_ref().and_then(|header| header.caller.as_ref());
     let (Some(kind), Some(caller)) = (kind, caller) else { return Ok(()) };
 
+    // A database from after 3.7 has already been rejected. Before 3.7, some outcomes depend on etcd's patch release.
     let is_before_3_7 = !database.version.starts_with("3.7.");
     match ambiguity::find(&state.read_view().view, kind, caller, is_before_3_7) {
         Some(request) => Err(InvalidFile::Ambiguous { request, user: caller.user.clone() }),

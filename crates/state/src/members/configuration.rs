@@ -89,7 +89,7 @@ impl Configuration {
     /// missing, no voter would remain, or a joint configuration must be left first.
     #[must_use]
     pub fn after(&self, change: Change) -> Option<Self> {
-        // A joint configuration can only be left, and only a joint one can.
+        // In a joint configuration, `Leave` is the only valid change. In any other configuration, `Leave` is invalid.
         if self.is_joint() != (change == Change::Leave) {
             return None;
         }
@@ -176,6 +176,7 @@ impl Configuration {
                 LEARNERS_FIELD => &mut decoded.learners,
                 OUTGOING_FIELD => &mut decoded.outgoing,
                 LEARNERS_NEXT_FIELD => &mut decoded.learners_next,
+                // Only `AUTO_LEAVE_FIELD` is left.
                 _ => {
                     decoded.auto_leave = numbers.last() == Some(&1);
                     continue;

@@ -75,7 +75,8 @@ impl Checker {
         matches!(self.phase, Phase::Complete(_))
     }
 
-    /// Returns the applied-index record from `meta`, once seen. The caller decodes it and compares it with the header.
+    /// Returns the applied-index record of the column family `meta`, once seen. The caller decodes the record and
+    /// compares it with the header.
     #[must_use]
     pub fn applied(&self) -> Option<&Bytes> {
         self.applied.as_ref()

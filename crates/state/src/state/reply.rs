@@ -30,8 +30,9 @@ const MAX_READ_MS: u64 = 3_000;
 /// The entries whose responses carry key-values.
 #[derive(Clone, Copy, Debug)]
 pub enum Recipients {
-    /// For tools and tests that inspect every response.
+    /// Every entry, for tools and tests that inspect all responses.
     All,
+    /// No entry, as when a restore replays entries for which no client waits.
     None,
     /// Those that this process proposed. The responses of one batch share `max_bytes`.
     Local {
@@ -65,6 +66,7 @@ pub(super) struct ReplyBudget {
     max_bytes: usize,
     used: usize,
     now_ms: fn() -> u64,
+    /// When the response's first range began. [`MAX_READ_MS`] counts from then.
     first_range_ms: Option<u64>,
     timed_out: bool,
 }
@@ -84,8 +86,10 @@ impl Sink for Collector<'_> {
         ControlFlow::Continue(())
     }
 
+    /// Decides whether a sorted range may buffer `bytes` of rows before it passes them to `push`.
     fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
-        // A sort frees each row as it passes it to `push`, which charges it. A charge here would count it twice.
+        // Check the size without charging it. The sort frees each row as it passes the row to `push`, and `push`
+        // charges the row, so a charge here would count it twice.
         if bytes <= self.budget.max_bytes.max(MIN_BYTES) {
             return ControlFlow::Continue(());
         }
@@ -97,7 +101,7 @@ impl Sink for Collector<'_> {
 }
 
 impl ReplyBudget {
-    /// A budget without a time limit.
+    /// Creates a budget without a time limit: its clock stands still at 0.
     pub(super) fn new(max_bytes: usize) -> Self {
         Self { max_bytes: max_bytes.min(MAX_BYTES), used: 0, now_ms: || 0, first_range_ms: None, timed_out: false }
     }

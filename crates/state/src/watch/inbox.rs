@@ -3,6 +3,9 @@
 //! The *hub* owns all watchers of a member. Apply queues each revision's changes with [`Inbox::publish`], and the tasks
 //! of the watch streams queue their clients' requests with [`Inbox::send`]. The hub's thread sleeps in [`Inbox::wait`],
 //! and then takes both kinds in the order of their arrival.
+//!
+//! A stream sends `Input::Drained` when it has emptied its full outbox, so that the hub can queue responses for it
+//! again.
 
 use std::{
     collections::VecDeque,

@@ -2,6 +2,8 @@
 //!
 //! Clients write the limits of PATH to `/zookeeper/quota/PATH/zookeeper_limits`, and the server keeps its usage in
 //! `zookeeper_stats` beside it. Only the quota with the longest path applies to a znode.
+//!
+//! Throughout, `quota_path` is PATH: the root of the limited subtree, without `/zookeeper/quota`.
 
 use bytes::Bytes;
 use conclave_storage::engine::Batch;
@@ -23,6 +25,7 @@ impl Usage {
         Self { count: 1, bytes: node.data_bytes().cast_signed() }
     }
 
+    /// Returns the recorded usage of a quota. A number that is missing or invalid reads as -1.
     fn read(edit: &mut Edit<'_>, quota_path: &str) -> Option<Self> {
         let text = edit.data(&[QUOTAS, quota_path, STATS].concat())?;
         Some(Self { count: field(&text, "count").unwrap_or(-1), bytes: field(&text, "bytes").unwrap_or(-1) })
@@ -116,6 +119,7 @@ pub(super) fn measure(batch: &mut Batch, path: &str, changes: &mut Changes) {
     let below = table::descendants(batch, quota_path, |key, value| Usage::of(&table::decode_node(key, value)));
     let used = below.fold(top, Usage::plus);
 
+    // `amend` writes at the tree's last zxid, so a measurement does not use up a new zxid.
     let mut edit = Edit::amend(batch);
     used.write(&mut edit, quota_path);
     edit.commit(changes);

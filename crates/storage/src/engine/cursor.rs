@@ -15,7 +15,8 @@ impl<'a> Cursor<'a> {
         Self(Inner::Raw(cursor))
     }
 
-    /// `base` as changed by `overlay`, both over the same bounds.
+    /// Returns a cursor over `base` as changed by `overlay`, a batch's uncommitted writes, in which a value of `None`
+    /// is a deletion. Both must have the same bounds.
     pub(super) fn merged(base: Cursor<'a>, overlay: writes::Range<'a>) -> Self {
         let mut merged = Merged { base, overlay, head: None };
         merged.settle();

@@ -226,6 +226,7 @@ fn operation(opcode: Opcode, record: &mut Reader<'_>) -> Result<Op, Malformed> {
     })
 }
 
+/// Decodes the operations of a multi with `item`. Each follows a header, and a header with `is_end` ends the list.
 fn multi<T>(
     record: &mut Reader<'_>,
     item: fn(Opcode, &mut Reader<'_>) -> Result<T, Malformed>,

@@ -1,5 +1,11 @@
 //! A member's connections, their watches, and the view of the tree that they read.
 //!
+//! The [`Registry`] has two kinds of caller. Each connection registers a [`Client`], and reads and sets watches through
+//! its [`Registration`]. The apply thread passes in each batch's changes, which fire the watches.
+//!
+//! A connection is *unverified* while it has a session but still has to authenticate. The registry lists such
+//! connections so that their sessions can be ended to make room for new ones.
+//!
 //! # Invariants
 //!
 //! - A view is published only after the events that lead to it are queued. So a connection that has a view can send
@@ -94,7 +100,8 @@ impl Registry {
         Arc::new(Self { tree: ArcSwap::new(tree), state: Mutex::new(state), max_client_watches, max_bytes })
     }
 
-    /// Covers the changes between the registry's creation and its subscription.
+    /// Publishes `tree` if it is newer than the current view. Apply may have changed the tree after the registry was
+    /// created, but before the registry subscribed to its changes.
     pub(crate) fn catch_up(&self, tree: Arc<Tree>) {
         let _state = lock(&self.state);
         if tree.zxid() > self.tree().zxid() {
@@ -144,6 +151,7 @@ impl Registry {
         state.resumed_unverified.insert(session)
     }
 
+    /// Allows the session one resumption without a login again.
     pub(crate) fn refund_unverified_resume(&self, session: SessionId) {
         lock(&self.state).resumed_unverified.remove(&session);
     }
@@ -211,7 +219,8 @@ impl Registry {
 }
 
 impl State {
-    /// Returns the connection that sent a write, if it is on this member.
+    /// Returns the connection that sent a write, if it is on this member. `order` holds the write's session, the
+    /// generation of its connection, and its sequence number on that connection.
     fn author(&self, order: Order) -> Option<(ClientId, Arc<Client>)> {
         let owner = self.owners.get(&order.session)?;
         if owner.generation != order.generation {
@@ -244,6 +253,7 @@ impl Subscriber for Registry {
         let mut guard = lock(&self.state);
         let state = &mut *guard;
         let mut notified = BTreeMap::new();
+        // If events are missing, all clients must reconnect and set their watches again.
         if changes.incomplete {
             state.clients.values().for_each(|client| client.close(Close::EventsLost));
             state.owners.clear();
@@ -328,7 +338,8 @@ impl Registration {
         path: &str,
         read: impl Fn(&Tree) -> (T, Modes),
     ) -> Result<(Arc<Tree>, T), Close> {
-        // The first attempt may wait for the disk, so it holds no lock. A second one finds the node in the cache.
+        // The first read may wait for the disk, so it holds no lock. If a new view is published meanwhile, the read is
+        // repeated under the lock, where it finds the node in the cache.
         let first_tree = self.tree();
         let (result, modes) = read(&first_tree);
         if modes == Modes::NONE {

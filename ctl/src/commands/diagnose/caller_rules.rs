@@ -42,7 +42,8 @@ fn clusters(report: &ClusterReport) -> Vec<Finding> {
     )]
 }
 
-/// Reports unreachable endpoints, except those of members already reported.
+/// Reports unreachable endpoints. It skips the endpoints of unresponsive members, which the rule `silent` reports,
+/// unless the cause is a wrong scheme.
 fn unreached(report: &ClusterReport) -> Vec<Finding> {
     let reported: BTreeSet<String> = report
         .members

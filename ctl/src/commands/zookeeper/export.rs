@@ -43,6 +43,7 @@ pub(super) async fn run(session: &Session, data_dir: &Path) -> Result<(), Failur
     let path = dir.join(format!("snapshot.{zxid:x}"));
     let unwritable = |error| failed(format_args!("cannot write {}: {error}", path.display()));
     fs::create_dir_all(&dir).map_err(unwritable)?;
+    // `Part` writes to a temporary file, which `finish` syncs and renames.
     let mut part = Part::begin(&path)?;
     part.file.write_all(&snapshot::encode(&records)).map_err(unwritable)?;
     part.finish()?;
@@ -67,7 +68,8 @@ fn failed(reason: impl Display) -> Failure {
 
 async fn download(session: &Session) -> Result<(Summary, Vec<Record>), Failure> {
     let mut client = session.client();
-    // This read is linearizable, and a snapshot is not. Its zxid reveals a stale snapshot below.
+    // This read is linearizable, so its zxid covers every acknowledged write. The snapshot comes from one member's
+    // local state, and is rejected below if its zxid is lower.
     let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
     let acknowledged = rpc!(client, Repeat::Yes, AdminClient.znodes, root)?;
     if acknowledged.total_nodes == 0 {
