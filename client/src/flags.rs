@@ -1,4 +1,7 @@
 //! Feature flags with gradual rollout.
+//!
+//! A *subject* is the string for which a flag is evaluated, such as a user ID. Its hash gives it a fixed percentile for
+//! each flag, so raising the percentage only adds subjects.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -32,7 +32,8 @@ struct Settings {
     shards: u32,
 }
 
-/// Gives each of a number of shards to one worker at a time: sticky, weighted, fenced.
+/// Gives each of a number of shards to one worker at a time. Workers get shards in proportion to their weights, and
+/// keep them where possible. Each ownership has a fencing token.
 ///
 /// ```no_run
 /// # use conclave_client::{Client, Error, Session, placement::Assigner};
@@ -78,7 +79,8 @@ impl Assigner {
     pub async fn declare(store: &(impl Store + Clone), name: &str, shards: u32) -> Result<Self, Error> {
         check_slots("shards", shards)?;
         let prefix = KeyPrefix::new(store, name);
-        prefix.declare(RECIPE, json!(Settings { shards }), Some("shards")).await?;
+        let immutable_setting = Some("shards");
+        prefix.declare(RECIPE, json!(Settings { shards }), immutable_setting).await?;
         Ok(Self { prefix, shards })
     }
 
@@ -209,7 +211,8 @@ impl Shard {
                 self.is_lost.store(true, Relaxed);
             }
         };
-        // Whichever comes first: the release, the session's jeopardy, or the loss of the key.
+        // `before` ends when either of its futures does. Wait for the first of three events: the worker releases the
+        // shard, the session may have expired, or the owner key is deleted or overwritten.
         before(before(self.held.clone().changed(), self.lease.unprotected()), taken).await;
     }
 }

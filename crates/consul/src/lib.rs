@@ -84,6 +84,7 @@ pub struct Frontend {
     gate: Gate,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
+    /// Wakes the queries that wait for a key to change.
     changes: Rc<Changes>,
     metrics: Arc<Metrics>,
 }
@@ -141,7 +142,9 @@ impl Frontend {
     ) -> Reply {
         let params = Params::parse(parts.uri.query().unwrap_or_default(), &self.options.datacenter)?;
         let credentials = credentials(parts, &params);
-        if params.index > 0 {
+        // With `?index=N`, a query waits until its result has changed after that index.
+        let may_block = params.index > 0;
+        if may_block {
             release_head(parts);
         }
 
@@ -175,6 +178,8 @@ impl Consul {
         credentials: &Credentials,
         read_body: impl FnOnce() -> B,
     ) -> Reply {
+        // The principal holds the request's permissions. The caller is the machine that sent the request, which stands
+        // in for the node of a local Consul agent.
         let principal = self.access.principal().clone();
         let caller = || {
             Caller::new(credentials.origin.map(|origin| origin.ip()), &self.options)

@@ -95,7 +95,11 @@ impl Notes {
         lock(&self.0).update(instance, check, latest, now);
     }
 
-    /// Takes a heartbeat's note out of `next`, if the status is unchanged and another note was stored recently.
+    /// Limits how often notes are stored. `current` is the stored instance, and `next` is the instance after
+    /// `heartbeat`, which the caller is about to store.
+    ///
+    /// If a check keeps its status and had a note stored recently, this resets its note in `next` to the stored note.
+    /// It does the same if the table is full, in which case the new note is lost.
     pub(crate) fn defer_frequent(&self, heartbeat: &Change, current: &Instance, next: &mut Instance, now: Instant) {
         for (check, next) in current.checks.iter().zip(&mut next.checks) {
             if !heartbeat.renews(&check.id) || check.status != next.status {

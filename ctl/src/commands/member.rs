@@ -99,6 +99,7 @@ async fn add(
             return Err(Failure::bad_args(format!("too many arguments{meant}")));
         }
     };
+    // The name is printed below in settings that get pasted into a shell.
     if name.contains(|c: char| c.is_control() || "$`\"\\".contains(c)) {
         return Err(Failure::bad_args("a member name must not contain control characters, $, `, \" or \\"));
     }

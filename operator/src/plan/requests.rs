@@ -29,6 +29,7 @@ pub enum RequestStatus {
 /// block it.
 #[must_use]
 pub fn request_status(observed: &Observed, request: &Request, started: bool) -> RequestStatus {
+    // The member list comes from the leader, so there is none without a leader.
     let (Some(member_list), Stage::Running { operation, .. }) = (observed.member_list(), &observed.status.stage) else {
         return if started {
             RequestStatus::Runs
@@ -111,7 +112,7 @@ fn no_member(serial: Serial) -> RequestStatus {
     RequestStatus::Rejected(format!("{serial} does not belong to the cluster"))
 }
 
-/// Returns a wait if an unfinished request has no possible step.
+/// Returns a plan to wait if any request is unfinished. The planner uses it when no request has a possible step.
 pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
     // The planner sees only accepted requests.
     let started = true;

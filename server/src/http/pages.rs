@@ -24,10 +24,14 @@ pub(super) enum Kind {
     Metrics,
     Variables,
     HashKv,
+    /// Service instances, for the service discovery of Prometheus.
     Targets,
+    /// This and `LockClients` supply another member's web console.
     MemberStatus,
     LockClients,
+    /// Repeats a service's health check for the leader.
     SecondOpinion,
+    /// This member's part in a conversion from etcd.
     Conversion,
     Profile,
 }

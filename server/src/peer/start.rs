@@ -77,7 +77,9 @@ impl Timing {
         self.read
     }
 
-    /// Returns a lane's idle timeout. The control lane uses two election timeouts, after which Raft has given up on the
+    /// Returns how long an outgoing connection may go without a response before it is closed.
+    ///
+    /// The control lane, which carries heartbeats, uses two election timeouts, after which Raft has given up on the
     /// member. A new connection then recovers faster than one whose retransmissions have backed off.
     pub(super) fn send_idle_timeout(&self, lane: Lane) -> Duration {
         match lane {
@@ -154,6 +156,7 @@ impl PeerContext {
         mut stopped: watch::Receiver<bool>,
     ) {
         tokio::task::spawn_local(accept::serve_all(Rc::clone(&self), arrived));
+        // `node` opens a pipe, a pair of channels, for each snapshot that it wants to send.
         if let Some(opened) = self.transport.opened_pipes() {
             tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&self), opened));
         }

@@ -66,7 +66,8 @@ pub(super) async fn run(
     stop_signals: &mut StopSignals,
 ) -> Result<Option<Config>, Failure> {
     let paths = EtcdPaths { data_dir: config.data_dir.clone(), wal_dir: config.log_dir.clone() };
-    // Administrators delete the directory `member` as a leftover of etcd, so the Raft log must not be inside it.
+    // etcd keeps its files in the subdirectory `member`, which administrators delete as a leftover after a conversion.
+    // The Raft log must not be inside it, so ignore a `--wal-dir` that points there.
     config.log_dir.take_if(|log_dir| etcd::is_in_member(&paths.data_dir, log_dir));
     let was_moved = etcd::move_log_out_of_member(&paths.data_dir).map_err(|error| error.to_string())?;
     if was_moved {
@@ -106,6 +107,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     tracing::info!(data_dir = %dir.display(), "found an etcd data directory");
     ports.probes.set_phase("reading etcd's data");
     let etcd = in_background(move || EtcdDir::open(&paths, &mut progress_logger())).await?;
+    // A `Conversion` is this member's stored record of the attempt: a fingerprint of etcd's files, and its vote.
     let current = Conversion::new(&dir)?;
     // `--wal-dir` holds etcd's WAL, so the Raft log gets a subdirectory there.
     config.log_dir = config.log_dir.as_deref().map(|wal_dir| current.log_dir(wal_dir));
@@ -127,6 +129,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
     }
 
     ports.probes.set_phase("waiting for the other etcd members to start as Conclave");
+    // `tls` is missing only if the directory held no etcd data earlier in this start. The error's "it" is that data.
     let tls = ports.tls.ok_or("it appeared while the member was starting")?;
     let mut listeners = Vec::new();
     for (socket, is_secure) in ports.peer {

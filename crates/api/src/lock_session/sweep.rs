@@ -37,6 +37,7 @@ pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
         context.sweep_needed.notified().await;
     }
     let handle = &context.api.handle;
+    // Catch up with the leader, so that the first scan sees every key that is already committed.
     retry_transient(async || handle.linearizable().await).await?;
 
     loop {
@@ -80,6 +81,8 @@ async fn scan(context: &Context) -> Result<Scan, Error> {
             {
                 let key = Bytes::copy_from_slice(key);
                 bytes += key.len();
+                // A lock's token is its key's create revision. Writes under the lock may still be in flight (`answered:
+                // false`), so the next waiter must wait until the deletion is committed.
                 let token = mvcc::get(&view.view, &key).map(|stored| stored.create_revision);
                 scan.unwanted.extend(token.map(|token| ReleaseRequest { key, token, answered: false }));
             }
@@ -102,7 +105,9 @@ async fn delete_all(context: &Rc<Context>, unwanted: Vec<ReleaseRequest>) -> Res
     Ok(())
 }
 
-/// Returns the stream number in a key of the form `NAME/SESSION/PLACE[/shared]`.
+/// Returns the number of the stream that created a lock key, or `None` if `key` is no lock key of `session`.
+///
+/// The key has the form `NAME/SESSION/PLACE[/shared]`, where PLACE is `stream << PLACE_BITS | counter` in hexadecimal.
 fn creating_stream(key: &[u8], session: LeaseId) -> Option<u64> {
     let mut parts = std::str::from_utf8(&key[queue_prefix(key)?.len()..]).ok()?.split('/');
     if parts.next()? != hexadecimal(session.0) {

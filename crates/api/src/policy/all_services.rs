@@ -30,7 +30,8 @@ pub(crate) struct WideGrants {
 }
 
 impl WideGrants {
-    /// `ranges` are the user's keys for `access`.
+    /// Finds the user's wide grants for reading or for writing. `ranges` are the keys on which the user has that
+    /// `access`.
     pub(crate) fn of(view: &ReadView, user: &User, access: Access, ranges: &PermittedRanges) -> Self {
         let kind = if access == Access::Read { Type::Read } else { Type::Write };
         let is_granted_exactly = |prefix: &[u8]| {
@@ -38,7 +39,7 @@ impl WideGrants {
             let permissions = user.roles.iter().filter_map(|name| auth::role(&view.view, name)).flatten();
             let mut exact =
                 permissions.filter(|permission| permission.key[..] == *prefix && permission.range_end[..] == end[..]);
-            // The first test saves reading the roles.
+            // `exact` is lazy, so the roles are read only if the user's ranges cover the prefix.
             ranges.cover(prefix, &end)
                 && exact.any(|permission| [kind, Type::Readwrite].map(i32::from).contains(&permission.perm_type))
         };

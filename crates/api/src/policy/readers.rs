@@ -103,10 +103,12 @@ impl Readers {
                 let _ = response.send((output, started.elapsed(), jobs_ahead));
             }
         });
-        // Dropping a rejected job fails its caller.
+        // A full queue rejects a job, which may be another connection's. Dropping that job closes its response channel,
+        // so its caller gets `RequestTooManyRequests` below.
         drop(self.0.push(run));
 
         let (output, cost, jobs_ahead) = response_rx.await.map_err(|_| Error::RequestTooManyRequests)?;
+        // Count the pool's time as work of the request that this thread is polling.
         conclave_node::metrics::work::add(cost);
         JOBS_AHEAD.set(JOBS_AHEAD.get() + jobs_ahead);
         Ok(output)

@@ -27,6 +27,7 @@ pub fn member_status(handle: &Handle, quota_bytes: i64) -> pb::StatusResponse {
         errors.push("etcdserver: no leader".to_owned());
     }
     errors.extend(handle.alarms().into_iter().map(alarm::text));
+    // An obstacle is the reason why this member serves no clients, such as a replay of its log.
     errors.extend(handle.readiness().get().obstacle().map(str::to_owned));
     errors.extend(handle.space().is_low.then(|| "disk space is low".to_owned()));
     let agreed = handle.agreed_versions();
@@ -67,6 +68,7 @@ pub(crate) async fn hash_kv(api: &Api, message: Bytes) -> Result<Bytes, Status> 
     let request: pb::HashKvRequest = codec::decode(message)?;
     let revision = Revision(request.revision);
     let published = api.handle.published().clone();
+    // Use the hash that was recorded for a compaction at this revision, if there is one.
     let recorded = api.handle.compaction_hashes();
     let compute = move || match recorded.get(revision) {
         Some(hash) => Ok((hash, published.load().position.revision)),
@@ -93,6 +95,7 @@ pub(crate) async fn hash(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 /// Reclaims space sooner than the store would by itself. Clients are served meanwhile.
 pub(crate) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::DefragmentRequest = codec::decode(message)?;
+    // If so configured, the gRPC health service reports `NOT_SERVING` while this guard lives. Calls still succeed.
     let _not_serving = api.busy.begin();
     api.handle.defragment().await?;
     Ok(codec::encode(&pb::DefragmentResponse::default()))

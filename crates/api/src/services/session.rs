@@ -70,7 +70,7 @@ type Renewal = Pin<Box<dyn Future<Output = Result<Option<Hold>, Error>>>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Held,
-    /// This member ends the stream of a client that is alive.
+    /// This member is ending the stream although the client is alive, so the grace period must not start.
     Detached,
     Ended,
 }
@@ -88,7 +88,8 @@ pub(crate) struct HeldSession {
     hold: Hold,
     renewal: Option<Renewal>,
     revocation_checks: Interval,
-    /// A member that lags may not have applied the grant yet.
+    /// The lease has appeared in the local store. Only then does its absence mean that it has ended, because a member
+    /// that lags may not have applied the grant yet.
     has_seen_lease: bool,
     phase: Phase,
 }
@@ -107,15 +108,18 @@ impl HeldSession {
         let is_new = session == 0;
         let access = if is_new { state::Request::AnyUser } else { state::Request::WriteLease(LeaseId(session)) };
         let metadata = api.permit_and_remember(metadata, &access).await?;
+
+        // A hold counts from when it was requested. Use `started`, which is no later than the requests below.
+        let requested_ms = 0;
         let (id, hold, phase) = if is_new {
             let id = lease::grant_for_session(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
-            (id, Hold::granted(terms, 0), Phase::Held)
+            (id, Hold::granted(terms, requested_ms), Phase::Held)
         } else {
             let id = LeaseId(session);
             api.authorize_session(&metadata, id).await?;
             match api.handle.session_renew(id, stream).await? {
-                Some(ttl_ms) => (id, Hold::renewed(terms, 0, ttl_ms), Phase::Held),
-                None => (id, Hold::renewed(terms, 0, 0), Phase::Ended),
+                Some(ttl_ms) => (id, Hold::renewed(terms, requested_ms, ttl_ms), Phase::Held),
+                None => (id, Hold::renewed(terms, requested_ms, 0), Phase::Ended),
             }
         };
 

@@ -123,6 +123,7 @@ pub(crate) async fn watch(
         &out.backlog,
     );
     let stream = Stream::open(api.handle.watch_inbox(), outbox)?;
+    // While this guard lives, load reports count the stream's watchers under its client.
     let _client = api.admission.activity.attribute(stream.id, api.client(metadata));
     let mut frames = Vec::new();
     let mut expects_requests = true;
@@ -211,7 +212,10 @@ fn start_key(key: &Bytes) -> &[u8] {
     if key.is_empty() { &[0] } else { key }
 }
 
-/// Charges a watcher with long or many keys. It may live for days, so it must not take the reserve for small charges.
+/// Charges a watcher with long or many keys to the memory budget.
+///
+/// The budget keeps a reserve for small charges, which a watcher must not use because it may live for days.
+/// `Budget::charge` could draw on that reserve, so `Budget::check` first tests that the bytes fit without it.
 fn charge_ranges(budget: &Budget, ranges: &[WatchRange]) -> Result<Option<Arc<Charge>>, Exhausted> {
     /// The hub's bookkeeping for one range.
     const RANGE_BYTES: usize = 256;
@@ -256,7 +260,8 @@ fn parse(
     }
 }
 
-/// Sends one message per frame. The outbox holds their charge until its next take.
+/// Sends one message per frame. The frames stay charged to the outbox until the next `poll_take`, so after a large
+/// batch this waits until the transport has taken the bytes.
 async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoing) -> Result<(), Status> {
     let mut sent = 0;
     for response in frames.drain(..) {
@@ -297,13 +302,16 @@ async fn send_stored(
         let events = Arc::clone(stored);
         let published = api.handle.published().clone();
         let backlog = out.backlog.clone();
+        // Record that the stream now waits for the store, and not for a slow client. `build` runs the read on a reader
+        // thread once `max_bytes` of memory are free.
         outbox.set_reading_store(true);
         let read = api.build(max_bytes, move |memory| {
             let (chunk, next) = events.read(&published, at, max_bytes)?;
             let charge = memory.charge(Pool::Replies, chunk.len().max(max_bytes))?;
             Ok((Encoded::from(chunk).with_charge(Some(charge)).pending_in(&backlog), next))
         });
-        // On this code, clients resume after their last event. The hub then reports a compaction in the usual way.
+        // On `Unavailable`, clients watch again after their last event. If a compaction made the read fail, the hub
+        // reports it to that new watcher.
         let interrupted =
             |status: Status| Status::with(Code::Unavailable, format!("conclave: watch interrupted: {}", status.text));
         let (chunk, next) = read.await.map_err(interrupted)?;

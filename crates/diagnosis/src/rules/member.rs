@@ -1,4 +1,7 @@
 //! Rules about individual members.
+//!
+//! Each rule returns its findings for a [`ClusterReport`]. The arguments of `finding` are the rule's ID, the severity,
+//! the problem, its consequence and the remedy. A member's `page` holds its metrics, if they were collected.
 
 use super::{
     super::{ClusterReport, Finding, MemberReport, Severity, name},
@@ -83,6 +86,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
 /// Reports lagging members, and learners that can be promoted. A read replica is a learner that is never promoted.
 pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
     per_member(report, |member, member_name| {
+        // `newest` is the highest commit index that any member reported.
         let lag = report.newest().saturating_sub(member.status.as_ref().ok()?.raft_applied_index);
         let awaits_promotion = member.member.is_learner && !report.read_replicas.contains(&member.member.id);
         if lag > MAX_LAG {
@@ -226,8 +230,8 @@ fn expiries(member: &MemberReport) -> Vec<Expiry> {
     expiries
 }
 
-/// Reports expiring certificates. The threshold scales with lifetime, so short-lived ones renewed on time are not
-/// reported.
+/// Reports expiring certificates. If a certificate's lifetime is known, the notice scales with it, so a short-lived
+/// certificate that is renewed on time is not reported. Otherwise the notice is a week.
 pub(super) fn certificates(report: &ClusterReport) -> Vec<Finding> {
     let now = report.inspection.now;
     let findings_of = |member: &MemberReport| {

@@ -26,8 +26,8 @@ use super::{
 };
 use crate::runtime::{event::Event, queue::Queue, shared::Shared};
 
-/// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
-/// pin.
+/// How long either side waits for a frame. A connected peer that is silent this long has a hung disk or thread. Waiting
+/// longer would keep the leader from deleting the data and log entries that the snapshot needs.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(STALL_MS);
 
 /// Delay before another snapshot for a follower that had no space. Each attempt fills its disk.
@@ -82,6 +82,7 @@ impl<I: LogIo> SnapshotEndpoint<I> {
         let chunk = outgoing.sender.next_chunk()?;
         let cost = if self.shared.snapshots.is_urgent() { 0 } else { chunk.bytes.len() as u64 };
         let throttle_delay = self.shared.throttle.charge(WorkClass::Recovery, cost);
+        // This delay leaves the bandwidth to a transfer of a higher priority, if one is running.
         let priority_delay = self.shared.snapshots.chunk_sent(outgoing, self.shared.now_ms());
         Some((ToReceiver::Chunk(chunk), throttle_delay.max(priority_delay)))
     }
@@ -95,6 +96,8 @@ impl<I: LogIo> SnapshotEndpoint<I> {
         progress
     }
 
+    /// Returns whether the snapshot is still worth sending. It is closed once the follower has it, the transfer has
+    /// stalled, or this member has lost leadership.
     #[must_use]
     pub fn is_open(&self, outgoing: &Outgoing) -> bool {
         self.shared.snapshots.is_open(outgoing)

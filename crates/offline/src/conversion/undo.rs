@@ -23,7 +23,8 @@ use crate::{
 pub enum Discarded {
     /// The member never appended an entry, so no acknowledged write depends on it.
     Nothing,
-    /// `unapplied` counts log entries that the store of a killed member lacks. Each may be one more revision.
+    /// The store holds `revisions` revisions since `after`, the revision of the conversion. `unapplied` counts log
+    /// entries that the store of a killed member lacks. Each may be one more revision.
     Writes { revisions: i64, after: i64, unapplied: u64 },
     /// Conclave's files cannot be read.
     Unknown,
@@ -78,7 +79,7 @@ impl EtcdPaths {
         Ok(discarded)
     }
 
-    /// Excludes etcd, and a member that waits to convert.
+    /// Locks etcd's database file, so that neither etcd nor a member that waits to convert can use it meanwhile.
     pub(super) fn lock_database(&self) -> Result<LockedFile, ConversionError> {
         let file = File::open(self.database()).map_err(io_error(&self.database()))?;
         LockedFile::try_exclusive(file).ok_or_else(|| ConversionError::InUse(self.data_dir.clone()))
@@ -110,7 +111,8 @@ impl EtcdPaths {
     fn count_writes(&self, etcd_revision: i64) -> Option<Discarded> {
         let member = StoppedMember::open(&self.data_dir).ok()?;
         let (last_index, _) = member.log().ok()?.last;
-        let point = member.state(Path::new("")).ok()?.point()?;
+        let info_log_dir = Path::new("");
+        let point = member.state(info_log_dir).ok()?.point()?;
 
         // The revision of the conversion comes from the first of these that exists:
         // 1. The conversion record's `source`, which describes the converted data. Version 0.1.0 did not write it.

@@ -60,7 +60,8 @@ pub struct Lessor {
     inner: Mutex<Inner>,
     /// Time that a new leader adds to each lease, since clients could not renew without a leader.
     extend_ms: u64,
-    /// Time added to every TTL: the maximum age of a response when the client starts counting.
+    /// Time added to every TTL. The response to a renewal may be this old when the client starts counting the TTL, and
+    /// the lease must not expire before the client expects.
     grace_ms: u64,
     /// See [`Lessor::has_backlog`].
     backlog: AtomicBool,
@@ -103,7 +104,8 @@ impl Lessor {
         let mut revoked = false;
         for effect in effects {
             match effect {
-                // This leader has counted its own checkpoint since it proposed it, and may have cleared it by now.
+                // `checkpointed` is true for a checkpoint, and false for a clear. This leader noted its own checkpoint
+                // when it proposed the entry. A renewal may have cleared it since, so it must not be noted again.
                 LeaseEffect::Checkpointed { checkpointed: true, term, .. } if leader_term == Some(term) => {}
                 LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
                     // Each leader numbers its own checkpoints.
@@ -137,10 +139,11 @@ impl Lessor {
     /// # Errors
     /// `NotLeader`.
     pub fn with<R>(&self, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
+        // Every operation except `RenewZooKeeper` selects the leases.
         self.with_target(LeaseOp::Nothing, term, check)
     }
 
-    /// Like [`Lessor::with`], for the deadlines to which `op` applies.
+    /// Like [`Lessor::with`], but passes the deadlines of ZooKeeper sessions if `op` is `RenewZooKeeper`.
     ///
     /// # Errors
     /// `NotLeader`.

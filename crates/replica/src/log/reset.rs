@@ -5,6 +5,10 @@
 //! open. They are never overwritten, and only an operator deletes them. At most [`MAX_QUARANTINED`] logs are quarantined,
 //! since a disk that keeps losing data cannot be trusted.
 //!
+//! The *epoch* counts how often the log was opened. A segment's *generation* is its position in the sequence of
+//! segments. It differs from the number in the file's name, because files are reused. The HardState file has two
+//! *slots*, which are written in turn. Each holds the term, the vote and the range of generations that form the log.
+//!
 //! # Crash safety
 //!
 //! 1. The files are quarantined. After a crash here a segment is missing, so the log is still corrupt. The next start
@@ -160,7 +164,7 @@ fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, Open
             // A file with an unreadable header may be the missing segment.
             _ => {
                 let failed = |source| LogFailed::new("quarantine", name, source);
-                // A renaming would silently replace it.
+                // The rename would silently replace a file that was quarantined earlier under this name.
                 if names.contains(&quarantined(name)) {
                     return Err(failed(std::io::ErrorKind::AlreadyExists.into()).into());
                 }
@@ -198,7 +202,7 @@ fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<
         let chunk = CHUNK.min(header.size - offset);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
         match io.write_at(&file, offset, &zeros).map_err(failed("fill")) {
-            // Reserved disk space was released, so retry this chunk.
+            // `free_space` releases the member's reserve of disk space. If that succeeds, retry this chunk.
             Err(full) if full.is_full() && io.free_space() => continue,
             filled => filled?,
         }

@@ -59,7 +59,8 @@ impl SnapshotInstall {
         }
     }
 
-    /// Returns the index reported to Raft as applied because of a snapshot.
+    /// Returns the index of the last accepted snapshot, or 0 if there is none. Raft counts the entries up to that index
+    /// as applied, even while the install is still running.
     pub(crate) fn up_to(&self) -> LogIndex {
         match self {
             Self::None => LogIndex(0),

@@ -8,6 +8,10 @@
 //! (`isolation`).
 //!
 //! Parked proposals are bounded by the in-flight limits and the request timeout.
+//!
+//! A proposal is *outstanding* from when it is passed to Raft or sent to the leader until it is committed or known to
+//! be lost. It is *overtaken* if its client gave up while this member was cut off, and wrote again through another
+//! member. Submitting an overtaken proposal could undo that later write.
 
 use std::collections::VecDeque;
 
@@ -96,7 +100,7 @@ impl Proposals {
         }
     }
 
-    /// This member leads in the term.
+    /// Prepares to accept forwarded proposals as the leader of `term`.
     pub(crate) fn lead(&mut self, term: Term) {
         self.intake.lead(term);
     }
@@ -116,8 +120,9 @@ impl Proposals {
         mut fresh: Vec<Proposal>,
         rejected: &mut Rejected,
     ) -> Vec<Proposal> {
-        // A backoff ends with its term or at its deadline. It goes on while the leader is silent, because `isolation`
-        // finds the proposals that must fail only when the leader's next message arrives.
+        // A backoff ends with its term or at its deadline, but outlasts the deadline while the leader is silent.
+        // `isolation` learns that this member was cut off only when the leader's next message arrives, so an earlier
+        // retry could send a proposal that has been overtaken.
         let has_contact = !self.isolation.is_out_of_contact(now_ms);
         if let Some((rejected_in, until_ms)) = self.backoff {
             let may_retry = now_ms >= until_ms && has_contact;
@@ -270,7 +275,8 @@ impl Proposals {
 
         let withdraw = |entry: LogEntry| self.outstanding.withdraw(entry.data, message.term);
         let proposals: Vec<_> = message.entries.into_iter().filter_map(withdraw).collect();
-        if message.reject {
+        let was_overloaded = message.reject;
+        if was_overloaded {
             rejected.extend(proposals.into_iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
             return;
         }

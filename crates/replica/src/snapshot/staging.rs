@@ -12,8 +12,9 @@
 //! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
 //! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
 //!
-//! A connection that starts at the first chunk also builds the new store as it goes. After a reconnect or a restart,
-//! the store is built from the file once that is complete.
+//! A connection that starts at the first chunk also builds the new store as it goes. A later connection takes that
+//! store over if the earlier connection is still open. Otherwise, and after a restart, the store is built from the file
+//! once the file is complete.
 //!
 //! # Invariants
 //!
@@ -56,7 +57,8 @@ const SYNC_CHUNKS: u64 = 32;
 const WRITEBACK_CHUNKS: u64 = 4;
 /// Bytes read at a time when verifying a file.
 const READ_BYTES: u64 = 1 << 20;
-/// The largest page size of the page cache, which evicts only whole pages.
+/// Bytes read and then evicted at a time when building a store from the file. This is the largest page size of the page
+/// cache, which evicts only whole pages.
 const LARGEST_PAGE: u64 = 2 << 20;
 
 /// A fatal file error, as for the log. The call's effect is unknown until the next start.
@@ -82,8 +84,9 @@ fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) ->
 pub struct Session {
     /// 0 for a rejected attempt.
     number: u64,
-    /// The new store, built from the chunks so far. It is `None` if some of them were dropped with an earlier session.
-    /// The session owns it, so that an abandoned transfer frees its space.
+    /// The new store, built from the chunks so far. The session owns it, so that an abandoned transfer frees its space.
+    /// It is `None` if this session resumes a transfer whose store was already dropped. `finish` then builds the store
+    /// from the file.
     built: Arc<Mutex<Option<NextState>>>,
 }
 
@@ -95,7 +98,8 @@ pub struct Staging<I: LogIo> {
     slot: Slot<I::File>,
     /// The number of the only session whose chunks are accepted.
     latest_session: u64,
-    /// The new store of the latest session. The next one takes it, so that a hung connection holds no disk space.
+    /// Refers to `built` of the latest session. The next session takes the store from there, so that a hung connection
+    /// holds no disk space.
     building: Weak<Mutex<Option<NextState>>>,
     chunk_bytes: u64,
 }
@@ -319,8 +323,9 @@ impl<I: LogIo> Staging<I> {
             }
         }
 
-        // Second pass: rewrite all but the last of them, with a new receiver. The leader must send that one again. It
-        // ends inside a block that is not verified yet, or it is the snapshot's final one, which only the leader knows.
+        // Second pass: rewrite all but the last accepted chunk, with a new receiver. The leader must send that chunk
+        // again for two reasons. It may end inside a block that is not verified yet. It may also be the snapshot's
+        // final chunk, and the file does not record the flag `last`.
         let mut receiver = self.receiver(meta);
         for number in 0..valid_chunks.saturating_sub(1) {
             let chunk = chunk(number)?;

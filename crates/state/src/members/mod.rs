@@ -59,7 +59,7 @@ pub enum Joined {
     Initial,
     /// Added, but its ID has not been claimed yet.
     Unclaimed,
-    /// Claimed by the data directory with this incarnation.
+    /// Claimed by the data directory with this *incarnation*, the random number that identifies a directory.
     As(u64),
 }
 
@@ -90,7 +90,8 @@ impl Member {
         !self.learner && self.joined != Joined::Unclaimed
     }
 
-    /// Returns whether the member votes or may be applying the log, so that the cluster must respect its feature level.
+    /// Returns whether the cluster's feature level must stay within what this member supports. Only a learner that has
+    /// not joined is exempt: it is not applying the log, and gets no vote by joining.
     #[must_use]
     pub fn limits_level(&self) -> bool {
         !self.learner || self.joined != Joined::Unclaimed

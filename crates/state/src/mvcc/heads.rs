@@ -60,6 +60,7 @@ pub(super) fn update(batch: &mut Batch, key: &[u8], before: Option<Stored<'_>>, 
 pub enum Backfill {
     #[default]
     NotNeeded,
+    /// The pass is running, and continues at this key.
     From(Vec<u8>),
     Done,
 }
@@ -101,13 +102,15 @@ pub(super) struct CurrentKeys<'r> {
     /// Its position is the cursor's, except while `heads` has entries.
     records: Cursor<'r>,
     heads: LoadedHeads,
-    /// `None` if heads must not be used.
+    /// `None` if heads must not be used: the caller needs the values, or reads from a batch, as apply does.
     view: Option<&'r View>,
     to: Option<&'r [u8]>,
-    /// The end of the last bucket whose heads were loaded, complete or not. `None` is the end of the key space.
+    /// The end of the last bucket whose heads were loaded, complete or not. It is the empty key before the first load,
+    /// and `None` at the end of the key space.
     bucket_end: Option<Vec<u8>>,
     /// Bytes of values that were stepped over since the last key without a head.
     skipped_bytes: usize,
+    /// The range ended while heads were read, so `records` may still point at a key that was already returned.
     is_finished: bool,
 }
 

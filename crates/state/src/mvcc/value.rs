@@ -26,7 +26,8 @@ use super::{Kind, large::Value};
 pub(super) const V1: u8 = 1;
 /// Added to the layout byte if the record's [`Stored`] version holds a reference to a large value.
 const STORED_IS_LARGE: u8 = 1;
-/// Added to the layout byte if the record's [`NewVersion`] does.
+/// Added to the layout byte if the record's [`NewVersion`] holds a reference to a large value. The layout byte is thus
+/// 1 to 4, and subtracting [`V1`] leaves these two flags as bits.
 const NEW_IS_LARGE: u8 = 2;
 
 // The kinds of change, in the second byte of a record of `log`.

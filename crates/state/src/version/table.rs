@@ -3,6 +3,9 @@
 //! Version 1 values use varints. A member's value has its level, then the major, minor and patch of the version that it
 //! serves. The cluster's value has the level, then the cluster version and the downgrade target, each as a presence
 //! byte followed, if 1, by major and minor.
+//!
+//! Here, *level* is Conclave's feature level, and a [`Version`] is the etcd version that clients see. `VERSION` is
+//! neither: it numbers the encoding of these values.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use conclave_storage::{

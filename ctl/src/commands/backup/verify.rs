@@ -41,6 +41,7 @@ pub(super) async fn verify(
             let mut manifests = vec![selection.base.backup.clone(), selection.history.newest().clone()];
             manifests.dedup();
             verify_all(location, &manifests, 0, test_restore_dir).await?;
+            // Fail, as a restore would, if the selected backup leaves out data.
             let allow_incomplete = false;
             selection.confirm(allow_incomplete)?.iter().for_each(warn);
             Ok(())
@@ -62,13 +63,13 @@ pub(super) async fn verify(
     }
 }
 
-/// Verifies a backup and its increments up to the log index `next`, and returns a summary. Pass `u64::MAX` to verify
+/// Verifies a backup and its increments up to the log index `until`, and returns a summary. Pass `u64::MAX` to verify
 /// all its increments.
 pub(super) async fn verify_one(
     location: &Location,
     chains: &Chains,
     manifest: &Manifest,
-    next: u64,
+    until: u64,
 ) -> Result<String, Failure> {
     let counts = verify_backup(location, manifest).await?;
     let Manifest { name, revision, index, cluster, keys, archive, .. } = manifest;
@@ -78,8 +79,8 @@ pub(super) async fn verify_one(
     );
 
     let increments = chains.increments_to_reach(manifest, Until::End)?;
-    // Include the first increment that reaches `next`.
-    let needed = increments.partition_point(|increment| increment.last < next) + 1;
+    // Include the first increment that reaches `until`.
+    let needed = increments.partition_point(|increment| increment.last < until) + 1;
     let increments = &increments[..needed.min(increments.len())];
     read_increments(location, manifest, increments, |_| Ok::<_, Failure>(())).await?;
     if let Some(end) = increments.last() {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{cli::recipes::Topic as Command, failure::Failure};
 
-const TTL_S: i64 = 10;
+const CONSUMER_SESSION_TTL_S: i64 = 10;
 
 pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
     let open = async |name: String| Topic::open(&context.client, &name).await;
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
 }
 
 async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
-    run_in_session(context, TTL_S, count, async |holder, stop, remaining| {
+    run_in_session(context, CONSUMER_SESSION_TTL_S, count, async |holder, stop, remaining| {
         let mut consumer =
             topic.consumer(holder.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
         while *remaining > 0 {

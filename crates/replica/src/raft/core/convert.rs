@@ -163,7 +163,7 @@ pub(super) fn snapshot_meta_out(snapshot: &eraftpb::Snapshot) -> SnapshotMeta {
 /// Returns whether the membership is valid. raft-rs panics on one that no sequence of changes can produce.
 fn is_valid(state: &eraftpb::ConfState) -> bool {
     let lists = [&state.voters, &state.voters_outgoing, &state.learners, &state.learners_next];
-    let unique = |list: &[u64]| {
+    let has_distinct_valid_ids = |list: &[u64]| {
         let mut list = list.to_vec();
         list.sort_unstable();
         let before = list.len();
@@ -173,7 +173,7 @@ fn is_valid(state: &eraftpb::ConfState) -> bool {
     // In a joint configuration, `voters_outgoing` are the old voters, and `learners_next` those that become learners.
     let joint = !state.voters_outgoing.is_empty();
     state.write_to_bytes().is_ok_and(|bytes| bytes.len() <= MAX_CONF_STATE_BYTES)
-        && lists.into_iter().all(|list| unique(list))
+        && lists.into_iter().all(|list| has_distinct_valid_ids(list))
         && state.learners.iter().all(|id| !state.voters.contains(id) && !state.voters_outgoing.contains(id))
         && state.learners_next.iter().all(|id| state.voters_outgoing.contains(id) && !state.voters.contains(id))
         && (joint || !state.auto_leave)

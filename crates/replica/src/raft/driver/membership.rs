@@ -1,5 +1,9 @@
 //! Proposes membership changes one at a time, and passes them to Raft once apply has decided their outcome. Also
 //! reports the followers' progress.
+//!
+//! On the leader, a change waits in `queued_changes` until Raft accepts it. Once it is committed, each member keeps its
+//! index in `applying_changes` until apply reports the outcome. Apply may reject the change, and Raft's configuration
+//! then stays as it is.
 
 use bytes::Bytes;
 use conclave_state::{members::Change, state::Reconfigured};
@@ -53,7 +57,7 @@ impl<Io: LogIo> Driver<Io> {
             let is_alive = |member| links.is_alive(member, now_ms);
             let (conf_state, successor) = self.core.reconfigure(change, is_alive);
             assert_eq!(conf_state, effect.conf_state, "raft and the state have the same membership");
-            // This leader has lost its vote, so it tells a successor to campaign at once.
+            // There is a successor only if this member led and has just lost its vote. Tell it to campaign at once.
             if let Some(successor) = successor {
                 effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, successor, term));
             }
@@ -77,6 +81,7 @@ impl<Io: LogIo> Driver<Io> {
         while (self.applying_changes.is_empty() || mutants::is(Mutant::TwoChanges)) && self.core.may_change() {
             let Some(proposal) = self.queued_changes.next(now_ms, &mut effects.rejected) else { return };
             let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");
+            // Only the leader knows whether a learner has caught up, so it records that in a promotion or replacement.
             let entry = core::with_readiness(entry, |member| self.core.is_ready(member));
             let request = entry.command.as_ref().and_then(|command| core::requested_change(command.kind.as_ref()?));
             let change = request.expect("only membership changes are queued here");

@@ -1,4 +1,5 @@
-//! Walks buckets in the order of their keys, with one page of each level in memory.
+//! Reads bbolt, the format of etcd's database. A *bucket* is a named B+ tree. Its records are visited in key order,
+//! with one page of each level in memory.
 //!
 //! The parent module shows the layout. The headers of a page, an element and a bucket all have `HEADER_BYTES`.
 
@@ -27,6 +28,8 @@ const KIND_AND_COUNT_OFFSET: usize = 8;
 const OVERFLOW_PAGES_OFFSET: usize = 12;
 /// Offset in a branch element of its child's page number.
 const CHILD_PAGE_OFFSET: usize = 8;
+/// The checksum that follows the fields of a meta page.
+const CHECKSUM_BYTES: usize = 8;
 
 /// Receives a key and its value.
 type Visitor<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
@@ -69,7 +72,7 @@ fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Byt
 
 impl Meta {
     fn read(source: &mut (impl Read + Seek), at: u64) -> Result<Self, InvalidFile> {
-        let page = bytes_at(source, at, (HEADER_BYTES + META_BYTES + 8) as u64)?;
+        let page = bytes_at(source, at, (HEADER_BYTES + META_BYTES + CHECKSUM_BYTES) as u64)?;
         if at == 0 && !is_bolt(&page) {
             return Err(InvalidFile::Foreign);
         }
