@@ -4,7 +4,7 @@
 //! *incarnation*, the random number that identifies its data directory. The peer then sends messages and pings, and
 //! this end sends only pongs. Join requests and snapshots have their own exchanges.
 
-use std::{io, rc::Rc, time::Instant};
+use std::{io, rc::Rc, time::{Duration, Instant}};
 
 use bytes::BytesMut;
 use conclave_net::connection_limits::ConnectionSlot;
@@ -25,10 +25,14 @@ use super::{
     join,
     listener::{PeerConnection, Wire},
     snapshot,
-    start::{HELLO_OR_JOIN_TIMEOUT, PeerContext, poll_ticker},
+    start::{HELLO_OR_JOIN_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
 };
+
+/// A control connection that delivers no frame for this long has stalled. Its peer checks once per [`POLL_INTERVAL`]
+/// whether the last ping is that old, so a working connection is silent for at most two intervals.
+pub(super) const STALLED_AFTER: Duration = POLL_INTERVAL.saturating_mul(3);
 
 /// Serves connections from the listener until it closes.
 pub(super) async fn serve_all(context: Rc<PeerContext>, mut arrived: mpsc::Receiver<PeerConnection>) {
@@ -159,6 +163,7 @@ impl Inbound {
         let outbox = context.transport.outbox(from.member());
         let mut ticker = poll_ticker();
         let mut last_received = Instant::now();
+        let mut last_frame = Instant::now();
         let mut messages = Vec::new();
         loop {
             tokio::select! {
@@ -176,6 +181,14 @@ impl Inbound {
                         self.handle_frame(frame, context, from, &mut messages)?;
                         next = self.reader.ready_frame()?;
                     }
+
+                    // Raft must not take a vote request that waited out a partition for a current one.
+                    let now = Instant::now();
+                    if purpose == Purpose::Control && now - last_frame > STALLED_AFTER {
+                        context.transport.connection_resumed();
+                    }
+                    last_frame = now;
+
                     if !messages.is_empty() {
                         context.transport.deliver(std::mem::take(&mut messages));
                     }

@@ -391,6 +391,13 @@ impl Transport {
         }
     }
 
+    /// Reports that a connection had stalled. Call this before delivering the messages that waited in it.
+    pub fn connection_resumed(&self) {
+        if self.0.running.load(Acquire) {
+            self.0.events.offer(Event::ConnectionResumed, MAX_MESSAGES);
+        }
+    }
+
     /// Reports the last log index that a member advertised in its hello.
     pub fn peer_log_ends_at(&self, member: MemberId, last: LogIndex) {
         if self.0.running.load(Acquire) {

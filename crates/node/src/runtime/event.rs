@@ -45,6 +45,8 @@ pub(crate) enum Event {
     Unreachable(MemberId),
     /// Nothing listens at the member's address, so its process has probably exited.
     ConnectionRefused(MemberId),
+    /// A peer's connection delivers data again after a stall, so its next messages may be old.
+    ConnectionResumed,
     /// Proposals for the leader that never left this member, and so are safe to retry.
     Unsent(Message),
     /// The snapshot that this message describes has arrived, and is complete on disk.

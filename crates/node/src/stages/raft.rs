@@ -301,6 +301,7 @@ impl<Io: LogIo> RaftStage<Io> {
             Event::StepDown => Input::StepDown,
             Event::Unreachable(member) => Input::Unreachable(member),
             Event::ConnectionRefused(member) => Input::ConnectionRefused(member),
+            Event::ConnectionResumed => Input::ConnectionResumed,
             Event::Unsent(message) => Input::Unsent(message),
             Event::SnapshotStaged(message) => Input::SnapshotStaged(message),
             Event::SnapshotOffered { to, snapshot } => Input::SnapshotOffered { to, snapshot },

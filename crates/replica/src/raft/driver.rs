@@ -137,6 +137,8 @@ pub enum Input {
     Unreachable(MemberId),
     /// Nothing is listening at the member's address, so its process has probably exited.
     ConnectionRefused(MemberId),
+    /// A peer's connection delivers data again after a stall, so its next messages may be old.
+    ConnectionResumed,
     /// These proposals were not sent because there is no connection.
     Unsent(Message),
     /// A peer reported its last log index in the handshake.
@@ -452,6 +454,7 @@ impl<Io: LogIo> Driver<Io> {
                 self.links.connection_refused(member, now_ms);
                 self.proposals.isolation.connection_refused(member);
             }
+            Input::ConnectionResumed => self.proposals.isolation.connection_resumed(now_ms),
             Input::Unsent(message) => {
                 let term = self.core.raft_status().term;
                 self.proposals.handle_returned(now_ms, message, term, &mut effects.rejected);

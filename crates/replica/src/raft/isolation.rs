@@ -6,9 +6,10 @@
 //! proposals that it held while it was cut off, although their calls seem open.
 //!
 //! A member that takes part in an election has no leader either. Its proposals may keep waiting, because no member can
-//! commit a write meanwhile.
+//! commit a write meanwhile. A vote request is the sign of such an election, unless it arrives on a connection that
+//! had stalled. TCP then delivers the request when the partition ends, perhaps long after the election.
 //!
-//! The driver reports each step, message and refused connection. `proposals` then asks two questions:
+//! The driver reports each step and message, and each refused or stalled connection. `proposals` asks two questions:
 //!
 //! - [`Isolation::may_be_overtaken`]: did a proposal wait while this member was suspended or heard from no leader?
 //! - [`Isolation::may_resubmit_in`]: did this member *witness* the start of a term? It did if it won the election, or
@@ -42,11 +43,13 @@ pub(crate) struct Isolation {
     /// When this member, as the last leader, first heard from its successor.
     deposed_ms: u64,
     /// This member leads, or has led and has not heard from a successor yet.
-    is_last_leader: bool,
+    has_no_successor_yet: bool,
     last_leader: Option<MemberId>,
     /// `last_leader` has refused a connection since its last message.
     leader_has_exited: bool,
-    /// The last term whose leader is known to have committed nothing before this member could reach it.
+    /// Until this time, messages may come from the backlog of a stalled connection.
+    late_messages_until_ms: u64,
+    /// The last term whose start this member witnessed. Its leader committed nothing before this member could reach it.
     witnessed_term: Term,
 }
 
@@ -58,9 +61,10 @@ impl Isolation {
             last_step_ms: 0,
             overtaken_before_ms: 0,
             deposed_ms: 0,
-            is_last_leader: false,
+            has_no_successor_yet: false,
             last_leader: None,
             leader_has_exited: false,
+            late_messages_until_ms: 0,
             witnessed_term: Term(0),
         }
     }
@@ -76,7 +80,7 @@ impl Isolation {
 
         if status.leading {
             self.record_leader(now_ms, status.leader);
-            self.is_last_leader = true;
+            self.has_no_successor_yet = true;
             self.witnessed_term = status.term;
         }
     }
@@ -94,16 +98,18 @@ impl Isolation {
                 if self.is_out_of_contact(now_ms) {
                     self.overtaken_before_ms = now_ms - self.tolerance_ms;
                 }
-                if self.is_last_leader {
-                    self.is_last_leader = false;
+                if self.has_no_successor_yet {
+                    self.has_no_successor_yet = false;
                     self.deposed_ms = now_ms;
                 }
                 self.record_leader(now_ms, Some(message.from));
             }
+            // This election may be long over, so the request must not end a silence.
+            MessageKind::RequestVote if now_ms < self.late_messages_until_ms => {}
             MessageKind::RequestVote if !self.has_missed_writes(now_ms, message, log_end()) => {
                 self.contact_ms = Some(now_ms);
-                // The request alone does not prove that the election is happening now: TCP may deliver an old one when
-                // a partition ends. A refused connection shows that the old leader exited and its host was reachable.
+                // Resubmitting lost proposals needs more evidence, because a short stall goes unreported. A refused
+                // connection shows that the old leader exited and that its host was reachable.
                 if self.leader_has_exited {
                     self.witnessed_term = message.term;
                 }
@@ -124,6 +130,11 @@ impl Isolation {
         }
     }
 
+    /// Records that a stalled connection has begun to deliver its backlog, which takes a few round trips.
+    pub(crate) fn connection_resumed(&mut self, now_ms: u64) {
+        self.late_messages_until_ms = now_ms + self.tolerance_ms;
+    }
+
     fn record_leader(&mut self, now_ms: u64, leader: Option<MemberId>) {
         self.contact_ms = Some(now_ms);
         self.last_leader = leader;
@@ -141,7 +152,8 @@ impl Isolation {
 
     /// Calls that began before the returned time must not propose anything.
     pub(crate) fn calls_overtaken_before_ms(&self, now_ms: u64) -> u64 {
-        // A leader counts as in contact, so it learns of a partition only from its successor.
+        // A leader counts as in contact, so it learns of a partition only from its successor. Proposals need no
+        // such rule: a leader appends them at once, and `may_resubmit_in` covers those that are lost.
         let cut_off_until_ms = if self.is_out_of_contact(now_ms) { now_ms } else { self.deposed_ms };
         self.overtaken_before_ms.max(cut_off_until_ms.saturating_sub(self.tolerance_ms))
     }
@@ -159,7 +171,10 @@ mod tests {
     /// Returns whether a call that began at 1 s is overtaken at 1.7 s. The member was in contact until 1 s, and
     /// receives `messages` at 1.7 s.
     fn is_call_overtaken(leading: bool, messages: &[MessageKind]) -> bool {
-        let mut isolation = Isolation::new(1_000);
+        is_call_overtaken_in(Isolation::new(1_000), leading, messages)
+    }
+
+    fn is_call_overtaken_in(mut isolation: Isolation, leading: bool, messages: &[MessageKind]) -> bool {
         isolation.record_leader(1_000, None);
         for now_ms in (0..1_700).step_by(100) {
             isolation.step(now_ms, RaftStatus { leading, ..RaftStatus::default() });
@@ -181,5 +196,15 @@ mod tests {
         assert!(is_call_overtaken(true, &[Heartbeat]), "a deposed leader");
         assert!(!is_call_overtaken(true, &[]));
         assert!(!is_call_overtaken(false, &[RequestVote, Heartbeat]));
+    }
+
+    #[test]
+    fn a_vote_request_from_a_stalled_connection_hides_no_partition() {
+        for (resumed_ms, is_overtaken) in [(1_700, true), (900, false)] {
+            let mut isolation = Isolation::new(1_000);
+            isolation.connection_resumed(resumed_ms);
+            let messages = [MessageKind::RequestVote, MessageKind::Heartbeat];
+            assert_eq!(is_call_overtaken_in(isolation, false, &messages), is_overtaken);
+        }
     }
 }

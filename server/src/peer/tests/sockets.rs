@@ -31,7 +31,7 @@ use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::net::TcpSocket;
 
 use crate::peer::{
-    Peers, PeersConfig, Timing, connect_tcp,
+    Peers, PeersConfig, Timing, accept::STALLED_AFTER, connect_tcp,
     wire::{self, MAGIC},
 };
 
@@ -351,6 +351,33 @@ fn a_new_connection_ends_the_old_one() {
     while first.receive::<pb::Frame>().is_some() {}
     second.send(&pb::Frame { kind: Some(frame::Kind::Ping(pb::Ping { number: 6 })) });
     assert!(second.receive::<pb::Frame>().is_some());
+    peer.peers.stop();
+}
+
+#[test]
+fn a_stall_is_reported_before_the_messages_that_it_delayed() {
+    let mut peer = TestPeer::start(1, listener(), &[(2, reserved_address())]);
+    let mut scripted = ScriptedPeer::new(TcpStream::connect(peer.address).unwrap());
+    scripted.begin(&hello(&identity(2), MemberId(1), Purpose::Control, LogIndex(3), Vec::new()));
+    scripted.read_magic();
+    scripted.receive::<pb::HelloReply>().unwrap();
+    let mut request_vote = |index| {
+        let messages = vec![crate::peer::message_out(message(MessageKind::RequestVote, 2, 1, index, &[]))];
+        scripted.send(&pb::Frame { kind: Some(frame::Kind::Messages(pb::Messages { messages })) });
+    };
+    request_vote(1);
+    peer.until("RequestVote 1 from 2");
+    peer.seen.clear();
+
+    let stalled = Instant::now();
+    while stalled.elapsed() <= STALLED_AFTER {
+        peer.seen.extend(peer.transport.drain_events());
+    }
+    request_vote(2);
+    peer.until("RequestVote 2 from 2");
+
+    peer.seen.retain(|event| !event.starts_with("2 "));
+    assert_eq!(peer.seen, ["ConnectionResumed", "RequestVote 2 from 2"]);
     peer.peers.stop();
 }
 
