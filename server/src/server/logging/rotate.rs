@@ -108,10 +108,10 @@ impl RotatedFiles {
     fn clean_up(&self) -> io::Result<()> {
         let Rotation { maxage, maxbackups, localtime, compress, .. } = self.rotation;
         let now = if localtime { Local::now().naive_local() } else { Utc::now().naive_utc() };
-        let oldest = now - TimeDelta::days(i64::from(maxage));
+        let max_age = TimeDelta::days(i64::from(maxage));
         for (newer_files, (when, path)) in self.newest_first()?.into_iter().enumerate() {
             let is_surplus = maxbackups > 0 && newer_files >= maxbackups as usize;
-            let is_expired = maxage > 0 && when < oldest;
+            let is_expired = maxage > 0 && now - when > max_age;
             if is_surplus || is_expired {
                 fs::remove_file(path)?;
             } else if compress && path.extension().is_none_or(|extension| extension != "gz") {
@@ -147,7 +147,7 @@ fn gzip_file(path: &Path) -> io::Result<()> {
     let target = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(&unfinished)?;
     let mut gzip = GzEncoder::new(target, Compression::default());
     io::copy(&mut from, &mut gzip)?;
-    gzip.finish()?;
+    gzip.finish()?.sync_all()?;
     fs::rename(&unfinished, unfinished.with_extension(""))?;
     fs::remove_file(path)
 }
@@ -176,6 +176,16 @@ mod tests {
             assert!(started.elapsed() < Duration::from_secs(20), "it never came");
             thread::yield_now();
         }
+    }
+
+    #[test]
+    fn the_largest_maximum_age_keeps_every_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = "etcd-1970-01-01T00-00-00.000.log";
+        fs::write(dir.path().join(old), "").unwrap();
+        let rotation = Rotation { maxage: u32::MAX, ..Rotation::default() };
+        RotatedFiles { path: dir.path().join("etcd.log"), rotation }.clean_up().unwrap();
+        assert_eq!(names(dir.path()), [old]);
     }
 
     #[test]
