@@ -96,7 +96,7 @@ impl Client {
     }
 
     /// Makes a unary call with retries. Sets `retried` if it goes on after a `Lost` or `NotDone` attempt. The caller
-    /// must then assume that the earlier attempt was applied too, or still will be.
+    /// cannot tell which of the two it was, so it must assume that the earlier attempt was applied, or still will be.
     pub(crate) async fn call_noting_retry<T, R>(
         &self,
         path: &'static str,
@@ -365,7 +365,7 @@ where
     if path == KEEP_ALIVE {
         // etcd's proxy drops a renewal if its request stream ends before the response.
         let (metadata, extensions, message) = request.into_parts();
-        let (messages, _open) = messages(message);
+        let (messages, _keeps_stream_open) = messages(message);
         let request = Request::from_parts(metadata, extensions, messages);
         let mut responses =
             Box::pin(grpc.streaming(request, PathAndQuery::from_static(path), codec)).await?.into_inner();

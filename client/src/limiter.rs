@@ -60,7 +60,9 @@ impl RateLimiter {
     /// [`Error::BadArgument`] or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, rate: Rate) -> Result<Self, Error> {
         let prefix = KeyPrefix::new(store, name);
-        prefix.declare(RECIPE, json!(rate.checked()?), None).await?;
+        // Every field of the rate may change.
+        let fixed_field = None;
+        prefix.declare(RECIPE, json!(rate.checked()?), fixed_field).await?;
         Ok(Self { prefix, rate })
     }
 
@@ -85,6 +87,7 @@ impl RateLimiter {
             let (replenished_ns, mod_revision) = self.prefix.get(REPLENISHED_AT).await?;
             let taken = self.rate.take(permits, replenished_ns.unwrap_or(0), self.prefix.store.wall_ms());
             let next_ns = taken.map_err(|ms| Error::Limited { retry_in: Duration::from_millis(ms) })?;
+            // This compare-and-swap fails if another client has taken permits since the read.
             if self.prefix.swap(REPLENISHED_AT, mod_revision, encode(&next_ns)).await? {
                 return Ok(());
             }

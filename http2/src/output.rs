@@ -24,6 +24,7 @@ const BACKPRESSURE_BYTES: usize = BUFFER_BYTES + (64 << 10);
 /// Buffer capacity kept once all output is written. Small, because idle connections are numerous.
 const RETAINED_BYTES: usize = 4 << 10;
 
+const PING_PAYLOAD_BYTES: usize = 8;
 const MAX_SPARE_BUFFERS: usize = 16;
 
 /// The pool of empty buffers of [`BACKPRESSURE_BYTES`]. If they were freed instead, the allocator would cache the
@@ -59,14 +60,15 @@ impl Output {
         self.frame(kind::RST_STREAM, 0, stream, &(code as u32).to_be_bytes());
     }
 
+    /// Lets the client send `bytes` more. `None` means that no update is due, and adds no frame.
     pub(crate) fn window_update(&mut self, stream: u32, bytes: Option<u32>) {
         if let Some(bytes) = bytes {
             self.frame(kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
         }
     }
 
-    pub(crate) fn go_away(&mut self, last: u32, code: Code, reason: &str) {
-        let payload = [&last.to_be_bytes(), &(code as u32).to_be_bytes(), reason.as_bytes()].concat();
+    pub(crate) fn go_away(&mut self, last_stream: u32, code: Code, reason: &str) {
+        let payload = [&last_stream.to_be_bytes(), &(code as u32).to_be_bytes(), reason.as_bytes()].concat();
         self.frame(kind::GOAWAY, 0, 0, &payload);
     }
 
@@ -120,7 +122,9 @@ impl Output {
     /// Returns whether the buffer holds only one PING acknowledgement.
     pub(crate) fn is_lone_pong(&self) -> bool {
         let is_pong = |head: Head| head.kind == kind::PING && head.has(flag::ACK);
-        self.written == 0 && self.bytes.len() == HEAD_BYTES + 8 && Head::read(&self.bytes).is_some_and(is_pong)
+        self.written == 0
+            && self.bytes.len() == HEAD_BYTES + PING_PAYLOAD_BYTES
+            && Head::read(&self.bytes).is_some_and(is_pong)
     }
 
     /// Records that the socket has accepted `written` more bytes.

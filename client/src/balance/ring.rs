@@ -1,4 +1,6 @@
 //! Consistent hashing on a ring, optionally with bounded loads.
+//!
+//! A [`Member`] is a service instance. Its *effective weight* is its weight while it is healthy, and otherwise 0.
 
 use rand::rngs::SmallRng;
 
@@ -34,7 +36,7 @@ impl Ring {
     /// Returns a predicate for instances below 1 + ε times their share of calls, including this call. At least one
     /// always qualifies, because the limits sum to more than the total.
     fn has_capacity(&self, members: &[Member]) -> impl Fn(&Member) -> bool + use<> {
-        // Without a bound, `max` is infinite, so the totals are not needed.
+        // Without a bound, `total_limit` is infinite, so the totals are not needed.
         let counted = if self.epsilon.is_some() { members } else { &[] };
         // The count starts with the call that is being placed.
         let mut calls = 1_u64;
@@ -44,10 +46,10 @@ impl Ring {
             weight += member.effective_weight();
         }
 
-        let max = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
-        // A member's limit is `max * effective_weight / weight`. Cross-multiply, because rounding that quotient up
-        // would admit one call too many.
-        move |member| ((member.in_flight() * weight) as f64) < max * member.effective_weight() as f64
+        let total_limit = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
+        // A member's limit is `total_limit * effective_weight / weight`. Cross-multiply, because rounding that quotient
+        // up would admit one call too many.
+        move |member| ((member.in_flight() * weight) as f64) < total_limit * member.effective_weight() as f64
     }
 }
 

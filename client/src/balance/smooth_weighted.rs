@@ -1,4 +1,6 @@
 //! Weighted round-robin that interleaves the instances.
+//!
+//! A [`Member`] is a service instance. Its *effective weight* is its weight while it is healthy, and otherwise 0.
 
 use rand::{RngExt, rngs::SmallRng};
 

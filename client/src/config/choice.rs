@@ -77,6 +77,7 @@ pub(super) struct Reader<T> {
 impl<T: DeserializeOwned> Reader<T> {
     pub(super) fn new(name: String, instance: Option<&str>, check: Check<T>) -> Self {
         // Hash the configuration name too, so that the same instances are not first in every rollout.
+        // An instance without a name gets position 1, which no rollout exceeds, so it never uses a staged value.
         let rollout_position =
             instance.map_or(1.0, |instance| fraction(xxh64(instance.as_bytes(), xxh64(name.as_bytes(), 0))));
         Self { name, rollout_position, check }
@@ -110,9 +111,9 @@ impl<T: DeserializeOwned> Reader<T> {
         let value = self.find(listing, "value");
         let last = self.find(listing, "last");
         let mut rejection = None;
-        let staged = next.map(|_| self.percent(listing, &mut rejection));
+        let rollout_percent = next.map(|_| self.percent(listing, &mut rejection));
 
-        let is_in_rollout = f64::from(staged.unwrap_or(0)) / 100.0 > self.rollout_position;
+        let is_in_rollout = f64::from(rollout_percent.unwrap_or(0)) / 100.0 > self.rollout_position;
         // Only the default has revision 0.
         let needs_fallback = former.is_staged || former.current.revision == 0;
         let staged_value = if is_in_rollout { next } else { None };
@@ -133,6 +134,7 @@ impl<T: DeserializeOwned> Reader<T> {
         });
         let (mut current, text, is_staged) =
             first_valid.unwrap_or_else(|| (former.current.clone(), former.text.clone(), former.is_staged));
+        // `seen` is the newest write that this choice has considered, even if its value was rejected.
         current.seen = last_write_revision(listing);
 
         // A missing `value` is normal for a configuration that was never written. Otherwise it is reported.
@@ -146,7 +148,7 @@ impl<T: DeserializeOwned> Reader<T> {
         {
             tracing::warn!(config = self.name, %error, "rejected new configuration; keeping the previous one");
         }
-        Chosen { current, text, is_staged, rejection, staged, ended: former.ended.clone() }
+        Chosen { current, text, is_staged, rejection, staged: rollout_percent, ended: former.ended.clone() }
     }
 
     fn find<'a>(&self, listing: &'a Listing, rest: &str) -> Option<&'a KeyValue> {

@@ -54,18 +54,23 @@ impl Registration {
         options: SessionOptions,
     ) -> Result<Self, Error> {
         record.validate_and_warn(service)?;
-        let (record, receiver) = watch::channel(record);
-        let (published, seen) = watch::channel(None);
+        let (record, record_receiver) = watch::channel(record);
+        let (published, published_receiver) = watch::channel(None);
         let (leave, leaving) = oneshot::channel();
-        let (gone, deregistered) = oneshot::channel();
-        let mut task =
-            RegistrationTask { client: client.clone(), options, service: service.into(), record: receiver, published };
+        let (deregistered_sender, deregistered) = oneshot::channel();
+        let mut task = RegistrationTask {
+            client: client.clone(),
+            options,
+            service: service.into(),
+            record: record_receiver,
+            published,
+        };
         let session = task.register().await?;
         tokio::spawn(async move {
             task.keep_registered(session, leaving).await;
-            let _ = gone.send(());
+            let _ = deregistered_sender.send(());
         });
-        Ok(Self { service: service.into(), record, published: seen, leave: Some(leave), deregistered })
+        Ok(Self { service: service.into(), record, published: published_receiver, leave: Some(leave), deregistered })
     }
 
     /// Like [`Registration::try_update`], but only logs an invalid change.
@@ -146,8 +151,9 @@ impl RegistrationTask {
                         session = self.reregister() => session,
                     };
                 }
-                // The key was deleted. Marking the record as changed makes the next branch publish it again.
-                // A key that another registration has overwritten is left alone until that one removes it.
+                // The key was deleted. Marking the record as changed makes the next branch publish it again. The
+                // closure accepts any value, so a key that another registration has overwritten is left alone until it
+                // is deleted.
                 () = until_lost(&self.client, key, |_| true) => self.record.mark_changed(),
                 // This fails only after the registration is dropped, and then the first branch wins.
                 _ = self.record.changed() => {

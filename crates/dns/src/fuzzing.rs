@@ -20,6 +20,7 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         port: 80,
         ..Default::default()
     };
+    // A TTL check is critical until its first heartbeat.
     let critical = vec![pb::InstanceCheck { ttl_ms: 10_000, ..Default::default() }];
     let mut instances = vec![
         pb::ServiceInstance {
@@ -52,7 +53,9 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
     for (service, count) in [("ten", 10), ("huge", 3000)] {
         instances.extend((0..count).map(|n| at(service, &Ipv4Addr::from_bits(0x0a00_0001 + n).to_string())));
     }
-    Catalog::from_instances(7, instances.into_iter().map(|one| Instance::try_from(one).expect("a valid instance")))
+    let revision = 7;
+    let instances = instances.into_iter().map(|one| Instance::try_from(one).expect("a valid instance"));
+    Catalog::from_instances(revision, instances)
 });
 
 /// Responds from the example zone, in which the service `secret.v2` is not readable.

@@ -30,7 +30,7 @@ const MAX_LOGGED_BYTES: usize = 512;
 /// Further endpoints go into the next response, because clients limit a message to 4 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// A subscription to listeners or clusters, which never change.
+/// A subscription to listeners or clusters. Each is built from its name alone, so only the set of names can change.
 #[derive(Default)]
 struct Fixed {
     names: BTreeSet<String>,

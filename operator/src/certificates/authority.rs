@@ -45,6 +45,7 @@ impl<'n> Subject<'n> {
     }
 
     /// The user `root`, with a certificate that is issued for a single reconciliation.
+    /// It is used at once, so it only has to be valid on a member whose clock is ahead.
     pub(super) fn operator() -> Self {
         Self { name: ROOT, hosts: None, lifetime_s: SKEW_S }
     }

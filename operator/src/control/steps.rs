@@ -5,7 +5,11 @@
 //!
 //! `pass` calls [`Observation::execute`] after it has read the cluster again and checked the step's preconditions. A
 //! *serial* is the sequence number that names a member's Pod and disk. A *stamp* is an object's UID and resource
-//! version, which make a write fail if the object has changed.
+//! version, which make a write fail if the object has changed. [`ReconcileError::Stale`] means that the state has
+//! changed since the step was planned.
+//!
+//! The result of each creation passes through [`check_name_conflict`]. If the name is taken by an object whose
+//! `CLUSTER` label differs, it turns the error into a name conflict.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::{
@@ -48,7 +52,8 @@ impl Observation {
             Step::CreateDisk { serial, bytes, read_replica } => {
                 let mut claim = manifest::disk(cluster, serial, bytes);
                 claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
-                check_name_conflict(client, &claim, CLUSTER, claims.create(&create, &claim).await).await?;
+                let created = claims.create(&create, &claim).await;
+                check_name_conflict(client, &claim, CLUSTER, created).await?;
             }
             Step::MarkDisk { serial, cluster, member } => {
                 let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster.0) });
@@ -120,7 +125,8 @@ impl Observation {
             stored.working_template = Some(PodTemplate::of(&cluster.spec));
         }
         if matches!(status.stage, Stage::Recovering { .. }) {
-            // The survivor may lack the write that enabled authentication.
+            // A quorum recovery rebuilds the cluster from one surviving member, which may lack the write that enabled
+            // authentication. The setting is therefore unknown again.
             stored.auth_enabled = None;
         }
 

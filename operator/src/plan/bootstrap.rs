@@ -24,6 +24,7 @@ pub(super) fn begin(observed: &Observed) -> Plan {
 
 /// Creates the seed's disk and Pod, and waits for it to lead.
 pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
+    // A Pod that has terminated is deleted after its back-off, so that a later step can create it again.
     if let Some(plan) = maintenance::delete_ended(observed).or_else(|| maintenance::await_backoff(observed)) {
         return plan;
     }
@@ -59,6 +60,7 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
     if let Some(plan) = rollout::replace_stopped(observed, seed) {
         return plan;
     }
+    // The server has refused its disk or failed to restore, and a restart would not help.
     if pod.state == PodState::Rejected {
         return Plan::blocked(
             Reason::BootstrapFailed,
@@ -71,8 +73,9 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         .unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))
 }
 
-/// Labels the disk with its member, then records the ID of the cluster in which `serial` is the sole voter (a delayed
-/// call may have added a learner). After this, the cluster is never bootstrapped again.
+/// Labels the disk with its member, then records the ID of the cluster in which `serial` is the sole voter. After this,
+/// the cluster is never bootstrapped again. Learners are tolerated, because an earlier request of the operator to add a
+/// learner may have arrived late.
 ///
 /// A quorum recovery also ends here, and passes the UID of its request as `recovered`. Returns `None` while there is no
 /// leader.

@@ -61,7 +61,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LogConfig, String> {
         "debug" => tracing::Level::DEBUG,
         "info" => tracing::Level::INFO,
         "warn" | "warning" => tracing::Level::WARN,
-        // Only a member's final message is logged above error.
+        // `tracing` has no level above error, so etcd's three higher levels map to it.
         "error" | "dpanic" | "panic" | "fatal" => tracing::Level::ERROR,
         other => return Err(format!("unrecognized level: {other:?}")),
     };

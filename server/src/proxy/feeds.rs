@@ -281,7 +281,7 @@ impl Feeds {
     }
 
     /// Handles an upstream cancellation. A compaction cancels all watchers that need compacted revisions; any other
-    /// cause cancels only the watcher whose credentials were used.
+    /// cause cancels only `first`, the watcher whose credentials were used.
     fn handle_cancellation(&self, feed: &Rc<Feed>, first: &Rc<Watcher>, response: &pb::WatchResponse) {
         let compacted = response.compact_revision;
         let affected = |watcher: &Rc<Watcher>| match compacted {
@@ -307,6 +307,8 @@ impl Feeds {
     }
 
     /// Opens the watch on a member and delivers its responses. A main feed gives up `permit`.
+    ///
+    /// A gRPC status in the response's headers means that the call has ended without any message.
     async fn watch_upstream<'a>(
         &'a self,
         feed: &Rc<Feed>,

@@ -1,4 +1,7 @@
 //! The limits and records that all front ends of a member share.
+//!
+//! The *load report* ([`Activity`]) breaks requests and their cost down by key prefix and client. Requests are counted
+//! for it only during the minute after an administrator has asked for it.
 
 use std::{
     sync::{
@@ -98,6 +101,7 @@ impl Admission {
             self.activity.charge(request.sender, request.key, request.cost);
         }
 
+        // A stream has no duration, and never counts as slow.
         let Some(elapsed) = request.elapsed else { return };
         let is_slow = elapsed > self.slow_threshold;
         if is_slow {

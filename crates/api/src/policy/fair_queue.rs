@@ -142,6 +142,7 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
         self.clock += cost / u32::try_from(busy_clients).unwrap_or(u32::MAX);
 
         self.known_costs.insert(client, cost);
+        // Bound the memory for idle clients. The limit is well above the usual number of accounts, so this runs rarely.
         if self.known_costs.len() > 4 * self.capacity {
             self.known_costs.retain(|client, _| self.accounts.contains_key(client));
         }

@@ -74,11 +74,11 @@ pub(crate) struct RangeReply {
 impl Sink for RangeReply {
     fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
         let length = key_value_len(version);
-        let whole = delimited_len(length);
-        if self.keys > 0 && self.len() + whole > self.max_bytes {
+        let field_bytes = delimited_len(length);
+        if self.keys > 0 && self.len() + field_bytes > self.max_bytes {
             return ControlFlow::Break(());
         }
-        self.grow(whole)?;
+        self.grow(field_bytes)?;
         self.keys += 1;
 
         let mut numbers = Numbers::new();
@@ -121,7 +121,7 @@ impl RangeReply {
         }
     }
 
-    /// The reason why it stopped the read.
+    /// Returns why this reply stopped the read: the budget refused a charge, or else the reply grew too large.
     pub(crate) fn exhausted(&self) -> Exhausted {
         self.exhausted.unwrap_or_else(|| self.memory.too_large(Pool::Replies))
     }
@@ -135,6 +135,7 @@ impl RangeReply {
     /// Makes space for `bytes` contiguous bytes, in this chunk or a new one.
     fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
         // Also leave room for the header and the summary, which are written without a call of this function.
+        // Together they take less than half of `NUMBERS_BYTES`.
         let needed = self.buffer.len() + bytes + NUMBERS_BYTES / 2;
         let capacity = self.buffer.capacity();
         if needed <= capacity {

@@ -93,7 +93,9 @@ pub enum IdentityError {
     Failed(&'static str, io::Error),
     Newer(u32),
     Corrupt(String),
+    /// The file `known-peers` is damaged.
     CorruptPeers(String),
+    /// The file `unfinished`, which records an interrupted restore or recovery, is damaged.
     CorruptUnfinished(String),
 }
 

@@ -98,6 +98,10 @@ impl<Io: LogIo> LogStage<Io> {
         Ok(())
     }
 
+    /// Writes and syncs all waiting batches together, then notifies Raft and sends the held messages.
+    ///
+    /// `with_inline_steps` saves a thread switch: if the queue's consumer is asleep, this thread runs the consumer's
+    /// step for the items pushed meanwhile. Raft's step, and then apply's, may therefore run within this call.
     fn persist(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
         let mut batches = waiting.drain(..);
         let mut merged = batches.next().expect("only called with something to write");
@@ -113,6 +117,7 @@ impl<Io: LogIo> LogStage<Io> {
         Stats::add(&self.shared.stats.log_entries, merged.batch.entries.len() as u64);
         Stats::add(&self.shared.stats.log_bytes, bytes as u64);
 
+        // Peer handshakes advertise the last durable index.
         self.transport.set_last(persisted.last_index());
         let released = merged.held.release(&persisted);
         // Notify Raft before sending. Otherwise a response could arrive first, and raft-rs panics if a candidate wins
@@ -124,9 +129,11 @@ impl<Io: LogIo> LogStage<Io> {
             });
         };
 
-        // Apply on this thread only if no peer or client is waiting for the log, since applying may be slow. During a
-        // mass lease expiry, the next client would always find this thread busy.
-        if self.shared.is_sole() && self.batches.is_empty() && !self.shared.lessor.has_backlog() {
+        // Applying may be slow, and this thread writes no log meanwhile. So apply here only if no peer or client waits
+        // for the log. A backlog of expired leases also rules it out: expiries would keep this thread busy without a
+        // break, and delay every client's write.
+        let may_apply_inline = self.shared.is_sole() && self.batches.is_empty() && !self.shared.lessor.has_backlog();
+        if may_apply_inline {
             self.apply.with_inline_steps(report)
         } else {
             report()

@@ -134,6 +134,7 @@ fn liveness_evidence(peers: &[OldPeer], voters: &Voters, cluster: ClusterId) -> 
     // The only voter that is no peer is this member.
     let is_available = |id| peer(id).is_none() || is_available_peer(id);
 
+    // At least one other voter must be available. A sole voter is a quorum, but leaves no cluster behind.
     (voters.iter().any(is_available_peer) && voters.has_quorum(is_available)).then(|| {
         format!(
             "cluster {:x} can elect a leader: {} of its {} voters are available if this member runs",

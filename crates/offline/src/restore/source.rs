@@ -39,7 +39,8 @@ enum Format {
 }
 
 impl Source {
-    /// Validates a file. `progress` receives the completed and total bytes.
+    /// Validates a file. With `digest_is_optional`, it may lack its trailing checksum. `progress` receives the
+    /// completed and total bytes.
     ///
     /// # Errors
     /// See [`BadFile`].
@@ -58,6 +59,7 @@ impl Source {
             return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Format::Conclave(snapshot) });
         }
 
+        // A running etcd holds an exclusive lock on its database.
         let Some(file) = LockedFile::try_shared(file) else {
             return Err(read_error(std::io::Error::other(
                 "etcd is still running on it. Stop etcd first, or take a snapshot",
@@ -71,6 +73,7 @@ impl Source {
 
         let Contents { point, digest, hash, bytes, version, keys, alarms, .. } = contents;
         let Point { index, term, revision, conf_state, .. } = point.clone();
+        // etcd's database does not record the cluster ID.
         let meta = SnapshotMeta { cluster: ClusterId(0), index, term, revision, conf_state };
         let held = SnapshotSummary { meta, point, digest, hash, version, keys, counts: census.counts(), alarms, bytes };
         Ok(Self {

@@ -1,4 +1,8 @@
-//! Lookups by node. A node exists if it has a record or an instance. The case of its name does not matter.
+//! Lookups by node. A node exists if it has a record or an instance. `node_record` and `on_node` ignore the case of a
+//! node's name, while `find_instances`, `find_by_check` and `has_node` need the exact name.
+//!
+//! The index `by_node` lists each instance under several search terms ([`Term`]). It stores only their hashes, so each
+//! lookup also checks that a candidate really matches. `Term::Id` covers the IDs of both instances and checks.
 //!
 //! A *node* is a machine that instances run on, as in Consul. Its *record* holds its own address and checks, and is
 //! stored like an instance. A *managed* instance was registered through the registry, and not by writing its key

@@ -29,6 +29,7 @@ const ALIAS_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Job {
     key: InstanceKey,
     create_revision: i64,
+    /// The check's ID. Empty for [`Work::FollowNode`], which concerns the whole instance.
     check: Box<str>,
     work: Work,
 }
@@ -36,6 +37,7 @@ pub(super) struct Job {
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Work {
     Probe(Box<ProbeSpec>),
+    /// Keeps the status of an *alias* check equal to the health of the instance or node that it names.
     Alias(Box<Alias>),
     /// Marks a TTL check critical after its lease has expired.
     Expire {
@@ -44,6 +46,8 @@ enum Work {
     /// Removes the instance once the check has been critical for `after_ms`.
     Reap {
         after_ms: u64,
+        /// The check's count of status changes. A check that recovers and fails again yields a different job, so the
+        /// wait starts over.
         transitions: u32,
     },
     /// Brings the endpoint record in line with this health of the node.
@@ -53,17 +57,19 @@ enum Work {
 impl Job {
     /// The jobs that a check needs in its current state. A TTL check that is renewed in time needs none.
     pub(super) fn of(instance: &Instance, check: &Check) -> impl Iterator<Item = Self> {
-        let watch = match &check.kind {
+        let status_work = match &check.kind {
             CheckKind::Probe(spec) => Some(Work::Probe(spec.clone())),
             CheckKind::Alias(alias) => Some(Work::Alias(alias.clone())),
             CheckKind::Ttl { ms } => check.overdue.then_some(Work::Expire { ttl_ms: *ms }),
             CheckKind::Record | CheckKind::Reported { .. } => None,
         };
+        // `may_be_reaped` exempts nodes, instances in maintenance, and instances whose checks all read as critical
+        // because a full store could not record which check failed.
         let reap = (check.status == Health::Critical && check.deregister_after_ms > 0 && instance.may_be_reaped())
             .then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
         let create_revision = instance.create_revision;
         let job = move |work| Self { key: instance.key(), create_revision, check: check.id.clone(), work };
-        watch.into_iter().chain(reap).map(job)
+        status_work.into_iter().chain(reap).map(job)
     }
 
     /// The job of an instance whose endpoint record does not reflect the health of its node.
@@ -119,10 +125,12 @@ impl Job {
             return false;
         }
 
+        // Only a probe can be repeated by the other voters.
         let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return true };
         let time_limit = Duration::from_millis(spec.timeout_ms);
         let is_healthy = false;
         let others = leader.ask_others(&self.question(&instance), time_limit, is_healthy).await;
+        // `Abstained` means that no other member can run the probe, so this leader's result stands.
         matches!(others, Opinion::Failed | Opinion::Abstained)
     }
 
@@ -166,6 +174,7 @@ impl Job {
         }
     }
 
+    /// Repeats the probe and stores each change of status. `slots` limits how many probes run at once.
     async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // The member that accepted the check may allow targets that this leader does not. That says nothing about the
@@ -174,6 +183,7 @@ impl Job {
             return tracing::warn!(key = %self.key, reason = error.to_string(), "cannot run health check");
         }
 
+        // The check counts as running in the metrics until this task ends.
         let _counted = leader.probe_counters.begin();
         let interval = Duration::from_millis(spec.interval_ms);
         let time_limit = Duration::from_millis(spec.timeout_ms);
@@ -193,6 +203,8 @@ impl Job {
                 async move { spec.probe.run(&spec.options, &guard, time_limit).await }
             };
             let question = || leader.registry.catalog.instance(&self.key).map(|instance| self.question(&instance));
+            // If the target does not answer, the other voters repeat the probe. The outcome may be `None` while they do
+            // not answer either.
             let outcome = prober.round(is_healthy, probe, question).await;
 
             let instance = leader.registry.catalog.instance(&self.key);

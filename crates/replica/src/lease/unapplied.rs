@@ -31,7 +31,8 @@ use crate::{
     raft::{conf_changes::command_number, message::LeaseOp},
 };
 
-/// The field numbers of puts, deletions and transactions, which are frequent and are not decoded.
+/// The protobuf field numbers of puts, deletions and transactions in a command. These are frequent and never grant or
+/// revoke a lease, so they are skipped without decoding.
 const KEY_COMMANDS: std::ops::RangeInclusive<u32> = 1..=3;
 
 /// Leases and ZooKeeper sessions have separate IDs.
@@ -94,6 +95,7 @@ impl UnappliedEntries {
                 },
                 Action::Attach(_) | Action::Write(_) | Action::Expire(_) | Action::Reap(_) => return,
             },
+            // Apply ignores a checkpoint that was proposed in another term, so such an entry clears nothing.
             Some(Kind::LeaseCheckpoint(checkpoints))
                 if entry.header.is_some_and(|header| header.proposer_term == term.0) =>
             {

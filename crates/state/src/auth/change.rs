@@ -1,5 +1,6 @@
 //! Changes to the auth table. Each is validated before any write. A change increments the auth revision, and a no-op
-//! does not. Enabling authentication is the exception: it keeps the revision.
+//! does not. There are two exceptions: enabling authentication keeps the revision, and granting a permission that the
+//! role already has increments it.
 
 use bytes::Bytes;
 use conclave_storage::engine::{Batch, Key, Read};
@@ -71,7 +72,7 @@ pub fn delete_user(batch: &mut Batch, name: &str) -> Result<(), Error> {
 /// Sets the password, which invalidates the user's earlier tokens (see [`User::since`]).
 pub fn set_password(batch: &mut Batch, name: &str, password_hash: &Bytes) -> Result<(), Error> {
     let user = user(batch, name).ok_or(Error::UserNotFound)?;
-    // A user without a password must not gain one, which would bypass the certificate.
+    // A `no_password` user authenticates by other means, such as a client certificate. A password would bypass those.
     let password_hash = if user.no_password { Bytes::new() } else { password_hash.clone() };
     let since = increment_revision(batch);
     put_user(batch, name, &User { password_hash, since, ..user });

@@ -4,6 +4,8 @@
 //! one on, and changes can be replayed in order. Results match etcd 3.7, but the layout differs: `cur` holds only
 //! current versions, so a get is one lookup and a list never skips old versions.
 //!
+//! The *feed* is that replay of changes, which watchers read. A *sub* is a change's index within its revision.
+//!
 //! The column families are:
 //!
 //! - `cur`: user key → current version. Serves current reads.
@@ -146,7 +148,7 @@ pub struct ReadView {
 pub type Published = std::sync::Arc<arc_swap::ArcSwap<ReadView>>;
 
 /// Runs a read that needs history from `revision` on, then validates it against the latest compacted revision. A view
-/// does not protect history from a concurrent compaction.
+/// does not protect history from a concurrent compaction. Revision 0 means a current read, which needs no check.
 ///
 /// Apply does not need this: history is dropped only up to the durably compacted revision, and apply never reads below
 /// that.

@@ -1,5 +1,7 @@
 //! Applies each command to the state. All checks run before any change.
 //!
+//! A [`Work`] is the entry that is being applied: its batch of writes, its position (`at`) and its side effects.
+//!
 //! A command may run again: to finish an entry that a crash left partly written, or to rebuild the response for a
 //! retried request. Each operation therefore lies between [`Work::begin_op`] and [`Work::end_op`]. The former returns
 //! false if the operation has already taken effect, and then only the response is built.
@@ -60,6 +62,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         Kind::StorageQuotaSet(r) => Ok(set_storage_quota(work, r.bytes)),
         Kind::QuotaCount(r) => {
             if work.begin_op() {
+                // Count the next batch of the keys that existed before the prefix got its quota.
                 quotas::count(work.batch(), &r.prefix);
             }
             work.end_op();
@@ -254,6 +257,7 @@ fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
     Ok(Reply::Compact(pb::CompactionResponse { header: header(work.at().revision) }))
 }
 
+/// Deletes more of the large values that compactions have made unreachable. Each entry deletes only a bounded number.
 fn release_values(work: &mut Work<'_>) -> Reply {
     if work.begin_op() {
         work.release_values(work.at().compacted);

@@ -6,6 +6,8 @@
 //!
 //! # Invariants
 //!
+//! Parentheses name the test or code that checks an invariant. A *script* is a test file in `testscripts/`.
+//!
 //! - The only inputs are the entry and the state: no clock, randomness or hash map order (the `state_is_independent_of_batching_and_crashes` test
 //!   batches the same entries differently and gets the same bytes).
 //! - An entry is atomic across crashes. Its writes share one engine batch with a single value that holds the applied
@@ -205,6 +207,7 @@ pub enum LeaseEffect {
     /// checkpoint.
     Checkpointed {
         id: LeaseId,
+        /// False if the checkpoint was cleared, so that the lease has its full TTL again.
         checkpointed: bool,
         term: Term,
         number: u64,
@@ -225,7 +228,7 @@ pub enum Reply {
     Alarm(pb::AlarmResponse),
     /// All members, after a membership change.
     Members(Vec<Member>),
-    /// A token was issued. The entry's index is its second half.
+    /// A token was issued. This is the entry's index, which forms the second half of the token's text.
     Authenticated(LogIndex),
     ZooKeeper(znode::Reply),
     /// No response data, as for an empty entry, a member's publication, a version or a stale expiry.

@@ -27,13 +27,14 @@ pub fn query(r: &pb::RangeRequest) -> Result<Query, Error> {
         Target::Mod => SortTarget::Mod,
         Target::Value => SortTarget::Value,
     };
-    let by_key = target == SortTarget::Key && order != SortOrder::Descend;
+    let is_storage_order = target == SortTarget::Key && order != SortOrder::Descend;
+    // Given a target but no order, etcd applies the limit first, and sorts only the keys that remain.
     let sort = Sort { target, descending: order == SortOrder::Descend, after_limit: order == SortOrder::None };
     Ok(Query {
         range: KeyRange::parse(&r.key, &r.range_end),
         revision: Revision(r.revision.max(0)),
         limit: usize::try_from(r.limit.max(0)).unwrap_or(usize::MAX),
-        sort: (!by_key).then_some(sort),
+        sort: (!is_storage_order).then_some(sort),
         keys_only: r.keys_only,
         count_only: r.count_only,
         min_mod: Revision(r.min_mod_revision),

@@ -17,7 +17,7 @@ use super::{Node, RecentVersions, SessionId, Summary, Zxid, child_list, path, se
 pub struct Tree {
     view: View,
     summary: OnceLock<Summary>,
-    /// Changes after `view`, which count up to the zxid.
+    /// The overlay: the changes after `view`, and the zxid of the last change that this tree includes.
     recent: Option<(Arc<RecentVersions>, Zxid)>,
 }
 
@@ -106,6 +106,8 @@ impl Tree {
         present.for_each(visit);
     }
 
+    /// Visits the children in the store, without the overlay. Their names are normally listed in one record. An
+    /// `unlisted` znode needs a scan instead, which calls `visit` as it advances. A znode without children has no list.
     fn stored_children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
         if node.fields.unlisted {
             // The names do not fit one record. Stop the scan at the last child, because tombstones may follow.

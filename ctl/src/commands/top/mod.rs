@@ -39,6 +39,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval. Faster polling would dominate the members' load.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const DEFAULT_SORT_COLUMN: usize = 0;
 
 pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     let session = Session::new(globals)?;
@@ -77,7 +78,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     // JSON has one line per sample until the command is stopped. Text has a single table.
     while let Some(now) = next_sample(&mut samples, &mut changes, &mut stop).await? {
         let view = View::new(&before, &now);
-        emit(if json { view.json() } else { view.text(0) }.as_bytes())?;
+        emit(if json { view.json() } else { view.text(DEFAULT_SORT_COLUMN) }.as_bytes())?;
         if args.once || !json {
             break;
         }
@@ -116,7 +117,7 @@ async fn run_full_screen(
         Failure::new(code::ERROR, format!("cannot use the terminal: {error}")).hint("--once shows one table.")
     })?;
     let mut keys = terminal::keys();
-    let mut sort_column = 0;
+    let mut sort_column = DEFAULT_SORT_COLUMN;
     let mut before = first;
     let mut view = View::new(&before, &before);
     let mut problem = String::new();

@@ -48,7 +48,7 @@ pub struct FeedConfig {
 impl Default for FeedConfig {
     /// Keeps eight full append messages in memory. A batch applies in a few milliseconds, which bounds the delay for
     /// clients of members on the same CPUs. It is also far below half the apply lag at which a follower defers appends,
-    /// so the batches in flight always fit.
+    /// so the two batches in flight cannot cause that lag by themselves.
     fn default() -> Self {
         Self { keep_bytes: 8 << 20, batch_entries: 500 }
     }
@@ -116,8 +116,8 @@ impl Feed {
         will_resend_last_batch || only_last_batch_in_flight
     }
 
-    /// Counts a tick. Returns whether the follower's window has been full for `timeout` ticks without an
-    /// acknowledgement.
+    /// Counts a tick. Returns whether the follower has had no room for another batch, and has acknowledged nothing, for
+    /// `timeout` ticks.
     fn tick_stalled(&mut self, id: u64, progress: &Progress, timeout: usize) -> bool {
         if self.has_capacity(id, progress) {
             self.stalls.remove(&id);
@@ -141,6 +141,7 @@ impl<Io: LogIo> Core<Io> {
         if raft.state != StateRole::Leader {
             self.feed.last_sent.clear();
             self.feed.stalls.clear();
+            // Only a leader sends entries, so discard all batches that were read.
             self.raw.mut_store().keep_fetched(|_| false);
             return Vec::new();
         }

@@ -67,6 +67,8 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
+    /// Whether this member has diverged, or is low on disk space while another voter is not. The driver detects a slow
+    /// disk separately, and calls [`Self::transfer_leadership`] itself.
     fn should_resign(&self, now_ms: u64) -> bool {
         self.core.fenced || (self.space.low && self.other_voters_with_space(now_ms) > 0)
     }
