@@ -6,9 +6,9 @@
 //! *Invariants*
 //!
 //! - An addition is applied once, and returns the total at its own revision.
-//! - Every addition is conditional on a fence key that rarely changes. If a response is lost on a server without
-//!   deduplication (etcd), the client writes the fence to block the addition, then searches the history up to that
-//!   point for it.
+//! - An addition applies only if the *fence* key has not been written since the client last read it. If a response is
+//!   lost on a server without deduplication (etcd), the client writes the fence, so that the addition can no longer
+//!   apply. It then searches the history before that write for the addition.
 
 mod tally;
 
@@ -79,6 +79,7 @@ impl Counter {
     }
 
     async fn write(&self, amount: i64) -> Result<i64, Error> {
+        // Reject a new counter whose keys would overlap those of another recipe, such as a queue.
         self.client.check_recipe_name(&self.name, Layout::Prefix(&["plus/", "minus/"])).await?;
         let until = Instant::now() + self.client.options().deadline;
         // The value of every key that this addition writes, by which it can be found in the history.

@@ -26,7 +26,8 @@ pub struct Source {
     pub server_version: String,
     /// Estimated snapshot size, used only to size upload parts.
     pub estimate: u64,
-    /// The chain of increments that was active before the snapshot request.
+    /// The chain of increments that was active before the snapshot request. Increments hold the writes between full
+    /// backups.
     pub chain: Option<String>,
     /// See [`Manifest::lineage`].
     pub lineage: Vec<String>,
@@ -41,6 +42,7 @@ pub struct BackupUpload {
     source: Source,
     created: DateTime<Utc>,
     validator: StreamValidator,
+    /// Encrypts the data if the location has keys, and otherwise passes it through.
     sealer: Sealer,
     /// Covers the stored (possibly encrypted) data, as `bytes` does.
     digest: Context,

@@ -57,9 +57,10 @@ const MIN_SHARD_BYTES: usize = 12 << 20;
 
 /// Creates the block cache, with at most 64 shards.
 pub(crate) fn cache(options: &EngineOptions) -> Cache {
+    let capacity_bytes = options.block_bytes();
     let mut cache = LruCacheOptions::default();
-    cache.set_capacity(options.block_bytes());
-    cache.set_num_shard_bits((options.block_bytes() / MIN_SHARD_BYTES).clamp(1, 64).ilog2().cast_signed());
+    cache.set_capacity(capacity_bytes);
+    cache.set_num_shard_bits((capacity_bytes / MIN_SHARD_BYTES).clamp(1, 64).ilog2().cast_signed());
     Cache::new_lru_cache_opts(&cache)
 }
 
@@ -82,6 +83,7 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store.set_max_open_files(options.max_open_files);
     // Throttle background writes, which would delay Raft log syncs on the same disk.
     store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
+    // RocksDB's default: flushes go first, except that compactions do one time in ten.
     let fairness = 10;
     store.set_auto_tuned_ratelimiter(MAX_WRITE_RATE, REFILL_PERIOD_US, fairness);
     // Unlink large files on a RocksDB thread, not in the reader that releases them.
@@ -100,7 +102,7 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
 /// Returns the settings of one family. Its compactions drop history below the revision in `floor`.
 pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, floor: &Arc<AtomicI64>) -> Options {
     // The crate has no setters for these options.
-    let named = match family {
+    let option_string = match family {
         // In a multi-get, such as for expiring leases, each search starts at the previous key's position.
         Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
         // `count` has few keys, which are overwritten constantly. The memtable remembers where it last inserted each
@@ -113,8 +115,9 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         _ => "",
     };
     // Evict the blocks of deleted tables, or rewrites of a small store would fill the whole cache.
-    let named = format!("uncache_aggressiveness=300;{named}");
-    let mut settings = Options::default().get_options_from_string(named).expect("RocksDB knows the options");
+    // The higher the number, the longer RocksDB keeps looking for such blocks when few of them are cached.
+    let option_string = format!("uncache_aggressiveness=300;{option_string}");
+    let mut settings = Options::default().get_options_from_string(option_string).expect("RocksDB knows the options");
     // The same in all levels, so that a file which overlaps no other moves down without being rewritten.
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_level_compaction_dynamic_level_bytes(true);

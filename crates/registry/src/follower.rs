@@ -8,6 +8,10 @@
 //!    has a gap, scan again while the previous catalog is still served.
 //! 4. Return to step 1 once the catalog is no longer needed.
 //!
+//! Three fields of the [`Registry`] show the need for the catalog. `options.preload` is set if a front end such as DNS
+//! is enabled. Each use of the catalog sets `used`, which this task clears. A request that waits for the catalog wakes
+//! this task through `demand`.
+//!
 //! An *endpoint record* is the key from which etcd clients learn an instance's address. A *managed* instance was
 //! registered through the registry, which writes that record. A *plain* record was defined by a client directly. An
 //! *exposed* prefix is a key prefix besides `SERVICE/` that holds records of a service.
@@ -176,7 +180,10 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
     Some(())
 }
 
-/// A change to a node changes its instances too.
+/// Adds the instances that run on each changed node, because an instance holds its node's record.
+///
+/// A *node* is a machine, as in Consul. The catalog stores it as an instance of a reserved service, and the `suffix` of
+/// its key is the node's percent-encoded name.
 fn add_instances_of_nodes(catalog: &Catalog, changed: &mut BTreeMap<InstanceKey, i64>) {
     let nodes = changed.iter().filter(|(key, _)| key.is_node());
     let nodes: Vec<_> = nodes.map(|(key, revision)| (key.suffix.clone(), *revision)).collect();
@@ -198,6 +205,7 @@ async fn changed_instances(
 ) -> Option<BTreeMap<InstanceKey, i64>> {
     let mut changed = BTreeMap::new();
     loop {
+        // Read the next chunk of the change log. `needs` selects the parts of a change that `instances_of` uses.
         let chunk = mvcc::feed_matching(&view.view, view.position, next, LOG_CHUNK_BYTES, MAX_REVISION_BYTES, &|key| {
             sources.needs(key)
         })

@@ -44,7 +44,7 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
         Quota::Remove { prefix } => (admin::Quota { prefix: bytes(prefix), ..Default::default() }, true),
     };
     let request = admin::SetQuotaRequest { quota: Some(quota), remove };
-    // Safe to retry.
+    // The request replaces or removes the whole quota, so it is safe to repeat.
     let response = rpc!(client, Repeat::Yes, AdminClient.set_quota, request)?;
     match response.quota {
         Some(quota) => show(&[quota], is_json),
@@ -80,6 +80,7 @@ fn show(quotas: &[admin::Quota], is_json: bool) -> Result<(), Failure> {
     let row = |quota: &admin::Quota| {
         vec![
             quote(&quota.prefix),
+            // While the cluster is still counting the existing keys, it does not enforce the quota.
             quota.keys.to_string() + if quota.counting { ", counting" } else { "" },
             max(quota.max_keys, quota.max_keys.to_string()),
             humanize(quota.bytes),

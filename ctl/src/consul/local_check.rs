@@ -94,7 +94,8 @@ impl LocalCheck {
         Ok(Some(Self { id: text(check, "id").to_owned(), interval, timeout, probe, thresholds }))
     }
 
-    /// Runs the check once. Returns its status and output, once any threshold has been reached.
+    /// Runs the check once, and returns the status and output to report. Returns `None` while there have not yet been
+    /// enough results in a row to establish a first status.
     pub(crate) async fn run(&self) -> Option<CheckResult> {
         let outcome = match &self.probe {
             Probe::Http(request) => self.request(request).await,
@@ -143,7 +144,7 @@ impl LocalCheck {
         let (reader, stdout) = io::pipe()?;
         let stderr = stdout.try_clone()?;
         let mut reader = pipe::Receiver::from_owned_fd(reader.into())?;
-        let mut tree = Tree::spawn(words, |command| {
+        let mut process_tree = Tree::spawn(words, |command| {
             command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         })?;
 
@@ -152,10 +153,10 @@ impl LocalCheck {
             (&mut reader).take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
             // Discard the rest, so that the script does not block on a full pipe.
             tokio::io::copy(&mut reader, &mut tokio::io::sink()).await?;
-            tree.wait().await
+            process_tree.wait().await
         };
         let Ok(exit) = timeout(self.timeout, finished).await else {
-            tree.kill().await?;
+            process_tree.kill().await?;
             return Ok((CRITICAL, format!("the script timed out after {:?}", self.timeout)));
         };
 

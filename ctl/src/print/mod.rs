@@ -42,7 +42,8 @@ pub(crate) fn warn(text: impl std::fmt::Display) {
     let _ = writeln!(io::stderr(), "Warning: {}", escaped(&text.to_string()));
 }
 
-/// A printable response.
+/// A printable response. A number beside a response is the ID of the lease or member that the request named, and a
+/// string is the endpoint that responded.
 #[derive(Clone, Debug)]
 pub(crate) enum Printable {
     Get(pb::RangeResponse),

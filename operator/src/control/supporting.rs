@@ -28,6 +28,7 @@ impl Operator {
         let client = &self.client;
         let services = &self.caches.services;
         let names = Names::of(cluster);
+        // A single member gets no disruption budget, which would only block node drains.
         let budget = min_available(&observation.observed)
             .map(|remaining| manifest::budget(cluster, i32::try_from(remaining).unwrap_or(i32::MAX)));
         let mut results = vec![
@@ -98,7 +99,8 @@ where
     Ok(())
 }
 
-/// Creates or updates an object of the cluster. Writes nothing if it is up to date or belongs to something else.
+/// Creates or updates an object of the cluster, unless it is up to date. If the name belongs to an object that the
+/// cluster does not own, `ownership::find` fails with `NameConflict` and nothing is written.
 async fn apply<K>(
     client: &Client,
     cluster: &ConclaveCluster,

@@ -1,5 +1,8 @@
 //! Builds the user-facing status: the cluster's health, the work in progress, and any required manual action.
 //!
+//! Only a leader reports the membership. `Observed::member_list` is therefore `None` if no leader responds
+//! (`Cluster::Silent`), or if members of different clusters respond (`Cluster::Split`).
+//!
 //! # Invariants
 //!
 //! - The planner never reads this status. Its state is in `progress` and `workingTemplate`, which this module does not write.
@@ -93,6 +96,7 @@ pub fn report(
     let generation = cluster.metadata.generation;
     ClusterStatus {
         observed_generation: generation,
+        // The planner owns these two fields. `None` omits them from the serialized status.
         progress: None,
         working_template: None,
         auth_enabled: cluster.status.as_ref().and_then(|status| status.auth_enabled),

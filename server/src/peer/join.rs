@@ -54,7 +54,9 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
         .map_err(|_| format!("{url} does not respond"))?
         .map_err(|error| format!("{url}: {error}"))?;
 
-    let (peer, rejected) = handshake::read_reply(&reply, MemberId(0));
+    // The hello named no sender, so the reply is not addressed to a member ID.
+    let local_id = MemberId(0);
+    let (peer, rejected) = handshake::read_reply(&reply, local_id);
     if let Some(rejection) = rejected {
         return Err(format!("{url} rejected the request: {}", rejection.text()));
     }
@@ -62,7 +64,7 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
     Ok((peer.cluster, response))
 }
 
-/// Returns `None` if the request has an incomplete claim or no address.
+/// Decodes a received request. Returns `None` if it has an incomplete claim or no address.
 pub(super) fn request_in(request: pb::JoinAsk) -> Option<JoinRequest> {
     let pb::JoinAsk { peer_urls, member, incarnation } = request;
     let claim = match (member, incarnation) {
@@ -73,6 +75,7 @@ pub(super) fn request_in(request: pb::JoinAsk) -> Option<JoinRequest> {
     (!peer_urls.is_empty()).then_some(JoinRequest { peer_urls, claim })
 }
 
+/// Encodes a response for sending.
 pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
     use pb::join_answer::State;
     let addresses = |all: Vec<(MemberId, Vec<String>)>| {
@@ -103,7 +106,7 @@ pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
     }
 }
 
-/// Treats an unknown state from a later version as `Unavailable`.
+/// Decodes a received response. Treats an unknown state from a later version as `Unavailable`.
 pub(super) fn response_in(response: pb::JoinAnswer) -> JoinResponse {
     use pb::join_answer::State;
     let state = State::try_from(response.state).unwrap_or(State::Unavailable);

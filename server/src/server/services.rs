@@ -4,6 +4,9 @@
 //! share. A worker's own service is not `Send`, so the `for_*` methods return constructors, which the new threads run.
 //! The length of a returned list decides how many threads serve that kind of port.
 //!
+//! An *API thread* serves etcd's clients. A *front-end thread* serves the service registry over xDS, Consul's HTTP API
+//! or DNS.
+//!
 //! [`memory_budget`] and [`node_config`] run earlier, to open the *node*: the member's Raft, log and store.
 
 use std::{rc::Rc, sync::Arc};
@@ -83,6 +86,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
             format_guard: None,
         },
         log_segment_bytes: config.raft_log.segment_bytes,
+        // Reserve disk space in a file that is released when the disk is full.
         hold_ballast: true,
         keep_log: keep_log(config.raft_log),
         reclaim_throttle: ReclaimThrottle {
@@ -136,7 +140,8 @@ fn mode(mode: &config::Mode) -> Mode {
     }
 }
 
-/// An explicit `keep_entries` sets both the general and the follower retention.
+/// Decides how much of the Raft log is kept. An explicit `keep_entries` sets both the number of entries that are
+/// normally kept and the maximum that is kept for a lagging follower.
 fn keep_log(config: RaftLogConfig) -> KeepLog {
     let KeepLog { entries, follower_entries, flush_entries, .. } = KeepLog::DEFAULT;
     KeepLog {
@@ -179,12 +184,17 @@ fn start_audit(config: &AuditConfig, counts: &Arc<AuditCounters>) -> Result<Arc<
     Audit::start(&config.options, Arc::clone(counts), write).map(Arc::new).map_err(thread_failed)
 }
 
-fn start_admission(config: &Config, audited: Option<&Arc<AuditCounters>>) -> Result<Arc<Admission>, String> {
-    let audit = match (&config.log.audit, audited) {
+fn start_admission(config: &Config, audit_counters: Option<&Arc<AuditCounters>>) -> Result<Arc<Admission>, String> {
+    let audit = match (&config.log.audit, audit_counters) {
         (Some(audit), Some(counts)) => Some(start_audit(audit, counts)?),
         _ => None,
     };
     Ok(Arc::new(Admission::new(config.limits.requests_per_user, config.log.slow_call, audit)))
+}
+
+/// Returns the labels of a method's metrics.
+fn method_labels(method: &Method) -> MethodLabels {
+    MethodLabels { service: method.service(), name: method.name(), shape: method.shape().label() }
 }
 
 /// State shared by all workers.
@@ -213,23 +223,18 @@ impl Services {
         certificates: Arc<Certificates>,
         dialer: &Arc<Dialer>,
     ) -> Result<Self, String> {
-        let counts = || Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics);
-        let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
-        let http_port_calls = Arc::new(counts());
-        let front_end_calls: Vec<_> = (0..front_ends::thread_count(config)).map(|_| Arc::new(counts())).collect();
-        let labels = |method: &Method| MethodLabels {
-            service: method.service(),
-            name: method.name(),
-            shape: method.shape().label(),
-        };
+        let new_call_metrics = || Arc::new(Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics));
+        let calls: Vec<_> = (0..super::api_threads(config)).map(|_| new_call_metrics()).collect();
+        let http_port_calls = new_call_metrics();
+        let front_end_calls: Vec<_> = (0..front_ends::thread_count(config)).map(|_| new_call_metrics()).collect();
 
         let console = ConsoleSettings::new(config).map(Arc::new);
         let (readers, passwords) = start_pools(config).map_err(thread_failed)?;
-        let audited = config.log.audit.is_some().then(Arc::default);
+        let audit_counters = config.log.audit.is_some().then(Arc::default);
         let http = Arc::new(Shared {
             data_dir: config.data_dir.clone(),
             memory: memory.clone(),
-            methods: Method::ALL.iter().map(labels).collect(),
+            methods: Method::ALL.iter().map(method_labels).collect(),
             calls: calls.iter().chain([&http_port_calls]).chain(&front_end_calls).cloned().collect(),
             quota_bytes: config.quota_bytes,
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
@@ -241,8 +246,8 @@ impl Services {
             hashing: Default::default(),
             pools: vec![Arc::clone(&readers), passwords.pool()],
             certificates: Arc::clone(&certificates),
-            admission: start_admission(config, audited.as_ref())?,
-            audited,
+            admission: start_admission(config, audit_counters.as_ref())?,
+            audited: audit_counters,
             zookeeper: Default::default(),
             checked: (!config.health_checks.is_empty()).then(Arc::default),
             registry: front_ends::registry(config, dialer)?,
@@ -272,6 +277,7 @@ impl Services {
             registry: Arc::clone(&http.registry),
             certificates,
         };
+        // If HTTP has a port of its own, the client port serves only gRPC.
         let endpoint_set = if config.listen_client_http.is_empty() { EndpointSet::Client } else { EndpointSet::Grpc };
         let routes = config.http.gateway.then(|| Arc::new(Routes::load()));
         Ok(Self { common, calls, http_port_calls, front_end_calls, routes, console, http, endpoint_set })

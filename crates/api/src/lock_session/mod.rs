@@ -44,6 +44,9 @@ use crate::{
     services::session::HeldSession,
 };
 
+/// The heartbeat number in a status that does not respond to a heartbeat.
+const NO_HEARTBEAT: u64 = 0;
+
 const OUT_OF_ORDER: Status = Status::new(
     Code::InvalidArgument,
     "conclave: a lock session begins with one StartSession, followed by as many AcquireLock messages as it resumes",
@@ -51,6 +54,10 @@ const OUT_OF_ORDER: Status = Status::new(
 const BAD_STREAM_NUMBER: Status =
     Status::new(Code::InvalidArgument, "conclave: open.stream must be between 1 and 4294967295");
 
+/// Serves one stream until it or its session ends.
+///
+/// A broken stream normally leaves the client only a grace period to resume. An error that passes through
+/// `session.detach` leaves it the rest of the TTL, so that it can log in again or find another member.
 pub(crate) async fn run(
     api: &Rc<Api>,
     mut messages: Requests,
@@ -61,7 +68,7 @@ pub(crate) async fn run(
     let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
     let mut session = HeldSession::open(api, metadata, open).await?;
     if session.has_ended() {
-        out.send(codec::encode(&with_status(session.status(0)))).await;
+        out.send(codec::encode(&with_status(session.status(NO_HEARTBEAT)))).await;
         return Ok(());
     }
 
@@ -74,7 +81,7 @@ pub(crate) async fn run(
     }
     let first = LockSessionResponse {
         events: table.resume(resumed)?,
-        status: Some(session.status(0)),
+        status: Some(session.status(NO_HEARTBEAT)),
         max_request_bytes: api.max_message_bytes() as u64,
         key_prefix: start.key_prefix,
     };
@@ -83,6 +90,7 @@ pub(crate) async fn run(
     while !session.has_ended() {
         let response = tokio::select! {
             biased;
+            // Drives the lease's renewals, and completes only if the session ends or fails.
             ended = session.run() => Some(with_status(ended?)),
             event = table.next_event() => Some(with_event(event.map_err(|error| session.detach(error))?)),
             message = messages.next() => {
@@ -94,6 +102,7 @@ pub(crate) async fn run(
             out.send(codec::encode(&response)).await;
         }
     }
+    // No other stream can resume these locks, so their hold times go to the metrics now.
     table.end_with_session();
     Ok(())
 }

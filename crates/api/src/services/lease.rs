@@ -33,8 +33,14 @@ use crate::{
     policy::budget::BuildError,
 };
 
+/// `Api::build` builds a reply on a reader thread once this much memory is free. With 0 it starts at once, and tries
+/// again later if the memory runs out.
+const UNKNOWN_REPLY_BYTES: usize = 0;
+
+/// Grants a lease. The pipeline has already authorized the call and set `metadata.caller`.
 pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::LeaseGrantRequest = codec::decode(message)?;
+    // A grant counts as one of the connection's in-flight writes, but has no payload bytes to charge.
     let _in_flight = metadata.admit_write(api, 0)?;
     Ok(codec::encode(&grant_clamped(api, request, metadata.caller, metadata.idempotency).await?))
 }
@@ -116,7 +122,8 @@ pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
     let requested = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
     api.permit(&metadata, &requested).await?;
     let lease = api.handle.lease_remaining(id).await?;
-    // This member may have to catch up with the leader to see the lease's keys. More keys may be attached by then.
+    // Listing the keys needs a linearizable view. Authorize again in that view, because keys that the caller may not
+    // read could have been attached since the check above.
     let serializable = !request.keys;
     let view = api.permit_read(&metadata, serializable, &requested).await?;
 
@@ -131,7 +138,7 @@ pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
         response.ttl = lease.remaining_ms / 1000;
         response.granted_ttl = lease.granted_ms / 1000;
         if request.keys {
-            return api.build(0, move |memory| with_keys(response.clone(), &view, memory)).await;
+            return api.build(UNKNOWN_REPLY_BYTES, move |memory| with_keys(response.clone(), &view, memory)).await;
         }
     }
     Ok(codec::encode(&response).into())
@@ -166,7 +173,8 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let _: pb::LeaseLeasesRequest = codec::decode(message)?;
     let caller = api.permit(&metadata, &Request::AnyUser).await?;
     let view = api.handle.linearizable().await?;
-    if view.guarded {
+    let needs_authorization = view.guarded;
+    if needs_authorization {
         let view = Arc::clone(&view);
         // This check reads the keys of all leases.
         let checked = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
@@ -176,7 +184,7 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let handle = api.handle.clone();
     let header = Some(api.current_header());
     // All lists are made on the reader thread, so that a waiting call holds none.
-    api.build(0, move |memory| {
+    api.build(UNKNOWN_REPLY_BYTES, move |memory| {
         // Only the leader knows which expires first; etcd's followers list them in no order.
         let by_time = handle.leases_by_time().unwrap_or_default();
         let ids = in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());

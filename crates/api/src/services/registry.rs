@@ -52,6 +52,7 @@ async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata
     // Changing an instance needs the permission to write below its service's prefix.
     let endpoints = PutRequest { key: service_prefix(&write.key.service), ..Default::default() };
     let permission = Request::PutBelow(&endpoints);
+    // A write takes several steps. Identify the caller once, and let the registry recheck the permission as it reads.
     let metadata = api.permit_and_remember(metadata, &permission).await?;
     let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &permission).map(drop);
 
@@ -68,6 +69,7 @@ fn page_size(limit: u32) -> usize {
 async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &Metadata) -> Result<Bytes, Status> {
     let view = api.permit_read(metadata, request.serializable, &Request::AnyUser).await?;
     let reader = match api.authorize_in_view(&view, metadata, &Request::AnyUser)? {
+        // `None` if the user was deleted or has a new password. No service is listed then.
         Some(caller) => Principal::load(&view, caller),
         // Authentication is disabled.
         None => Some(Principal::UNRESTRICTED),
@@ -121,6 +123,7 @@ async fn list_instances(
             response.next_page_token = instance.suffix.to_string();
             break;
         }
+        // Include the heartbeat texts that this member has received but not stored yet.
         let instance = pb::ServiceInstance::from(&*api.registry.with_latest_notes(instance));
         page_bytes += instance.encoded_len();
         response.instances.push(instance);

@@ -21,7 +21,7 @@ use crate::{
     pipeline::{codec, status::Status},
 };
 
-/// Apply ignores the command if the leader changed after it was proposed.
+/// How often the new level is proposed. A proposal has no effect if the leader changes before it is applied.
 const ATTEMPTS: usize = 3;
 
 pub(crate) async fn finalize(api: &Api, message: Bytes) -> Result<Bytes, Status> {

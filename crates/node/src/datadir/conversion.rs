@@ -20,6 +20,7 @@ use super::{
 /// etcd's database, relative to the data directory.
 pub const DATABASE: &str = "member/snap/db";
 
+/// A *sealed* file holds checksummed JSON, and is replaced atomically by renaming `new_name`.
 pub(super) const FILE: Sealed = Sealed {
     name: "etcd-conversion",
     new_name: "etcd-conversion.new",

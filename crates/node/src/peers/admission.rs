@@ -12,6 +12,10 @@
 //!
 //! # Terms
 //!
+//! - The *table* is the membership as this member knows it ([`MemberList`]). It may lag behind the cluster's.
+//! - The *role* is this member's part in creating the cluster. With [`StartRole::Initial`], it has never run, and may
+//!   create the cluster with a majority of the initial members. [`StartRole::Restored`] is the same with restored data,
+//!   except that members of the cluster that it replaces cannot stop it.
 //! - An *incarnation* is the random ID of a data directory. A member that returns with a new incarnation has lost its
 //!   data, and is *emptied*.
 //! - A *cohort* lists the members that created the cluster, with their incarnations (`bootstrap`). Each member stores
@@ -68,6 +72,7 @@ struct GateState<Io: LogIo> {
     /// Addresses that members advertised. Some members are not in the table yet: a lagging member must be able to
     /// respond to a leader that was added in the meantime.
     advertised: BTreeMap<MemberId, Vec<String>>,
+    /// The cohort and the peers' incarnations, as stored on disk.
     known: KnownPeers<Io>,
     /// The peers that accepted a hello of this process, with their incarnations.
     accepted: BTreeMap<MemberId, u64>,
@@ -91,8 +96,12 @@ impl<Io: LogIo> GateState<Io> {
         }
         // A guest is an admitted peer that this member's table does not list yet.
         let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
-        let known = members.contains_key(&member) || self.advertised.contains_key(&member);
-        if known || (may_be_new && guests() < MAX_GUESTS) { Membership::Current } else { Membership::Unknown }
+        let is_listed_or_guest = members.contains_key(&member) || self.advertised.contains_key(&member);
+        if is_listed_or_guest || (may_be_new && guests() < MAX_GUESTS) {
+            Membership::Current
+        } else {
+            Membership::Unknown
+        }
     }
 }
 
@@ -196,9 +205,9 @@ impl<Io: LogIo> Gate<Io> {
         let state = self.lock();
         let mut all = state.member_list.members.clone();
         for (member, urls) in &state.advertised {
-            let known = all.entry(*member).or_default();
-            let more: Vec<_> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
-            known.extend(more);
+            let listed = all.entry(*member).or_default();
+            let more: Vec<_> = urls.iter().filter(|url| !listed.contains(url)).cloned().collect();
+            listed.extend(more);
         }
         all
     }
@@ -258,6 +267,7 @@ impl<Io: LogIo> Gate<Io> {
         let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);
         // A handshake without a cohort on either side may have to be repeated once one is chosen (`is_current`).
         let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
+        // The incarnation that the peer must have, if any is on record.
         let known = cohort.get(&member).copied().or(state.known.get(member));
         validate(&self.identity, other, state.membership(self.identity.member, member, may_be_new), known)
             .map_err(|rejection| AdmissionError::Rejected { rejection, known })?;
@@ -313,7 +323,7 @@ impl<Io: LogIo> Gate<Io> {
     }
 
     /// Records whether a member's address answers without showing that the member has no data, as with a TLS error.
-    /// Such a member is not absent.
+    /// That member may hold the cluster's data, so [`Self::try_start`] waits for it instead of treating it as down.
     pub fn set_unidentified(&self, member: MemberId, is_unidentified: bool) {
         let unidentified = &mut self.lock().unidentified;
         if is_unidentified && self.role == StartRole::Initial && !mutants::is(Mutant::RefusalCountsAsAbsence) {
@@ -408,7 +418,8 @@ impl<Io: LogIo> Gate<Io> {
             Err((_, rejection)) => (Err(rejection), false),
         };
 
-        // A refused peer learns only whether this member is known to be empty.
+        // An admitted peer receives this member's cohort. A refused peer receives a bootstrap state only if this member
+        // has no data, so that the peer does not count this member as unidentified and wait for it.
         let ours = self.bootstrap();
         let has_no_data = ours.undecided && self.role == StartRole::Initial;
         let bootstrap = (admission.is_ok() || has_no_data).then(|| ours.encode());
@@ -469,7 +480,8 @@ impl<Io: LogIo> Gate<Io> {
             None => match self.admit(&peer, &theirs, false) {
                 Ok(admitted) => {
                     self.lock().accepted.insert(target, peer.incarnation);
-                    // This member may have chosen its cohort after it sent the hello.
+                    // This member may have chosen its cohort after it sent the hello. An undecided peer has then not
+                    // received the cohort, so the handshake is provisional even if `admit` found a cohort here.
                     Ok((Admitted { provisional: theirs.undecided, ..admitted }, peer.last))
                 }
                 Err(AdmissionError::Rejected { rejection, .. }) => Err(HandshakeFailure::Rejected(rejection)),

@@ -74,6 +74,7 @@ const OFFER_MS: u64 = 1_000;
 pub struct OpenSnapshots {
     inner: Mutex<Inner>,
     /// Set when the pinned log is so long that it may be truncated before the snapshot arrives, wasting the transfer.
+    /// Transfers then bypass the bandwidth throttle.
     urgent: AtomicBool,
     chunk_bytes: usize,
 }
@@ -87,7 +88,8 @@ impl Default for OpenSnapshots {
 #[derive(Default)]
 struct Inner {
     open: BTreeMap<MemberId, OpenSnapshot>,
-    /// Followers that have received a snapshot but not yet the log after it. Contains only members.
+    /// Followers that have received a snapshot but not yet the log after it.
+    /// Only members receive snapshots, which bounds the map.
     delivered: BTreeMap<MemberId, Delivered>,
     /// The commit index at the last poll.
     committed: LogIndex,
@@ -177,7 +179,7 @@ impl OpenSnapshots {
     }
 
     /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, it has to wait, or
-    /// the state cannot be exported.
+    /// an entry is partly applied.
     ///
     /// A snapshot that was never sent is replaced. Raft cannot use it once the log after it has been truncated.
     pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<SnapshotMeta> {
@@ -273,7 +275,7 @@ impl OpenSnapshots {
         RecoverySnapshot { outgoing, closed_older }
     }
 
-    /// Pins the published view for a backup. Returns `None` if too many are running or the state cannot be exported.
+    /// Pins the published view for a backup. Returns `None` if too many are running or an entry is partly applied.
     pub(crate) fn backup(&self, published: &Published) -> Option<(View, Point, Arc<Pin>)> {
         let mut inner = self.lock();
         inner.backups.retain(|pin| pin.strong_count() > 0);

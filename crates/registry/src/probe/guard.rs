@@ -69,6 +69,7 @@ impl<'a> Guard<'a> {
         Self::for_cluster(options, members.iter().flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)))
     }
 
+    /// Like [`Self::strict`], given the peer and client URLs of all members.
     pub(crate) fn for_cluster(options: &'a Options, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let mut guard = Self { strict: true, cluster_ports: options.own_ports.clone(), ..Self::listed(options) };
         for url in urls.into_iter().filter_map(|url| Url::parse(url.as_ref()).ok()) {

@@ -36,7 +36,7 @@ pub(crate) struct Progress {
 }
 
 impl ProposalBatcher {
-    /// Records that a step was sent to the log thread.
+    /// Records that a step was sent to the log thread. `last` is its last entry, or `None` if it has no entries.
     pub(crate) fn record_submitted(&mut self, now_ms: u64, last: Option<LogIndex>) {
         self.submitted_ms = now_ms;
         self.submitted = last.unwrap_or(self.submitted);

@@ -85,6 +85,7 @@ pub struct Export {
     point: Point,
     bytes: u64,
     /// The records up to the compacted revision, which the store holds in key order.
+    /// `None` before they are measured and after they are written.
     compacted: Option<Sorter>,
 }
 
@@ -113,7 +114,8 @@ impl Export {
             dir: temp_dir.to_owned(),
             reserved_disk_bytes: RESERVED_DISK_BYTES,
         };
-        let compacted = Some(export.sort(Sorter::new(space, 0), &mut measure));
+        let first_rank = 0;
+        let compacted = Some(export.sort(Sorter::new(space, first_rank), &mut measure));
         mvcc::export_history(&export.view, export.position(), &mut |record| {
             measure(record);
             ControlFlow::Continue(())

@@ -1,7 +1,8 @@
 //! A watch response that refers to its events in the change log instead of holding them.
 //!
-//! The hub uses it for revisions that are too large for memory, and for large responses while the budget is short. The stream's task
-//! reads the events chunk by chunk, as fast as its client takes them.
+//! The *hub*, which distributes changes to watchers, uses such a response for revisions that are too large for memory,
+//! and for large responses while the memory budget is short. The stream's task reads the events chunk by chunk, as fast
+//! as its client takes them.
 //!
 //! A gRPC message begins with its length, so the hub measures each event as it records its position
 //! ([`StoredEvents::push`]). [`StoredEvents::read`] must later produce exactly that many bytes, and fails if a compaction

@@ -3,6 +3,9 @@
 //! A change in the history also holds the version that it replaced. To read a key at revision 100, `mvcc` therefore
 //! needs the key's first change after 100. A *hint* gives that change's position, and so saves a search for it.
 //!
+//! A *list* (a range read) at a past revision may need many hints, so `mvcc` collects them by scanning the change log.
+//! A [`HintScan`] keeps that scan's progress from one page of the list to the next.
+//!
 //! The table has a fixed size and identifies keys by a hash, so a hint may be missing or wrong. `mvcc` fills it, and
 //! checks each hint against the change itself. Nothing here ever needs to be invalidated.
 
@@ -37,7 +40,8 @@ pub struct HintScan {
     pub to: Option<Vec<u8>>,
     /// The first change that has not been read.
     pub next: (Revision, Sub),
-    /// Bytes of the log that may be read now.
+    /// Bytes of the log that may be read now. Lookups earn credit, and the scan spends it. The credit starts below
+    /// zero, so that a list with few lookups never scans.
     pub credit_bytes: i64,
 }
 

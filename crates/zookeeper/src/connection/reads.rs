@@ -1,7 +1,11 @@
 //! Answers reads and watch requests from this member's view of the tree.
 //!
-//! A read that a pipelined write follows must not see that write. It is answered from a [`ReadPoint`]: the tree as it was just
-//! before the write. The registry has already set or removed the read's watches at that point.
+//! The *watch registry* holds this member's watches and its current view of the tree. A connection reaches it through
+//! its `registration`. `read_and_watch` reads a znode and sets a watch on the same view, so that no change is missed.
+//!
+//! If a client sends a read and then a write without waiting, the read must not see that write. It is answered from a
+//! [`ReadPoint`]: the tree as it was just before the write. The watch registry has already set or removed the read's
+//! watches at that point.
 
 use std::sync::Arc;
 
@@ -27,7 +31,7 @@ const UNKNOWN_ZXID: Zxid = -1;
 pub(super) enum Answer {
     /// The reply is in the output, with this code.
     Sent(Result<(), Code>),
-    /// The read has taken effect, but its body may have to wait.
+    /// The read has taken effect, but the reply's body may have to wait for memory or for a reader thread.
     Large { zxid: Zxid, body: Operation<Result<Bytes, Close>> },
 }
 
@@ -101,6 +105,7 @@ impl Responder<'_> {
                 self.reply(call, tree.zxid(), Ok(()), |out, ()| out.i32(0))
             }
             Read::FindWatches { path, modes, remove } => {
+                // A read point holds the results of its `FindWatches` requests, in the order of the requests.
                 let found = point.and_then(|point| point.found.pop_front());
                 let found = found.unwrap_or_else(|| registration.find(path, *modes, *remove));
                 self.reply_empty(call, tree().zxid(), found.then_some(()).ok_or(Code::NoWatcher))
@@ -146,6 +151,7 @@ impl Responder<'_> {
                 let (missed, modes) = restore(node.as_ref(), *kind, since);
                 ((node, missed), modes)
             })?;
+            // Bound the work of one request: close the connection if its znodes have too many ACL entries in total.
             count_acl_entries(&mut acl_entries, node.as_ref())?;
             if let Some(event) = missed {
                 self.send_event(UNKNOWN_ZXID, event, path);

@@ -43,12 +43,15 @@ impl ClusterPoller {
     pub(in crate::commands) async fn collect(&mut self) -> Result<ClusterReport, Failure> {
         // Ask for a linearizable member list first. That needs a quorum, so fall back to one member's local list.
         let deadline = self.client.deadline();
-        let (list, is_linearizable) = match member::list(&mut self.client, deadline, true).await {
-            Ok(list) => (list, true),
+        let mut is_linearizable = true;
+        let list = match member::list(&mut self.client, deadline, is_linearizable).await {
+            Ok(list) => list,
             Err(_) => {
+                is_linearizable = false;
+                // Start over without the connection and token of the failed attempt.
                 self.client = Client::new(self.config.clone());
                 let deadline = self.client.deadline();
-                (member::list(&mut self.client, deadline, false).await?, false)
+                member::list(&mut self.client, deadline, is_linearizable).await?
             }
         };
 

@@ -3,7 +3,7 @@
 //! An import is a `Begin` step, the batches and a `Finish` step, all under one random ID. The cluster either builds the
 //! tree in place, and refuses ZooKeeper clients until the end, or *stages* the batches: it stores them beside the old
 //! tree, and builds the new one in the last step. It stages them if it already holds a complete tree and has feature
-//! level 4. An import below `--chroot` is always staged.
+//! level 4, which the messages call *finalized*. An import below `--chroot` is always staged.
 
 use std::{collections::BTreeMap, iter::Peekable, path::Path};
 
@@ -80,6 +80,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
 fn is_protected(node: &Record) -> bool {
     let is_open = [perms::READ, perms::WRITE].into_iter().all(|permission| permits(&node.acl, permission, &[]));
     // An empty list stands for the ACL that permits everything.
+    // `/zookeeper/config` is read-only by default, so its ACL is no sign that the user protects any data.
     !is_open && !node.acl.is_empty() && node.path != CONFIG
 }
 
@@ -186,6 +187,7 @@ impl Upload {
         if replace {
             let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
             old_znodes = rpc!(self.client, Repeat::Yes, AdminClient.znodes, root)?.total_nodes;
+            // Do not count the znodes that even an empty tree has, such as `/zookeeper`.
             old_znodes = old_znodes.saturating_sub(BUILT_IN.len() as u64);
             // The staged copy is reclaimed only after the new tree has been built from it.
             let copies = if old_znodes > 0 { 2 } else { 1 };

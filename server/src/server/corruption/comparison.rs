@@ -53,6 +53,7 @@ impl Comparison {
             revision: hashed.revision,
             cluster: status.cluster,
             local: status.member,
+            // These are exactly the voters, unless a test has planted a defect.
             voters: deciders(&members),
             members,
             own,

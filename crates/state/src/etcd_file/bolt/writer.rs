@@ -1,5 +1,9 @@
 //! Writes a bbolt file sequentially, building trees bottom-up and emitting each node when it is full.
 //!
+//! A *bucket* is a named B+tree, and the file's *root* is a leaf that lists the buckets. A node fills one or more
+//! pages, with one *element* for each record or child. The headers of pages, elements and buckets all have
+//! `HEADER_BYTES`.
+//!
 //! The first page must give the root's position and the page count in advance. The file therefore gets the worst-case
 //! number of pages ([`Size`]), with the root last. Spare pages stay empty: in a file without a free list, like etcd's,
 //! all unreachable pages are free.
@@ -39,6 +43,7 @@ impl Size {
     pub(in crate::etcd_file) fn of_file(buckets: &[Self]) -> u64 {
         let pages = |size: &Self| {
             let leaves = size.bytes / LEAF_BYTES + 1;
+            // With C children per branch, the levels of branches add leaves/C + leaves/C² + … < leaves/(C - 1) nodes.
             let nodes = leaves + leaves / (CHILDREN - 1) + 1;
             // Each node has a header, is an element of its parent, and wastes less than a page.
             (size.bytes + nodes * (2 * HEADER_BYTES + size.max_key_len)) / PAGE_BYTES + nodes
@@ -58,7 +63,9 @@ struct Element<'a> {
 
 enum Content<'a> {
     Value(&'a [u8]),
+    /// The page of a child node.
     Child(u64),
+    /// The page of a bucket's top node.
     Bucket(u64),
 }
 
@@ -89,11 +96,16 @@ impl<W: Write> Writer<W> {
             buckets: BTreeMap::new(),
         };
 
-        // The two meta pages. The parent module lists their fields.
+        // bbolt uses the meta page with the higher transaction ID. Both pages describe the same tree here.
+        let flags = 0;
+        let root_sequence = 0;
+        let page_count = root + 1;
         for transaction in [2, 1] {
             let mut meta = Vec::new();
-            [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|number| meta.put_u32_le(number));
-            [root, 0, NO_FREE_LIST, root + 1, transaction].into_iter().for_each(|number| meta.put_u64_le(number));
+            [MAGIC, VERSION, PAGE_BYTES as u32, flags].into_iter().for_each(|number| meta.put_u32_le(number));
+            [root, root_sequence, NO_FREE_LIST, page_count, transaction]
+                .into_iter()
+                .for_each(|number| meta.put_u64_le(number));
             meta.put_u64_le(fnv1a(&meta));
             writer.write_page(META, 0, &meta)?;
         }
@@ -196,9 +208,11 @@ impl<W: Write> Writer<W> {
                 Content::Child(page) => [key_offset, key_len, *page as u32, (page >> 32) as u32],
                 Content::Value(value) => {
                     body.extend_from_slice(value);
-                    [0, key_offset, key_len, to_u32(value.len())]
+                    let flags = 0;
+                    [flags, key_offset, key_len, to_u32(value.len())]
                 }
                 Content::Bucket(root) => {
+                    // The value is the bucket's header: its top page, and a sequence counter of 0.
                     body.extend_from_slice([*root, 0].map(u64::to_le_bytes).as_flattened());
                     [BUCKET, key_offset, key_len, to_u32(HEADER_BYTES)]
                 }
