@@ -6,10 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"net"
 	"os"
 	"reflect"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -18,7 +21,10 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/client/v3/namespace"
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 )
 
 func must[T any](value T, err error) T {
@@ -122,13 +128,85 @@ func TestWatchListsAgainAfterLosingAllMembers(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	next, stop := iter.Pull2(watch(ctx, keys, func(found snapshot) bool { return len(found) > 0 }))
+	next, stop := iter.Pull2(watch(ctx, keys, func(found snapshot) bool { return len(found) > 0 }, identity))
 	defer stop()
 	expectNext(t, next, false)
 
 	must(session.Campaign(ctx, t.Name(), "one"))
 	must(0, lost.Close())
 	expectNext(t, next, true)
+}
+
+func TestWatchReportsAChangeThatItsReaderAlsoMade(t *testing.T) {
+	client, _ := connect(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	store := func(instance Instance) {
+		must(commit(ctx, client, nil, clientv3.OpPut("edited/a:1", must(instance.encode()))))
+	}
+	store(Instance{Address: "a:1", Labels: map[string]string{"v": "1"}})
+	next, stop := iter.Pull2(WatchInstances(ctx, client, "edited"))
+	defer stop()
+
+	found, err, _ := next()
+	must(0, err)
+	found[0].Labels["v"] = "2"
+	store(found[0])
+	expectNext(t, next, found)
+}
+
+func TestASlowCallGetsMoreTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
+		defer cancel()
+		_, err := retry(ctx, func(attempt context.Context) (any, error) {
+			pause(attempt, 5*time.Second)
+			return nil, attempt.Err()
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	})
+}
+
+func TestASessionResumesWhileItsClientWaitsToReconnect(t *testing.T) {
+	admin, _ := connect(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+
+	var isDown atomic.Bool
+	beforeOutage, closeConnections := context.WithCancel(ctx)
+	defer closeConnections()
+	dial := func(ctx context.Context, address string) (net.Conn, error) {
+		closesInOutage := beforeOutage.Err() == nil
+		if isDown.Load() {
+			return nil, net.ErrClosed
+		}
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+		if err == nil && closesInOutage {
+			context.AfterFunc(beforeOutage, func() { _ = conn.Close() })
+		}
+		return conn, err
+	}
+	longBackoff := grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}}
+	options := []grpc.DialOption{grpc.WithContextDialer(dial), grpc.WithConnectParams(longBackoff)}
+	// With a password, etcd's client would log in on its own connection before each stream.
+	login := eventually(t, func(ctx context.Context) (*clientv3.AuthenticateResponse, error) {
+		return admin.Authenticate(ctx, "root", "secret")
+	})
+	client := must(clientv3.New(clientv3.Config{Endpoints: admin.Endpoints(), Token: login.Token, DialOptions: options}))
+	defer client.Close()
+	session := must(NewSession(ctx, client, Options{TTL: time.Minute}))
+
+	isDown.Store(true)
+	closeConnections()
+	for client.ActiveConnection().GetState() != connectivity.TransientFailure {
+		if !pause(ctx, retryPause) {
+			t.Fatal("the client did not notice the outage")
+		}
+	}
+	isDown.Store(false)
+	must(session.Lock(ctx, t.Name()))
 }
 
 func TestAWrappedClientNeedsItsNamespace(t *testing.T) {

@@ -14,19 +14,26 @@ import (
 )
 
 const (
-	attemptTimeout = 2 * time.Second
-	retryPause     = 100 * time.Millisecond
+	attemptTimeout    = 2 * time.Second
+	maxAttemptTimeout = 32 * time.Second
+	retryPause        = 100 * time.Millisecond
 )
 
 // retry repeats an idempotent call. etcd's client sends each attempt to the next member.
+// An attempt's time limit is short at first, to leave a silent member quickly.
+// It doubles whenever an attempt exceeds it, because the call may only be slow.
 func retry[T any](ctx context.Context, call func(context.Context) (T, error)) (T, error) {
+	limit := attemptTimeout
 	for wait := retryPause; ; wait = min(2*wait, time.Second) {
-		attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
+		attempt, cancel := context.WithTimeout(ctx, limit)
 		result, err := call(attempt)
-		timedOut := attempt.Err() != nil
+		timedOut := attempt.Err() != nil || code(err) == codes.DeadlineExceeded
 		cancel()
 		if err == nil || !(timedOut || transient(err)) {
 			return result, err
+		}
+		if timedOut {
+			limit = min(2*limit, maxAttemptTimeout)
 		}
 		if !pause(ctx, wait) {
 			return result, errors.Join(context.Cause(ctx), err)

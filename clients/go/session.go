@@ -17,6 +17,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
 )
 
@@ -143,12 +144,15 @@ func (s *Session) open(attempt context.Context) (*stream, error) {
 func (s *Session) start(attempt context.Context, useAdapter bool) (*stream, error) {
 	opened := newStream(s.ctx, s.table)
 
-	// The connection of etcd's client spreads calls over all members. Two cases need a connection to a single member:
+	// The connection of etcd's client spreads calls over all members. Three cases need a connection to a single member:
 	//  - The adapter's calls must go to the member that gets the heartbeats, because only heartbeats detect a hang.
 	//  - After a timeout, etcd's client would keep using the silent member. But before the session exists, the client's
 	//    connection may only be slow to open, so attempts then alternate between the two kinds.
+	//  - After losing all members, the client's connection waits for seconds before it dials again. The session's locks
+	//    could lose their protection meanwhile.
 	avoidsSilentMember := s.hasMetSilence && (s.id != 0 || s.streams%2 == 1)
-	conn, err := s.connect(opened.ctx, useAdapter || avoidsSilentMember)
+	avoidsBackoff := s.id != 0 && s.client.ActiveConnection().GetState() == connectivity.TransientFailure
+	conn, err := s.connect(opened.ctx, useAdapter || avoidsSilentMember || avoidsBackoff)
 	if err != nil {
 		opened.close(err)
 		return nil, err

@@ -49,7 +49,7 @@ func WatchLeader(ctx context.Context, client *clientv3.Client, name string) iter
 		}
 		oldest := keys.oldestFirst()[0]
 		return Leadership{string(oldest.Value), oldest.CreateRevision}
-	})
+	}, identity)
 }
 
 // Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.
@@ -60,7 +60,17 @@ func Instances(ctx context.Context, client *clientv3.Client, service string) ([]
 
 // WatchInstances follows the result of Instances, in the manner of WatchLeader.
 func WatchInstances(ctx context.Context, client *clientv3.Client, service string) iter.Seq2[[]Instance, error] {
-	return watch(ctx, children(client, service), func(keys snapshot) []Instance { return keys.instances(service) })
+	return watch(ctx, children(client, service), func(keys snapshot) []Instance { return keys.instances(service) }, cloneInstances)
+}
+
+func identity[T any](value T) T { return value }
+
+func cloneInstances(instances []Instance) []Instance {
+	cloned := slices.Clone(instances)
+	for i := range cloned {
+		cloned[i].Labels = maps.Clone(cloned[i].Labels)
+	}
+	return cloned
 }
 
 // snapshot is the content of a range at one revision.
@@ -174,8 +184,8 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 	return true
 }
 
-// watch yields each new result of view.
-func watch[T any](ctx context.Context, keys keyRange, view func(snapshot) T) iter.Seq2[T, error] {
+// watch yields each new result of view. The reader gets a clone, so that its edits cannot hide the next change.
+func watch[T any](ctx context.Context, keys keyRange, view func(snapshot) T, clone func(T) T) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
 		var last *T
 		err := keys.follow(ctx, func(current snapshot) bool {
@@ -184,7 +194,7 @@ func watch[T any](ctx context.Context, keys keyRange, view func(snapshot) T) ite
 				return true
 			}
 			last = &value
-			return yield(value, nil)
+			return yield(clone(value), nil)
 		})
 		if err != nil {
 			var none T
