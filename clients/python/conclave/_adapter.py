@@ -150,7 +150,7 @@ class Adapter(Stream):
                 self._audit()
                 if self._strays_deleted > strays_before:
                     return self._acquire(entry)
-            self._report(LockEvent(id=lock_id, state=state, message=reason_of(error)))
+            self._report(LockEvent(id=lock_id, state=state, code=error.code().value[0], message=reason_of(error)))
 
     def _release(self, lock_id: int) -> None:
         if call := self._waiting.pop(lock_id, None):

@@ -31,6 +31,7 @@ T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 ATTEMPT_TIMEOUT_S = 2.0
 RETRY_PAUSE_S = 0.1
+_MAX_ATTEMPT_TIMEOUT_S = 32.0
 _PAGE_KEYS = 250
 _MAX_LISTINGS = 5
 _CHANNEL_OPTIONS = [
@@ -68,8 +69,8 @@ class Connection:
     def unary(self, path: str) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
         return self.channel.unary_unary(path)
 
-    def call(self, path: str, request: Message, metadata: Metadata = ()) -> bytes:
-        return self.unary(path)(request.SerializeToString(), timeout=ATTEMPT_TIMEOUT_S, metadata=metadata)
+    def call(self, path: str, request: Message, metadata: Metadata = (), timeout: float = ATTEMPT_TIMEOUT_S) -> bytes:
+        return self.unary(path)(request.SerializeToString(), timeout=timeout, metadata=metadata)
 
 
 @cache
@@ -154,11 +155,11 @@ class Client:
         """Return the range of the keys under `name/`."""
         return self._key(f"{name}/"), self._key(f"{name}0")
 
-    def _metadata(self, connection: Connection) -> Metadata:
+    def _metadata(self, connection: Connection, login_timeout: float = ATTEMPT_TIMEOUT_S) -> Metadata:
         token = self._token
         if self._login.name and token is None:
             try:
-                response = connection.call("/etcdserverpb.Auth/Authenticate", self._login)
+                response = connection.call("/etcdserverpb.Auth/Authenticate", self._login, timeout=login_timeout)
                 token = etcd.AuthenticateResponse.FromString(response).token
             except grpc.RpcError as error:
                 if error.details() != "etcdserver: authentication is not enabled":
@@ -183,15 +184,21 @@ class Client:
                 connection = Connection(connection.endpoint, self._tls)
             self._connections = [*others, connection]
 
-    def _retry(self, attempt: Callable[[Connection], T], timeout: float | None = None) -> T:
-        """Repeat an idempotent attempt at one member after another."""
+    def _retry(self, attempt: Callable[[Connection, float], T], timeout: float | None = None) -> T:
+        """Repeat an idempotent attempt at one member after another.
+
+        The attempt gets a connection and a time limit for its calls. The limit is short at first, to leave a silent
+        member quickly. It doubles whenever a call exceeds it, because the call may only be slow.
+        """
         self._check_process()
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
         pause = RETRY_PAUSE_S / 4
+        limit = ATTEMPT_TIMEOUT_S
         while not self._is_closed:
             connection = self._connections[0]
+            time_left = max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S)
             try:
-                result = attempt(connection)
+                result = attempt(connection, min(limit, time_left))
                 connection.has_responded = True
                 return result
             except (TimeoutError, ConnectionError) as error:
@@ -201,8 +208,11 @@ class Client:
                 reason = reason_of(error)
                 if self._login.name and is_stale_token(error):
                     self._token = None
+                elif error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+                    self._leave(connection, is_silent=True)
+                    limit = min(2 * limit, _MAX_ATTEMPT_TIMEOUT_S)
                 elif is_transient(error):
-                    self._leave(connection, is_silent=error.code() == grpc.StatusCode.DEADLINE_EXCEEDED)
+                    self._leave(connection, is_silent=False)
                 else:
                     raise rejection(error) from error
             except ValueError:  # gRPC's error for a closed channel.
@@ -217,7 +227,10 @@ class Client:
         raise ClosedError("the client is closed")
 
     def _call(self, path: str, request: Message, headers: Metadata = ()) -> bytes:
-        return self._retry(lambda connection: connection.call(path, request, self._metadata(connection) + headers))
+        def attempt(connection: Connection, limit: float) -> bytes:
+            return connection.call(path, request, self._metadata(connection, limit) + headers, limit)
+
+        return self._retry(attempt)
 
     def _transact(self, request: etcd.TxnRequest) -> bool:
         """Apply a transaction once, however often it is sent. Return whether its conditions held."""

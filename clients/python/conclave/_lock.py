@@ -3,7 +3,6 @@
 import math
 import threading
 from collections.abc import Iterable
-from typing import Self
 
 from . import _etcd_pb2 as etcd
 from ._client import Client, as_bytes
@@ -20,7 +19,8 @@ _SORT_BY_CREATION = 2
 class Lock(LockBase):
     """A fair mutex, or with a `value` a candidacy in an election. Threads that share it take turns.
 
-    A `with` block raises LostError at its end if the lock is no longer protected.
+    A `with` block raises LostError at its end if the lock is no longer protected. It returns a `Guard`, which other
+    threads need in order to work under the lock.
     """
 
     def __init__(self, session: Session, name: str, *, value: bytes = b"") -> None:
@@ -31,33 +31,23 @@ class Lock(LockBase):
     @property
     def lost(self) -> threading.Event:
         """An event that is set, and stays set, when this acquisition first stops being protected."""
-        self._client._check_process()
-        return (self._current() or self._held()).lost
+        return self._lost_signal()
 
     def acquire(self, timeout: float | None = math.inf) -> "Guard":
         """Wait for the lock, for `timeout` seconds at most. With 0, do not queue.
 
         Raise HeldError if the time passes, UnavailableError if it passes in an outage, or LostError.
         """
-        entry, limit = self._prepare(timeout)
-        try:
-            self._enqueue(entry)
-            if not entry.settled.wait(limit):
-                entry.gone.wait(self._give_up(entry))
-                raise self._timeout_error(entry)
-            if entry.error:
-                raise entry.error
-            return Guard(self, entry)
-        except BaseException:
-            self._table.release(entry)
-            raise
+        return Guard(self, self._acquire(timeout))
 
     def release(self) -> None:
         """Release the lock. If no member responds, the session completes that in the background.
 
         Raise LostError if the cluster no longer accepts the client's credentials.
         """
-        self._begin_release().gone.wait(self._client._timeout)
+        entry = self._releasable()
+        self._table.release(entry)
+        entry.gone.wait(self._client._timeout)
         self._check_release()
 
     def cancel(self) -> None:
@@ -77,15 +67,13 @@ class Lock(LockBase):
 
     def write(self, changes: Changes) -> None:
         """Like `put`, for several keys in one transaction. A value of None deletes its key."""
-        self._write(self._held(), changes)
+        self._write(self._require(self._own()), changes)
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Guard":
         # A block takes over what its own thread has acquired, as in `lock.acquire(5)` followed by `with lock:`.
-        entry = self._current()
-        if entry is None or entry.is_released or entry.owner is not self._caller():
-            entry = self.acquire()._granted
+        entry = self._own() or self._acquire(None)
         self._enter_block(entry)
-        return self
+        return Guard(self, entry)
 
     def __exit__(self, error_type: object = None, *_: object) -> None:
         if self._client._is_inherited:
@@ -96,23 +84,30 @@ class Lock(LockBase):
         elif error_type is None:
             raise loss
 
+    def _acquire(self, timeout: float | None) -> Acquisition:
+        entry, limit = self._prepare(timeout)
+        try:
+            self._enqueue(entry)
+            if not entry.settled.wait(limit):
+                entry.gone.wait(self._give_up(entry))
+                raise self._timeout_error(entry)
+            if entry.error:
+                raise entry.error
+            return entry
+        except BaseException:
+            self._table.release(entry)
+            raise
+
     def _caller(self) -> object:
         return threading.current_thread()
 
 
 class Guard(Lock):
-    """A lock that `acquire` has granted. One `with` block may take it over, and releases it."""
+    """One acquisition of a lock, for use in any thread. One `with` block may take it over, and releases it."""
 
     def __init__(self, lock: Lock, granted: Acquisition) -> None:
         super().__init__(lock._session, lock._name, value=lock._value)
-        self._granted = granted
-        self._acquisitions = [granted]
-
-    def __enter__(self) -> Self:
-        if self._granted.is_released:
-            return super().__enter__()
-        self._enter_block(self._granted)
-        return self
+        self._become_guard(lock, granted)
 
 
 def leader(client: Client, election: str) -> bytes | None:

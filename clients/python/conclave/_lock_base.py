@@ -2,13 +2,18 @@
 
 `conclave.Lock` and `conclave.aio.Lock` add the waiting. Their `acquire` calls `_prepare` and `_enqueue`, waits for the
 grant, and calls `_give_up` after a timeout. It returns a *guard*: a second lock object for just that acquisition.
+A `with` block returns a guard too. Any thread or task may use a guard.
 
-Several threads or tasks may use one lock object. For an acquisition that holds the lock, each of them has a role:
+Several threads or tasks may also use the lock object itself. For an acquisition that holds the lock, each has a role:
 
 - The *owner* asked for it, or took it over in a `with` block.
 - A *rival* tried to acquire the same object meanwhile, and failed. For a rival, the lock counts as not acquired.
   Otherwise, its `finally: lock.release()` would release the owner's lock.
-- Any other caller is taken for a worker of the owner, and may read the token and write under the lock.
+- Any other caller may read the token and release the lock, but only while the object has had a single owner. After
+  that, the caller could be a former owner, which must not mistake its successor's acquisition for its own.
+
+Only the owner may write without a guard. Suppose that a worker reads a value, its owner's block ends, another client
+changes the value, and the owner acquires the lock again. With the new token, the worker's stale write would succeed.
 """
 
 import math
@@ -21,10 +26,32 @@ from ._client import ATTEMPT_TIMEOUT_S, as_bytes
 from ._errors import ConclaveError, HeldError, LostError, UnavailableError
 from ._session import Session
 from ._table import Acquisition
+from ._threads import Signal
 from .v1.lock_session_pb2 import AcquireLock, LockEvent
 
 Changes = Mapping[str, str | bytes | None] | Mapping[bytes, str | bytes | None]
 _COMPARE_CREATE_REVISION = 1
+
+
+def _unreleased(entries: list[Acquisition]) -> list[Acquisition]:
+    return [entry for entry in entries if not entry.is_released]
+
+
+class _Owners:
+    """Remembers whether a lock object and its guards have been held by no thread or task, by one, or by several."""
+
+    def __init__(self) -> None:
+        self.first: object = None
+        self._has_others = False
+
+    def add(self, owner: object) -> None:
+        if self.first is None:
+            self.first = owner
+        elif owner is not self.first:
+            self._has_others = True
+
+    def is_only(self, owner: object) -> bool:
+        return owner is self.first and not self._has_others
 
 
 class LockBase(ABC):
@@ -39,6 +66,11 @@ class LockBase(ABC):
         # This object's acquisitions, and those whose `with` block is still open. Both are in order of arrival.
         self._acquisitions: list[Acquisition] = []
         self._blocks: list[Acquisition] = []
+        # A guard shares these two with the lock object that it came from.
+        self._siblings = self._acquisitions
+        self._owners = _Owners()
+        # The acquisition for which this object is the guard, if it is one.
+        self._guarded: Acquisition | None = None
 
     @property
     def token(self) -> int:
@@ -62,23 +94,53 @@ class LockBase(ABC):
     def _caller(self) -> object:
         """Return the running thread or task."""
 
+    def _become_guard(self, lock: "LockBase", granted: Acquisition) -> None:
+        self._guarded = granted
+        self._acquisitions = [granted]
+        self._siblings = lock._siblings
+        self._owners = lock._owners
+        with self._table.mutex:
+            self._owners.add(granted.owner)
+
     def _current(self) -> Acquisition | None:
-        """Return the caller's acquisition. A holder's workers get the holder's, but its rivals do not."""
+        """Return the granted acquisition that this object stands for in the running thread or task."""
         caller = self._caller()
-        granted = [entry for entry in self._acquisitions.copy() if entry.token and not self._is_rival(caller, entry)]
+        granted = [entry for entry in self._acquisitions.copy() if entry.token and self._is_visible(entry, caller)]
         # Prefer an acquisition that is not released, and among those the caller's own.
         return min(granted, key=lambda entry: (entry.is_released, entry.owner is not caller), default=None)
 
-    def _is_rival(self, caller: object, entry: Acquisition) -> bool:
-        # A guard has its own list of acquisitions, so the first test fails, and any caller may use the guard.
-        return entry.siblings is self._acquisitions and entry.owner is not caller and caller in entry.rivals
+    def _is_visible(self, entry: Acquisition, caller: object) -> bool:
+        if entry is self._guarded or entry.owner is caller:
+            return True
+        return self._owners.is_only(entry.owner) and caller not in entry.rivals
 
-    def _held(self) -> Acquisition:
-        self._client._check_process()
+    def _own(self) -> Acquisition | None:
+        """Return the unreleased acquisition that the caller owns or that this object guards."""
         entry = self._current()
         if entry is None or entry.is_released:
+            return None
+        return entry if entry is self._guarded or entry.owner is self._caller() else None
+
+    def _require(self, entry: Acquisition | None) -> Acquisition:
+        """Return `entry` if it is an unreleased acquisition, or raise RuntimeError."""
+        self._client._check_process()
+        if entry is not None and not entry.is_released:
+            return entry
+        message = f"lock {self._name!r} is not acquired"
+        if any(other.token for other in _unreleased(self._acquisitions)):
+            message += " by this thread or task; a holder's workers need the guard that `with` or `acquire` returns"
+        raise RuntimeError(message)
+
+    def _lost_signal(self) -> Signal:
+        self._client._check_process()
+        if entry := self._current():
+            return entry.lost
+        if self._owners.first is None:
             raise RuntimeError(f"lock {self._name!r} is not acquired")
-        return entry
+        # The caller may be a former owner, whose acquisition is no longer listed.
+        ended = Signal()
+        ended.set()
+        return ended
 
     def _prepare(self, timeout: float | None) -> tuple[Acquisition, float | None]:
         """Return a new acquisition, and the time to wait for it."""
@@ -88,15 +150,16 @@ class LockBase(ABC):
             raise ValueError("the timeout must be a number of seconds")
         request = AcquireLock(name=self._client._key(self._name), value=self._value, no_wait=timeout <= 0)
         limit = self._client._timeout if request.no_wait else timeout
-        entry = Acquisition(request, self._caller(), self._acquisitions)
+        entry = Acquisition(request, self._caller(), self._siblings)
         return entry, limit if limit < threading.TIMEOUT_MAX else None
 
     def _enqueue(self, entry: Acquisition) -> None:
         with self._table.mutex:
-            others = [other for other in self._acquisitions if not other.is_released]
-            if any(other.owner is entry.owner for other in others):
+            if any(other.owner is entry.owner for other in _unreleased(self._siblings)):
                 raise RuntimeError(f"lock {self._name!r} is already acquired, and is not reentrant")
-            self._acquisitions[:] = [*others, entry]
+            self._siblings[:] = [*_unreleased(self._siblings), entry]
+            if self._guarded:
+                self._acquisitions[:] = [*_unreleased(self._acquisitions), entry]
             if entry.request.no_wait and entry.local_holder():
                 raise HeldError(f"lock {self._name!r} is held by another thread or task")
             self._table.acquire(entry)
@@ -117,11 +180,10 @@ class LockBase(ABC):
             return HeldError(f"timed out waiting for lock {self._name!r}")
         return UnavailableError(f"no member responded in time to the request for lock {self._name!r}")
 
-    def _begin_release(self) -> Acquisition:
-        entry = self._held()
+    def _releasable(self) -> Acquisition:
+        entry = self._require(self._current())
         if entry.is_in_block and entry.owner is not self._caller():
             raise RuntimeError(f"lock {self._name!r} belongs to the `with` block of another thread or task")
-        self._table.release(entry)
         return entry
 
     def _check_release(self) -> None:
@@ -138,6 +200,7 @@ class LockBase(ABC):
                 raise entry.error
             entry.is_in_block = True
             entry.owner = self._caller()
+            self._owners.add(entry.owner)
             self._blocks.append(entry)
 
     def _leave_block(self) -> tuple[Acquisition, LostError | None]:
@@ -147,8 +210,10 @@ class LockBase(ABC):
             # A block can end in another thread or task than it began in, for example inside a generator.
             block = own[-1] if own else self._blocks[0]
             self._blocks.remove(block)
-            # The block may have released the lock and acquired it again.
-            entry = next((e for e in self._acquisitions if e.owner is block.owner and not e.is_released), block)
+            entry = block
+            if block.is_released:
+                # The block may have acquired the lock again, through the lock object or through a guard.
+                entry = next((other for other in _unreleased(self._siblings) if other.owner is block.owner), block)
 
             loss = None
             is_deliberate = entry.is_released or self._session._is_closed

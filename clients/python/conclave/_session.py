@@ -92,10 +92,10 @@ class Session:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _open(self, connection: Connection) -> Stream:
+    def _open(self, connection: Connection, login_timeout: float) -> Stream:
         if self.ended:
             raise LostError("it was closed")
-        metadata = self._client._metadata(connection)
+        metadata = self._client._metadata(connection, login_timeout)
         try:
             return self._start(RunStream(connection, self._table.handle, metadata))
         except grpc.RpcError as error:

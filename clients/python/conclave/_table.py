@@ -13,7 +13,9 @@ import time
 from dataclasses import dataclass, field
 from weakref import WeakSet
 
-from ._errors import CancelledError, ConclaveError, HeldError, LostError
+import grpc
+
+from ._errors import CancelledError, ConclaveError, DeniedError, HeldError, LostError
 from ._stream import Stream
 from ._threads import Signal
 from .v1.lock_session_pb2 import (
@@ -27,6 +29,7 @@ from .v1.lock_session_pb2 import (
 
 # The size of `last` in a resumed request, beside a second copy of the name.
 _EVENT_BYTES = 128
+_DENIED_CODES = (grpc.StatusCode.PERMISSION_DENIED.value[0], grpc.StatusCode.UNAUTHENTICATED.value[0])
 
 
 @dataclass(eq=False)
@@ -36,7 +39,7 @@ class Acquisition:
     request: AcquireLock
     # The thread or task that asked.
     owner: object
-    # All acquisitions of the same Lock object.
+    # All acquisitions of the same Lock object and its guards.
     siblings: list["Acquisition"]
     # The threads and tasks that failed to acquire that object while this held it.
     rivals: WeakSet[object] = field(default_factory=WeakSet)
@@ -205,7 +208,7 @@ class LockTable:
         if event.state == LockEvent.BUSY:
             entry.stop(HeldError, "is held by another client")
         elif event.state == LockEvent.REJECTED:
-            entry.stop(ConclaveError, f"was refused: {event.message}")
+            entry.stop(DeniedError if event.code in _DENIED_CODES else ConclaveError, f"was refused: {event.message}")
         else:
             entry.stop(LostError, "was lost: its key was deleted")
         self._remove(entry)

@@ -4,6 +4,7 @@ A `Mirror` lists the range and then watches it, in a background thread. Whenever
 range again. A `Watch` is the public iterator. Its `view` function turns the mirror's keys into a value.
 """
 
+import copy
 import threading
 import time
 import weakref
@@ -61,7 +62,7 @@ class Mirror:
         # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
         # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
-            self.client._retry(lambda connection: self._follow(connection, kvs, revision), timeout=0)
+            self.client._retry(lambda connection, _: self._follow(connection, kvs, revision), timeout=0)
 
     def _follow(self, connection: Connection, kvs: list[KeyValue], revision: int) -> None:
         by_key = {kv.key: kv for kv in kvs}
@@ -113,7 +114,7 @@ class Watch(Generic[T]):
         while not self._advance():
             if not self._mirror.changed.wait(None if deadline is None else deadline - time.monotonic()):
                 raise TimeoutError("the watched value did not change")
-        return self._last[0]
+        return self._copy_of_last()
 
     def close(self) -> None:
         """End the iteration, from any thread."""
@@ -130,6 +131,10 @@ class Watch(Generic[T]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _copy_of_last(self) -> T:
+        """Return a value that the reader may edit without affecting the comparison in `_advance`."""
+        return copy.deepcopy(self._last[0])
 
     def _advance(self) -> bool:
         """Store the newest value in `_last`, and return whether it differs."""

@@ -5,10 +5,10 @@ Heartbeats run in a thread, so a busy event loop costs no lock. Waiting for a lo
 
 import asyncio
 import math
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Generic, Self, TypeVar, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack
 from weakref import WeakKeyDictionary
 
 from . import _client, _lock, _service, _session, _watch
@@ -148,23 +148,58 @@ class Registration(_Opened[_service.Registration]):
 
 
 class Lock(LockBase):
-    """See `conclave.Lock`. Tasks that share it take turns."""
+    """See `conclave.Lock`. Tasks that share it take turns.
+
+    The methods identify their task when they are called, and then return a coroutine. An `async def` would do so only
+    when it first runs, which under `asyncio.gather` or `asyncio.wait_for` can be in another task.
+    """
 
     def __init__(self, session: Session | _session.Session, name: str, *, value: bytes = b"") -> None:
         super().__init__(session._inner if isinstance(session, Session) else session, name, value)
-        self._lost: WeakKeyDictionary[Acquisition, asyncio.Event] = WeakKeyDictionary()
+        self._lost: WeakKeyDictionary[Signal, asyncio.Event] = WeakKeyDictionary()
 
     @property
     def lost(self) -> asyncio.Event:
-        self._client._check_process()
-        entry = self._current() or self._held()
-        if entry not in self._lost:
-            self._lost[entry] = asyncio.Event()
-            _forward(entry.lost, self._lost[entry])
-        return self._lost[entry]
+        signal = self._lost_signal()
+        if signal not in self._lost:
+            self._lost[signal] = asyncio.Event()
+            _forward(signal, self._lost[signal])
+        return self._lost[signal]
 
-    async def acquire(self, timeout: float | None = math.inf) -> "Guard":
+    def acquire(self, timeout: float | None = math.inf) -> Coroutine[Any, Any, "Guard"]:
         entry, limit = self._prepare(timeout)
+        return self._acquire(entry, limit)
+
+    def release(self) -> Coroutine[Any, Any, None]:
+        return self._release(self._releasable())
+
+    def put(self, key: str | bytes, value: str | bytes) -> Coroutine[Any, Any, None]:
+        return self.write({_client.as_bytes(key): _client.as_bytes(value)})
+
+    def write(self, changes: Changes) -> Coroutine[Any, Any, None]:
+        return asyncio.to_thread(self._write, self._require(self._own()), changes)
+
+    async def __aenter__(self) -> "Guard":
+        # A block takes over what its own task has acquired.
+        entry = self._own()
+        if entry is None:
+            entry, limit = self._prepare(None)
+            await self._acquire(entry, limit)
+        self._enter_block(entry)
+        return Guard(self, entry)
+
+    async def __aexit__(self, error_type: object, *_: object) -> None:
+        if self._client._is_inherited:
+            return
+        entry, loss = self._leave_block()
+        if loss is None:
+            await _wait(entry.gone, self._client._timeout)
+        elif error_type is None:
+            raise loss
+
+    async def _acquire(self, entry: Acquisition, limit: float | None) -> "Guard":
+        if entry.owner is None:  # `acquire` was called outside the event loop.
+            entry.owner = self._caller()
         try:
             self._enqueue(entry)
             if not await _wait(entry.settled, limit):
@@ -177,28 +212,10 @@ class Lock(LockBase):
             self._table.release(entry)
             raise
 
-    async def release(self) -> None:
-        await _wait(self._begin_release().gone, self._client._timeout)
+    async def _release(self, entry: Acquisition) -> None:
+        self._table.release(entry)
+        await _wait(entry.gone, self._client._timeout)
         self._check_release()
-
-    async def put(self, key: str | bytes, value: str | bytes) -> None:
-        await self.write({_client.as_bytes(key): _client.as_bytes(value)})
-
-    async def write(self, changes: Changes) -> None:
-        await asyncio.to_thread(self._write, self._held(), changes)
-
-    async def __aenter__(self) -> Self:
-        self._enter_block((await self.acquire())._granted)
-        return self
-
-    async def __aexit__(self, error_type: object, *_: object) -> None:
-        if self._client._is_inherited:
-            return
-        entry, loss = self._leave_block()
-        if loss is None:
-            await _wait(entry.gone, self._client._timeout)
-        elif error_type is None:
-            raise loss
 
     def _caller(self) -> object:
         try:
@@ -208,16 +225,11 @@ class Lock(LockBase):
 
 
 class Guard(Lock):
-    """A lock that `acquire` has granted. One `async with` block may take it over, and releases it."""
+    """One acquisition of a lock, for use in any task. One `async with` block may take it over, and releases it."""
 
     def __init__(self, lock: Lock, granted: Acquisition) -> None:
         super().__init__(lock._session, lock._name, value=lock._value)
-        self._granted = granted
-        self._acquisitions = [granted]
-
-    async def __aenter__(self) -> Self:
-        self._enter_block(self._held())
-        return self
+        self._become_guard(lock, granted)
 
 
 class Watch(Generic[T]):
@@ -238,7 +250,7 @@ class Watch(Generic[T]):
                 await _wait(self._inner._mirror.changed, None)
         except StopIteration:
             raise StopAsyncIteration from None
-        return self._inner._last[0]
+        return self._inner._copy_of_last()
 
     async def __aenter__(self) -> Self:
         return self

@@ -72,7 +72,7 @@ class Threads:
         self.lock.cancel()
 
     def write(self, key: str) -> None:
-        self.lock.put(key, "")
+        self.grant.result().put(key, "")
 
     def contend(self, name: str, path: str) -> None:
         lock = Lock(self.session, name)
@@ -125,7 +125,7 @@ class Asyncio:
         self.task.cancel()
 
     def write(self, key: str) -> None:
-        self.start(self.lock.put(key, "")).result()
+        self.start(self.grant.result().put(key, "")).result()
 
     def contend(self, name: str, path: str) -> None:
         lock = aio.Lock(self.session, name)

@@ -11,6 +11,7 @@ import unittest
 import uuid
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -37,6 +38,7 @@ from conclave import (
 )
 from conclave._adapter import Adapter
 from conclave._client import Connection
+from conclave._errors import DeniedError
 from conclave._etcd_pb2 import LeaseTimeToLiveResponse
 from conclave._record import encode
 from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent
@@ -152,13 +154,80 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         await asyncio.create_task(lock.acquire())
         await lock.write({lock.key: None})
         await lock.lost.wait()
-        successor = asyncio.create_task(lock.acquire())
+
+        async def contend(timeout: float | None) -> aio.Guard:
+            return await lock.acquire(timeout)
+
+        successor = asyncio.create_task(contend(None))
         for timeout in 0, 0.2:
             with self.assertRaises(ConclaveError):
-                await asyncio.create_task(lock.acquire(timeout))
+                await asyncio.create_task(contend(timeout))
         self.assertFalse(successor.done())
         await lock.release()
         self.assertTrue((await successor).protected)
+
+    def test_a_former_holder_cannot_act_as_its_successor(self) -> None:
+        self.lock.acquire()
+        self.lock.cancel()
+        successor = self.pool.submit(self.lock.acquire).result()
+        self.assertEqual((self.lock.token, self.lock.protected, self.lock.lost.is_set()), (0, False, True))
+        self.assertRaises(RuntimeError, self.lock.put, "data", "stale")
+        self.assertRaises(RuntimeError, self.lock.release)
+        self.assertTrue(successor.protected)
+
+    def test_a_thread_that_outlives_its_block_cannot_write(self) -> None:
+        with self.lock as old:
+            self.pool.submit(old.put, "data", "first").result()
+        with self.lock:
+            self.assertEqual((old.token, old.protected, old.lost.is_set()), (0, False, True))
+            for lock in old, self.lock:
+                self.assertIsInstance(self.pool.submit(lock.put, "data", "stale").exception(), RuntimeError)
+
+    async def test_a_task_that_outlives_its_block_cannot_write(self) -> None:
+        async def work(lock: aio.Lock) -> None:
+            await lock.put("data", "")
+
+        shared = aio.Lock(self.session, "lock")
+        async with shared as old:
+            await asyncio.gather(work(old), shared.put("data", ""))
+            delayed = shared.put("data", "stale")
+        async with shared:
+            for write, error in (work(old), RuntimeError), (work(shared), RuntimeError), (delayed, LostError):
+                with self.assertRaises(error):
+                    await asyncio.create_task(write)
+
+    def test_a_block_releases_what_it_acquired_again(self) -> None:
+        for enters_guard, uses_guard in product((False, True), repeat=2):
+            with self.lock.acquire() if enters_guard else self.lock as guard:
+                used = guard if uses_guard else self.lock
+                used.release()
+                used.acquire()
+                used.put("data", "")
+            self.assertIsNone(leader(self.client, "lock"))
+
+    async def test_an_async_block_takes_over_and_releases_what_it_acquired_again(self) -> None:
+        lock = aio.Lock(self.session, "lock")
+        for enters_guard, uses_guard in product((False, True), repeat=2):
+            granted = await asyncio.wait_for(lock.acquire(), TIMEOUT_S)
+            async with asyncio.timeout(TIMEOUT_S), granted if enters_guard else lock as guard:
+                self.assertEqual(guard.token, granted.token)
+                used = guard if uses_guard else lock
+                await asyncio.wait_for(used.release(), TIMEOUT_S)
+                await used.acquire()
+            self.assertIsNone(await aio.leader(self.client, "lock"))
+
+    def test_a_forbidden_lock_is_denied(self) -> None:
+        table = self.session._table
+        refusal = LockEvent(state=LockEvent.REJECTED, code=grpc.StatusCode.PERMISSION_DENIED.value[0])
+        with patch.object(table, "acquire", lambda entry: table._apply(entry, refusal)):
+            self.assertRaises(DeniedError, self.lock.acquire)
+
+    def test_a_watch_reports_a_change_that_its_reader_also_made(self) -> None:
+        self.writer.put("web/a:1", encode(Instance("a:1")))
+        with watch_instances(self.client, "web") as watch:
+            watch.next(TIMEOUT_S).pop()
+            self.writer.write({"web/a:1": None})
+            self.assertEqual(watch.next(TIMEOUT_S), [])
 
     def test_an_outage_is_not_reported_as_a_held_lock(self) -> None:
         self.client._connections = [Connection(ENDPOINTS.split(",")[0], None)]  # The dead member.
@@ -256,6 +325,24 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         opening.cancel()
         proceed.set()
         await asyncio.to_thread(self.wait_for_keys, "web", 0)
+
+
+class DeadlineError(grpc.RpcError):
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.DEADLINE_EXCEEDED
+
+    def details(self) -> str:
+        return "too slow"
+
+
+class RetryTest(unittest.TestCase):
+    def test_a_slow_login_and_a_slow_read_get_more_time(self) -> None:
+        call = Mock(side_effect=[DeadlineError(), b"", DeadlineError(), b""])
+        with Client(ENDPOINTS, user="root", timeout=TIMEOUT_S) as client:
+            client._connections = client._connections[:1]
+            with patch.object(client._connections[0], "unary", return_value=call):
+                self.assertIsNone(get(client, "key"))
+        self.assertEqual([each.kwargs["timeout"] for each in call.call_args_list], [2, 4, 4, 8])
 
 
 class BusyError(grpc.RpcError):
