@@ -1,6 +1,6 @@
 //! Start-up actions for `--force-new-cluster` and `--memory-mlock`, and the warning for `--unsafe-no-fsync`.
 
-use conclave_node::datadir::has_member;
+use conclave_node::datadir::{DataDir, DataDirError, has_member};
 use conclave_offline::restore::{RecoverFailed, Recovery};
 use conclave_storage::failure::Failure;
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -16,6 +16,13 @@ const BUMP: u64 = 1_000_000_000;
 pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
     if !config.forced.new_cluster || !has_member(&config.data_dir) {
         return Ok(());
+    }
+    if config.log_dir.is_some() {
+        // A copied or moved member must link to the log in `--wal-dir` before the recovery reads that log.
+        match DataDir::open_with_log(&config.data_dir, config.log_dir.as_deref()) {
+            Ok(_) | Err(DataDirError::Unfinished { .. }) => {}
+            Err(error) => return Err(error.to_string().into()),
+        }
     }
     let recovery = match Recovery::open(&config.data_dir) {
         Ok(recovery) => recovery,

@@ -33,7 +33,7 @@ use super::{
 /// Holds the input of a restore while it runs.
 const DOWNLOADS: &str = "restore-downloads";
 /// Name prefix of the old log after a rebootstrap. An operator may delete it.
-const LOG_QUARANTINED: &str = "log.aside-";
+pub(super) const LOG_QUARANTINED: &str = "log.aside-";
 /// Name of the replacement log until it is complete.
 const LOG_NEW: &str = "log.new";
 /// The known-peers file, which a rebootstrap renames.
@@ -102,6 +102,7 @@ impl RestoreDir {
     pub fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
         remove(&self.dir, LOG)?;
         if log_at.exists() {
+            let _lock = self.dir.lock_own_log(log_at)?;
             fs::remove_dir_all(log_at).map_err(|error| self.dir.failed("clear its log directory", error))?;
         }
         self.dir.link_log(log_at)?;
@@ -187,7 +188,8 @@ impl DataDir {
     pub fn open_to_recover(path: &Path) -> Result<(Self, Option<Successor>), DataDirError> {
         let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
         fs::metadata(path).map_err(failed)?;
-        let dir = LockedDir::open(path)?;
+        let mut dir = LockedDir::open(path)?;
+        dir.lock_log()?;
         let successor = match Unfinished::read(&dir.io).map_err(|error| error.at(path))? {
             None => None,
             Some(Unfinished::Recover(successor)) => Some(successor),

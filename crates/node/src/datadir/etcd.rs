@@ -6,8 +6,9 @@
 //! last.
 
 use std::{
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io::{self, Write},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -68,7 +69,7 @@ pub fn block(dir: &Path) -> Result<(), DataDirError> {
     sync(dir).map_err(failed)
 }
 
-fn sync(path: &Path) -> io::Result<()> {
+pub(super) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
@@ -79,7 +80,7 @@ pub fn is_in_member(dir: &Path, path: &Path) -> bool {
 }
 
 /// Resolves the links in the part of `path` that exists.
-fn resolve(path: &Path) -> PathBuf {
+pub(super) fn resolve(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let resolve_from = |existing: &Path| Some(existing.canonicalize().ok()?.join(path.strip_prefix(existing).ok()?));
     path.ancestors().find_map(resolve_from).unwrap_or(path)
@@ -124,9 +125,9 @@ fn move_dir(from: &Path, partial: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_dir() {
-        fs::create_dir(to)?;
+        DirBuilder::new().mode(super::MODE).create(to)?;
         for name in names(from)?.iter().filter(|name| *name != super::IGNORED) {
             copy_durably(&from.join(name), &to.join(name))?;
         }
@@ -136,7 +137,7 @@ fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     sync(to)
 }
 
-fn names(dir: &Path) -> io::Result<Vec<String>> {
+pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
@@ -168,6 +169,8 @@ pub fn hand_back(path: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
     let conversion = Conversion::read(path)?.unwrap_or_default();
     if conversion.undoing || has_conclave_files(path) {
         let log_dir = conversion.log_dir(wal_dir);
+        // If `path` is a copy of a data directory, this may be the original's log.
+        let _log_lock = log_dir.exists().then(|| dir.lock_own_log(&log_dir)).transpose()?;
         // After a crash, this keeps a member from starting on the remaining files, and lets the next call continue.
         Conversion { undoing: true, ..conversion }.write(path)?;
 

@@ -6,7 +6,7 @@
 //! DATA/*.copy      copies of those two files, in case one is corrupted
 //! DATA/members     peer addresses, in case the state is lost
 //! DATA/unfinished  marks an offline operation in progress, which prevents start-up
-//! DATA/log/        the Raft log, or a link to it under `--wal-dir`
+//! DATA/log/        the Raft log, or a link to it under `--wal-dir` (`log_link`)
 //! DATA/kv/         the store
 //! DATA/archive/    a snapshot that is being received (`Staging`)
 //! DATA/ballast     reserved disk space (`maintenance::space`)
@@ -45,6 +45,7 @@ mod conversion;
 pub mod etcd;
 mod identity;
 mod known;
+mod log_link;
 mod origin;
 mod sealed;
 mod unfinished;
@@ -117,6 +118,18 @@ pub enum DataDirError {
     Failed { path: PathBuf, action: &'static str, source: io::Error },
     #[error("log directory {0} is not empty. Nothing was changed. Set --wal-dir to an empty directory")]
     LogDirTaken(PathBuf),
+    #[error("log directory {0} is already in use by another process")]
+    LogLocked(PathBuf),
+    #[error(
+        "log directory {log} belongs to the data directory {owner}. A copy of a member needs its own copy of the log; \
+         see docs/operations/wal-dir.md"
+    )]
+    LogShared { log: PathBuf, owner: PathBuf },
+    #[error(
+        "{linked} and {found} (--wal-dir) both hold a log, and the member last used the first. Nothing was changed. \
+         Correct --wal-dir, or delete the link {link} if the second is up to date"
+    )]
+    TwoLogs { link: PathBuf, linked: PathBuf, found: PathBuf },
     #[error("data directory {0} is not a directory")]
     NotADir(PathBuf),
     #[error("data directory {0} is already in use by another process")]
@@ -196,6 +209,8 @@ struct LockedDir {
     io: RealIo,
     /// Where to create the log, if outside the directory.
     log_at: Option<PathBuf>,
+    /// Held if the log is outside the directory.
+    log_lock: Option<log_link::LogLock>,
     /// The permission bits, if users other than the owner have access.
     loose_permissions: Option<u32>,
     /// The open directory, which holds the lock.
@@ -224,7 +239,8 @@ impl DataDir {
         Self::open_with_log(path, None)
     }
 
-    /// Like [`DataDir::open`], but a new log is created at `log_at` and linked from the directory.
+    /// Like [`DataDir::open`], but a new log is created at `log_at` and linked from the directory. An existing
+    /// member switches to `log_at` if its log was moved or copied there, and a restored member moves its log there.
     ///
     /// # Errors
     /// See [`DataDirError`].
@@ -236,8 +252,10 @@ impl DataDir {
         }
         match read_identity(&locked.io).map_err(|error| error.at(path))? {
             Some(identity) => {
-                let dir = Self { dir: locked, identity };
+                let mut dir = Self { dir: locked, identity };
+                dir.follow_wal_dir()?;
                 dir.ensure_subdirectories()?;
+                dir.dir.claim_log()?;
                 dir.repair();
                 Ok(Opened::Existing(dir))
             }
@@ -255,7 +273,8 @@ impl DataDir {
     pub fn open_read_only(path: &Path) -> Result<Self, DataDirError> {
         let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
         std::fs::metadata(path).map_err(failed)?;
-        let dir = LockedDir::open(path)?;
+        let mut dir = LockedDir::open(path)?;
+        dir.lock_log()?;
         match read_identity(&RealIo::read_only(path)).map_err(|error| error.at(path))? {
             Some(identity) => Ok(Self { dir, identity }),
             None => {
@@ -410,8 +429,11 @@ impl FreshDir {
             self.dir.check_log_dir_is_empty(log_at)?;
         }
         write_identity(&self.dir.io, &identity).map_err(|error| error.at(&self.dir.path))?;
-        let dir = DataDir { dir: self.dir, identity };
+        let mut dir = DataDir { dir: self.dir, identity };
         dir.ensure_subdirectories()?;
+        // A log directory that was emptied with `rm *` still names its previous owner.
+        dir.follow_wal_dir()?;
+        dir.dir.claim_log()?;
         Ok(dir)
     }
 }
@@ -447,7 +469,7 @@ impl LockedDir {
         let mode = lock.metadata().map_err(failed("inspect it"))?.permissions().mode() & 0o777;
         let others_have_access = mode & !MODE != 0;
         let loose_permissions = others_have_access.then_some(mode);
-        Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose_permissions, lock })
+        Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, log_lock: None, loose_permissions, lock })
     }
 
     /// Creates an external log directory and the link to it. If a crash leaves only one, the next start creates the

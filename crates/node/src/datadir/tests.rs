@@ -264,3 +264,86 @@ fn an_inherited_descriptor_does_not_keep_the_lock() {
     drop(dir);
     assert!(matches!(DataDir::open(temp.path()), Ok(Opened::Existing(_))));
 }
+
+fn create_log(path: &Path, identity: &Identity) {
+    let options = LogOptions { must_exist: false, ..identity.log_options(128 << 10) };
+    conclave_replica::log::LogStore::open(RealIo::new(path), options).unwrap();
+}
+
+fn found_with_log(data: &Path, wal: &Path) {
+    let Opened::Fresh(fresh) = DataDir::open_with_log(data, Some(wal)).unwrap() else { panic!("it is empty") };
+    let mut dir = fresh.initialize(identity()).unwrap();
+    create_log(wal, &identity());
+    dir.mark_initialised().unwrap();
+}
+
+fn copy_with_links(from: &Path, to: &Path) {
+    assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+/// Opens `data` with `--wal-dir`, and returns the directory of the log that it then uses.
+fn log_in_use(data: &Path, wal: &Path) -> Result<PathBuf, DataDirError> {
+    DataDir::open_with_log(data, Some(wal))?;
+    Ok(data.join(LOG).canonicalize().unwrap())
+}
+
+#[test]
+fn a_copy_does_not_use_the_log_of_the_original() {
+    let temp = tempfile::tempdir().unwrap();
+    let at = |name: &str| temp.path().canonicalize().unwrap().join(name);
+    found_with_log(&at("data"), &at("wal"));
+    copy_with_links(&at("data"), &at("copy"));
+    copy_with_links(&at("wal"), &at("wal-copy"));
+
+    assert!(rejection(&at("copy")).contains("belongs to the data directory"));
+    assert!(matches!(log_in_use(&at("copy"), &at("empty")), Err(DataDirError::LogShared { .. })));
+    assert!(matches!(DataDir::open_read_only(&at("copy")), Err(DataDirError::LogShared { .. })));
+    assert!(matches!(DataDir::open_to_recover(&at("copy")), Err(DataDirError::LogShared { .. })));
+
+    let _running = existing(&at("data"));
+    assert!(matches!(log_in_use(&at("copy"), &at("wal")), Err(DataDirError::LogLocked(_))));
+    assert_eq!(log_in_use(&at("copy"), &at("wal-copy")).unwrap(), at("wal-copy"));
+    drop(existing(&at("copy")));
+}
+
+#[test]
+fn a_data_directory_and_its_log_can_move() {
+    let temp = tempfile::tempdir().unwrap();
+    let at = |name: &str| temp.path().canonicalize().unwrap().join(name);
+    found_with_log(&at("first"), &at("wal"));
+    fs::rename(at("first"), at("second")).unwrap();
+    drop(existing(&at("second")));
+
+    // This move leaves the old directory behind.
+    copy_with_links(&at("second"), &at("data"));
+    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal"));
+    assert!(rejection(&at("second")).contains("belongs to the data directory"));
+
+    fs::rename(at("wal"), at("moved")).unwrap();
+    assert_eq!(log_in_use(&at("data"), &at("moved")).unwrap(), at("moved"));
+
+    copy_with_links(&at("moved"), &at("copied"));
+    assert!(matches!(log_in_use(&at("data"), &at("copied")), Err(DataDirError::TwoLogs { .. })));
+    fs::remove_file(at("data/log")).unwrap();
+    assert_eq!(log_in_use(&at("data"), &at("copied")).unwrap(), at("copied"));
+}
+
+#[test]
+fn a_restored_member_moves_its_log_next_to_the_previous_one() {
+    let temp = tempfile::tempdir().unwrap();
+    let at = |name: &str| temp.path().canonicalize().unwrap().join(name);
+    found_with_log(&at("previous"), &at("wal"));
+    fs::write(at("identity"), include_str!("golden/identity-restored")).unwrap();
+    let restored = Identity { incarnation: 7, ..read_identity(&RealIo::new(temp.path())).unwrap().unwrap() };
+    let building = RestoreDir::begin(&at("data")).unwrap();
+    create_log(&building.log_dir(), &restored);
+    building.finish(&restored).unwrap();
+
+    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal/log-7"));
+    assert_eq!(names(&at("data")), ["archive", "identity", "identity.copy", "kv", "log"]);
+    assert!(at("wal/hard-state").is_file());
+
+    // A crash during the move can leave no link.
+    fs::remove_file(at("data/log")).unwrap();
+    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal/log-7"));
+}

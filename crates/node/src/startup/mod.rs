@@ -366,11 +366,10 @@ impl Node {
     pub fn open(config: NodeConfig, opener: &'static dyn Opener) -> Result<Opening, StartError> {
         let mounted = open_dir(&config, opener)?;
         let opening = Opening::new(config, mounted)?;
-        if let Mounted::Member(LocalVolume { dir, .. }) = &opening.dir {
-            warn_if_wal_dir_differs(&opening.config, dir);
-            if let Some(mode) = dir.loose_permissions() {
-                tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "the data directory is accessible to other users");
-            }
+        if let Mounted::Member(LocalVolume { dir, .. }) = &opening.dir
+            && let Some(mode) = dir.loose_permissions()
+        {
+            tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "the data directory is accessible to other users");
         }
         Ok(opening)
     }
@@ -477,16 +476,6 @@ fn open_dir(config: &NodeConfig, opener: &'static dyn Opener) -> Result<Mounted<
         Opened::Existing(dir) => Mounted::Member(LocalVolume { dir, opener }),
         Opened::Fresh(fresh) => Mounted::Empty((fresh, opener)),
     })
-}
-
-/// Warns if `--wal-dir` differs from the log's location. Start-up never moves a log.
-fn warn_if_wal_dir_differs(config: &NodeConfig, dir: &DataDir) {
-    let Some(wanted) = &config.log_dir else { return };
-    let Ok(actual) = dir.log_dir().canonicalize() else { return };
-    if !wanted.canonicalize().is_ok_and(|wanted| wanted == actual) {
-        let wanted = wanted.display();
-        tracing::warn!(target: "conclave", is = %actual.display(), %wanted, "ignoring --wal-dir; the log directory is fixed at the first start");
-    }
 }
 
 /// Returns the initial members for a first start. They appear in no log entry.

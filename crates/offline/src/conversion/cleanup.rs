@@ -15,7 +15,7 @@ use std::{
     path::Path,
 };
 
-use conclave_node::datadir::{Conversion, DataDirError, etcd, read_identity};
+use conclave_node::datadir::{Conversion, DataDirError, OriginKind, etcd, read_identity};
 use conclave_state::etcd_file::Wal;
 use conclave_storage::fs::RealIo;
 
@@ -79,10 +79,18 @@ impl EtcdPaths {
         drop(wal.read_segment(header.as_slice(), is_last_segment));
         let (_, owner) = wal.ids();
 
-        match read_identity(&RealIo::read_only(&self.data_dir)) {
-            Ok(Some(identity)) if identity.member == owner => Ok(()),
-            _ => Err(ConversionError::ForeignWal(wal_dir.clone())),
-        }
+        let Ok(Some(identity)) = read_identity(&RealIo::read_only(&self.data_dir)) else {
+            return Err(ConversionError::ForeignWal(wal_dir.clone()));
+        };
+        let is_own = if identity.origin.is_some_and(|origin| origin.how == OriginKind::Recovered) {
+            // A recovery has replaced etcd's member ID, so the WAL is recognized by its place: in this data directory,
+            // or next to the log directory that this member's conversion created.
+            etcd::is_in_member(&self.data_dir, wal_dir)
+                || Conversion::read(&self.data_dir)?.is_some_and(|conversion| conversion.log_dir(wal_dir).is_dir())
+        } else {
+            identity.member == owner
+        };
+        if is_own { Ok(()) } else { Err(ConversionError::ForeignWal(wal_dir.clone())) }
     }
 }
 

@@ -114,6 +114,31 @@ fn a_member_is_checked_converted_rolled_back_and_cleaned_up() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: starts a member four times"]
+fn a_recovered_member_keeps_its_wal_dir_and_is_cleaned_up() -> Result<()> {
+    let mut cluster = etcd_cluster(1)?;
+    let dir = cluster.members[0].data_dir.clone();
+    let wal_dir = dir.with_extension("wal");
+    let flag = format!("--wal-dir={}", wal_dir.display());
+    cluster.members[0].flags.push(flag.clone());
+    for (kind, line) in [(Kind::Etcd, "put a 1"), (Kind::Conclave, "put b 1")] {
+        start_as(&mut cluster, kind, &[0])?;
+        ctl(&cluster, 0, line)?;
+        stop(&mut cluster, 0)?;
+    }
+
+    let ended = shell(&cluster, 0, &format!("conclavectl recover --new-cluster --data-dir='{}'", dir.display()))?;
+    ensure!(ended.status.success(), "{ended:?}");
+    cluster.start_members(&[0])?;
+    assert!(dir.join("log").canonicalize()?.starts_with(wal_dir.canonicalize()?));
+    succeeds(&cluster, 0, &format!("cleanup {flag}"))?;
+    cluster.kill(0)?;
+    cluster.start_members(&[0])?;
+    assert_eq!(keys(&cluster, 0)?, "a b");
+    Ok(())
+}
+
+#[test]
 fn a_write_that_etcd_may_have_denied_is_not_replayed() -> Result<()> {
     let mut cluster = etcd_cluster(1)?;
     cluster.members[0].flags.push("--backend-batch-interval=1h".to_owned());
