@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs a program that the compatibility tests run, once, into the user's cache, and prints its path.
 #
-#   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6
+#   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6 | etcdctl-3.4
 #   scripts/applications.sh consul | consul-go | consul-java | consul-python | consul-template
 #   scripts/applications.sh haproxy | prometheus | terraform | vault
 #
@@ -22,13 +22,14 @@ from_conda() {
 
 # Unpacks the etcd server of a Debian release, using package lists of its own.
 etcd_from_debian() {
+  local package=${2:-etcd-server}
   mkdir -p "$out/apt/partial" "$out/bin"
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $1 main" >"$out/sources.list"
   local apt=(apt-get -qq -o "Dir::Etc::SourceList=$out/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$out/apt"
     -o "Dir::Cache=$out/apt")
   "${apt[@]}" update
-  (cd "$out/apt" && "${apt[@]}" download etcd-server && dpkg-deb -x etcd-server_*.deb package)
-  mv "$out/apt/package/usr/bin/etcd" "$out/bin/$name"
+  (cd "$out/apt" && "${apt[@]}" download "$package" && dpkg-deb -x "$package"_*.deb package)
+  mv "$out/apt/package/usr/bin/${name%-*}" "$out/bin/$name"
   rm -r "$out/apt"
 }
 
@@ -81,6 +82,7 @@ if ! [ -e "$out/complete" ]; then
       ;;
     go-client-3.5.0 | consul-go) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
     etcd-3.4) etcd_from_debian bookworm ;;
+    etcdctl-3.4) etcd_from_debian bookworm etcd-client ;;
     etcd-3.5) etcd_from_debian trixie ;;
     etcd-3.6) from_go_module go.etcd.io/etcd/server/v3 v3.6.17 ;;
     *) echo "applications: unknown program $name"; exit 2 ;;

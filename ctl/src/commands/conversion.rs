@@ -84,6 +84,10 @@ fn as_text(report: &DryRunReport) -> String {
             humanize(report.free_bytes)
         ),
     ];
+    for member in &report.members {
+        let role = if member.learner { "learner" } else { "voter" };
+        lines.push(format!("Member:   {:x}, {role}, {}", member.id.0, member.peer_urls.join(",")));
+    }
     lines.extend(report.has_alarm.then(|| "Warning:  an alarm is active, and the conversion keeps it".to_owned()));
     lines.extend(report.blockers.iter().map(|blocker| format!("Blocker:  {blocker}")));
     lines.extend(report.blockers.is_empty().then(|| "Blockers: none".to_owned()));
@@ -91,7 +95,13 @@ fn as_text(report: &DryRunReport) -> String {
 }
 
 fn as_json(report: &DryRunReport) -> String {
+    let mut members = Vec::new();
+    for member in &report.members {
+        let id = format!("{:x}", member.id.0);
+        members.push(serde_json::json!({ "id": id, "learner": member.learner, "peer_urls": member.peer_urls }));
+    }
     let json = serde_json::json!({
+        "members": members,
         "revision": report.revision,
         "keys": report.keys,
         "leases": report.leases,

@@ -24,6 +24,15 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
             .hint("Restore it with `conclavectl snapshot restore FILE --data-dir=NEW_DIR`."));
     }
 
+    // A restore by etcd 3.4 leaves the old cluster's members in the database, next to the new ones.
+    let listed = &source.members;
+    let shares_urls =
+        listed.iter().any(|member| conclave_state::members::is_url_in_use(listed, member.id, &member.peer_urls));
+    if shares_urls && initial_cluster.is_none() {
+        return Err(Failure::new(code::ERROR, format!("{} lists several members with one peer URL", file.display()))
+            .hint("Some are left over from an earlier restore. Name the members with --initial-cluster."));
+    }
+
     // The new cluster defaults to the snapshot's voters. One that never started has no name, so it is left out.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
     let named = voters.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));

@@ -8,7 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_state::{alarm::ActiveAlarms, lease, mvcc};
+use conclave_state::{
+    alarm::ActiveAlarms,
+    lease,
+    members::{self, Member},
+    mvcc,
+};
 use conclave_storage::engine::EngineOptions;
 
 use super::{ConversionError, EtcdPaths, Phase, cleanup::delete, io_error};
@@ -36,6 +41,7 @@ pub struct DryRunReport {
     pub keys: u64,
     pub leases: u64,
     pub has_alarm: bool,
+    pub members: Vec<Member>,
     /// The time to read, check and convert the data.
     pub duration: Duration,
     pub store_bytes: u64,
@@ -81,7 +87,11 @@ impl DryRun {
         let needed_bytes = measured.store_bytes + database_bytes + HEADROOM_BYTES;
         let mut blockers = etcd.blockers(self.drop_v2_keys);
         blockers.extend(ensure_space(dir, needed_bytes).err());
-        Ok(DryRunReport { duration, needed_bytes, free_bytes: free_bytes(dir)?, blockers, ..measured })
+        let members = etcd.membership.members.clone();
+        if members.iter().any(|member| members::is_url_in_use(&members, member.id, &member.peer_urls)) {
+            blockers.push(ConversionError::InvalidMembers);
+        }
+        Ok(DryRunReport { members, duration, needed_bytes, free_bytes: free_bytes(dir)?, blockers, ..measured })
     }
 }
 

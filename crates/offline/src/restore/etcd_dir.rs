@@ -70,8 +70,9 @@ impl EtcdDir {
         let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(invalid(db))?;
 
         let wal = read_wal(paths, database.consistent_index())?;
-        let membership = Membership::read(&mut database, &wal).map_err(invalid(db))?;
-        let may_have_v2_keys = newest_v2_snapshot(paths)?.may_have_keys(&wal);
+        let base = newest_v2_snapshot(paths, |snapshot| snapshot.is_base_of(&wal))?;
+        let membership = Membership::read(&mut database, &wal, &base).map_err(invalid(db))?;
+        let may_have_v2_keys = newest_v2_snapshot(paths, |_| true)?.may_have_keys(&wal);
         Ok(Self { wal, membership, paths: paths.clone(), database, contents, may_have_v2_keys })
     }
 
@@ -274,9 +275,14 @@ fn read_wal(paths: &EtcdPaths, applied: u64) -> Result<Wal, ConversionError> {
     Ok(wal)
 }
 
-fn newest_v2_snapshot(paths: &EtcdPaths) -> Result<V2Snapshot, ConversionError> {
+fn newest_v2_snapshot(
+    paths: &EtcdPaths,
+    is_wanted: impl Fn(&V2Snapshot) -> bool,
+) -> Result<V2Snapshot, ConversionError> {
     for path in files_with_extension(&paths.data_dir.join(etcd::SNAPSHOTS), "snap")?.iter().rev() {
-        if let Some(snapshot) = V2Snapshot::decode(fs::read(path).map_err(io_error(path))?.into()) {
+        if let Some(snapshot) = V2Snapshot::decode(fs::read(path).map_err(io_error(path))?.into())
+            && is_wanted(&snapshot)
+        {
             return Ok(snapshot);
         }
     }

@@ -1,4 +1,4 @@
-//! The members of an etcd cluster, from one member's database and WAL.
+//! The members of an etcd cluster, from one member's database, WAL and `.snap` file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use conclave_storage::types::MemberId;
 
-use super::{EtcdFile, InvalidFile, Wal, schema, wal};
+use super::{EtcdFile, InvalidFile, V2Snapshot, Wal, schema, wal};
 use crate::members::{self, Member};
 
 // etcd's `ConfChangeType`.
@@ -39,17 +39,24 @@ pub struct Membership {
 
 impl Membership {
     /// Starts with the database's members, corrects them with Raft's configuration at the same index, and then applies
-    /// the changes that only the WAL has.
+    /// the changes that only the WAL has. `base` is the snapshot that [`V2Snapshot::is_base_of`] accepts, or the default.
     ///
     /// # Errors
     /// If a member record or a membership change cannot be read.
-    pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, InvalidFile> {
+    pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal, base: &V2Snapshot) -> Result<Self, InvalidFile> {
         let mut membership =
             Self { members: database.members()?, removed: database.removed_members()?, voter_sets: Vec::new() };
-        if let Some(is_learner_by_id) = raft_roles(wal)? {
+        if let Some(is_learner_by_id) = raft_roles(wal, base)? {
+            // After a restore by etcd 3.4, the database lists the old cluster, and gains a new member only when that
+            // member first starts.
+            for member in &base.members {
+                if membership.members.iter().all(|known| known.id != member.id) {
+                    membership.members.push(member.clone());
+                }
+            }
             membership.members.retain(|member| is_learner_by_id.contains_key(&member.id.0));
             membership.members.iter_mut().for_each(|member| member.learner = is_learner_by_id[&member.id.0]);
-            membership.removed.retain(|id| !is_learner_by_id.contains_key(&id.0));
+            membership.removed.retain(|id| membership.members.iter().all(|member| member.id != *id));
         }
 
         for entry in wal.tail().filter(|entry| entry.is_membership_change()) {
@@ -101,18 +108,20 @@ impl Membership {
     }
 }
 
-/// Whether each member is a learner according to Raft, as of the database's index. `None` if the WAL does not say.
+/// Whether each member is a learner according to Raft, as of the database's index. `None` if no file says.
 ///
 /// Before 3.6, etcd read its members from the v2 store, and its database can list former members and promoted learners.
-fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
+fn raft_roles(wal: &Wal, base: &V2Snapshot) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
     let Some(snapshot) = &wal.snapshot else { return Ok(None) };
-    // Before 3.5, a snapshot record lists no members. One at index 0 needs none, because all changes follow it.
-    if snapshot.index != 0 && snapshot.conf_state.is_none() {
+    // Before 3.5, only the `.snap` file lists a snapshot's members.
+    let conf_state = snapshot.conf_state.as_ref().or(base.conf_state.as_ref());
+    // A snapshot at index 0 needs no list, because all changes follow it.
+    if snapshot.index != 0 && conf_state.is_none() {
         return Ok(None);
     }
 
     let mut is_learner_by_id = BTreeMap::new();
-    if let Some(state) = &snapshot.conf_state {
+    if let Some(state) = conf_state {
         is_learner_by_id
             .extend(state.voters.iter().map(|id| (*id, false)).chain(state.learners.iter().map(|id| (*id, true))));
     }

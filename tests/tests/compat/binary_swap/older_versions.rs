@@ -1,6 +1,6 @@
 //! Directories that the last release converted, and those of etcd releases with a v2 store.
 
-use std::{fs, net::TcpStream};
+use std::{fs, net::TcpStream, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -111,5 +111,41 @@ fn v2_keys_are_dropped_only_on_request_and_older_releases_are_blocked() -> Resul
             succeeds(&cluster, 0, "cleanup")?;
         }
     }
+    Ok(())
+}
+
+/// The database then lists the member from before the restore, and lacks the new member that has never started.
+#[test]
+#[ignore = "long: downloads etcd 3.4"]
+fn a_cluster_that_etcd_3_4_restored_keeps_its_members() -> Result<()> {
+    let etcd = crate::applications::install("etcd-3.4")?;
+    let etcdctl = crate::applications::install("etcdctl-3.4")?;
+    let mut old = etcd_cluster(1)?;
+    old.members[0].program = Some(etcd.clone());
+    old.start_members(&[0])?;
+    ctl(&old, 0, "put a 1")?;
+    stop(&mut old, 0)?;
+
+    let mut cluster = etcd_cluster(3)?;
+    for n in ALL {
+        let start = cluster.command(n)?;
+        let shared = ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="];
+        let mut restore = Command::new(&etcdctl);
+        restore.args(["snapshot", "restore", "--skip-hash-check"]).arg(old.members[0].data_dir.join("member/snap/db"));
+        restore
+            .args(start.get_args().filter(|flag| shared.iter().any(|name| flag.to_string_lossy().starts_with(*name))));
+        let ended = run_to_end(restore)?;
+        ensure!(ended.status.success(), "{ended:?}");
+        cluster.members[n].program = Some(etcd.clone());
+    }
+    cluster.start_members(&[0, 1])?;
+    retry_until_ok(|| ctl(&cluster, 0, "put b 1"))?;
+    [0, 1].into_iter().try_for_each(|n| cluster.kill(n))?;
+
+    assert_eq!(succeeds(&cluster, 0, "check")?.matches(", voter, ").count(), 3);
+    cluster.members.iter_mut().for_each(|member| member.program = None);
+    start_as(&mut cluster, Kind::Conclave, &ALL)?;
+    assert_eq!(keys(&cluster, 2)?, "a b");
+    assert_eq!(ctl(&cluster, 2, "member list")?.lines().count(), 3);
     Ok(())
 }
