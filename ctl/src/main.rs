@@ -29,7 +29,9 @@ use cli::Read;
 use failure::{Failure, code};
 
 fn main() -> ExitCode {
-    match run() {
+    let outcome = run();
+    print::notices::flush();
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             eprint!("{failure}");

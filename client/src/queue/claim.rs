@@ -149,8 +149,10 @@ impl Claim {
         self.record.claimed_key(&self.queue.prefix)
     }
 
-    /// Returns what is left of the visibility timeout.
-    fn remaining_ms(&self) -> u64 {
+    /// Returns what is left of the visibility timeout. Public for the watchdog of `conclavectl`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remaining_ms(&self) -> u64 {
         if self.is_lost.load(Relaxed) {
             return 0;
         }

@@ -144,6 +144,14 @@ impl Session {
         self.inner.shared.state()
     }
 
+    /// Returns when the session will be in jeopardy unless it is renewed. For the watchdog of `conclavectl`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn protected_until(&self) -> Instant {
+        let shared = &self.inner.shared;
+        shared.started + Duration::from_millis(shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms()))
+    }
+
     /// Completes when the session ends.
     pub async fn ended(&self) {
         self.inner.shared.ended().await;

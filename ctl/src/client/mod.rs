@@ -191,7 +191,7 @@ impl Client {
 
     fn debug(&self, text: impl FnOnce() -> String) {
         if self.config.debug {
-            eprintln!("debug: {}", text());
+            crate::print::notice(format_args!("debug: {}", text()));
         }
     }
 }

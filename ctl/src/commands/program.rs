@@ -3,38 +3,67 @@
 //! The program may run only while this process has a `Holding`: a lock, a claimed job, or the leadership of a schedule.
 //! The holding depends on the session of the `Holder`, which is a lease that heartbeats renew. If the cluster becomes
 //! unreachable, the lease can expire without this process being told. The program is therefore stopped shortly before
-//! the earliest time at which that can happen.
+//! the earliest time at which that can happen. The watchdog, a separate process that is the program's parent, is told
+//! that time too, and kills the program if this process is paused.
 //!
 //! `words` is always the program's command line, and `prepare` sets its environment and input.
 
 use std::{
+    env,
     ffi::OsString,
     io,
     os::unix::process::ExitStatusExt,
+    path::PathBuf,
     pin::pin,
     process::{Command, ExitStatus},
     time::Duration,
 };
 
-use rustix::process::Signal;
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
+    process::Signal,
+};
 use tokio::time::{Instant, sleep};
 
 use super::{
     run_marker::RunMarker,
-    session::{Holder, Holding},
+    session::{Holder, Holding, OpenSession},
 };
 use crate::{
     failure::{Failure, code},
     print::{quote, warn},
-    supervisor::Tree,
+    supervisor::{Keyboard, Tree},
 };
 
 /// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a hundredth before.
 pub(super) const SIGTERM_TTL_DIVISOR: u32 = 10;
 const SIGKILL_TTL_DIVISOR: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The polls after the program's exit until its remaining processes are reported.
-const POLLS_BEFORE_WARNING: u64 = 10;
+/// The time from the program's exit until its remaining processes are reported.
+const WARNING_DELAY: Duration = Duration::from_secs(1);
+
+/// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
+pub(super) fn check_executable(words: &[OsString]) -> Result<(), Failure> {
+    let program = &words[0];
+    let candidates: Vec<PathBuf> = if program.as_encoded_bytes().contains(&b'/') {
+        vec![PathBuf::from(program)]
+    } else {
+        // Without `PATH`, the C library chooses the directories.
+        let Some(path) = env::var_os("PATH") else { return Ok(()) };
+        env::split_paths(&path).map(|directory| directory.join(program)).collect()
+    };
+
+    let mut reason = Errno::NOENT;
+    for candidate in candidates {
+        match access(candidate.as_path(), Access::EXEC_OK) {
+            Ok(()) => return Ok(()),
+            Err(Errno::NOENT) => {}
+            Err(other) => reason = other,
+        }
+    }
+    Err(cannot_run(words, &io::Error::from(reason)))
+}
 
 /// Runs a program until all its processes have exited. Signals are forwarded, and followed by SIGKILL after `kill_after`.
 /// It starts once the previous program for the same `resource` has ended.
@@ -82,51 +111,91 @@ async fn run(
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
     let name = quote(words[0].as_encoded_bytes());
-    let to_failure = |error: io::Error| Failure::new(code::ERROR, format!("cannot run {name}: {error}"));
-    let mut tree = Tree::spawn(words, prepare).map_err(to_failure)?;
+    let to_failure = |error: io::Error| cannot_run(words, &error);
+    let session = &holder.current;
+    let deadline = || session.at_risk_from(holding, SIGKILL_TTL_DIVISOR);
+    let mut keyboard = Keyboard::new().map_err(to_failure)?;
+    let mut tree = Tree::spawn(words, Some(deadline()), prepare).map_err(to_failure)?;
 
-    let mut at_risk = pin!(holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR));
+    let mut at_risk = pin!(session.at_risk(holding, SIGTERM_TTL_DIVISOR));
     let mut signalled_at = None::<Instant>;
-    let mut polls_since_exit = 0_u64;
-    loop {
+    let mut background_since = None::<Instant>;
+    let mut has_warned = false;
+    // A signal that cut the work short, but that the program's own exit status may not show.
+    let mut interrupted_by = None::<Signal>;
+    let ended = loop {
+        // Wake up in time to postpone the deadline again, however short the TTL or the visibility timeout is.
+        let kill_at = deadline();
+        tree.postpone_deadline(kill_at);
+        let pause = POLL_INTERVAL.min(kill_at.saturating_duration_since(Instant::now()) / 2);
+
         // A signal stays queued until there is a program to forward it to.
         let has_started = tree.has_started();
         tokio::select! {
             biased;
-            ended = tree.wait() => return ended.map_err(to_failure),
-            () = &mut at_risk => break,
+            // Signals come first, because one that was sent to the whole process group may have ended the tree already.
             signal = holder.stop.next(), if has_started => {
-                tree.signal(signal);
+                if background_since.is_some() || tree.is_background_only() {
+                    interrupted_by = Some(signal);
+                }
+                tree.forward(signal, &mut keyboard);
                 signalled_at.get_or_insert_with(Instant::now);
             }
-            () = sleep(POLL_INTERVAL) => {}
+            ended = tree.wait() => break ended,
+            () = &mut at_risk => return Err(stop_before_expiry(&mut tree, session, holding, words).await),
+            () = sleep(pause) => {}
         }
 
         if !kill_after.is_zero() && signalled_at.is_some_and(|at| at.elapsed() >= kill_after) {
-            let ended = tree.kill().await;
+            interrupted_by = Some(Signal::KILL);
             warn(format_args!("{name} did not stop within --kill-after and was killed"));
-            return ended.map_err(to_failure);
+            break tree.kill().await;
         }
 
         // Warn once, and not about background processes that end right after the program.
-        if tree.program_has_exited() {
-            polls_since_exit += 1;
+        if !has_warned && tree.is_background_only() {
+            let since = *background_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= WARNING_DELAY {
+                warn(format_args!("{name} has exited; waiting for its background processes"));
+                has_warned = true;
+            }
         }
-        if polls_since_exit == POLLS_BEFORE_WARNING {
-            warn(format_args!("{name} has exited; waiting for its background processes"));
-        }
-    }
-
-    // The lock is at risk: ask the program to stop, and kill it before another holder can start.
-    tree.signal(Signal::TERM);
-    let outcome = tokio::select! {
-        _ = tree.wait() => "stopped",
-        () = holder.current.at_risk(holding, SIGKILL_TTL_DIVISOR) => "killed",
-        // The session may recover, but the decision to stop stands.
-        () = sleep(holder.current.ttl / SIGTERM_TTL_DIVISOR) => "killed",
     };
-    tree.kill().await.map_err(to_failure)?;
-    Err(unprotected(words, outcome))
+
+    if tree.has_timed_out() {
+        return Err(unprotected(words, "killed"));
+    }
+    let status = ended.map_err(to_failure)?;
+    match interrupted_by {
+        Some(signal) if status.success() => Ok(ExitStatus::from_raw(signal.as_raw())),
+        _ => Ok(status),
+    }
+}
+
+/// Asks the tree to stop, and kills it before another holder can start. Returns the error to report.
+async fn stop_before_expiry(
+    tree: &mut Tree,
+    session: &OpenSession,
+    holding: &Holding<'_>,
+    words: &[OsString],
+) -> Failure {
+    tree.postpone_deadline(session.at_risk_from(holding, SIGKILL_TTL_DIVISOR));
+    tree.signal(Signal::TERM);
+    let has_ended = tokio::select! {
+        _ = tree.wait() => true,
+        () = session.at_risk(holding, SIGKILL_TTL_DIVISOR) => false,
+        // The session may recover, but the decision to stop stands.
+        () = sleep(session.ttl / SIGTERM_TTL_DIVISOR) => false,
+    };
+    match tree.kill().await {
+        Ok(_) if has_ended && !tree.has_timed_out() => unprotected(words, "stopped"),
+        Ok(_) => unprotected(words, "killed"),
+        Err(error) => cannot_run(words, &error),
+    }
+}
+
+fn cannot_run(words: &[OsString], error: &io::Error) -> Failure {
+    Failure::new(code::ERROR, format!("cannot run {}: {error}", quote(words[0].as_encoded_bytes())))
 }
 
 fn unprotected(words: &[OsString], outcome: &str) -> Failure {

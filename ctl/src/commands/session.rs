@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
 use conclave_wire::etcdserverpb as pb;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Session, locks, program::SIGTERM_TTL_DIVISOR};
 pub(super) use crate::supervisor::Stop;
 use crate::{
-    failure::{Failure, code},
-    print::{display, warn},
+    failure::{Failure, code, is_quota_error},
+    print::{display, notice, notices, warn},
 };
 
 /// The default of etcd's client.
@@ -79,6 +79,18 @@ impl OpenSession {
         }
     }
 
+    /// Returns the time at which [`Self::at_risk`] completes if nothing is renewed or deleted before then.
+    pub(super) fn at_risk_from(&self, holding: &Holding<'_>, ttl_divisor: u32) -> Instant {
+        let now = Instant::now();
+        let session_left = self.session.protected_until().saturating_duration_since(now);
+        let mut left = session_left.saturating_sub(self.ttl / ttl_divisor);
+        if let Holding::Job(claim, visibility) = holding {
+            let claim_left = Duration::from_millis(claim.remaining_ms());
+            left = left.min(claim_left.saturating_sub(*visibility / ttl_divisor));
+        }
+        now + left
+    }
+
     /// Waits until the session is not close to expiry. Just after an outage it can be, and a program that started then
     /// would get SIGTERM at once.
     async fn wait_until_protected(&self) {
@@ -98,12 +110,12 @@ impl OpenSession {
         let ahead = || queue.iter().take_while(|kv| kv.lease != self.session.id());
 
         if let Some(first) = ahead().next() {
-            eprintln!("Waiting for {}", display(&first.key, /* hex */ false));
+            notice(format_args!("Waiting for {}", display(&first.key, /* hex */ false)));
             if let Some(foreign) = ahead().find(|kv| is_foreign(name, kv)) {
                 warn_if_foreign(name, foreign);
             }
             if let Some(holder) = locks::describe_holder(command, name, first.create_revision).await {
-                eprintln!("{holder}");
+                notice(holder);
             }
         }
         std::future::pending().await
@@ -131,6 +143,7 @@ impl Holder {
     pub(super) async fn new(command: &Session, ttl: i64) -> Result<Self, Failure> {
         // Catch signals first. Otherwise one could end the process before it has closed the new session.
         let stop = Stop::new()?;
+        notices::write_in_background()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
         Ok(Self {
             current: OpenSession::begin(command.config.options().connect().await?, ttl.min(MAX_TTL)).await?,
@@ -171,11 +184,12 @@ impl Holder {
                     () = stop.requested() => return Ok(None),
                     reopened = reopen => match reopened {
                         Ok(opened) => break opened,
+                        Err(next) if is_quota_error(next.text()) => failure = next.retryable(true),
                         Err(next) => failure = next,
                     },
                 }
             };
-            eprintln!("Reconnected with a new session");
+            notice("Reconnected with a new session");
         }
     }
 

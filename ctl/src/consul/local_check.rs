@@ -144,7 +144,7 @@ impl LocalCheck {
         let (reader, stdout) = io::pipe()?;
         let stderr = stdout.try_clone()?;
         let mut reader = pipe::Receiver::from_owned_fd(reader.into())?;
-        let mut process_tree = Tree::spawn(words, |command| {
+        let mut process_tree = Tree::spawn(words, /* deadline */ None, |command| {
             command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         })?;
 

@@ -20,6 +20,7 @@ mod simple;
 mod table;
 mod users;
 
+pub(crate) mod notices;
 mod paint;
 mod progress;
 
@@ -30,6 +31,7 @@ use prost::Message;
 
 pub(crate) use conclave_diagnosis::text::{escaped, escaped_json, humanize, quote, shell_word};
 pub(crate) use go::{display, duration};
+pub(crate) use notices::notice;
 pub(crate) use paint::{Paint, Palette};
 pub(crate) use progress::Progress;
 pub(crate) use table::draw;
@@ -39,7 +41,7 @@ use crate::failure::{Failure, code};
 
 /// Prints a warning on the standard error, which may be a terminal that has closed.
 pub(crate) fn warn(text: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "Warning: {}", escaped(&text.to_string()));
+    notice(format_args!("Warning: {}", escaped(&text.to_string())));
 }
 
 /// A printable response. A number beside a response is the ID of the lease or member that the request named, and a

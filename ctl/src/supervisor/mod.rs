@@ -11,6 +11,7 @@
 //!
 //! [`Tree`] runs a program under a lock. [`run`] runs every other program, and lets it leave daemons behind.
 
+mod deadline;
 mod processes;
 mod signals;
 pub(crate) mod watchdog;
@@ -31,8 +32,11 @@ use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, Signal, getpid, set_child_subreaper},
 };
-pub(crate) use signals::Stop;
-use tokio::signal::unix::{self, SignalKind};
+pub(crate) use signals::{Keyboard, Stop};
+use tokio::{
+    signal::unix::{self, SignalKind},
+    time::Instant,
+};
 use watchdog::Report;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,14 +46,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// If this process ends first, the program and its descendants get SIGTERM and then SIGKILL. Processes that remain after
 /// the program has exited, such as a key agent or a restarted service, keep running.
 pub(crate) fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Output> {
-    let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, prepare)?;
+    let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, /* deadline */ None, prepare)?;
     let output = watchdog.wait_with_output()?;
     Ok(Output { status: exit_status(output.status, &report)?, ..output })
 }
 
 /// Returns the watchdog and the file to which it writes its [`Report`].
-fn spawn_watchdog(mode: &str, words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<(Child, File)> {
+fn spawn_watchdog(
+    mode: &str,
+    words: &[OsString],
+    deadline: Option<Instant>,
+    prepare: impl FnOnce(&mut Command),
+) -> io::Result<(Child, File)> {
     let report = File::from(memfd_create("report", MemfdFlags::CLOEXEC)?);
+    if let Some(deadline) = deadline {
+        deadline::write(&report, deadline)?;
+    }
     // This path still works after an upgrade has replaced the file.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("conclave-watchdog").args([watchdog::FLAG, mode]);
@@ -63,6 +75,7 @@ fn exit_status(watchdog: ExitStatus, report: &File) -> io::Result<ExitStatus> {
     match Report::read(report) {
         Some(Report::Exited(status)) if watchdog.success() => Ok(ExitStatus::from_raw(status)),
         Some(Report::NotStarted(errno)) => Err(io::Error::from_raw_os_error(errno)),
+        Some(Report::TimedOut) => Ok(ExitStatus::from_raw(Signal::KILL.as_raw())),
         _ => Ok(watchdog),
     }
 }
@@ -76,11 +89,17 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// Starts `words` as a command line. `prepare` sets its environment and input.
-    pub(crate) fn spawn(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Self> {
+    ///
+    /// The watchdog kills the tree at `deadline`, even if this process is paused.
+    pub(crate) fn spawn(
+        words: &[OsString],
+        deadline: Option<Instant>,
+        prepare: impl FnOnce(&mut Command),
+    ) -> io::Result<Self> {
         // If the watchdog dies, this process adopts the tree.
         set_child_subreaper(Some(getpid()))?;
         let child_exited = unix::signal(SignalKind::child())?;
-        let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_TREE, words, prepare)?;
+        let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_TREE, words, deadline, prepare)?;
         Ok(Self { watchdog, report, child_exited })
     }
 
@@ -89,9 +108,20 @@ impl Tree {
         Report::read(&self.report).is_some()
     }
 
-    /// Whether the program itself has exited. Its descendants may still run.
-    pub(crate) fn program_has_exited(&self) -> bool {
-        matches!(Report::read(&self.report), Some(Report::Exited(_)))
+    /// Whether the program itself has exited, and some of its descendants still run.
+    pub(crate) fn is_background_only(&self) -> bool {
+        matches!(Report::read(&self.report), Some(Report::BackgroundOnly))
+    }
+
+    /// Replaces the deadline that was given to [`Tree::spawn`] with a later one.
+    pub(crate) fn postpone_deadline(&self, deadline: Instant) {
+        // If the write fails, the earlier deadline stays, which is safe.
+        let _ = deadline::write(&self.report, deadline);
+    }
+
+    /// Whether the watchdog has ended the tree because its deadline passed.
+    pub(crate) fn has_timed_out(&self) -> bool {
+        matches!(Report::read(&self.report), Some(Report::TimedOut))
     }
 
     /// Waits until the tree is empty and returns the program's exit status. Cancel safe.
@@ -111,7 +141,16 @@ impl Tree {
 
     /// Sends a signal to every process of the tree.
     pub(crate) fn signal(&self, signal: Signal) {
-        processes::signal_descendants(Pid::from_child(&self.watchdog), signal);
+        processes::signal_descendants(Pid::from_child(&self.watchdog), signal, /* skipped_group */ None);
+    }
+
+    /// Passes on a signal that this process has received.
+    ///
+    /// The terminal sends Ctrl-C to this process's whole group. That group is then skipped, because many programs take
+    /// a second Ctrl-C as "abort".
+    pub(crate) fn forward(&self, signal: Signal, keyboard: &mut Keyboard) {
+        let skipped_group = if keyboard.has_sent(signal) { processes::own_group() } else { None };
+        processes::signal_descendants(Pid::from_child(&self.watchdog), signal, skipped_group);
     }
 
     /// Kills the tree and waits until it is empty.

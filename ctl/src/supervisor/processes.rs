@@ -13,8 +13,6 @@ struct Stat {
     pid: i32,
     parent: i32,
     group: i32,
-    /// The foreground group of its terminal.
-    foreground: i32,
 }
 
 impl Stat {
@@ -26,23 +24,20 @@ impl Stat {
         // The name can contain any bytes, including parentheses.
         let stat = String::from_utf8_lossy(stat);
         let (pid, rest) = stat.split_once(" (")?;
-        // The fields after it are the state, parent, group, session, terminal and foreground group.
+        // The fields after it begin with the state, parent and group.
         let fields: Vec<_> = rest.rsplit_once(") ")?.1.split(' ').collect();
         let field = |index: usize| fields.get(index)?.parse().ok();
-        Some(Self { pid: pid.parse().ok()?, parent: field(1)?, group: field(2)?, foreground: field(5)? })
+        Some(Self { pid: pid.parse().ok()?, parent: field(1)?, group: field(2)? })
     }
 }
 
-/// Sends `signal` to every process below `root`, but not to `root` itself.
-pub(super) fn signal_descendants(root: Pid, signal: Signal) {
-    // The terminal sends Ctrl-C to its whole foreground group. If this process is in that group, assume that the rest
-    // of the group has the signal already. Skip them, because many programs take a second Ctrl-C as "abort".
-    let is_from_keyboard = [Signal::INT, Signal::QUIT].contains(&signal);
-    let skipped_group = match Stat::read(Path::new("/proc/self")) {
-        Some(own) if is_from_keyboard && own.group == own.foreground => Some(own.group),
-        _ => None,
-    };
+/// Returns the ID of this process's group.
+pub(super) fn own_group() -> Option<i32> {
+    Stat::read(Path::new("/proc/self")).map(|own| own.group)
+}
 
+/// Sends `signal` to every process below `root`, but not to `root` itself or to the process group `skipped_group`.
+pub(super) fn signal_descendants(root: Pid, signal: Signal, skipped_group: Option<i32>) {
     let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
     for stat in fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| Stat::read(&entry.path())) {
         children.entry(stat.parent).or_default().push(stat);
@@ -75,7 +70,7 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
 /// descendants, so none is left once it has no children.
 pub(super) async fn kill_all() {
     while reap(|_, _| {}) {
-        signal_descendants(getpid(), Signal::KILL);
+        signal_descendants(getpid(), Signal::KILL, /* skipped_group */ None);
         tokio::time::sleep(super::POLL_INTERVAL).await;
     }
 }
@@ -87,7 +82,7 @@ mod tests {
     #[test]
     fn stat_parsing_handles_any_process_name() {
         for stat in [&b"18 (sh) S 17 16 12 0 -1 0"[..], b"18 (a) Z 1 \xff) R 17 16 12 0 -1 0"] {
-            assert_eq!(Stat::parse(stat), Some(Stat { pid: 18, parent: 17, group: 16, foreground: -1 }));
+            assert_eq!(Stat::parse(stat), Some(Stat { pid: 18, parent: 17, group: 16 }));
         }
         assert_eq!(Stat::parse(b""), None);
     }

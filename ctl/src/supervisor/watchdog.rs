@@ -3,6 +3,8 @@
 //! `conclavectl` starts the watchdog by running its own executable with [`FLAG`]. The watchdog starts the user's
 //! program. It is a Linux *subreaper*: a descendant whose parent exits becomes the watchdog's child, so no daemon can
 //! escape it. It writes the program's state, a `Report`, to an in-memory file that `conclavectl` reads.
+//!
+//! For a program under a lock, that file also holds a [`deadline`], at which the watchdog kills all its descendants.
 
 use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, time::Duration};
 
@@ -12,7 +14,7 @@ use rustix::{
 };
 use tokio::signal::unix::{self, SignalKind};
 
-use super::{Stop, processes};
+use super::{Stop, deadline, processes};
 use crate::failure::{Failure, code};
 
 /// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the
@@ -33,14 +35,21 @@ pub(super) enum Report {
     NotStarted(i32),
     /// With the raw wait status.
     Exited(i32),
+    /// The program has exited, and the watchdog waits for the processes that it left behind.
+    BackgroundOnly,
+    /// The deadline has passed, so the watchdog kills the tree.
+    TimedOut,
 }
 
 impl Report {
     fn write(self, file: &File) -> io::Result<()> {
+        // No tag is 0, because the file starts with zeros if the deadline was written first.
         let (tag, number) = match self {
-            Self::Running => (0, 0),
             Self::NotStarted(errno) => (1, errno),
             Self::Exited(status) => (2, status),
+            Self::Running => (3, 0),
+            Self::BackgroundOnly => (4, 0),
+            Self::TimedOut => (5, 0),
         };
         file.write_all_at(&[&[tag][..], &number.to_ne_bytes()].concat(), 0)
     }
@@ -52,9 +61,11 @@ impl Report {
         let [tag, number @ ..] = bytes;
         let number = i32::from_ne_bytes(number);
         match tag {
-            0 => Some(Self::Running),
             1 => Some(Self::NotStarted(number)),
             2 => Some(Self::Exited(number)),
+            3 => Some(Self::Running),
+            4 => Some(Self::BackgroundOnly),
+            5 => Some(Self::TimedOut),
             _ => None,
         }
     }
@@ -80,7 +91,11 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
         return Ok(());
     }
 
-    let report = File::options().write(true).open(format!("/proc/{}/fd/{}", parent.display(), report_fd.display()))?;
+    let report_path = format!("/proc/{}/fd/{}", parent.display(), report_fd.display());
+    let report = File::options().read(true).write(true).open(report_path)?;
+    if deadline::remaining(&report) == Some(Duration::ZERO) {
+        return Report::TimedOut.write(&report);
+    }
     let program_pid = match Command::new(program).args(args).spawn() {
         Ok(child) => Pid::from_child(&child),
         Err(error) => {
@@ -103,24 +118,38 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
                 state = Report::Exited(status.as_raw());
             }
         });
-        state.write(&report)?;
-        if !has_children || (mode == WAIT_FOR_PROGRAM && matches!(state, Report::Exited(_))) {
-            return Ok(());
+        let has_exited = matches!(state, Report::Exited(_));
+        if !has_children || (mode == WAIT_FOR_PROGRAM && has_exited) {
+            return state.write(&report);
         }
-        sigchld.recv().await;
+        let progress = if has_exited { Report::BackgroundOnly } else { Report::Running };
+        progress.write(&report)?;
+
+        // Without a deadline, only a signal ends the wait.
+        let remaining = deadline::remaining(&report).unwrap_or(Duration::MAX);
+        if remaining.is_zero() {
+            Report::TimedOut.write(&report)?;
+            break;
+        }
+        let _ = tokio::time::timeout(remaining, sigchld.recv()).await;
     }
 
-    // The parent has died, and the program must not outlive it.
+    // The parent has died or the deadline has passed, so the program must end.
     // A whole tree gets no grace period, because it may run under a lock that is no longer renewed.
     if mode == WAIT_FOR_PROGRAM {
-        processes::signal_descendants(getpid(), Signal::TERM);
-        let all_exited = async {
-            while processes::reap(|_, _| {}) {
-                sigchld.recv().await;
-            }
-        };
-        let _ = tokio::time::timeout(GRACE_PERIOD, all_exited).await;
+        ask_descendants_to_exit(&mut sigchld).await;
     }
     processes::kill_all().await;
     Ok(())
+}
+
+/// Sends SIGTERM to all descendants, and waits at most [`GRACE_PERIOD`] for them to exit.
+async fn ask_descendants_to_exit(sigchld: &mut unix::Signal) {
+    processes::signal_descendants(getpid(), Signal::TERM, /* skipped_group */ None);
+    let all_exited = async {
+        while processes::reap(|_, _| {}) {
+            sigchld.recv().await;
+        }
+    };
+    let _ = tokio::time::timeout(GRACE_PERIOD, all_exited).await;
 }

@@ -18,6 +18,9 @@ use conclave_tests::{
     process::{Kind, Options, Server, conclavectl, wait_for_end},
     proxy::Proxy,
 };
+use conclave_wire::etcdserverpb::{
+    AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// Leaves an orphan in another session that ignores signals, and records the IDs of the watchdog and the orphan.
@@ -61,6 +64,15 @@ impl Running {
         fs::remove_file(file)?;
         let mut pids = text.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?));
         pids.next().zip(pids.next()).context("two process IDs")
+    }
+
+    async fn wait_for_log(&self, text: &str) -> Result<()> {
+        eventually("a line in the log", async || {
+            let log = fs::read_to_string(self.dir.path().join("log"))?;
+            ensure!(log.contains(text), "no {text:?} in {log:?}");
+            Ok(())
+        })
+        .await
     }
 
     fn exit_code(&mut self) -> Result<Option<i32>> {
@@ -321,5 +333,91 @@ async fn the_programs_exit_does_not_hang_up_the_callers_group() -> Result<()> {
     caller.args(["--endpoints", &server.url(), "lock", "l", "--", "sh", "-c", until_the_watchdog_leaves]);
     let status = wait_for_end(&mut caller.spawn()?, Duration::from_secs(60))?;
     ensure!(status.success(), "{status}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: waits for a session and a claim to run out"]
+async fn the_watchdog_kills_the_program_of_a_paused_command() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    ensure!(ctl.run(&["queue", "create", "q", "--visibility=3s"], "")?.success);
+    ensure!(ctl.run(&["queue", "put", "q", "job"], "")?.success);
+    for args in [&["lock", "l", "--ttl=4"][..], &["queue", "work", "q", "--ttl=600", "--count=1"]] {
+        let mut holder = Running::start(&server, args, IGNORES_SIGNALS)?;
+        let (_, orphan) = holder.watchdog_and_orphan().await?;
+        kill_process(Pid::from_child(&holder.child), Signal::STOP)?;
+        eventually("the orphan's end", async || (!exists(orphan)).then_some(()).context("still running")).await?;
+        kill_process(Pid::from_child(&holder.child), Signal::CONT)?;
+        ensure!(holder.exit_code()? == Some(75), "{args:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: the program must outlast the TTL"]
+async fn a_full_stderr_pipe_does_not_cost_the_lock() -> Result<()> {
+    let (server, client, _) = start().await?;
+    let dir = tempfile::tempdir()?;
+    // Nothing reads the pipe, so it is full when the command warns of the background processes.
+    let script = "yes >&2 & (sleep 8; touch outlasted) &";
+    let mut command = Command::new(conclavectl()?);
+    command.args(["--endpoints", &server.url(), "lock", "l", "--ttl=5", "--", "sh", "-c", script]);
+    let child = command.current_dir(&dir).stderr(Stdio::piped()).spawn()?;
+    let holder = Running { child, dir };
+    eventually("the program", async || Ok(fs::read_to_string(holder.dir.path().join("outlasted"))?)).await?;
+    ensure!(client.leader("l").await?.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_job_whose_background_work_is_interrupted_fails() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    let exits_before_a_kill = r#"trap 'exit 0' TERM; (trap '' TERM; echo background >&2; sleep 120) & wait"#;
+    for (queue, script) in [("signalled", "sleep 120 &"), ("killed", exits_before_a_kill)] {
+        ensure!(ctl.run(&["queue", "create", queue, "--max-attempts=1"], "")?.success);
+        ensure!(ctl.run(&["queue", "put", queue, "job"], "")?.success);
+        let mut worker = Running::start(&server, &["queue", "work", queue], script)?;
+        worker.wait_for_log("background").await?;
+        kill_process(Pid::from_child(&worker.child), Signal::TERM)?;
+        worker.exit_code()?;
+        ensure!(ctl.run(&["queue", "dead", queue], "")?.out.contains("ended by signal"), "{queue}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn sigint_from_a_process_is_forwarded_in_a_terminal() -> Result<()> {
+    let (server, ..) = start().await?;
+    // `script` runs the line in a new terminal. Because of `exec`, `$$` is the process ID of `conclavectl`.
+    let line = r#"exec "$CTL" --endpoints "$URL" lock l -- sh -c 'trap "exit 7" INT; kill -INT $0
+        while :; do sleep 0.1; done' $$"#;
+    let mut terminal = Command::new("script");
+    terminal.args(["--quiet", "--return", "--command", line, "/dev/null"]);
+    terminal.env("SHELL", "/bin/sh").env("CTL", conclavectl()?).env("URL", server.url());
+    terminal.stdin(Stdio::piped()).stdout(Stdio::null());
+    let status = wait_for_end(&mut terminal.spawn()?, Duration::from_secs(60))?;
+    ensure!(status.code() == Some(7), "{status}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: waits for several scheduled runs"]
+async fn workers_continue_after_a_nospace_alarm() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    ensure!(ctl.run(&["queue", "create", "q"], "")?.success && ctl.run(&["queue", "put", "q"], "1\n2\n")?.success);
+    let mut maintenance = MaintenanceClient::connect(server.url()).await?;
+    let admin = client.admin();
+    let member_id = admin.status().await?.leader;
+    let script = "test -e alarmed && echo resumed >&2; echo started >&2; until test -e alarmed; do sleep 0.1; done";
+    for args in [["queue", "work", "q"], ["cron", "c", "* * * * * *"]] {
+        let worker = Running::start(&server, &args, script)?;
+        worker.wait_for_log("started").await?;
+        let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Nospace.into() };
+        maintenance.alarm(raise).await?;
+        fs::write(worker.dir.path().join("alarmed"), "")?;
+        worker.wait_for_log("database space exceeded").await?;
+        admin.disarm(admin.alarms().await?[0]).await?;
+        worker.wait_for_log("resumed").await?;
+    }
     Ok(())
 }

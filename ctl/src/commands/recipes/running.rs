@@ -8,7 +8,7 @@
 use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command, slice, time::Duration};
 
 use conclave_client::{
-    Error, Schedule, Scheduler,
+    Backoff, Error, Schedule, Scheduler,
     queue::{Claim, Queue},
 };
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -17,26 +17,44 @@ use super::RecipeContext;
 use crate::{
     cli::recipes::Program,
     commands::{
-        program::{check_status, supervise},
+        program::{check_executable, check_status, supervise},
         session::{Holder, Holding, Stop},
     },
-    failure::Failure,
+    failure::{Failure, is_quota_error},
     print::warn,
 };
 
-/// Retries `wait` through transient errors. Returns `None` if a signal arrives.
+/// Whether the same request can succeed later: the cluster is unreachable or busy, or a quota is used up.
+fn can_retry(error: &Error) -> bool {
+    error.is_transient() || is_quota_error(&error.to_string())
+}
+
+/// Reports an error that will be retried. Pauses after a quota error, which a member returns without any delay.
+async fn prepare_retry(error: &Error, backoff: &mut Backoff) {
+    warn(format_args!("{error}; retrying"));
+    if !error.is_transient() {
+        backoff.wait().await;
+    }
+}
+
+/// Retries `wait` through outages and quota errors. Returns `None` if a signal arrives.
 pub(super) async fn retry_until_stopped<T>(
     stop: &mut Stop,
     mut wait: impl AsyncFnMut() -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
+    let mut backoff = Backoff::default();
     loop {
-        tokio::select! {
+        let error = tokio::select! {
             biased;
             () = stop.requested() => return Ok(None),
             result = wait() => match result {
-                Err(error) if error.is_transient() => warn(format_args!("{error}; retrying")),
+                Err(error) if can_retry(&error) => error,
                 result => return result.map(Some),
             },
+        };
+        tokio::select! {
+            () = stop.requested() => return Ok(None),
+            () = prepare_retry(&error, &mut backoff) => {}
         }
     }
 }
@@ -58,6 +76,7 @@ pub(super) async fn run_in_session(
     let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
         // No run is left, so a new session would have nothing to do.
         Err(failure) if remaining == 0 => Err(failure.retryable(false)),
+        Err(failure) if is_quota_error(failure.text()) => Err(failure.retryable(true)),
         outcome => outcome,
     };
     let done = holder.rejoining(attempt).await;
@@ -72,6 +91,7 @@ pub(super) async fn work(
     retry_in: Duration,
     program: &Program,
 ) -> Result<(), Failure> {
+    check_executable(&program.words)?;
     // A claim on a job lasts this long unless it is extended.
     let visibility = Duration::from_millis(queue.options().visibility_ms.into());
     run_in_session(context, program.ttl, program.count, async |holder, stop, remaining| {
@@ -95,11 +115,19 @@ pub(super) async fn work(
             let job_id = claim.id();
             let ended = tokio::select! {
                 ended = supervise(holder, job_id.as_bytes(), &job, &program.words, program.kill_after, prepare) => {
-                    check_status(ended?)
+                    ended
                 }
                 never = extend(&claim, visibility / 4) => match never {},
             };
-            match ended {
+            let status = match ended {
+                // The program could not be started. Record the reason in the job before this worker exits.
+                Err(failure) if !failure.is_retryable => {
+                    let _ = claim.fail(failure.text(), retry_in).await;
+                    return Err(failure);
+                }
+                ended => ended?,
+            };
+            match check_status(status) {
                 Ok(()) => complete(queue, &claim).await?,
                 Err(failure) => {
                     warn(format_args!("attempt {} of job {} failed: {}", claim.attempt(), claim.id(), failure.text()));
@@ -114,9 +142,10 @@ pub(super) async fn work(
 
 /// Retries while the claim lasts, because a job that is not marked as done runs again.
 async fn complete(queue: &Queue, claim: &Claim) -> Result<(), Error> {
+    let mut backoff = Backoff::default();
     loop {
         match queue.done(slice::from_ref(claim)).await {
-            Err(error) if error.is_transient() && claim.is_protected() => warn(format_args!("{error}; retrying")),
+            Err(error) if can_retry(&error) && claim.is_protected() => prepare_retry(&error, &mut backoff).await,
             outcome => return outcome,
         }
     }
@@ -139,6 +168,7 @@ pub(super) async fn cron(
     schedule: Schedule,
     program: &Program,
 ) -> Result<(), Failure> {
+    check_executable(&program.words)?;
     run_in_session(context, program.ttl, program.count, async |holder, stop, remaining| {
         let mut scheduler = Scheduler::join(&context.client, holder.session(), name, schedule.clone()).await?;
         while *remaining > 0 {

@@ -120,7 +120,7 @@ pub(crate) async fn all_recipes_work_from_the_command_line(store: Store) {
         ("queue work q --count=1 -- false", Ok("")),
         ("queue dead q", Ok("why=\"exit status 1\" body=3\n")),
         ("queue work q -- /nowhere", Err("cannot run")),
-        ("queue status q", Ok("ready=96 delayed=0 claimed=1 dead=1\n")),
+        ("queue status q", Ok("ready=97 delayed=0 claimed=0 dead=1\n")),
         ("topic create t --partitions=1", Ok("")),
         ("topic append t k <<<$(seq 3)", Ok("offset=2\n")),
         ("topic consume t g --count=2", Ok("partition=0 offset=1 key=k value=2\n")),
