@@ -4,7 +4,7 @@
 //! error line and exit code. [`parse`] adapts clap to Go's flag package: `--flag=false`, values that start with a dash,
 //! and repeated flags where the last wins.
 //!
-//! [`read`] uses environment values as defaults for global flags, runs clap, rejects conflicts, translates errors and
+//! [`read`] uses environment values as defaults for global flags, runs clap, translates errors and
 //! returns a [`Cli`]. Execution is in `commands`, and output in `print`.
 //!
 //! Many commands take their positional arguments as a plain `args` list, hidden if they expect none. The command checks

@@ -39,7 +39,7 @@ pub(crate) fn read(
         Ok(matches) => matches,
         Err(error) => return explain(&error),
     };
-    let sources = check_environment(&command, &matches, environment, warn)?;
+    let sources = flag_sources(&command, &matches, environment, warn);
     match Cli::from_arg_matches_mut(&mut matches) {
         Ok(mut cli) => {
             cli.globals.sources = sources;
@@ -121,34 +121,24 @@ fn with_environment(command: Command, environment: &[(OsString, OsString)]) -> C
     })
 }
 
-/// Rejects conflicts between flags and the environment, and returns the source of each global flag that is set.
-fn check_environment(
+/// Returns the source of each global flag that is set, and warns about unknown variables.
+///
+/// A flag overrides its variable. etcdctl rejects the pair, which would break every hint that names `--endpoints`.
+fn flag_sources(
     command: &Command,
     matches: &ArgMatches,
     environment: &[(OsString, OsString)],
     warn: &mut dyn FnMut(String),
-) -> Result<BTreeMap<String, FlagSource>, Failure> {
+) -> BTreeMap<String, FlagSource> {
     let mut sources = BTreeMap::new();
     let flags: Vec<(String, &Arg)> =
         command.get_arguments().filter_map(|arg| Some((variable(arg.get_long()?), arg))).collect();
     for (name, argument) in &flags {
         let is_on_command_line = matches.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
-        if let Some((variable, _)) = lookup(environment, name)
-            && is_on_command_line
-        {
-            return Err(Failure::new(
-                code::ERROR,
-                format!(
-                    "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
-                     environment variable or disable flag): {variable}"
-                ),
-            ));
-        }
-
         let source = match lookup(environment, name) {
+            _ if is_on_command_line => FlagSource::CommandLine,
             Some((variable, _)) if variable.starts_with("ETCDCTL_") => FlagSource::EtcdEnvironment,
             Some(_) => FlagSource::Environment,
-            None if is_on_command_line => FlagSource::CommandLine,
             None => continue,
         };
         sources.insert(argument.get_long().unwrap_or_default().to_owned(), source);
@@ -161,7 +151,7 @@ fn check_environment(
             warn(format!("unrecognized environment variable {full}"));
         }
     }
-    Ok(sources)
+    sources
 }
 
 /// Translates a clap error to etcdctl's message and exit code. clap also reports a request for help as an error.
@@ -308,11 +298,11 @@ mod tests {
         let set = [("ETCDCTL_ENDPOINTS", "a:1"), ("ETCDCTL_WRITE_OUT", "json"), ("CONCLAVECTL_WRITE_OUT", "table")];
         let cli = cli_in("get a", &set).unwrap();
         assert_eq!((cli.globals.endpoints[0].as_str(), cli.globals.write_out.as_str()), ("a:1", "table"));
-        let failure = cli_in("get a --endpoints=b:2", &set).unwrap_err();
-        assert!(
-            failure.text().starts_with("conflicting environment variable is shadowed by corresponding"),
-            "{failure}"
-        );
+        for line in ["get a --endpoints=b:2", "--endpoints=b:2 get a", "member --endpoints=b:2 list"] {
+            let cli = cli_in(line, &set).unwrap();
+            assert_eq!(cli.globals.endpoints, ["b:2"], "{line}");
+            assert_eq!(cli.globals.sources["endpoints"], FlagSource::CommandLine, "{line}");
+        }
         assert!(cli_in("get a", &[("ETCDCTL_HEX", "perhaps")]).is_err());
         assert!(cli_in("get a", &[("ETCDCTL_HEX", "true")]).unwrap().globals.hex);
     }

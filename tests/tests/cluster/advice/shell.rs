@@ -18,10 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::inventory;
 
-/// conclavectl rejects a flag that is also set in the environment, so this lets the flag win.
+/// Runs the program under test as `conclavectl` or `etcdctl`.
 const WRAPPER: &str = r#"#!/bin/sh
-case "$*" in *--endpoints=*) unset CONCLAVECTL_ENDPOINTS; esac
-case "$*" in *--command-timeout=*) unset CONCLAVECTL_COMMAND_TIMEOUT; esac
 exec "$PROGRAM" "$@"
 "#;
 
