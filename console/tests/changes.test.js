@@ -229,6 +229,71 @@ test("plain records are deregistered, also under an exposed prefix, and other ke
   assert.equal(await stored("plain/b"), "unrelated");
 });
 
+test("a slow save keeps a newer draft of the key", async () => {
+  await edit("late", "stored");
+  await tab.fill("Value", "first");
+  const slowSave = await tab.intercept("Txn", () => tab.click("Save"));
+  await tab.follow("Leases");
+  await tab.follow("Continue editing");
+  await tab.fill("Value", "second");
+  await tab.follow("Leases");
+  await tab.see("Your draft of late is not saved");
+  const [response] = await Promise.all([tab.page.waitForResponse("**/api/Txn"), slowSave.continue()]);
+  await response.finished();
+  await tab.follow("Continue editing");
+  assert.equal(await draft(), "second");
+  await tab.click("Cancel");
+  await tab.click("Discard");
+});
+
+test("a new key's lease is revoked after a refusal, and kept after a lost response", async () => {
+  await ctl("quota set small/ --bytes=100");
+  await tab.visit("new-key?prefix=small/");
+  await tab.fill(/^Name/, "key");
+  await tab.fill("Time to live", "900");
+  await tab.fill("Value", "x".repeat(200));
+  const refused = await tab.intercept("Txn", () => tab.click("Save"));
+  const { lease } = refused.request().postDataJSON().success[0].request_put;
+  await refused.continue();
+  await tab.see("quota", ".notice");
+  assert.equal((await cluster.call("lease/timetolive", { ID: lease })).TTL, "-1");
+
+  await tab.fill("Value", "fits");
+  const lost = await tab.intercept("Txn", () => tab.click("Save"));
+  await lost.fetch();
+  await lost.fulfill({ status: 504 });
+  await tab.see("status 504");
+  await tab.click("Save");
+  await tab.see("An earlier attempt may have saved it");
+  assert.equal(await stored("small/key"), "fits");
+  await tab.click("Cancel");
+  await tab.click("Discard");
+});
+
+test("a permission for all keys is replaced only with consent", async () => {
+  await ctl("role add wide");
+  await cluster.ctl(["role", "grant-permission", "wide", "--prefix", "readwrite", ""]);
+  await tab.visit("role?name=wide");
+  await tab.click("Grant permission");
+  await tab.submitDialog();
+  await tab.see("Enter a key or prefix");
+  await tab.page.getByLabel("Applies to").selectOption("all");
+  await tab.submitDialog();
+  await tab.see('already has "Read and write"');
+  await tab.page.getByLabel("Replace").check();
+  await tab.submitDialog();
+  await tab.see(/^Read$/, "td .badge");
+});
+
+test("internal keys, and ordinary keys that block a lock, are pointed out", async () => {
+  await tab.visit("key?key=/consul/~state/meta/app");
+  await tab.see("internal records");
+  await cluster.put("blocked/config");
+  await cluster.hold("blocked/", ["lock", "blocked"]);
+  await tab.visit("lock?name=blocked");
+  await tab.see("blocked/config has no lease");
+});
+
 test("a user is offered only the actions that its roles allow", async () => {
   const lease = await cluster.grant();
   for (const value of ["one", "two"]) await cluster.put("api/note", value, lease);

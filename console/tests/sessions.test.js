@@ -121,3 +121,32 @@ test("a read-only console offers no changes, and reconnects after a restart", as
   await tab.see("after the restart", "td");
   await tab.close();
 });
+
+test("the live tail shows every stored change after a new login or a compaction", async (context) => {
+  const cluster = await start(context, { size: 1 });
+  await cluster.addUser("app", directory("app/"));
+  await cluster.enableAuth();
+  const tab = await Tab.open(browser, cluster);
+  await tab.visit("keys?prefix=app/&view=tail");
+  await tab.logIn("app");
+  await tab.see("Live", ".badge");
+
+  await tab.click("Pause");
+  const reconnection = await tab.intercept("Watch", () => tab.click("Resume"));
+  await cluster.put("app/logged-out");
+  await cluster.call("auth/user/changepw", { name: "app", password: PASSWORD });
+  await reconnection.continue();
+  await tab.logIn("app");
+  await tab.see("app/logged-out");
+
+  await tab.click("Pause");
+  await cluster.put("other");
+  const { revision } = (await cluster.put("other")).header;
+  await cluster.call("kv/compaction", { revision });
+  await cluster.put("app/after-compaction");
+  await tab.click("Resume");
+  await tab.see("changes may be missing");
+  await tab.click("Resume");
+  await tab.see("app/after-compaction");
+  await tab.close();
+});

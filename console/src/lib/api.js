@@ -4,12 +4,21 @@ import { capitalize } from "./format.js";
 import { getSession, setSession } from "./session.js";
 
 /** The gRPC status codes that pages distinguish. */
-export const Code = { unknown: 2, alreadyExists: 6, permissionDenied: 7, aborted: 10, outOfRange: 11, unavailable: 14 };
+export const Code = {
+  unknown: 2,
+  invalidArgument: 3,
+  alreadyExists: 6,
+  permissionDenied: 7,
+  resourceExhausted: 8,
+  aborted: 10,
+  outOfRange: 11,
+  unavailable: 14,
+};
 
 const TIMEOUT_MS = 20_000;
 const MAX_WATCH_MESSAGE_BYTES = 16 << 20;
 /** etcd's errors for a token that is no longer valid. They have different codes. */
-const STALE_TOKEN = /invalid auth token|revision of auth store is old/;
+export const STALE_TOKEN = /invalid auth token|revision of auth store is old/i;
 const TIMED_OUT = /context deadline exceeded|request timed out/;
 const TIMED_OUT_TEXT =
   "The cluster did not respond in time and may have no quorum; see the overview. A change may still take effect.";

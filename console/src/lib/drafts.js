@@ -68,8 +68,9 @@ export function useDraftKeeper(href, unsaved) {
   }, []);
   return () => {
     kept.isDropped = true;
-    // A save may complete after the user has left the page.
-    removeDraft(findDraft(href));
+    // A save may complete after the user has left the page. If the user has edited the draft again since then, it stays.
+    const draft = findDraft(href);
+    if (draft?.editable === kept.unsaved?.editable && draft?.fields === kept.unsaved?.fields) removeDraft(draft);
   };
 }
 

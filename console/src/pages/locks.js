@@ -4,7 +4,7 @@ import { withFields } from "../components/form.js";
 import { icon } from "../components/icon.js";
 import { badge, breadcrumbs, Card, command, emptyState, pageHeader, whenLoaded } from "../components/layout.js";
 import { pager, table } from "../components/table.js";
-import { leaseLink, showBytes } from "../components/text.js";
+import { keyLink, leaseLink, showBytes } from "../components/text.js";
 import { fromBase64, fromText, toBase64 } from "../lib/bytes.js";
 import { count, dateTime, duration, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
@@ -87,8 +87,11 @@ const clientProcess = ({ program, host, pid, user }) => html`
   <div class="muted small">Process ${pid ?? "unknown"}${user && html`, user ${showText(user)}`}</div>`;
 
 /** @param {QueueEntry} entry */
-const owner = ({ key, client }) =>
-  html`${client && clientProcess(client)}${key.preview && html`<div>${showBytes(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
+function owner({ key, client }) {
+  if (!key.lease)
+    return html`The key ${keyLink(fromBase64(key.key))} has no lease, and blocks the lock until it is deleted`;
+  return html`${client && clientProcess(client)}${key.preview && html`<div>${showBytes(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
+}
 
 /** @param {LockClient} [client] */
 const since = (client) =>

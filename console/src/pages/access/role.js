@@ -25,6 +25,13 @@ function describeRange({ key, range_end }) {
     : html`From ${code(start)} to before ${code(end)}`;
 }
 
+/** @type {(scope: string, key: Bytes) => KeyRange} */
+function chosenRange(scope, key) {
+  if (scope === "all" && key) throw new Error("Leave the key empty to grant access to all keys.");
+  if (scope !== "all" && !key) throw new Error("Enter a key or prefix.");
+  return scope === "key" ? { key: toBase64(key) } : prefixRange(key);
+}
+
 /** @param {{params: Params}} props */
 export function RolePage({ params }) {
   const role = toText(params.name ?? "") ?? "";
@@ -39,8 +46,13 @@ function RolePermissions({ role }) {
   const query = useCall("RoleGet", { role });
   const editable = useCluster().overview.root && query.data;
   /** @param {import("../../components/form.js").Fields} fields */
-  const grant = ({ key, scope, permType }) => {
-    const range = scope === "prefix" ? prefixRange(fromText(key)) : { key: toBase64(fromText(key)) };
+  const grant = ({ key, scope, permType, replace }) => {
+    const range = chosenRange(scope, fromText(key));
+    // A role has one permission per range, so granting "Read" could take away the right to write.
+    const existing = query.data?.perm?.find((other) => other.key === range.key && other.range_end === range.range_end);
+    const access = existing && (existing.permType ?? "READ");
+    if (access && access !== permType && !replace)
+      throw new Error(`The role already has "${ACCESS[access]}" for these keys. Select "Replace" to change that.`);
     return call("RoleGrantPermission", { name: role, perm: { permType, ...range } }).then(query.reload);
   };
   /** @param {Permission} permission */
@@ -56,12 +68,14 @@ function RolePermissions({ role }) {
     editable &&
     html`
     <${FormButton} action="Grant permission" onSubmit=${grant}>
-      ${field("Key or prefix", "key")}
+      ${field("Key or prefix", "key", { required: false })}
       ${selectField("Applies to", "scope", [
         ["prefix", "All keys with this prefix"],
         ["key", "Only this key"],
+        ["all", "All keys"],
       ])}
       ${selectField("Access", "permType", Object.entries(ACCESS))}
+      <label class="checkbox"><input type="checkbox" name="replace" />Replace an existing permission for the same keys</label>
     <//>`;
   /** @param {Permission} permission */
   const revokeButton = (permission) =>

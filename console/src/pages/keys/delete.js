@@ -8,6 +8,7 @@ import { fromBase64, prefixRange, toEscapedText } from "../../lib/bytes.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { useCall } from "../../lib/query.js";
+import { internalPrefixWarning } from "./internal.js";
 
 /** @type {(range: KeyRange, seenRevision: Int64) => Promise<boolean>} */
 async function deleteIfUnchanged(range, seenRevision) {
@@ -54,6 +55,7 @@ function DeletePrefixForm({ prefix, onDeleted, onCancel }) {
     return html`
       <${Form} action="Delete ${keys}" danger onSubmit=${submit} onCancel=${onCancel}>
         <p>This deletes <strong>${keys}</strong> with the prefix <code>${withEscapes(prefix)}</code>.</p>
+        ${internalPrefixWarning(prefix)}
         ${field("Type the prefix to confirm", "confirmation")}
       <//>`;
   });

@@ -14,6 +14,7 @@ import { useState } from "../../vendor/hooks.js";
 import { deleteKeyButton } from "./delete.js";
 import { keyEditor } from "./editor.js";
 import { KeyHistory, latestChange, previousChange, unknownKey } from "./history.js";
+import { internalKeyWarning } from "./internal.js";
 import { directoriesOf, keyBreadcrumbs } from "./path.js";
 import { RestoreButton } from "./restore.js";
 import { LiveTail } from "./tail.js";
@@ -30,8 +31,9 @@ export function KeyPage({ params }) {
 }
 
 /** @type {(params: Params, actions?: Content) => Content} */
-const heading = ({ key = "", separator }, actions) =>
-  pageHeader(showBytes(key), keyBreadcrumbs(directoriesOf(key, separator), separator), actions);
+const heading = ({ key = "", separator }, actions) => html`
+  ${pageHeader(showBytes(key), keyBreadcrumbs(directoriesOf(key, separator), separator), actions)}
+  ${internalKeyWarning(key)}`;
 
 /** @param {Params} params */
 function tabs({ key, separator, view, revision }) {

@@ -3,7 +3,7 @@
 import { Editor } from "../../components/editor.js";
 import { field } from "../../components/form.js";
 import { emptyState, pageHeader, permissionDenied } from "../../components/layout.js";
-import { call } from "../../lib/api.js";
+import { Code, call, hasCode } from "../../lib/api.js";
 import { fromText, prefixRange, toEscapedText } from "../../lib/bytes.js";
 import { useCluster } from "../../lib/cluster.js";
 import { findDraft } from "../../lib/drafts.js";
@@ -42,6 +42,27 @@ export function keyEditor(key, original, onClose) {
     <${Editor} href=${link("key", { key })} name=${key} original=${original} write=${write} onSaved=${onClose} onCancel=${onClose} />`;
 }
 
+/** The errors that prove that nothing was written. After any other, such as a timeout, the key may exist. */
+const REFUSALS = [Code.invalidArgument, Code.permissionDenied, Code.resourceExhausted];
+
+/** @type {(key: Bytes, value: Bytes, ttl: string) => Promise<undefined>} */
+async function createKey(key, value, ttl) {
+  const lease = ttl ? (await call("LeaseGrant", { TTL: Number(ttl) })).ID : undefined;
+  // If this fails, the lease expires by itself, and the user still needs to see why the key was not saved.
+  const revokeUnusedLease = () => lease && call("LeaseRevoke", { ID: lease }).catch(() => {});
+
+  const { succeeded, current } = await compareAndSwap(key, value, undefined, lease).catch(async (error) => {
+    if (REFUSALS.some((code) => hasCode(error, code))) await revokeUnusedLease();
+    throw error;
+  });
+  if (succeeded) return;
+
+  await revokeUnusedLease();
+  if (current?.value === value)
+    throw new Error("This key already exists with this value. An earlier attempt may have saved it.");
+  throw new Error("This key already exists. Choose another name, or edit the existing key.");
+}
+
 /** @param {{params: Params}} props */
 export function NewKeyPage({ params: { prefix = "", separator } }) {
   const href = link("new-key", { prefix });
@@ -54,12 +75,7 @@ export function NewKeyPage({ params: { prefix = "", separator } }) {
       : permissionDenied();
 
   /** @type {Write} */
-  const write = async (value, _, { name, ttl }) => {
-    const lease = ttl ? (await call("LeaseGrant", { TTL: Number(ttl) })).ID : undefined;
-    if ((await compareAndSwap(prefix + fromText(name), value, undefined, lease)).succeeded) return undefined;
-    if (lease) await call("LeaseRevoke", { ID: lease });
-    throw new Error("This key already exists. Choose another name, or edit the existing key.");
-  };
+  const write = (value, _, { name, ttl }) => createKey(prefix + fromText(name), value, ttl);
   /** @param {Fields} entered */
   const inputs = ({ name, ttl }) => html`
     ${field(prefix ? `Name, after ${toEscapedText(prefix)}` : "Name", "name", { defaultValue: name })}

@@ -3,11 +3,12 @@
 import { badge, Card, emptyState, notice } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { keyLink, valuePreview } from "../../components/text.js";
-import { ApiError, Code, hasCode, messageOf, watch } from "../../lib/api.js";
+import { ApiError, Code, hasCode, messageOf, STALE_TOKEN, watch } from "../../lib/api.js";
 import { fromBase64 } from "../../lib/bytes.js";
 import { clockTime, count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { POLL_INTERVAL_MS } from "../../lib/query.js";
+import { useSession } from "../../lib/session.js";
 import { useEffect, useState } from "../../vendor/hooks.js";
 
 const MAX_EVENTS = 1000;
@@ -21,6 +22,15 @@ const RENDER_INTERVAL_MS = 250;
 
 /** @typedef {{id: number, time: number, deleted: boolean, key: Bytes, preview: Bytes, revision: Int64}} TailEvent */
 
+/** The member no longer has the history before `revision`. It cannot tell whether the range changed in that part. */
+class CompactedError extends Error {
+  /** @param {Int64} revision */
+  constructor(revision) {
+    super(`The history before revision ${revision} was compacted, so changes may be missing`);
+    this.revision = revision;
+  }
+}
+
 /** The latest events of a range, and the position from which to continue. */
 class EventLog {
   /** @type {TailEvent[]} */
@@ -32,9 +42,13 @@ class EventLog {
 
   /** @param {WatchResponse} response */
   add({ header, created, canceled, cancel_reason, compact_revision, events = [] }) {
-    if (compact_revision) throw new Error("The next changes were removed by compaction");
+    if (compact_revision) throw new CompactedError(compact_revision);
     if (canceled) throw new ApiError(Code.unknown, cancel_reason ?? "The member cancelled the watch");
     if (created && this.nextRevision === 0n) this.nextRevision = BigInt(header.revision) + 1n;
+    // A progress notification says that all changes up to its revision have been sent.
+    const isProgress = !created && events.length === 0;
+    if (isProgress && BigInt(header.revision) >= this.nextRevision) this.nextRevision = BigInt(header.revision) + 1n;
+
     const time = Date.now();
     if (time - this.rate.since > 1000) this.rate = { since: time, bytes: 0 };
     const added = events.map(({ type, kv }) => {
@@ -54,6 +68,21 @@ class EventLog {
     if (this.rate.bytes > MAX_BYTES_PER_SECOND)
       throw new Error("Changes arrive too fast to show; choose a longer prefix");
   }
+
+  /**
+   * Chooses where to continue after a failed watch, and returns a sentence that tells the user.
+   * @param {unknown} error
+   */
+  prepareResume(error) {
+    if (error instanceof ApiError) return "Resuming continues where the tail stopped.";
+    if (error instanceof CompactedError) {
+      this.nextRevision = BigInt(error.revision);
+      return "Resuming continues at that revision.";
+    }
+    // There was too much to show, and the same changes would stop the tail again.
+    this.nextRevision = 0n;
+    return "Resuming skips to the current revision.";
+  }
 }
 
 /** @param {{range: KeyRange}} props */
@@ -65,36 +94,38 @@ export function LiveTail({ range }) {
   const [failure, setFailure] = useState("");
   // Over HTTP/1, all tabs share six connections, so a hidden tab must not hold one.
   const hidden = useHidden();
+  const isLoginExpired = Boolean(useSession()?.expired);
   useEffect(() => {
-    if (paused || hidden) return;
+    setLive(false);
+    if (paused || hidden || isLoginExpired) return;
     const connection = new AbortController();
     const follow = async () => {
       try {
-        for await (const response of watch({ ...range, start_revision: String(log.nextRevision) }, connection.signal)) {
+        const request = { ...range, start_revision: String(log.nextRevision), progress_notify: true };
+        for await (const response of watch(request, connection.signal)) {
           log.add(response);
           setLive(true);
         }
       } catch (error) {
         if (connection.signal.aborted) return;
         setLive(false);
-        if (hasCode(error, Code.unavailable)) {
+        // The page's polling notices a stale token too, and asks for a login. This effect then runs again.
+        if (hasCode(error, Code.unavailable) || STALE_TOKEN.test(messageOf(error))) {
           setTimeout(follow, POLL_INTERVAL_MS);
           return;
         }
-        log.nextRevision = 0n;
-        setFailure(`${messageOf(error)}. Resuming skips to the current revision.`);
+        setFailure(`${messageOf(error)}. ${log.prepareResume(error)}`);
         setPaused(true);
       }
     };
     setFailure("");
-    setLive(false);
     follow();
     const timer = setInterval(() => setEvents(log.newestFirst), RENDER_INTERVAL_MS);
     return () => {
       connection.abort();
       clearInterval(timer);
     };
-  }, [paused, hidden]);
+  }, [paused, hidden, isLoginExpired]);
   const actions = html`
     ${paused ? badge("neutral", "Paused") : live ? badge("good", "Live") : badge("warning", "Connecting")}
     <button onClick=${() => setPaused(!paused)}>${paused ? "Resume" : "Pause"}</button>`;
