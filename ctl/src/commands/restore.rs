@@ -167,8 +167,10 @@ fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
         text += &format!("the alarm {name} of the old member {:x} was not restored\n", alarm.member.0);
     }
     if members.len() > 1 {
-        text +=
-            &format!("restore the other {} with the same file and flags, then start all of them\n", members.len() - 1);
+        text += "restore the same data for each other member, changing these flags, then start all of them:\n";
+        for other in options.initial.iter().filter(|other| other.name != options.name) {
+            text += &format!("  --name={} --initial-advertise-peer-urls={}\n", other.name, other.peer_urls.join(","));
+        }
     }
     text
 }

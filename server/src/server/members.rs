@@ -110,11 +110,35 @@ pub(super) fn start(
     };
     let timing =
         Timing { election: config.election_timeout, read: config.raft_read_timeout, write: config.raft_write_timeout };
-    let members = prepared.members().iter().map(Member::address).collect();
+    let members = prepared.members();
+    warn_of_ignored_peer_urls(config, identity.member, &members);
+    let members = members.iter().map(Member::address).collect();
     let config =
         PeersConfig { identity: local, role: prepared.role(), members, named: prepared.members_at_join(), timing, tls };
     let known = prepared.known_peers()?;
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
+}
+
+/// Warns if `--initial-advertise-peer-urls` differs from the stored URLs, which are the ones that other members dial.
+///
+/// That is no error: the flag may be out of date, or spell the same address differently.
+fn warn_of_ignored_peer_urls(config: &Config, local_id: MemberId, members: &[Member]) {
+    let advertised = sorted_urls(&config.advertise_peer);
+    let is_advertised = |member: &Member| member.peer_urls.iter().any(|url| advertised.contains(url));
+    let Some(local) = members.iter().find(|member| member.id == local_id) else { return };
+    // A restart does not need the flag, so its default says nothing about the member's address.
+    let is_default = advertised == ["http://localhost:2380"];
+    if is_default || is_advertised(local) {
+        return;
+    }
+
+    let hint = if members.iter().any(is_advertised) {
+        "the data directory was created for another member; restore each member with its own name and peer URLs"
+    } else {
+        "if this member has moved, update its peer URLs in the member list"
+    };
+    let stored = local.peer_urls.join(",");
+    tracing::warn!(stored, hint, "--initial-advertise-peer-urls differs from the stored URLs, which other members use");
 }
 
 /// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives

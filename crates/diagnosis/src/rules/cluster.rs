@@ -110,7 +110,7 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
             Severity::Note,
             "one voter: the cluster is unavailable if it fails",
             "three voters survive the loss of one",
-            format!("add two members; for each: {steps}"),
+            format!("add two members; for each: {steps}{}", localhost_advice(report)),
         )
     } else {
         finding(
@@ -121,6 +121,21 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
             needing_quorum(report, format!("remove one, or add one: {steps}")),
         )
     }]
+}
+
+/// Returns a further step for a single voter that other machines cannot reach, or else an empty string.
+///
+/// The default peer URL is on `localhost`. The first start stores it, and later changes of the flags leave it as it is.
+fn localhost_advice(report: &ClusterReport) -> String {
+    let Some(voter) = report.voters().next() else { return String::new() };
+    let Some(url) = voter.member.peer_ur_ls.iter().find(|url| url.contains("://localhost:")) else {
+        return String::new();
+    };
+    format!(
+        ". Other machines cannot reach {url}, so first set --listen-peer-urls and run \
+         `conclavectl member update {:x} --peer-urls=URL`",
+        voter.member.id
+    )
 }
 
 pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {

@@ -215,3 +215,33 @@ async fn advice_finalizes_an_upgrade_without_a_lost_learner() -> Result<()> {
     shell.run(new_feature)?;
     shell.finish("advice_finalizes_an_upgrade_without_a_lost_learner")
 }
+
+#[tokio::test]
+async fn advice_moves_a_single_member_off_localhost() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let shell = Shell::new(&server.url())?;
+    let url = format!("http://{}", server.peer);
+    shell.set("URL", &url);
+    shell.set("PORT", server.peer.port());
+    shell
+        .run("conclavectl member update $(conclavectl member list | cut -d, -f1) --peer-urls=http://localhost:$PORT")?;
+
+    follow_change(&shell, &shell.remedy("status", "one voter").await?, "member update").await?;
+    shell.prints("conclavectl member list", &url)?;
+    shell.finish("advice_moves_a_single_member_off_localhost")
+}
+
+#[test]
+fn a_restore_prints_the_flags_of_the_other_members() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let shell = Shell::new(&server.url())?;
+    shell.run("conclavectl snapshot save file")?;
+    let restore = "conclavectl snapshot restore file --initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:2";
+
+    let first = shell.run(&format!("{restore} --name=a --initial-advertise-peer-urls=http://127.0.0.1:1"))?;
+    let flags = first.lines().find(|line| line.starts_with("  --name=b ")).with_context(|| first.clone())?;
+    let second = shell.run(&format!("{restore} {flags}"))?;
+    assert_ne!(word_after(&first, "\nmember ")?, word_after(&second, "\nmember ")?);
+    assert_eq!(word_after(&first, "new cluster ")?, word_after(&second, "new cluster ")?);
+    Ok(())
+}
