@@ -34,8 +34,8 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
         _ if is_json => locks.iter().map(|lock| format!("{}\n", escaped_json(&to_json(lock).to_string()))).collect(),
         ([], None) => "No lock is held, or none that you may read.\n".to_owned(),
         ([], Some(name)) => format!("The lock {} is free, or you may not read its keys.\n", quote(&name)),
-        (_, None) => overview(&locks),
-        ([lock, ..], Some(_)) => queue(lock),
+        (_, None) => overview(&locks) + &keys_without_lease(&locks),
+        ([lock, ..], Some(_)) => queue(lock) + &keys_without_lease(&locks),
     };
     emit(text.as_bytes())
 }
@@ -90,6 +90,16 @@ fn queue(lock: &LockEntry) -> String {
     let bound = if lock.truncated { "at least " } else { "" };
     let is_complete = lock.length == rows.len() as u64;
     if is_complete { table } else { format!("{table}Showing {} of {bound}{}.\n", rows.len(), lock.length) }
+}
+
+/// Names the keys that never expire. These are usually ordinary keys that happen to be under a lock's prefix.
+fn keys_without_lease(locks: &[LockEntry]) -> String {
+    let keys = locks.iter().flat_map(|lock| &lock.queue).filter_map(|entry| entry.key.as_ref());
+    let mut text = String::new();
+    for key in keys.filter(|key| key.lease == 0) {
+        text += &format!("The key {} has no lease, and blocks its lock until it is deleted.\n", quote(&key.key));
+    }
+    text
 }
 
 fn entry_cells(entry: &QueueEntry) -> [String; 6] {

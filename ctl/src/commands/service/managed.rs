@@ -98,6 +98,9 @@ pub(super) async fn deregister(client: &Client, name: &InstanceName) -> Result<(
     match client.deregister(&name.service, &name.id).await {
         // "Not found" is the more useful of the two errors.
         Err(Error::Refused { code: PermissionDenied, .. }) if was_not_found => Err(registry_error),
+        Err(Error::NoSuch(_)) if was_not_found => {
+            Err(Error::NoSuch(format!("managed instance with the ID {:?} in service {:?}", name.id, name.service)))
+        }
         outcome => outcome,
     }
 }

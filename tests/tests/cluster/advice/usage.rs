@@ -97,3 +97,13 @@ async fn examples_and_access_advice_work() -> Result<()> {
     shell.run(put)?;
     shell.finish("examples_and_access_advice_work")
 }
+
+#[test]
+fn messages_name_a_blocking_key_and_an_unknown_instance() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let shell = Shell::new(&server.url())?;
+    shell.run("conclavectl put job/config value")?;
+    shell.prints("conclavectl locks job", "\"job/config\" has no lease")?;
+    shell.fails("conclavectl service deregister web unknown", "no managed instance with the ID")?;
+    Ok(())
+}
