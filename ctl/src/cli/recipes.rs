@@ -16,7 +16,7 @@ pub(crate) enum Recipe {
 Examples:
   conclavectl queue create pictures --max-attempts=3
   ls *.png | conclavectl queue put pictures
-  conclavectl queue work pictures -- xargs optipng
+  conclavectl queue work pictures -- xargs -d '\\n' optipng
   conclavectl queue dead pictures"
     )]
     Queue(Queue),
@@ -138,7 +138,7 @@ pub(crate) enum Queue {
     /// Run a program for each job, with its body as input; it is done if the program succeeds
     #[command(after_help = "\
 Examples:
-  conclavectl queue work pictures -- xargs optipng
+  conclavectl queue work pictures -- xargs -d '\\n' optipng
 
 The program gets CONCLAVE_JOB_ID, CONCLAVE_JOB_ATTEMPT and CONCLAVE_JOB_TOKEN. Its claim is extended while it runs.")]
     Work {
