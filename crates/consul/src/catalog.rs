@@ -156,10 +156,10 @@ impl Query<'_> {
         let wait = async {
             tokio::select! {
                 biased;
+                error = self.consul.unable_to_answer(self.params) => Err(error),
                 () = changed => Ok(Wake::Changed),
                 () = sleep_until(self.deadline) => Ok(Wake::TimedOut),
                 () = access.stopping() => Ok(Wake::Stopping),
-                error = self.consul.leader_lost(self.params) => Err(error),
             }
         };
         // `waiting` keeps this time from marking the request as slow.

@@ -22,11 +22,23 @@ impl Consul {
         params.stale && params.max_stale.is_none_or(|limit| self.access.registry().staleness() <= limit)
     }
 
-    /// Completes when a blocked query must fail, because this member would no longer hear of a change.
+    /// Completes when a blocked query must fail, so that its client moves to another member.
+    ///
+    /// A member turns all clients away while it repairs its data, or exceeds `--read-replica-max-staleness`. That ends
+    /// even a query that accepts data of any age.
+    pub(crate) async fn unable_to_answer(&self, params: &Params) -> Error {
+        tokio::select! {
+            biased;
+            status = self.access.turns_clients_away() => Error::from(status),
+            error = self.leader_lost(params) => error,
+        }
+    }
+
+    /// Completes when this member would no longer hear of a change.
     ///
     /// That is when it has been out of contact with the leader for `CUT_OFF_AFTER`, or for `?max_stale` if that is
     /// longer. For a query that accepts data of any age, this never completes.
-    pub(crate) async fn leader_lost(&self, params: &Params) -> Error {
+    async fn leader_lost(&self, params: &Params) -> Error {
         if params.stale && params.max_stale.is_none() {
             return pending().await;
         }

@@ -6,9 +6,10 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
+    consul_keys::KeyClient,
     etcdctl::Bare,
     json::send_request,
-    process::{Kind, conclavectl, free_ports},
+    process::{Kind, conclavectl, free_ports, metric},
 };
 use conclave_wire::{
     conclave::admin::v1 as admin,
@@ -117,5 +118,33 @@ async fn replicas_never_vote_and_have_their_own_limit() -> Result<()> {
     ensure!(add().await.is_err_and(|error| error.to_string().contains("too many read replicas")));
     admin.remove_member(replica).await?;
     add().await?;
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: waits for the staleness limit"]
+async fn the_staleness_limit_ends_blocked_consul_queries() -> Result<()> {
+    let mut cluster = start().await?;
+    cluster.kill(REPLICA)?;
+    let consul = KeyClient::plan(&mut cluster, REPLICA)?;
+    cluster.members[REPLICA].flags.push("--read-replica-max-staleness=5s".to_owned());
+    cluster.spawn(REPLICA)?;
+    wait_until_ready(&cluster).await?;
+
+    let mut queries = Vec::new();
+    for path in ["catalog/services", "session/list"] {
+        let index = consul.call("GET", path, "")?.ok()?.index;
+        queries.push(consul.send("GET", &format!("{path}?stale&index={index}"), "")?);
+    }
+    eventually("blocked queries", async || {
+        ensure!(metric(cluster.members[REPLICA].client, "conclave_consul_blocked_queries")? == 2.0);
+        Ok(())
+    })
+    .await?;
+
+    cluster.kill(VOTER)?;
+    for mut query in queries {
+        assert_eq!(query.receive()?.status, 500);
+    }
     Ok(())
 }

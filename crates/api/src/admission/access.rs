@@ -79,6 +79,11 @@ impl Admitted {
         self.api.stopping().await;
     }
 
+    /// Completes when the member stops serving clients because its data is wrong or too old, and returns the reason.
+    pub async fn turns_clients_away(&self) -> Status {
+        self.api.turns_clients_away().await
+    }
+
     /// Runs `build` on this thread until its reply fits the memory budget.
     ///
     /// # Errors

@@ -134,6 +134,7 @@ impl Query<'_> {
         let _counted = (access.watch_permit()?, self.consul.metrics.blocked());
         let revision = tokio::select! {
             biased;
+            error = self.consul.unable_to_answer(self.params) => return Err(error),
             () = sleep_until(deadline) => {
                 // A member that has just been cut off sees no change either, so confirm that with the leader.
                 if !self.consul.may_be_stale(self.params) {
@@ -142,7 +143,6 @@ impl Query<'_> {
                 None
             }
             revision = subscription.changed() => Some(revision),
-            error = self.consul.leader_lost(self.params) => return Err(error),
             () = access.stopping() => None,
         };
         // Fails if the caller's credentials became invalid during the wait.
