@@ -49,8 +49,8 @@ pub enum Change {
     Expire {
         check: Box<str>,
     },
-    /// Updates the endpoint record after a change to the health of the instance's node.
-    FollowNode,
+    /// Updates the endpoint record after a change to the health of the instance's node, or after a client deleted it.
+    UpdateRecord,
     /// Removes the instance if the check has been critical ever since its count of status changes was `transitions`.
     Reap {
         check: Box<str>,
@@ -78,7 +78,7 @@ impl Change {
             }
             Self::Deregister => return Ok(None),
             // Nothing to do here: `Registry::plan` records the node's health with every change.
-            Self::FollowNode => {}
+            Self::UpdateRecord => {}
             Self::Maintenance(reason) => next.maintenance.clone_from(reason),
             Self::AddCheck(check) => match find(&mut next, &check.id) {
                 Ok(former) => *former = with_status_of(check, former),

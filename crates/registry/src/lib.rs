@@ -14,7 +14,8 @@
 //!
 //! - A managed instance has an endpoint record exactly while it is healthy. Both change in one transaction, so etcd
 //!   clients follow health without knowing about the registry. After a change to a node, the leader updates the records of
-//!   its instances.
+//!   its instances. If a client deletes a record, the instance's checks count as critical until they pass again. If it
+//!   has no checks, the leader writes the record again.
 //! - A catalog is served only when it is complete. It stays readable without a leader.
 //! - Time without a leader never counts against an instance.
 //! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.

@@ -134,6 +134,9 @@ pub struct Instance {
     /// A check failed when the store had no space to record which, so only the endpoint record was deleted.
     #[serde(skip)]
     pub(crate) withdrawn: bool,
+    /// The instance is healthy and has no checks, but a client has deleted its endpoint record. The leader restores it.
+    #[serde(skip)]
+    pub(crate) lacks_record: bool,
     /// False for a plain endpoint record, which its client maintains.
     #[serde(skip)]
     pub managed: bool,

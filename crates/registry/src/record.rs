@@ -105,6 +105,7 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
         node_record: None,
         published_node_health: None,
         withdrawn: false,
+        lacks_record: false,
         managed: false,
         create_revision: 0,
         mod_revision: 0,

@@ -64,7 +64,11 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
     let should_have_record = keys::is_service_name(&key.service)
         && instance.health().is_healthy()
         && instance.published_node_health.is_none_or(Health::is_healthy);
-    if should_have_record && !instance.checks.is_empty() && mvcc::get(&view.view, &key.endpoint()).is_none() {
+    let is_record_missing = should_have_record && mvcc::get(&view.view, &key.endpoint()).is_none();
+    if instance.checks.is_empty() {
+        // No check can have failed, so a client has deleted the record, or has put it on a lease that ended.
+        instance.lacks_record = is_record_missing;
+    } else if is_record_missing {
         instance.withdrawn = true;
         for check in &mut instance.checks {
             check.set_status(Health::Critical, "the endpoint record was withdrawn");

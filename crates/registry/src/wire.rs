@@ -129,6 +129,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             node_record: None,
             published_node_health: None,
             withdrawn: false,
+            lacks_record: false,
             managed: true,
             create_revision: 0,
             mod_revision: 0,

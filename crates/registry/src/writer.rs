@@ -159,7 +159,7 @@ impl Registry {
     /// Whether a write keeps health current without adding to the registry, and so must not wait for space.
     ///
     /// Once the allowance is used up, only two kinds remain essential: a write that takes the instance out of service,
-    /// and one that applies the health of its node.
+    /// and one that brings its endpoint record up to date.
     fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
         let has_allowance = self.has_allowance();
         // The only essential new record is one that puts a node into maintenance.
@@ -167,7 +167,7 @@ impl Registry {
 
         let leaves_service = current.health().is_healthy() && !next.health().is_healthy();
         next.text_bytes() <= current.text_bytes()
-            && (has_allowance || leaves_service || matches!(change, Change::FollowNode))
+            && (has_allowance || leaves_service || matches!(change, Change::UpdateRecord))
     }
 
     /// Whether an instance that recovers is sure to be stored as healthy.

@@ -29,7 +29,7 @@ const ALIAS_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Job {
     key: InstanceKey,
     create_revision: i64,
-    /// The check's ID. Empty for [`Work::FollowNode`], which concerns the whole instance.
+    /// The check's ID. Empty for [`Work::UpdateRecord`], which concerns the whole instance.
     check: Box<str>,
     work: Work,
 }
@@ -50,8 +50,8 @@ enum Work {
         /// wait starts over.
         transitions: u32,
     },
-    /// Brings the endpoint record in line with this health of the node.
-    FollowNode(Option<Health>),
+    /// Writes or deletes the endpoint record, as the instance's own health and this health of its node require.
+    UpdateRecord(Option<Health>),
 }
 
 impl Job {
@@ -72,13 +72,13 @@ impl Job {
         status_work.into_iter().chain(reap).map(job)
     }
 
-    /// The job of an instance whose endpoint record does not reflect the health of its node.
-    pub(super) fn follow_node(instance: &Instance) -> Option<Self> {
-        (instance.published_node_health != instance.node_health()).then(|| Self {
+    /// The job of an instance whose endpoint record was deleted by a client, or does not reflect the health of its node.
+    pub(super) fn update_record(instance: &Instance) -> Option<Self> {
+        (instance.lacks_record || instance.published_node_health != instance.node_health()).then(|| Self {
             key: instance.key(),
             create_revision: instance.create_revision,
             check: Box::default(),
-            work: Work::FollowNode(instance.node_health()),
+            work: Work::UpdateRecord(instance.node_health()),
         })
     }
 
@@ -91,7 +91,7 @@ impl Job {
             // Boxed, because most jobs only sleep.
             Work::Probe(ref spec) => return Box::pin(self.probe(&leader, &slots, spec, inherited)).await,
             Work::Alias(ref alias) => return Box::pin(self.follow_alias(&leader, alias)).await,
-            Work::FollowNode(_) => (Duration::ZERO, Change::FollowNode),
+            Work::UpdateRecord(_) => (Duration::ZERO, Change::UpdateRecord),
             Work::Expire { ttl_ms } => {
                 // Time without a leader does not count, so nothing expires within the first TTL of a leadership.
                 let protected = Duration::from_millis(ttl_ms) + grace;

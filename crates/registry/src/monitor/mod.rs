@@ -105,7 +105,7 @@ impl Leadership {
                 tracing::info!(%key, check, status = status.as_str(), reason = output, "health check changed status");
             }
             (Ok(_), Change::Expire { check }) => tracing::info!(%key, check, "TTL check missed its heartbeat"),
-            (Ok(_), Change::FollowNode) => {}
+            (Ok(_), Change::UpdateRecord) => {}
             // The only other change that a job makes is `Reap`.
             (Ok(_), _) => tracing::info!(%key, "instance reached its time limit in the critical state"),
             (Err(RegistryError::NotFound(_) | RegistryError::Store(Error::NotLeader)), _) => {}
@@ -154,7 +154,7 @@ impl ServiceJobs {
         let mut former = std::mem::take(&mut self.running);
         for instance in service.instances() {
             for job in
-                instance.checks.iter().flat_map(|check| Job::of(instance, check)).chain(Job::follow_node(instance))
+                instance.checks.iter().flat_map(|check| Job::of(instance, check)).chain(Job::update_record(instance))
             {
                 let start = || Running::spawn(job.clone().run(Rc::clone(leader), Rc::clone(&self.slots)));
                 let task = former.remove(&job).unwrap_or_else(start);

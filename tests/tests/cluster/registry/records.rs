@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use conclave_client::{Code, Keys, Record, Registration, registry::Health};
 use conclave_tests::{
+    cluster::eventually,
     etcdctl::Bare,
     json::post,
     process::{conclavectl, metric},
@@ -42,6 +43,22 @@ async fn plain_records_are_served_and_other_keys_are_left_alone() -> Result<()> 
 
     client.put("conclave/checks/web/x", format!(r#"{{"tcp":"127.0.0.1:81","record":{ETCD_RECORD}}}"#)).await?;
     assert_eq!(health(&client).await?, [Health::Critical], "the record of a check is listed while it is withdrawn");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_deleted_record_of_a_managed_instance_returns() -> Result<()> {
+    let (_cluster, client) = start(1, &[]).await?;
+    client.registry().register(web("a", [])).await?;
+    // The second deletion may come before the leader has seen that the first was repaired.
+    for _ in 0..2 {
+        client.delete(&Keys::prefix("web/")).await?;
+        eventually("restored record", async || {
+            ensure!(client.get("web/a").await?.is_some());
+            Ok(())
+        })
+        .await?;
+    }
     Ok(())
 }
 
