@@ -60,6 +60,13 @@ impl<'a> Writer<'a> {
             WriteRoute::Register => {
                 let mut instance = registration::agent_service(body, &self.caller)?;
                 instance.checks.iter_mut().try_for_each(|check| self.authorize_alias(catalog, check))?;
+                let same_id = catalog.find_instances(&instance.node, &instance.id);
+                // At another address, the instance is another process, whose health is unknown.
+                let former =
+                    same_id.iter().find(|one| one.key() == instance.key() && one.address() == instance.address());
+                if let Some(former) = former {
+                    instance.checks.iter_mut().for_each(|check| keep_healthy_status(check, former));
+                }
                 let keep_other_checks = !params.replace_checks;
                 self.send(&instance, register(instance.clone(), keep_other_checks)).await?;
                 self.remove_replaced(catalog, &instance).await?;
@@ -151,10 +158,15 @@ impl<'a> Writer<'a> {
         let addition = |owner: &Instance| -> Result<Change, Error> {
             let mut check = check.build(&self.caller, &owner.host)?;
             self.authorize_alias(catalog, &mut check)?;
+            keep_healthy_status(&mut check, owner);
             Ok(Change::AddCheck(check))
         };
         if service_id.is_empty() {
-            return self.change_node(catalog, addition(&self.new_node_record()?)?).await;
+            let mut node = self.new_node_record()?;
+            if let Some(stored) = catalog.node_record(&self.caller.node_name) {
+                node.checks.clone_from(&stored.checks);
+            }
+            return self.change_node(catalog, addition(&node)?).await;
         }
 
         let found = self.write_targets(catalog.find_instances(self.caller.node(), &service_id));
@@ -239,6 +251,19 @@ impl<'a> Writer<'a> {
 
 pub(crate) fn register(instance: Instance, keep_other_checks: bool) -> Change {
     Change::Register { instance: instance.into(), keep_other_checks }
+}
+
+/// If `check` is a probe that replaces a healthy check of `owner`, makes it start in that check's status, as in Consul.
+///
+/// The registry starts a probe with a new target in the status of the request, which is critical by default. Changing a
+/// URL would then take the instance out of service until the first result, and end the sessions that have the check.
+fn keep_healthy_status(check: &mut Check, owner: &Instance) {
+    if matches!(check.kind, CheckKind::Probe(_))
+        && let Some(former) = owner.checks.iter().find(|former| former.id == check.id)
+        && former.status.is_healthy()
+    {
+        check.status = former.status;
+    }
 }
 
 /// Returns the reason, or `None` to end maintenance. `subject` is `node` or `service`.

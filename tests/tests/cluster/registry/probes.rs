@@ -91,3 +91,20 @@ async fn a_target_is_healthy_while_one_voter_can_probe_it() -> Result<()> {
     cluster.kill(follower)?;
     wait_for_health(&client, &[Critical, Critical]).await
 }
+
+#[tokio::test]
+async fn a_new_url_keeps_the_status_until_the_first_result() -> Result<()> {
+    // This never responds, so no probe has a result.
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
+    let (_cluster, _, ports) = start_with_consul(1, &[ALLOW_PROBES]).await?;
+    let check = |path: &str| json!({ "HTTP": format!("http://{address}/{path}"), "Interval": "10m", "Timeout": "5m" });
+
+    let mut first = check("a");
+    first["Status"] = "passing".into();
+    for (port, check, expected) in [(80, first, "passing"), (80, check("b"), "passing"), (81, check("c"), "critical")] {
+        ports[0].put(REGISTER, &json!({ "Name": "web", "Port": port, "Check": check }).to_string())?;
+        assert_eq!(ports[0].get("health/checks/web")?[0]["Status"], expected, "{check}");
+    }
+    Ok(())
+}
