@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use conclave_api::Status;
-use conclave_registry::{Catalog, Change, Check, Instance, NODES, NODES_LEVEL, Write, truncated};
+use conclave_registry::{Catalog, Change, Check, CheckKind, Instance, NODES, NODES_LEVEL, Write, truncated};
 use conclave_state::error::Code;
 
 use crate::{
@@ -33,6 +33,8 @@ impl Writer<'_> {
             return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
         }
 
+        let check_removals = self.remove_from_former_owners(catalog, &request);
+
         // A check whose node or instance is in the request is written with it. Any other is added to its stored owner.
         // An empty service ID means that the check belongs to the node.
         let mut check_steps = Vec::new();
@@ -42,31 +44,12 @@ impl Writer<'_> {
             } else {
                 instance.as_mut().filter(|instance| *instance.id == service_id)
             };
-            if let Some(given) = given {
-                attach(given, check);
-                continue;
+            match given {
+                Some(given) => attach(given, check),
+                None => check_steps.push(add_to_stored_owner(catalog, &request.node_name, &service_id, check)?),
             }
-
-            let owner = if service_id.is_empty() {
-                stored_node.clone()
-            } else {
-                catalog.find_instances(&request.node_name, &service_id).pop()
-            };
-            let kind = if service_id.is_empty() { "node" } else { "service" };
-            let missing = || {
-                Error::internal(format!(
-                    "failed inserting check: Missing {kind} registration on node {:?}",
-                    request.node_name
-                ))
-            };
-            let owner = owner.ok_or_else(missing)?;
-            let change = if is_maintenance(&owner, &check.id) {
-                Change::Maintenance(Some(truncated(&check.notes)))
-            } else {
-                Change::AddCheck(check)
-            };
-            check_steps.push((owner, change));
         }
+        check_steps.extend(check_removals);
 
         // Clients send the node's address along with an instance, but the instance works without a node record. If the
         // record cannot be written and has only that address, omit it instead of failing the request.
@@ -76,21 +59,44 @@ impl Writer<'_> {
 
         // The writes, in order:
         // 1. The node's record, and the stored instances that use its address if that has changed.
-        // 2. The request's instance, and the checks of stored owners.
+        // 2. The request's instance, the checks of stored owners, and the removal of checks from their former owners.
         // 3. If the node was renamed, the removal of everything under its former name.
         let moved = node.iter().flat_map(|node| moved_with(catalog, node));
         let registered = node.iter().cloned().chain(moved).chain(instance.clone());
         let keep_other_checks = true;
         let registrations = registered.map(|one| (Arc::new(one.clone()), register(one, keep_other_checks)));
-        let renamed = node.iter().flat_map(|node| under_former_name(catalog, node));
-        let removals = renamed.map(|one| (one, Change::Deregister));
+        let renamed: Vec<_> = node.iter().flat_map(|node| under_former_name(catalog, node)).collect();
+        let removals = renamed.iter().map(|one| (Arc::clone(one), Change::Deregister));
         self.apply_all(registrations.chain(check_steps).chain(removals).collect()).await?;
+        for former in renamed.iter().filter(|one| one.is_node()) {
+            self.consul.end_sessions_of_node(former.node.to_string(), &self.principal).await?;
+        }
 
         // Another service may have had an instance with the same ID on this node.
         match instance {
             Some(instance) => self.remove_replaced(catalog, &instance).await,
             None => Ok(()),
         }
+    }
+
+    /// Returns the writes that remove the request's checks from the node's other instances, or from its record.
+    ///
+    /// In Consul, a check's ID is unique on its node, so registering it with another service ID moves the check. Only
+    /// checks that came from this route are moved, and only from owners that the caller may write.
+    fn remove_from_former_owners(&self, catalog: &Catalog, request: &Registration) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for (_, check) in &request.checks {
+            for owner in catalog.find_by_check(&request.node_name, &check.id) {
+                let owner_id: &str = if owner.is_node() { "" } else { &owner.id };
+                let stays_owner = request.checks.iter().any(|(id, given)| id == owner_id && given.id == check.id);
+                let is_from_this_route =
+                    owner.checks.iter().any(|own| own.id == check.id && matches!(own.kind, CheckKind::Reported { .. }));
+                if !stays_owner && is_from_this_route && self.principal.may_write(&owner.service) {
+                    steps.push((owner, Change::RemoveCheck(check.id.clone())));
+                }
+            }
+        }
+        steps
     }
 
     /// Whether the caller may write node records, and the cluster's feature level supports them.
@@ -139,6 +145,24 @@ impl Writer<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the write that adds a check to a stored instance, or to the node's record if `service_id` is empty.
+fn add_to_stored_owner(catalog: &Catalog, node: &str, service_id: &str, check: Check) -> Result<Step, Error> {
+    let (kind, owner) = if service_id.is_empty() {
+        ("node", catalog.node_record(node))
+    } else {
+        ("service", catalog.find_instances(node, service_id).pop())
+    };
+    let missing = || Error::internal(format!("failed inserting check: Missing {kind} registration on node {node:?}"));
+    let owner = owner.ok_or_else(missing)?;
+
+    let change = if is_maintenance(&owner, &check.id) {
+        Change::Maintenance(Some(truncated(&check.notes)))
+    } else {
+        Change::AddCheck(check)
+    };
+    Ok((owner, change))
 }
 
 /// A node's managed instances, and then its record.

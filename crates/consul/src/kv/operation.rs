@@ -24,7 +24,8 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    pub(super) fn parse(name: String, index: u64, session: String) -> Self {
+    pub(super) fn parse(name: String, index: u64, mut session: String) -> Self {
+        session.make_ascii_lowercase();
         match &*name {
             "set" => Self::Set,
             "cas" => Self::Cas(index),

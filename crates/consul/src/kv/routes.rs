@@ -48,8 +48,8 @@ impl<'a> KeyRequest<'a> {
         let flags = self.number("flags")?.unwrap_or(0);
         let verb = match (self.number("cas")?, self.text("acquire"), self.text("release")) {
             (Some(index), ..) => Verb::Cas(index),
-            (_, Some(session), _) => Verb::Lock(session),
-            (.., Some(session)) => Verb::Unlock(session),
+            (_, Some(session), _) => Verb::Lock(session.to_ascii_lowercase()),
+            (.., Some(session)) => Verb::Unlock(session.to_ascii_lowercase()),
             _ => Verb::Set,
         };
         Ok(Transaction { operations: vec![Operation { verb, key: self.key, value, flags }], wants_results: false })

@@ -1,24 +1,38 @@
 //! The health checks on which a session depends.
 
-use conclave_registry::{Catalog, consul_records::Session};
+use conclave_registry::{Catalog, Health, consul_records::Session};
 
-/// Consul's check that a node's agent is running. Conclave has no agents, so it never fails.
+/// Consul's check that a node's agent is running, which sessions have by default. Conclave has no agents, so this check
+/// may be missing. It counts only if a client has registered it.
 pub(super) const AGENT_CHECK: &str = "serfHealth";
 
-/// The IDs of the session's checks that can fail.
-pub(super) fn of(session: &Session) -> impl Iterator<Item = &str> {
+fn ids(session: &Session) -> impl Iterator<Item = &str> {
     let all = session.checks.iter().chain(&session.node_checks).chain(session.service_checks.iter().flatten());
-    all.map(String::as_str).filter(|id| *id != AGENT_CHECK)
+    all.map(String::as_str)
+}
+
+/// Whether the session names a check that must be registered.
+pub(super) fn need_registration(session: &Session) -> bool {
+    ids(session).any(|id| id != AGENT_CHECK)
+}
+
+/// Whether the session has a check that can fail, which the leader must then poll.
+pub(super) fn can_fail(catalog: &Catalog, session: &Session) -> bool {
+    ids(session).any(|id| id != AGENT_CHECK || status(catalog, session, id).is_some())
 }
 
 /// Describes the first check that is missing or critical, in Consul's words.
 pub(super) fn first_failure(catalog: &Catalog, session: &Session) -> Option<String> {
-    of(session).find_map(|id| {
-        let mut instances = catalog.find_by_check(&session.check_node, id);
-        instances.extend(catalog.node_record(&session.node));
-        match instances.iter().flat_map(|instance| &instance.checks).find(|check| &*check.id == id) {
-            None => Some(format!("Missing check '{id}' registration")),
-            Some(check) => (!check.status.is_healthy()).then(|| format!("Check '{id}' is in critical state")),
-        }
+    ids(session).find_map(|id| match status(catalog, session, id) {
+        None if id == AGENT_CHECK => None,
+        None => Some(format!("Missing check '{id}' registration")),
+        Some(health) => (!health.is_healthy()).then(|| format!("Check '{id}' is in critical state")),
     })
+}
+
+/// The status of a check on the session's node, or `None` if it is not registered.
+fn status(catalog: &Catalog, session: &Session, id: &str) -> Option<Health> {
+    let mut instances = catalog.find_by_check(&session.check_node, id);
+    instances.extend(catalog.node_record(&session.node));
+    instances.iter().flat_map(|instance| &instance.checks).find(|check| &*check.id == id).map(|check| check.status)
 }

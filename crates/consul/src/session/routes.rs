@@ -11,7 +11,7 @@ use std::{
 
 use conclave_api::{Principal, ReadMeter};
 use conclave_registry::{
-    HEARTBEAT_VIEW_TIMEOUT,
+    Catalog, HEARTBEAT_VIEW_TIMEOUT,
     consul_records::{Session, Table, encode},
 };
 use conclave_state::{
@@ -50,9 +50,9 @@ impl Consul {
 
         for _ in 0..MAX_ATTEMPTS {
             let view = self.view_for_new_session(principal).await?;
-            self.resolve_checks(&mut session, caller).await?;
+            let is_checked = self.resolve_checks(&mut session, caller).await?;
             session.id = id::random();
-            if self.store_session(&view, &session, ttl).await? {
+            if self.store_session(&view, &session, ttl, is_checked).await? {
                 return Ok(reply::json(json!({ "ID": session.id }).to_string()));
             }
         }
@@ -75,26 +75,40 @@ impl Consul {
         }
     }
 
-    /// Finds the session's node, and requires that its checks pass.
-    async fn resolve_checks(&self, session: &mut Session, caller: &Caller) -> Result<(), Error> {
-        let is_own_node = session.node == caller.node_name;
-        // `check_node` is the node under which the registry keeps the checks. For the caller's own checks that is
-        // `caller.node()`, which is empty if IDs are cluster-wide, and otherwise equals `node_name`.
-        session.check_node = if is_own_node { caller.node().to_owned() } else { session.node.clone() };
-        // The caller's own node needs no registration, so without checks there is nothing to verify.
-        if is_own_node && checks::of(session).next().is_none() {
-            return Ok(());
+    /// Finds the session's node, and requires that its checks pass. Returns whether any of them can fail later.
+    async fn resolve_checks(&self, session: &mut Session, caller: &Caller) -> Result<bool, Error> {
+        let is_own_node = session.node.eq_ignore_ascii_case(&caller.node_name);
+        if is_own_node {
+            // `check_node` is the node under which the registry keeps the checks. For the caller's own checks that is
+            // `caller.node()`, which is empty if IDs are cluster-wide, and otherwise equals `node_name`.
+            caller.node().clone_into(&mut session.check_node);
+            // The caller's own node needs no registration, so without checks there is nothing to ask the leader.
+            let has_checks = checks::need_registration(session)
+                || self.access.catalog().is_ok_and(|local| checks::can_fail(local, session));
+            if !has_checks {
+                return Ok(false);
+            }
         }
 
         let catalog = self.access.linearizable().await?;
-        if !is_own_node && catalog.on_node(&session.node).is_empty() {
-            return Err(Error::internal("Missing node registration"));
+        if !is_own_node {
+            session.check_node =
+                listed_node_name(catalog, &session.node).ok_or_else(|| Error::internal("Missing node registration"))?;
         }
-        checks::first_failure(catalog, session).map_or(Ok(()), |reason| Err(Error::internal(reason)))
+        match checks::first_failure(catalog, session) {
+            Some(reason) => Err(Error::internal(reason)),
+            None => Ok(checks::can_fail(catalog, session)),
+        }
     }
 
     /// Returns whether the session was stored. If not, its lease expires unused.
-    async fn store_session(&self, view: &ReadView, session: &Session, ttl: Duration) -> Result<bool, Error> {
+    async fn store_session(
+        &self,
+        view: &ReadView,
+        session: &Session,
+        ttl: Duration,
+        is_checked: bool,
+    ) -> Result<bool, Error> {
         let handle = self.access.handle();
         // Sessions without a TTL need no lease, but the same limit bounds their number.
         let (lease, in_use) = if ttl.is_zero() {
@@ -112,7 +126,7 @@ impl Consul {
         let mut batch = Batch::default();
         batch.put(Table::Sessions.key(&session.id), encode(session));
         batch.mark(Table::Alive.key(&session.id), lease);
-        if checks::of(session).next().is_some() {
+        if is_checked {
             batch.mark(Table::Checked.key(&session.id), 0);
         }
         let request = batch.into_request();
@@ -183,6 +197,18 @@ impl Consul {
         }
         Ok(())
     }
+}
+
+/// Finds a node that `catalog/nodes` lists, which may be a voter's. Ignores case, and returns the catalog's spelling.
+fn listed_node_name(catalog: &Catalog, name: &str) -> Option<String> {
+    if catalog.has_node(name) {
+        return Some(name.to_owned());
+    }
+    if let Some(instance) = catalog.on_node(name).first() {
+        return Some(instance.node_name().into_owned());
+    }
+    let voters = catalog.members()?;
+    voters.instances().iter().find(|voter| voter.node.eq_ignore_ascii_case(name)).map(|voter| voter.node.to_string())
 }
 
 /// Reads a session. Fails if it exists and the caller may not use it.

@@ -85,6 +85,54 @@ async fn a_session_ends_with_its_check_or_its_node() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_session_follows_its_node_and_checks_in_the_catalog() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    let register = |node: &str, check: &str, owner: &str, status: &str| {
+        let body = json!({
+            "ID": "11111111-2222-3333-4444-555555555555",
+            "Node": node,
+            "Address": "127.0.0.8",
+            "Service": { "Service": "web" },
+            "Check": { "CheckID": check, "Name": check, "ServiceID": owner, "Status": status },
+        });
+        consul.json("PUT", "catalog/register", &body.to_string())
+    };
+
+    // The check moves from the node to its instance.
+    register("Big", "disk", "", "critical")?;
+    register("Big", "disk", "web", "passing")?;
+    assert_eq!(consul.json("GET", "health/service/web?passing", "")?.as_array().map(Vec::len), Some(1));
+    consul.create_session(r#"{"Node":"big","Checks":["disk"]}"#)?;
+
+    register("Big", "serfHealth", "", "passing")?;
+    let checked = consul.create_session(r#"{"Node":"Big","LockDelay":"0s"}"#)?;
+    let unchecked = consul.create_session(r#"{"Node":"Big","Checks":[]}"#)?;
+    assert!(consul.acquire("lock", &checked.to_uppercase())?);
+    assert!(consul.fenced_write("lock", &checked.to_uppercase())?.is_some());
+    register("Big", "serfHealth", "", "critical")?;
+    wait_for_lock(consul, "lock", &unchecked)?;
+
+    register("renamed", "disk", "web", "passing")?;
+    assert!(!consul.renew(&unchecked)?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_session_may_be_on_the_node_of_a_voter() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    // From now on the caller is this node, and no longer shares the voter's.
+    let own_node = r#"{"ID":"11111111-2222-3333-4444-555555555555","Node":"own","Address":"127.0.0.1"}"#;
+    consul.json("PUT", "catalog/register", own_node)?;
+    retry_until_ok(|| {
+        let voters = consul.json("GET", "catalog/service/consul", "")?;
+        let node = voters[0]["Node"].as_str().context("no voter is listed")?;
+        consul.create_session(&json!({ "Node": node }).to_string()).map(drop)
+    })
+}
+
+#[tokio::test]
 async fn full_quotas_stop_growth_but_free_locks_and_keys() -> Result<()> {
     let member = Member::start().await?;
     let consul = &member.consul;
