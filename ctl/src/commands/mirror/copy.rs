@@ -60,7 +60,7 @@ impl Mirror {
     }
 
     /// Whether to repeat the step that failed with `error`. Only `make-mirror` does. For `mirror`, the error goes to
-    /// the caller, which checks that the source has not gone back to an earlier revision, and compares all keys again.
+    /// the caller, which checks that the source has not been restored or replaced, and compares all keys again.
     fn retries_in_place(&self, error: &Error) -> bool {
         error.is_transient() && !self.destination.has_checkpoint()
     }
@@ -72,13 +72,13 @@ impl Mirror {
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
     ///
     /// Keys keep their leases only if `leases` is given. `make-mirror` only writes, and deletes no stray key.
+    ///
+    /// The checkpoint keeps its revision until the last page. If the copy is interrupted, the next run needs that
+    /// revision to notice a source that has lost data in the meantime.
     pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
         let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
         let mut destination_range = first_page(&self.dest_prefix);
         let mut progress = Progress::new();
-        // This only sets the checkpoint. With revision 0, it marks the copy as incomplete until the last page.
-        self.destination.write(Changes::new(), revision).await?;
-
         let mut backoff = Backoff::default();
         loop {
             let page = match self.source.range(source_range.clone()).await {
@@ -88,10 +88,16 @@ impl Mirror {
                 }
                 page => page?,
             };
+            // The client reconnects by itself, so any page may come from a replaced source.
+            let header = page.header.unwrap_or_default();
+            if let Some(text) = self.destination.detect_replaced_source(&header) {
+                return Err(Error::Refused { code: tonic::Code::FailedPrecondition, text });
+            }
+
             progress.report(|| format!("{} keys to go", page.count));
             // Read the later pages at the revision of the first.
             if source_range.revision == 0 {
-                source_range.revision = page.header.unwrap_or_default().revision;
+                source_range.revision = header.revision;
             }
 
             let next = next_page_start(&page);
@@ -114,8 +120,7 @@ impl Mirror {
                 let covered = RangeRequest { range_end: range_end.clone(), ..destination_range.clone() };
                 self.reconcile(covered, &mut wanted).await?;
             }
-            // The copy is complete only with the last page, so earlier pages leave the checkpoint at `revision`.
-            let checkpoint_revision = if next.is_some() { revision } else { source_range.revision };
+            let checkpoint_revision = if next.is_some() { self.destination.revision() } else { source_range.revision };
             self.destination.write(wanted, checkpoint_revision).await?;
 
             let Some(next) = next else { break };

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys};
 use conclave_wire::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, PutRequest, RequestOp, ResponseHeader, TxnRequest,
     compare::{CompareTarget, TargetUnion},
     request_op::Request,
 };
@@ -40,7 +40,7 @@ pub(super) struct Checkpoint {
     cluster: String,
     prefix: String,
     dest_prefix: String,
-    /// All changes of the source up to here are copied; 0 while keys are compared.
+    /// All changes of the source up to here are copied; 0 until the first copy is complete.
     revision: i64,
     /// A random ID of the process that owns the checkpoint.
     run: u32,
@@ -132,6 +132,22 @@ impl Destination {
     /// Returns the source revision up to which the copy is complete, or 0 if there is none.
     pub(super) fn revision(&self) -> i64 {
         self.checkpoint.as_ref().map_or(0, |(_, checkpoint)| checkpoint.revision)
+    }
+
+    /// Returns a message if `source`, the header of a response, shows that the source was restored or replaced since
+    /// the checkpoint. The destination may then hold the only copy of the later writes, so the mirror must stop.
+    pub(super) fn detect_replaced_source(&self, source: &ResponseHeader) -> Option<String> {
+        let (_, checkpoint) = self.checkpoint.as_ref()?;
+        if source.revision < checkpoint.revision {
+            return Some(format!("the source went back from revision {} to {}", checkpoint.revision, source.revision));
+        }
+
+        // A restore usually raises the revision, even though its data is older.
+        let cluster = format!("{:x}", source.cluster_id);
+        if cluster != checkpoint.cluster {
+            return Some(format!("the source's cluster ID changed from {} to {cluster}", checkpoint.cluster));
+        }
+        None
     }
 
     /// Returns whether both sets fit in one transaction.

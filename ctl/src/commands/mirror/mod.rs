@@ -30,6 +30,8 @@ use destination::{Checkpoint, Destination};
 
 /// As in etcd's API, revision 0 stands for the current one.
 const CURRENT_REVISION: i64 = 0;
+const REPLACED_SOURCE_HINT: &str =
+    "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.";
 
 /// Reports a transient error and waits before the next attempt.
 async fn back_off(backoff: &mut Backoff, error: &Error) {
@@ -158,20 +160,15 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
 async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> {
     let mut backoff = Backoff::default();
     let mut is_compacted = false;
-    // The highest revision that the checkpoint has had. A full copy resets the checkpoint itself to 0.
-    let mut highest_checkpoint = 0;
     loop {
-        highest_checkpoint = mirror.destination.revision().max(highest_checkpoint);
         // `resume` runs until it fails, so every round ends with an error.
         let Err(error) = match mirror.read_both_sides().await {
-            // The destination may now hold the only copy of the later writes, so the user decides.
-            Ok((source, _)) if source.revision < highest_checkpoint => {
-                let text = format!("the source went back from revision {highest_checkpoint} to {}", source.revision);
-                return Err(Failure::new(code::ERROR, text).hint(
-                    "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.",
-                ));
+            Ok((source, _)) => {
+                if let Some(text) = mirror.destination.detect_replaced_source(&source) {
+                    return Err(Failure::new(code::ERROR, text).hint(REPLACED_SOURCE_HINT));
+                }
+                resume(mirror, &mut is_compacted).await
             }
-            Ok(_) => resume(mirror, &mut is_compacted).await,
             Err(error) => Err(error),
         };
         match error {

@@ -1,4 +1,4 @@
-//! Mirrors, watchers, caches and recipes whose cluster is replaced by another history with the same cluster ID.
+//! Mirrors, watchers, caches and recipes whose cluster is replaced by another history at the same address.
 
 use anyhow::{Result, ensure};
 use conclave_client::{Cache, CacheOptions, Error, Keys};
@@ -9,7 +9,7 @@ use conclave_tests::{
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
 
-use super::{all_keys, put};
+use super::{all_keys, assert_rejected, done, put};
 
 /// One address at which prepared data directories are served in turn.
 struct Source {
@@ -110,4 +110,38 @@ async fn watchers_and_caches_notice_another_history() -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn a_mirror_stops_when_its_source_is_restored() -> Result<()> {
+    let mut source = Source::new(Kind::Conclave, &["a"]).await?;
+    done(source.dir.path(), &format!("conclavectl --endpoints={} snapshot save file", source.url()))?;
+    let peer = format!("http://{}", source.addresses.1);
+    let member = format!("--initial-cluster=default={peer} --initial-advertise-peer-urls={peer}");
+    done(source.dir.path(), &format!("conclavectl snapshot restore file --data-dir=restored {member}"))?;
+    put(&Client::connect(&source.url()).await?, "k/b", "", 0).await?;
+
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    let mirror = Bare::new(source.addresses.0).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    mirror.until("following from revision 3")?;
+    source.serve("restored")?;
+    ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
+    wait_for_keys(&Client::connect(&destination.url()).await?, "ab").await
+}
+
+#[tokio::test]
+async fn a_failed_copy_keeps_the_checkpoint() -> Result<()> {
+    let mut source = Source::new(Kind::Conclave, &["ab"]).await?;
+    let flags = vec!["--max-request-bytes=20000".to_owned()];
+    let destination = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let mirror = Bare::new(source.addresses.0).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    mirror.until("following from revision 3")?;
+    drop(mirror);
+
+    put(&Client::connect(&source.url()).await?, "large", "x".repeat(30_000), 0).await?;
+    let finish = format!("conclavectl --endpoints={} mirror {} --finish", source.url(), destination.url());
+    assert_rejected(source.dir.path(), &finish, "too large")?;
+    source.serve("empty")?;
+    assert_rejected(source.dir.path(), &finish, "--overwrite")?;
+    wait_for_keys(&Client::connect(&destination.url()).await?, "ab").await
 }
