@@ -2,8 +2,8 @@
 
 use clap::Args;
 use conclave_operator::resource::{
-    BackupPhase, BackupPod, BackupSpec, BackupStatus, Bootstrap, ConclaveBackup, ConclaveBackupSchedule,
-    ConclaveCluster, ConclaveUser, Place, Restore, SecretKey, UNOBSERVED, UserSpec, declared_users,
+    BackupPhase, BackupPod, BackupSpec, BackupStatus, Bootstrap, ClusterSpec, ConclaveBackup, ConclaveBackupSchedule,
+    ConclaveCluster, ConclaveUser, Place, Restore, SecretKey, ServiceType, UNOBSERVED, UserSpec, declared_users,
 };
 use kube::{
     ResourceExt,
@@ -46,6 +46,9 @@ pub(crate) struct Point {
     /// Stored name of the backup, from `kubectl get conclavebackups` [default: this cluster's newest]
     #[arg(long)]
     backup: Option<String>,
+    /// ID that the cluster had when it was backed up, such as before a quorum recovery [default: its current ID]
+    #[arg(long)]
+    cluster_id: Option<String>,
     /// Restore the writes up to this RFC 3339 time; needs a continuous backup
     #[arg(long, group = "end")]
     to_time: Option<String>,
@@ -127,20 +130,34 @@ pub(crate) async fn restore(
     name: String,
     from: LocationArgs,
     point: Point,
+    members_secret: Option<String>,
     waits: bool,
 ) -> Done {
     let place = from.location(target).await?;
     let clusters = target.api::<ConclaveCluster>();
     let ConclaveCluster { mut spec, status, .. } = clusters.get(&target.name).await?;
-    let Point { backup, to_time, to_revision, to_index, to_end, allow_incomplete } = point;
-    let mut restore =
-        Restore { place, backup, to_time, to_revision, to_index, to_end, allow_incomplete, ..Restore::default() };
+    for warning in adapt_for_copy(&mut spec, members_secret)? {
+        eprintln!("Warning: {warning}");
+    }
+
+    let Point { backup, cluster_id, to_time, to_revision, to_index, to_end, allow_incomplete } = point;
+    let mut restore = Restore {
+        place,
+        backup,
+        cluster_id,
+        to_time,
+        to_revision,
+        to_index,
+        to_end,
+        allow_incomplete,
+        ..Restore::default()
+    };
 
     // The location may also hold backups of other clusters, so the restore selects by name or by cluster ID. A name is
     // preferred, because every version of the image supports it.
     let wants_newest =
         restore.backup.is_none() && restore.to_time.is_none() && to_revision.is_none() && to_index.is_none();
-    if wants_newest {
+    if wants_newest && restore.cluster_id.is_none() {
         let schedules = target.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
         // A continuous backup creates no `ConclaveBackup`s, so they would not show the newest data.
         let is_continuous =
@@ -150,14 +167,12 @@ pub(crate) async fn restore(
             restore.backup = newest(backups, &target.name, &restore.place);
         }
     }
-    if restore.backup.is_none() {
+    if restore.backup.is_none() && restore.cluster_id.is_none() {
         let id = status.and_then(|status| status.cluster_id);
         restore.cluster_id = Some(id.ok_or("the cluster's status has no ID; choose a backup with --backup")?);
     }
 
     spec.bootstrap = Some(Bootstrap { restore });
-    spec.hibernate = false;
-    spec.paused = false;
     let created = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
     copy_users(target, &created).await?;
     if !waits {
@@ -165,6 +180,35 @@ pub(crate) async fn restore(
     }
     let new = TargetCluster { client: target.client.clone(), namespace: target.namespace.clone(), name };
     change::settled(&new, created.metadata.generation).await
+}
+
+/// Changes the settings that a restored copy cannot share with the original cluster, and returns warnings for the user.
+pub(crate) fn adapt_for_copy(spec: &mut ClusterSpec, members_secret: Option<String>) -> Done<Vec<&'static str>> {
+    spec.hibernate = false;
+    spec.paused = false;
+
+    let mut warnings = Vec::new();
+    match (&mut spec.tls.secrets, members_secret) {
+        (Some(secrets), Some(name)) => secrets.members = name,
+        (Some(_), None) => warnings.push(
+            "without --members-secret, the new cluster starts only if the original's certificate also has its names",
+        ),
+        (None, Some(_)) => return Err("--members-secret needs a cluster whose tls.mode is Secrets".into()),
+        (None, None) => {}
+    }
+
+    // An annotation can claim the original's DNS name or address. Another may be all that keeps a load balancer
+    // private, so a Service that loses its annotations must not be exposed.
+    if !spec.service.annotations.is_empty() {
+        spec.service.annotations.clear();
+        spec.service.kind = ServiceType::ClusterIP;
+        spec.service.load_balancer_source_ranges.clear();
+        warnings.push(
+            "the new cluster gets a ClusterIP Service without the original's annotations, which could divert the \
+             original's clients; set spec.service to expose it",
+        );
+    }
+    Ok(warnings)
 }
 
 /// Declares the cluster's users for its restored copy.

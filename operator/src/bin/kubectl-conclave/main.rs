@@ -109,6 +109,9 @@ enum Command {
         name: String,
         #[command(flatten)]
         point: backup::Point,
+        /// Secret with a certificate for the new cluster's members, if tls.mode is Secrets [default: the original's]
+        #[arg(long, value_name = "SECRET")]
+        members_secret: Option<String>,
         #[command(flatten)]
         from: backup::LocationArgs,
         #[command(flatten)]
@@ -251,8 +254,8 @@ async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
         Command::Backup { cluster, to, wait } => {
             backup::take(&target(cluster).await?, to, !wait.no_wait).await?;
         }
-        Command::Restore { cluster, name, point, from, wait } => {
-            backup::restore(&target(cluster).await?, name, from, point, !wait.no_wait).await?;
+        Command::Restore { cluster, name, point, members_secret, from, wait } => {
+            backup::restore(&target(cluster).await?, name, from, point, members_secret, !wait.no_wait).await?;
         }
         Command::RecoverQuorum { survivor: Member { cluster, member: survivor, wait }, accept_data_loss } => {
             if !accept_data_loss {
