@@ -87,6 +87,9 @@ pub struct Export {
     /// The records up to the compacted revision, which the store holds in key order.
     /// `None` before they are measured and after they are written.
     compacted: Option<Sorter>,
+    /// Whether no record has the current revision, as between a restore and the first write. etcdutl takes a file's
+    /// revision from its last record, so the file then ends with an empty record, as after etcdutl's own restore.
+    needs_placeholder: bool,
 }
 
 impl Export {
@@ -96,7 +99,7 @@ impl Export {
     /// A large state is sorted in a temporary file in `temp_dir`, if that has space.
     #[must_use]
     pub fn measure(view: View, point: Point, temp_dir: &Path, progress: &mut dyn FnMut(usize)) -> Self {
-        let export = Self { view, point, bytes: 0, compacted: None };
+        let export = Self { view, point, bytes: 0, compacted: None, needs_placeholder: false };
         let mut sizes = vec![Size::default(); small_buckets().count()];
         for (size, (_, read_records)) in sizes.iter_mut().zip(small_buckets()) {
             read_records(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
@@ -104,7 +107,9 @@ impl Export {
 
         // The pass that measures the compacted records also feeds them to the sorter.
         let mut keys = Size::default();
+        let mut last_revision = Revision::FIRST;
         let mut measure = |record: Exported<'_>| {
+            last_revision = last_revision.max(record.revision);
             let len = record.encoded_len();
             keys.add(MAX_POSITION_BYTES, len);
             progress(MAX_POSITION_BYTES + len);
@@ -121,9 +126,14 @@ impl Export {
             ControlFlow::Continue(())
         });
 
+        let needs_placeholder = last_revision < export.point.revision;
+        if needs_placeholder {
+            keys.add(MAX_POSITION_BYTES, 0);
+        }
+
         sizes.push(keys);
         sizes.extend(export.measure_znodes(progress));
-        Self { bytes: Size::of_file(&sizes), compacted, ..export }
+        Self { bytes: Size::of_file(&sizes), compacted, needs_placeholder, ..export }
     }
 
     fn measure_znodes(&self, progress: &mut dyn FnMut(usize)) -> Option<Size> {
@@ -174,6 +184,9 @@ impl Export {
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         written?;
+        if self.needs_placeholder {
+            file.add(&encode_position(self.point.revision, Sub(0), Kind::Put), &[])?;
+        }
         file.close_bucket(schema::KEY)?;
 
         if znodes::exist(&self.view) {
