@@ -102,6 +102,19 @@ impl Increment {
         if stored.is_err() && location.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
     }
 
+    /// Checks that the chain that ends with this increment is worth extending: this increment can be read, and none
+    /// since the full backup `base` is empty. Reading them all could take longer than members keep their log.
+    pub async fn check_chain(&self, location: &Location, base: &Manifest) -> Result<(), BackupError> {
+        let location = location.subdirectory(INCREMENTS_DIR);
+        for (increment, object) in location.list(Self::parse).await? {
+            let is_needed = increment.chain == self.chain && increment.last > base.index;
+            if is_needed && object.size == 0 {
+                return Err(increment.damaged(&location, &"it is empty"));
+            }
+        }
+        self.read(location).await.map(drop)
+    }
+
     /// Deletes the increment, and returns whether it existed.
     pub(super) async fn delete(&self, location: &Location) -> Result<bool, BackupError> {
         location.subdirectory(INCREMENTS_DIR).delete(&self.to_string()).await

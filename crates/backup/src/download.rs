@@ -74,6 +74,28 @@ pub async fn read<E: From<BackupError>>(
     Ok(census.counts())
 }
 
+/// Checks that the location's keys decrypt a backup. Only the start of the snapshot is read.
+pub async fn check_key(location: &Location, manifest: &Manifest) -> Result<(), BackupError> {
+    /// Enough for the encryption header and the first segment.
+    const START_BYTES: u64 = 128 << 10;
+
+    location.may_read(manifest)?;
+    if !manifest.is_encrypted() {
+        return Ok(());
+    }
+
+    let name = manifest.parsed_name();
+    let unreadable = |reason: String| BackupError::new(format!("{name} in {}: {reason}", location.display()));
+    let object = location.head(&name.object(Part::Snapshot)).await?;
+    let object = object.ok_or_else(|| unreadable(Defect::MissingSnapshot.to_string()))?;
+    let end = object.bytes.min(START_BYTES);
+    let start =
+        location.read_chunk(&object, 0, end).await.map_err(|error| location.failed(Operation::Reading, &error))?;
+
+    let is_last = end == object.bytes;
+    location.keys.opener().open(start, is_last).map(drop).map_err(|error| unreadable(error.to_string()))
+}
+
 /// Starts fetching the chunk at `from`. It is empty at the end of the object.
 fn fetch(location: &Location, object: &Object, from: u64) -> tokio::task::JoinHandle<object_store::Result<Bytes>> {
     let location = location.clone();

@@ -47,7 +47,7 @@ pub use chain::{Chains, Increment, read_increments};
 pub use cipher::Keys;
 pub use cloud::Access;
 pub use create::{BackupUpload, Source};
-pub use download::read;
+pub use download::{check_key, read};
 pub use error::{BackupError, ErrorKind};
 pub use inventory::{Base, History, Inventory, Point};
 pub use location::Location;

@@ -10,7 +10,11 @@
 //! | yes | no | That backup alone |
 //! | yes | yes | That backup, with its increments up to the point |
 
-use std::{fs::File, io::Write, path::Path};
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::Path,
+};
 
 use conclave_backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, read_increments};
 use conclave_node::{
@@ -30,6 +34,11 @@ use crate::{
     failure::{Failure, code},
     print::{Progress, emit, warn},
 };
+
+/// How the name of a test restore's temporary directory starts.
+const TEST_DIR_PREFIX: &str = ".conclave-test-restore-";
+/// The data directory within that temporary directory.
+const TEST_DATA_DIR: &str = "data";
 
 /// The input of a restore.
 enum Input<'i> {
@@ -90,6 +99,9 @@ pub(super) async fn run(
     if let Some((revision, furthest)) = target.to_revision.zip(furthest) {
         warn_of_later_writes(revision, restored.origin.index.0, &furthest);
     }
+    if options.bump > 0 {
+        warn_of_reused_revisions(location, restored.origin.began, options.bump).await;
+    }
     restore::report(format, &backup.name, &options, &restored)
 }
 
@@ -145,6 +157,30 @@ fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
             furthest.backup.restore_arguments(Until::Index(end.index))
         ));
     }
+}
+
+/// Warns if a stored backup has already reached `first`, the restored cluster's initial revision. This happens when a
+/// backup is restored twice, because both restores add the same `bump` to the same revision.
+///
+/// The bump is not raised automatically. Members are restored one by one, and must all get the same revision even if
+/// the location changes meanwhile.
+async fn warn_of_reused_revisions(location: &Location, first: Revision, bump: u64) {
+    // A restore by name also works with credentials that may not list the location.
+    let Ok(inventory) = Inventory::read(location).await else { return };
+    let Some(highest) = inventory.bases().max_by_key(|base| base.end().revision) else { return };
+    let reached = highest.end().revision;
+    if reached < first.0 {
+        return;
+    }
+
+    // That cluster may have written more after its last backup, so leave a margin of another `bump`.
+    let bump_to_reach = bump.saturating_add(reached.abs_diff(first.0));
+    warn(format_args!(
+        "the restored cluster starts at revision {first}, but cluster {} has already reached {reached}; if they have \
+         the same clients, restore all members again with --bump-revision={} so that no revision is reused",
+        highest.backup.cluster,
+        bump_to_reach.saturating_add(bump)
+    ));
 }
 
 /// Claims the data directory, downloads the input into it, and points `options` at those files.
@@ -204,13 +240,40 @@ async fn download_increments(location: &Location, backup: &Manifest, destination
     outcome
 }
 
+/// Opens and locks a directory. The lock ends when the file is closed or the process dies.
+fn lock_dir(dir: &Path) -> io::Result<File> {
+    let file = File::open(dir)?;
+    file.try_lock()?;
+    Ok(file)
+}
+
+/// Removes the directories that interrupted test restores have left in `within`. They hold unencrypted data.
+///
+/// A test restore locks its directory before it creates the data directory inside. So a directory that has a data
+/// directory but is not locked is no longer in use.
+fn remove_abandoned_tests(within: &Path) {
+    let Ok(entries) = fs::read_dir(within) else { return };
+    for entry in entries.flatten() {
+        let dir = entry.path();
+        let is_test_dir = entry.file_name().to_string_lossy().starts_with(TEST_DIR_PREFIX);
+        let is_abandoned = is_test_dir && dir.join(TEST_DATA_DIR).exists() && lock_dir(&dir).is_ok();
+        if is_abandoned && let Err(error) = fs::remove_dir_all(&dir) {
+            warn(format_args!("cannot remove the interrupted test restore {}: {error}", dir.display()));
+        }
+    }
+}
+
 /// Restores a backup and its increments under `within`, reads the result and returns a summary.
 pub(super) async fn test_restore(location: &Location, backup: &Manifest, within: &Path) -> Result<String, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
-    let dir = tempfile::tempdir_in(within).map_err(|error| failed(&error))?;
+    remove_abandoned_tests(within);
+    let dir = tempfile::Builder::new().prefix(TEST_DIR_PREFIX).tempdir_in(within).map_err(|error| failed(&error))?;
+    // If the file system cannot lock directories, `remove_abandoned_tests` removes nothing, so no lock is needed.
+    let _lock = lock_dir(dir.path()).ok();
+
     let name = "trial".to_owned();
     let mut options = Restore {
-        data_dir: dir.path().join("data"),
+        data_dir: dir.path().join(TEST_DATA_DIR),
         initial: vec![InitialMember { name: name.clone(), peer_urls: vec!["http://localhost:2380".to_owned()] }],
         name,
         ..Restore::default()

@@ -11,7 +11,8 @@ use std::{cell::RefCell, fs, ops::RangeInclusive, path::Path, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use conclave_backup::{
-    BackupMetrics, Increment, Inventory, Location, Manifest, Name, Progress, Rules, Scope, due, named, pause, sweep,
+    BackupMetrics, Increment, Inventory, Location, Manifest, Name, Progress, Rules, Scope, check_key, due, named,
+    pause, sweep,
 };
 use tokio::sync::watch;
 
@@ -97,9 +98,8 @@ pub(super) async fn run(
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", one_line(reason))));
     let with_increments = schedule.increments_every.is_some();
     let resumed = if let Ok(found) = inventory { resume_point(session, &found, with_increments).await } else { None };
-    // Start afresh if encryption has been turned on or off since that backup.
     let (newest, chain_end) = match resumed {
-        Some((backup, chain_end)) if location.may_read(&backup).is_ok() => (Some(backup), chain_end),
+        Some((backup, chain_end)) if is_readable(location, &backup, chain_end).await => (Some(backup), chain_end),
         _ => (None, None),
     };
     log(&match &newest {
@@ -189,7 +189,22 @@ async fn resume_point(
     } else {
         history.bases.last()?
     };
-    Some((base.backup.clone(), base.chain_end))
+    Some((base.backup.clone(), base.chain_end.filter(|_| with_increments)))
+}
+
+/// Returns whether this run can read `backup` and the end of its chain, and logs the reason if not. For example, the
+/// encryption key may have been replaced. New increments could then not be restored, so the run must start afresh.
+async fn is_readable(location: &Location, backup: &Manifest, chain_end: Option<Increment>) -> bool {
+    let mut checked = check_key(location, backup).await;
+    if checked.is_ok()
+        && let Some(end) = chain_end
+    {
+        checked = end.check_chain(location, backup).await;
+    }
+
+    let Err(error) = checked else { return true };
+    log(&format!("cannot continue from the stored data; taking a full backup: {}", one_line(&Failure::from(error))));
+    false
 }
 
 fn format_time(time: DateTime<Utc>) -> String {

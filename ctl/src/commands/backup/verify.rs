@@ -57,7 +57,10 @@ pub(super) async fn verify(
                 }
             }
             let good: Vec<_> = inventory.bases().map(|base| base.backup.clone()).collect();
-            verify_all(location, &good, failures, test_restore_dir).await
+            verify_all(location, &good, failures, test_restore_dir).await?;
+            // Fail, as a restore would, if the location holds no backup.
+            inventory.select(Until::End)?;
+            Ok(())
         }
         _ => Err(Failure::bad_args("backup verify expects at most one name, or --all")),
     }

@@ -16,7 +16,7 @@ use conclave_tests::{
 use conclave_wire::etcdserverpb as pb;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{all_keys, assert_rejected, done, put, serve};
+use super::{all_keys, assert_rejected, done, put, serve, typed};
 
 const FROM: &str = "--from=place --encryption-key-file=key";
 const CANARY: &str = "what nobody else may read";
@@ -221,5 +221,79 @@ async fn a_schedule_prunes_only_its_own_cluster() -> Result<()> {
     let id = manifest["cluster"].as_str().context("a cluster ID")?;
     let report = done(dir, &format!("conclavectl backup prune {FROM} --keep-last=1 --cluster-id={id}"))?;
     ensure!(report.contains("kept, 2 deleted"), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_schedule_does_not_extend_an_unreadable_chain() -> Result<()> {
+    let dir = prepare()?;
+    let dir = dir.path();
+    let cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    let client = Client::connect(&cluster.urls()[0]).await?;
+    let assert_starts_afresh = async || -> Result<()> {
+        let running = run(dir, &cluster, "")?;
+        running.lines.recv_timeout(TIMEOUT).context("no full backup")?;
+        put(&client, "k", "", 0).await?;
+        ensure!(running.stop()? == Some(0));
+        done(dir, &format!("conclavectl backup verify {FROM}")).map(drop)
+    };
+    assert_starts_afresh().await?;
+
+    fs::write(dir.join("key"), "E".repeat(43) + "=")?;
+    assert_starts_afresh().await.context("with another key")?;
+
+    files(dir, "place/increments")?.iter().try_for_each(|file| fs::write(file, ""))?;
+    assert_starts_afresh().await.context("with empty increments")
+}
+
+#[test]
+fn verifying_an_empty_location_fails() -> Result<()> {
+    let dir = prepare()?;
+    assert_rejected(dir.path(), "conclavectl backup verify --from=place --all", "holds no backup")
+}
+
+#[tokio::test]
+async fn a_test_restore_removes_only_abandoned_directories() -> Result<()> {
+    let dir = prepare()?;
+    let dir = dir.path();
+    let (server, _) = serve(Kind::Conclave, &dir.join("member")).await?;
+    done(dir, &format!("conclavectl backup create --to=place --endpoints={}", server.url()))?;
+    let [abandoned, in_use, unrelated] =
+        [".conclave-test-restore-a", ".conclave-test-restore-b", "other"].map(|name| dir.join(name));
+    for parent in [&abandoned, &in_use, &unrelated] {
+        fs::create_dir_all(parent.join("data"))?;
+    }
+    let lock = fs::File::open(&in_use)?;
+    lock.lock()?;
+
+    done(dir, "conclavectl backup verify --from=place --test-restore-dir=.")?;
+    ensure!(!abandoned.exists() && in_use.exists() && unrelated.exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_second_restore_sees_the_revision_of_the_first() -> Result<()> {
+    let dir = prepare()?;
+    let dir = dir.path();
+    let (original, client) = serve(Kind::Conclave, &dir.join("original")).await?;
+    put(&client, "k", "", 0).await?;
+    let created = done(dir, &format!("conclavectl backup create --to=place --endpoints={}", original.url()))?;
+    let name = created.split(' ').nth(1).context("missing backup name")?;
+    let restore = format!("conclavectl backup restore --from=place {name}");
+    done(dir, &format!("{restore} --data-dir=first"))?;
+    let (first, _) = serve(Kind::Conclave, &dir.join("first")).await?;
+
+    // No key has the raised revision, but etcdutl must find it in a snapshot.
+    done(dir, &format!("conclavectl snapshot save file --endpoints={}", first.url()))?;
+    let status = done(dir, "etcdutl snapshot status file")?;
+    ensure!(status.contains(", 1000000002, "), "{status}");
+    done(dir, "conclavectl snapshot verify file")?;
+
+    done(dir, &format!("conclavectl backup create --to=place --endpoints={}", first.url()))?;
+    let advice = "--bump-revision=2000000000";
+    let second = typed(dir, &format!("{restore} --data-dir=second"))?;
+    ensure!(second.status.success() && second.stderr.contains(advice), "{second:?}");
+    let third = typed(dir, &format!("{restore} --data-dir=third {advice}"))?;
+    ensure!(third.status.success() && !third.stderr.contains("already reached"), "{third:?}");
     Ok(())
 }
