@@ -30,7 +30,7 @@ use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
 use crate::{
-    Api, InFlightWrites, Method, Protocol, Shape,
+    Api, ConnectionState, Method, Protocol, Shape,
     admission::ticket::Ticket,
     inspect,
     pipeline::{
@@ -88,9 +88,9 @@ pub struct Call {
     api: Rc<Api>,
     method: Method,
     metadata: Metadata,
-    /// The state that all calls of the connection share. Besides the writes in flight, after which its type is named,
-    /// it holds the client's address and the *backlog*: the charged bytes that only the client can free.
-    connection: InFlightWrites,
+    /// The state that all calls of the connection share: the writes in flight, the client's address and the
+    /// *backlog*, which is the charged bytes that only the client can free.
+    connection: ConnectionState,
     /// `None` once a streamed response has taken it over.
     tally: Option<Tally>,
     /// When the headers arrived, which is before any wait for the memory of the message.
@@ -102,7 +102,7 @@ impl Call {
     ///
     /// # Errors
     /// Fails if the metadata is invalid, or if this member cannot serve the method now.
-    pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: InFlightWrites) -> Result<Self, Status> {
+    pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: ConnectionState) -> Result<Self, Status> {
         // The JSON gateway and the console mark their requests with this extension. The default is gRPC.
         let protocol = parts.extensions.get::<Protocol>().copied().unwrap_or_default();
         let ticket = Ticket::new(protocol, connection.origin().or_else(|| Origin::of(parts)));
@@ -124,7 +124,7 @@ impl Call {
             api,
             method,
             &empty_parts,
-            InFlightWrites::default(),
+            ConnectionState::default(),
             Rc::clone(ticket),
             CallKind::Nested,
         )?;
@@ -144,7 +144,7 @@ impl Call {
         api: Rc<Api>,
         method: Method,
         parts: &Parts,
-        connection: InFlightWrites,
+        connection: ConnectionState,
         ticket: Rc<Ticket>,
         kind: CallKind,
     ) -> Result<Self, Status> {
@@ -162,7 +162,7 @@ impl Call {
         let mut tally = Tally::start(&api, method, ticket_to_report, record.clone(), span);
 
         let mut metadata = api.check_call(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
-        metadata.in_flight_writes = Some(connection.clone());
+        metadata.connection_state = Some(connection.clone());
         metadata.ticket = Some(ticket);
         metadata.is_nested = is_nested;
         let received_at = parts.extensions.get::<ReceivedAt>().map_or(tally.started, |received| received.0);
@@ -305,7 +305,7 @@ impl Api {
             is_for_services: method.is_registry(),
             // A unary call counts once towards its user's rate limit, however often it is authorized.
             counts_once: method.shape() == Shape::Unary,
-            certified: certificate_user,
+            certificate_user,
             certificate,
             needs_auth: is_served_only_with_auth,
             watcher_count,
@@ -317,8 +317,7 @@ impl Api {
         }
 
         let is_health_check = matches!(method, Method::HealthCheck | Method::HealthWatch | Method::HealthList);
-        let is_auth_enabled = || self.is_guarded();
-        if is_served_only_with_auth && !is_auth_enabled() && !is_health_check {
+        if is_served_only_with_auth && !self.is_auth_enabled() && !is_health_check {
             return Err(AUTH_IS_OFF);
         }
         if let Some(encoding) = parts.headers.get("grpc-encoding")

@@ -70,7 +70,7 @@ pub use pipeline::method::{Method, Shape};
 pub use pipeline::status::{Status, ok_trailers};
 pub use pipeline::streams::{Part, Responses, SmallMessage};
 pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
-pub use policy::fairness::InFlightWrites;
+pub use policy::fairness::ConnectionState;
 pub use policy::jwt::{Jwt, JwtConfig, JwtError};
 pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
@@ -82,7 +82,7 @@ pub use services::health::Busy;
 pub use services::maintenance::member_status;
 pub use services::znode_edit::ZnodeRules;
 pub use wait_queue::acquire::waiter_permits;
-pub use wait_queue::registry::Followers;
+pub use wait_queue::registry::QueueWatchers;
 
 /// gRPC's own framing around the largest request (etcd's `grpcOverheadBytes`).
 const OVERHEAD_BYTES: usize = 512 * 1024;
@@ -147,7 +147,7 @@ pub struct Api {
     /// Limits the number of lock and election waiters.
     waiter_permits: Arc<Semaphore>,
     wait_queues: wait_queue::registry::WaitQueues,
-    followers: Arc<Followers>,
+    queue_watchers: Arc<QueueWatchers>,
     registry: Arc<Registry>,
     certificates: Arc<Certificates>,
 }
@@ -175,7 +175,7 @@ pub struct Common {
     /// The waiter limit, created by [`waiter_permits`].
     pub waiter_permits: Arc<Semaphore>,
     /// Tells lock waiters on other runtimes about a release. A follower here watches a wait queue, not a leader.
-    pub followers: Arc<Followers>,
+    pub queue_watchers: Arc<QueueWatchers>,
     pub registry: Arc<Registry>,
     /// The loaded certificates, reported by the Admin service.
     pub certificates: Arc<Certificates>,
@@ -205,7 +205,7 @@ impl Api {
             inspector: common.inspector,
             waiter_permits: common.waiter_permits,
             wait_queues: wait_queue::registry::WaitQueues::default(),
-            followers: common.followers,
+            queue_watchers: common.queue_watchers,
             registry: common.registry,
             certificates: common.certificates,
         }

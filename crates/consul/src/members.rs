@@ -48,7 +48,7 @@ impl Consul {
             "Addr": host,
             "Port": port,
             "Tags": {
-                "acls": if self.access.handle().read_view().guarded { "1" } else { "0" },
+                "acls": if self.access.handle().read_view().is_auth_enabled { "1" } else { "0" },
                 "build": format!("{CONSUL_VERSION}:"),
                 "dc": self.options.datacenter,
                 "id": node_id(node),

@@ -96,7 +96,7 @@ impl Consul {
     /// Describes the caller's credentials as a token whose policies are the user's roles. The secret is not stored.
     fn own_token(&self) -> Reply {
         let view = self.access.handle().read_view();
-        let is_auth_enabled = view.guarded;
+        let is_auth_enabled = view.is_auth_enabled;
         if !is_auth_enabled {
             return Err(Error::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
         }

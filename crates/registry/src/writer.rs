@@ -34,7 +34,8 @@ const CHANGE_OVERHEAD_BYTES: usize = 2 << 10;
 /// needs only the root role.
 #[must_use]
 pub fn system_caller(view: &ReadView) -> Option<Caller> {
-    view.guarded.then(|| Caller { user: auth::ROOT.to_owned(), auth_revision: auth::status(&view.view).revision })
+    view.is_auth_enabled
+        .then(|| Caller { user: auth::ROOT.to_owned(), auth_revision: auth::status(&view.view).revision })
 }
 
 impl Registry {

@@ -67,13 +67,13 @@ impl Record<'_, '_> {
 impl Worker {
     /// Returns `None` while the user is over its rate. ZooKeeper's clients do not retry a rejection, so the request waits.
     ///
-    /// The rate applies only to a verified user, and only while the cluster's authentication is on (`guarded`). Pings,
+    /// The rate applies only to a verified user, and only while the cluster's authentication is on. Pings,
     /// logins and closing the session are exempt.
     pub(crate) fn admit(&self, opcode: Opcode, credentials: &Credentials) -> Option<Permit> {
         // Anybody can claim a name, so an unverified one must not use up that user's allowance.
         let is_limited = credentials.is_verified()
             && !matches!(opcode, Opcode::Ping | Opcode::Auth | Opcode::Sasl | Opcode::CloseSession)
-            && self.handle.published().load().guarded;
+            && self.handle.published().load().is_auth_enabled;
         let user = if is_limited { credentials.user() } else { None };
         self.frontend.services.admission.admit(user.map(|(_, name)| name))
     }

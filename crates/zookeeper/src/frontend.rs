@@ -127,7 +127,7 @@ impl Worker {
     /// Returns whether clients need verified credentials.
     pub(crate) fn requires_credentials(&self) -> bool {
         let options = self.options();
-        // `guarded` means that the cluster's authentication is enabled.
-        !options.required_schemes.is_empty() || (!options.allow_anonymous && self.handle.published().load().guarded)
+        !options.required_schemes.is_empty()
+            || (!options.allow_anonymous && self.handle.published().load().is_auth_enabled)
     }
 }

@@ -133,7 +133,7 @@ impl Console {
         };
         let info = serde_json::json!({
             // Whether authentication is enabled.
-            "auth": store.guarded,
+            "auth": store.is_auth_enabled,
             "read_only": self.settings.read_only,
             "has_leader": status.leader.is_some(),
             "members": members::all(&store.view).into_iter().map(member).collect::<Vec<_>>(),

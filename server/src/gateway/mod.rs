@@ -38,7 +38,7 @@ mod tests;
 use std::{rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use conclave_api::{Api, InFlightWrites, Protocol, Readers, ReceivedAt, Shape, Status};
+use conclave_api::{Api, ConnectionState, Protocol, Readers, ReceivedAt, Shape, Status};
 use conclave_net::tls;
 use conclave_state::{
     error::Code,
@@ -98,8 +98,7 @@ impl Gateway {
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
         let user = parts.extensions.get().and_then(tls::PresentedCertificate::user).unwrap_or_default();
-        // The API is guarded while authentication is enabled.
-        if !user.is_empty() && self.api.is_guarded() {
+        if !user.is_empty() && self.api.is_auth_enabled() {
             return reject_certificate_user();
         }
         if websocket::is_requested(&parts.headers) {
@@ -137,7 +136,7 @@ impl Gateway {
 
         // The connection's backlog counts the bytes that wait for its client, to detect a stalled connection.
         let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
-        let in_flight_writes = InFlightWrites::new(backlog.clone());
+        let connection_state = ConnectionState::new(backlog.clone());
         let readers = Arc::clone(&self.readers);
         let mut request_body = Requests::new(
             body,
@@ -163,7 +162,7 @@ impl Gateway {
 
         let mut request = grpc_request(route, parts, messages);
         request.extensions_mut().insert(received_at);
-        let response = transport::serve(Rc::clone(&self.api), request, in_flight_writes).await;
+        let response = transport::serve(Rc::clone(&self.api), request, connection_state).await;
         if response.status() == StatusCode::BAD_REQUEST {
             // An invalid timeout is the only gRPC request error that the gateway can cause.
             let given = parts.headers.get(TIMEOUT).map_or(&b""[..], HeaderValue::as_bytes);

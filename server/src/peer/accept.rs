@@ -4,7 +4,11 @@
 //! *incarnation*, the random number that identifies its data directory. The peer then sends messages and pings, and
 //! this end sends only pongs. Join requests and snapshots have their own exchanges.
 
-use std::{io, rc::Rc, time::{Duration, Instant}};
+use std::{
+    io,
+    rc::Rc,
+    time::{Duration, Instant},
+};
 
 use bytes::BytesMut;
 use conclave_net::connection_limits::ConnectionSlot;

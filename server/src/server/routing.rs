@@ -42,7 +42,7 @@ impl Service {
     pub(super) async fn call(
         self: Rc<Self>,
         mut request: Request<Incoming>,
-        connection_state: conclave_api::InFlightWrites,
+        connection_state: conclave_api::ConnectionState,
     ) -> Response<Body> {
         if let Some(api) = &self.api
             && for_grpc(&request)

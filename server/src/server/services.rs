@@ -273,7 +273,7 @@ impl Services {
                 Arc::clone(&http.lock_clients),
             )),
             waiter_permits: waiter_permits(),
-            followers: Arc::default(),
+            queue_watchers: Arc::default(),
             registry: Arc::clone(&http.registry),
             certificates,
         };

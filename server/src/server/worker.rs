@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_api::InFlightWrites;
+use conclave_api::ConnectionState;
 use conclave_net::connection_limits::{ConnectionLimits, ConnectionSlot};
 use conclave_node::{handle::Handle, startup::Node};
 use tokio::{
@@ -47,18 +47,18 @@ pub(super) trait Protocol: 'static {
 
 impl Protocol for Service {
     async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
-        let in_flight_writes = InFlightWrites::for_client(wire.origin().map(|origin| origin.0));
+        let connection_state = ConnectionState::for_client(wire.origin().map(|origin| origin.0));
         // This task completes if the connection holds memory that other clients need and makes no progress, which closes
         // the connection. The set aborts the task on drop, and stays empty on a port without a memory budget.
         let mut stalled = JoinSet::new();
         if let Some(memory) = self.memory() {
             stalled.spawn_local(conclave_api::stalled(
-                in_flight_writes.backlog().clone(),
+                connection_state.backlog().clone(),
                 memory.clone(),
-                in_flight_writes.origin(),
+                connection_state.origin(),
             ));
         }
-        let call = move |request| Rc::clone(&self).call(request, in_flight_writes.clone());
+        let call = move |request| Rc::clone(&self).call(request, connection_state.clone());
         tokio::select! {
             biased;
             ended = wire.serve(call, &settings, shutdown) => ended,

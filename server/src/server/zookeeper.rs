@@ -96,7 +96,7 @@ pub(super) fn start(
     for word in &config.zookeeper.unknown_commands {
         tracing::warn!(word, "ignoring an unsupported word in --zookeeper-commands");
     }
-    let is_auth_enabled = handle.read_view().guarded;
+    let is_auth_enabled = handle.read_view().is_auth_enabled;
     if !is_auth_enabled && !config.zookeeper.options.skip_acl {
         tracing::warn!("until authentication is enabled, any client of the etcd port can bypass znode ACLs");
     }

@@ -36,7 +36,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::{Api, Call, InFlightWrites, Method, Shape, Status};
+use conclave_api::{Api, Call, ConnectionState, Method, Shape, Status};
 use conclave_state::error::Code;
 use futures::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
@@ -61,7 +61,7 @@ pub use reader::encoding;
 pub fn serve(
     api: Rc<Api>,
     request: Request<Incoming>,
-    connection: InFlightWrites,
+    connection: ConnectionState,
 ) -> impl Future<Output = Response<Body>> {
     let (parts, body) = request.into_parts();
     let (method, deadline) = match conclave_api::check_headers(&parts) {

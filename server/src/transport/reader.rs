@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use conclave_api::{Api, InFlightWrites, RequestCharge, Shape, Status, no_decompressor};
+use conclave_api::{Api, ConnectionState, RequestCharge, Shape, Status, no_decompressor};
 use conclave_state::{
     error::Code,
     memory::{self, Pending, UNCHARGED_BYTES},
@@ -39,7 +39,7 @@ pub(super) struct Reader {
     prefix: [u8; PREFIX_BYTES],
     state: State,
     /// The owners of the member's budget and of the connection's backlog. With `None`, messages are not charged.
-    account: Option<(Rc<Api>, InFlightWrites)>,
+    account: Option<(Rc<Api>, ConnectionState)>,
     /// The charge of the message that is being read. Small messages have none.
     charge: Option<RequestCharge>,
     pub(super) trailers: Option<Box<HeaderMap>>,
@@ -83,7 +83,7 @@ impl Reader {
     }
 
     /// Charges each message to the memory budget, from its first byte until it is dropped.
-    pub(super) fn charge_to(&mut self, api: &Rc<Api>, connection: &InFlightWrites) {
+    pub(super) fn charge_to(&mut self, api: &Rc<Api>, connection: &ConnectionState) {
         self.account = Some((Rc::clone(api), connection.clone()));
     }
 

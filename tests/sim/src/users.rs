@@ -76,7 +76,7 @@ impl World {
         caller: Option<Caller>,
         kvs: &[conclave_wire::mvccpb::KeyValue],
     ) {
-        if let Some(caller) = caller.filter(|_| view.guarded) {
+        if let Some(caller) = caller.filter(|_| view.is_auth_enabled) {
             self.counts.guarded_reads += 1;
             let keys = kvs.iter().map(|kv| kv.key.clone()).collect();
             self.observe(&Observation::KeysReturned(ReturnedKeys { caller, applied: view.applied, keys }));

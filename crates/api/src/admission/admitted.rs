@@ -130,8 +130,7 @@ impl Admitted {
         if matches!(self.kind, OperationKind::SignOfLife | OperationKind::Public) {
             return Ok(());
         }
-        // `take_turn` never waits. It fails if the user has used up its rate.
-        self.api.admission.take_turn(self.ticket.sender().protocol, &caller.user).map_err(|_| RATE_LIMITED)
+        self.api.admission.charge_user_rate(self.ticket.sender().protocol, &caller.user).map_err(|_| RATE_LIMITED)
     }
 
     /// The sender, with its permissions at the time of admission.

@@ -2,8 +2,6 @@
 //!
 //! A token is `USER:PASSWORD`, a token from etcd's `Authenticate`, or a *fixed* token, which never expires. A client
 //! certificate counts only if there is no token.
-//!
-//! A member is *guarded* (`Api::is_guarded`) while authentication is enabled.
 
 use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc};
 
@@ -56,7 +54,7 @@ impl Identities {
     /// Returns the user of requests without credentials.
     pub(super) fn anonymous(&self) -> Result<Principal, Status> {
         self.api.check_ready()?;
-        if !self.api.is_guarded() {
+        if !self.api.is_auth_enabled() {
             return self.without_auth(None);
         }
         let user = self.api.registry.options().anonymous_user.as_deref();
@@ -70,7 +68,7 @@ impl Identities {
     ) -> Result<Principal, Status> {
         self.api.check_ready()?;
         let Credentials { token, presented, origin } = credentials;
-        if !self.api.is_guarded() {
+        if !self.api.is_auth_enabled() {
             return self.without_auth(presented.as_ref());
         }
 
@@ -91,7 +89,7 @@ impl Identities {
     /// - If authentication was enabled during the wait, the caller has no user, and is rejected.
     /// - Otherwise its fixed token must still be valid or, without one, its password must be unchanged.
     pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
-        if !self.api.is_guarded() {
+        if !self.api.is_auth_enabled() {
             if principal.caller().is_some() && !self.api.limits.pre_auth.admits_all() {
                 return Err(AUTH_IS_OFF);
             }

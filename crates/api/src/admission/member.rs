@@ -67,7 +67,7 @@ impl Admission {
     ///
     /// # Errors
     /// `RequestTooManyRequests` if the user exceeds its rate.
-    pub fn take_turn(&self, protocol: Protocol, user: &str) -> Result<(), Error> {
+    pub fn charge_user_rate(&self, protocol: Protocol, user: &str) -> Result<(), Error> {
         self.rates.take(user, Instant::now()).inspect_err(|_| {
             self.counts.of(protocol).rate_limited.fetch_add(1, Relaxed);
         })

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | gRPC, JSON, console | [`crate::Call`] | `Call::start` |
 //! | Consul, DNS, xDS, Prometheus | [`Admitted`] | [`Gate::admit`] |
-//! | ZooKeeper, whose crate has no clock or runtime | Its own `Permit` | The server, from [`Admission::take_turn`] |
+//! | ZooKeeper, whose crate has no clock or runtime | Its own `Permit` | The server, from [`Admission::charge_user_rate`] |
 //!
 //! # Invariants
 //!

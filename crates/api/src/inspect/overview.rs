@@ -120,7 +120,7 @@ fn inspect_store(store: &ReadView, is_root: bool) -> DeepInspection {
     DeepInspection {
         now: chrono::Utc::now().timestamp(),
         old_revision: is_still_readable.then_some(old_revision),
-        users: is_root.then(|| Users { enabled: store.guarded, names: auth::users(&store.view) }),
+        users: is_root.then(|| Users { enabled: store.is_auth_enabled, names: auth::users(&store.view) }),
         ..Default::default()
     }
 }

@@ -205,9 +205,9 @@ impl Acquisition {
         self.options.releases.extend(offer.as_ref().map(|offer| offer.request.clone()));
 
         // If the transaction finds the queue empty, the lock is granted without a wait. That check is skipped if this
-        // member already follows the queue's changes. With authentication on (`is_guarded`) it always runs, because it
+        // member already follows the queue's changes. With authentication on it always runs, because it
         // makes the transaction require read permission for the whole queue.
-        let check_empty = api.is_guarded() || !api.wait_queues.is_followed(&self.options.name);
+        let check_empty = api.is_auth_enabled() || !api.wait_queues.is_followed(&self.options.name);
         let entry = Entry::new(&self.options, session.0, check_empty);
         let entered = retry_write(had_unknown_outcome, async || entry.try_enter(api, metadata).await).await?;
 

@@ -22,7 +22,7 @@ use crate::{
     admission::ticket::Ticket,
     policy::{
         audit::Record,
-        fairness::{InFlightWrites, Portion},
+        fairness::{ConnectionState, Portion},
     },
 };
 
@@ -40,7 +40,7 @@ pub(crate) struct Metadata {
     /// The caller, if already authenticated (`authz`).
     pub(crate) caller: Option<Caller>,
     /// The user name that `certificate` authenticates. Set only with `--client-cert-auth`.
-    pub(crate) certified: Option<String>,
+    pub(crate) certificate_user: Option<String>,
     /// The client's certificate, if the listener verifies one.
     pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
     /// The client is served only while authentication is on (`pre_auth`).
@@ -63,7 +63,7 @@ pub(crate) struct Metadata {
     /// For a Watch call, the connection's watcher count.
     pub(crate) watcher_count: Option<WatcherCount>,
     /// The connection's in-flight writes.
-    pub(crate) in_flight_writes: Option<InFlightWrites>,
+    pub(crate) connection_state: Option<ConnectionState>,
     /// The call's audit record, if auditing is enabled.
     pub(crate) record: Option<Rc<Record>>,
 }
@@ -110,9 +110,9 @@ impl Metadata {
         if self.is_sign_of_life {
             return Ok(None);
         }
-        self.in_flight_writes
+        self.connection_state
             .as_ref()
-            .map(|in_flight_writes| in_flight_writes.take(bytes, api.handle.write_capacity()))
+            .map(|connection_state| connection_state.take(bytes, api.handle.write_capacity()))
             .transpose()
     }
 }

@@ -106,8 +106,8 @@ impl Record {
     /// Records the presented credentials. Authorization resolves a token's user later.
     pub(crate) fn record_credentials(&self, metadata: &Metadata) {
         let mut details = self.details.borrow_mut();
-        // `certified` is the user that the client's certificate names. A token takes precedence over it.
-        (details.by, details.user) = match (&metadata.token, &metadata.certified) {
+        // A token takes precedence over a certificate.
+        (details.by, details.user) = match (&metadata.token, &metadata.certificate_user) {
             (Some(_), _) => (Some("token"), None),
             (None, Some(user)) => (Some("certificate"), Some(user.clone())),
             (None, None) => (None, None),

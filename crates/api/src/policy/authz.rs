@@ -9,7 +9,7 @@
 //!
 //! With authentication disabled, the cost is one load of the published view, with no lock or allocation.
 //!
-//! A view is *guarded* if authentication is enabled in it. In a call's `Metadata`, `record` is the call's audit entry,
+//! In a call's `Metadata`, `record` is the call's audit entry,
 //! and `ticket` collects its sender and cost for *load reports*, which show the busiest clients and keys.
 
 use std::{sync::Arc, time::Instant};
@@ -85,8 +85,8 @@ fn without_auth(metadata: &Metadata) -> Result<Option<Caller>, Error> {
 impl Api {
     /// Whether authentication is on.
     #[must_use]
-    pub fn is_guarded(&self) -> bool {
-        self.handle.published().load().guarded
+    pub fn is_auth_enabled(&self) -> bool {
+        self.handle.published().load().is_auth_enabled
     }
 
     /// Runs the checks that do not depend on the request, and stores the caller in `metadata` for proposals.
@@ -106,9 +106,9 @@ impl Api {
 
     /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
     pub(crate) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
-        let caller = if self.is_guarded() {
+        let caller = if self.is_auth_enabled() {
             // Boxed, to keep the future small when authentication is disabled.
-            Box::pin(self.permit_guarded(metadata, request)).await
+            Box::pin(self.permit_with_auth(metadata, request)).await
         } else {
             without_auth(metadata)
         };
@@ -128,7 +128,7 @@ impl Api {
     }
 
     /// Authorizes a request against the local view, and confirms a denial against a linearizable one.
-    async fn permit_guarded(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
+    async fn permit_with_auth(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         let rejection = match self.authorize_in_view(&self.handle.read_view(), metadata, request) {
             Ok(caller) => return self.charge_user_rate(metadata, caller, request),
             Err(rejection) => rejection,
@@ -185,7 +185,7 @@ impl Api {
             let is_already_charged = metadata.counts_once && ticket.is_rate_charged.get();
             if !is_already_charged {
                 // This does not wait. It fails if the user has exceeded its rate.
-                self.admission.take_turn(ticket.sender().protocol, &caller.user)?;
+                self.admission.charge_user_rate(ticket.sender().protocol, &caller.user)?;
                 ticket.is_rate_charged.set(true);
             }
         }
@@ -213,7 +213,7 @@ impl Api {
 
         let request = Request::WriteLease(session);
         let check = |view: Arc<ReadView>| {
-            if view.guarded
+            if view.is_auth_enabled
                 && metadata.token.is_some()
                 && let Some(caller) = &metadata.caller
             {
@@ -226,7 +226,7 @@ impl Api {
             }
             self.authorize_in_view(&view, metadata, &request).map(drop)
         };
-        if !self.is_guarded() || check(self.handle.read_view()).is_ok() {
+        if !self.is_auth_enabled() || check(self.handle.read_view()).is_ok() {
             return Ok(());
         }
 
@@ -260,7 +260,7 @@ impl Api {
         request: &Request<'_>,
     ) -> Result<Arc<ReadView>, Error> {
         let view = if serializable { self.handle.read_view() } else { self.handle.linearizable().await? };
-        if !view.guarded {
+        if !view.is_auth_enabled {
             return without_auth(metadata).map(|_| view);
         }
         if let Ok(caller) = self.authorize_in_view(&view, metadata, request) {
@@ -306,19 +306,19 @@ impl Api {
     /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
     /// Permissions are still checked at the current auth revision.
     fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
-        if view.guarded
+        if view.is_auth_enabled
             && let Some(known) = &metadata.caller
         {
             let auth_revision = auth::account(&view.view, &known.user).status.revision;
             return Ok(Some(Caller { auth_revision, ..known.clone() }));
         }
-        if !view.guarded {
+        if !view.is_auth_enabled {
             return without_auth(metadata);
         }
         let Some(token) = &metadata.token else {
             // The certificate applies only without a token. It never makes up for an invalid one.
             let auth_revision = auth::status(&view.view).revision;
-            return Ok(metadata.certified.clone().map(|user| Caller { user, auth_revision }));
+            return Ok(metadata.certificate_user.clone().map(|user| Caller { user, auth_revision }));
         };
 
         let token = token.as_bytes();

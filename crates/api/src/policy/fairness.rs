@@ -16,7 +16,7 @@ const TIMES_FREE: usize = 4;
 /// The state that all calls of one connection share: its in-flight writes, its client's address, and its *backlog*, the
 /// memory that only the client can free by reading responses or finishing requests.
 #[derive(Clone, Debug, Default)]
-pub struct InFlightWrites(Rc<Usage>);
+pub struct ConnectionState(Rc<Usage>);
 
 #[derive(Debug, Default)]
 struct Usage {
@@ -27,11 +27,11 @@ struct Usage {
 
 /// Counts one in-flight write until dropped.
 pub(crate) struct Portion {
-    connection: InFlightWrites,
+    connection: ConnectionState,
     bytes: usize,
 }
 
-impl InFlightWrites {
+impl ConnectionState {
     #[must_use]
     pub fn new(backlog: Backlog) -> Self {
         Self(Rc::new(Usage { writes: Cell::default(), backlog, origin: None }))
@@ -76,13 +76,13 @@ mod tests {
     #[test]
     fn flooding_connections_leave_capacity_for_others() {
         for (floods, bytes, each) in [(1, 1, 80), (6, 1, 16), (1, 100, 8)] {
-            let (all, mut held) = (Vec::from_iter((0..floods).map(|_| InFlightWrites::default())), Vec::new());
+            let (all, mut held) = (Vec::from_iter((0..floods).map(|_| ConnectionState::default())), Vec::new());
             let free = |held: usize| Load { writes: 100 - held, bytes: 1_000 - held * bytes };
             for one in all.iter().cycle().take(1_000) {
                 held.extend(one.take(bytes, free(held.len())));
             }
             assert!(all.iter().all(|one| one.0.writes.get().writes == each), "{all:?}");
-            assert!(InFlightWrites::default().take(bytes, free(held.len())).is_ok());
+            assert!(ConnectionState::default().take(bytes, free(held.len())).is_ok());
             held.clear();
             assert_eq!(all[0].0.writes.get(), Load::default());
         }

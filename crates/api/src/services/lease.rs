@@ -173,7 +173,7 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let _: pb::LeaseLeasesRequest = codec::decode(message)?;
     let caller = api.permit(&metadata, &Request::AnyUser).await?;
     let view = api.handle.linearizable().await?;
-    let needs_authorization = view.guarded;
+    let needs_authorization = view.is_auth_enabled;
     if needs_authorization {
         let view = Arc::clone(&view);
         // This check reads the keys of all leases.

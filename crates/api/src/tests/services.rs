@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::super::{
-    Admission, Api, Audit, Busy, Call, Common, InFlightWrites, Limits, Method, Part, Passwords, Readers, Responses,
+    Admission, Api, Audit, Busy, Call, Common, ConnectionState, Limits, Method, Part, Passwords, Readers, Responses,
     Shape, Signals, Status, check_headers, waiter_permits, within,
 };
 use crate::traces::Traces;
@@ -98,7 +98,7 @@ impl Client {
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
         let (method, deadline) = check_headers(&parts).map_err(|(_, status)| status)?;
-        let mut call = Call::start(Rc::clone(&self.api), method, &parts, InFlightWrites::default())?;
+        let mut call = Call::start(Rc::clone(&self.api), method, &parts, ConnectionState::default())?;
         if method.shape() != Shape::Unary {
             return Ok(call.stream(Box::pin(stream::poll_fn(move |cx| requests.poll_recv(cx)).map(Ok)), deadline));
         }
@@ -202,7 +202,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             busy: Busy::new(true),
             inspector: Arc::default(),
             waiter_permits: waiter_permits(),
-            followers: Arc::default(),
+            queue_watchers: Arc::default(),
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
             certificates: Arc::default(),
         };

@@ -184,7 +184,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
                     waiter.clean_up(api, metadata, &options).await;
                 } else if matches!(options.kind, AcquireKind::Lock | AcquireKind::Proclaim) {
                     // Remember the grant, so that `claim` needs no write if the holder asks again.
-                    api.followers.grants.insert(waiter.revision);
+                    api.queue_watchers.grants.insert(waiter.revision);
                 }
             }
             // Another attempt changed or removed the key. Enter again, if the client still waits.
@@ -212,7 +212,7 @@ async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered
 
     let value = if options.kind == AcquireKind::Proclaim { &options.value } else { found };
     // No clean-up deletes a key that this member has granted, so a holder that asks again needs no write.
-    if value == found && api.followers.grants.contains(entered.waiter.revision) {
+    if value == found && api.queue_watchers.grants.contains(entered.waiter.revision) {
         return Ok(true);
     }
     entered.waiter.rewrite(api, metadata, found.clone(), value.clone()).await

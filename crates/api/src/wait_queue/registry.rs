@@ -4,7 +4,7 @@
 //! A *wait queue* is the keys below a lock's or election's prefix, oldest first. Its *rule* says which keys hold the
 //! lock, such as the first N for a semaphore. A handler writes its key and calls [`WaitQueues::wait`]. The first waiter
 //! starts a task that reads the queue, *follows* its changes, and wakes each waiter at its turn. (This has nothing to
-//! do with Raft's followers.) A holder on this member can also *announce* its release through [`Followers`], so that
+//! do with Raft's followers.) A holder on this member can also *announce* its release through [`QueueWatchers`], so that
 //! the next waiter need not wait for the deletion to commit.
 //!
 //! # Invariants
@@ -73,12 +73,12 @@ type Released = (Bytes, Revision);
 
 /// The watchers of each queue across all runtimes, so that a release on one runtime reaches waiters on the others.
 #[derive(Debug, Default)]
-pub struct Followers {
+pub struct QueueWatchers {
     by_prefix: Mutex<BTreeMap<Bytes, Vec<mpsc::Sender<Released>>>>,
     pub(crate) grants: RecentGrants,
 }
 
-impl Followers {
+impl QueueWatchers {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, Vec<mpsc::Sender<Released>>>> {
         self.by_prefix.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -187,9 +187,9 @@ impl WaitQueues {
         let prefix = prefix.clone();
         let queue = Rc::clone(&followed);
         tokio::task::spawn_local(async move {
-            let released = api.followers.join(&prefix);
+            let released = api.queue_watchers.join(&prefix);
             let outcome = queue.keep_up(&api, &prefix, released).await;
-            api.followers.leave(&prefix);
+            api.queue_watchers.leave(&prefix);
             // There is no await between the end of `keep_up` and this removal, so no waiter can join a queue that is no
             // longer followed.
             api.wait_queues.followed.borrow_mut().remove(&prefix);

@@ -330,8 +330,7 @@ async fn authorize_and_announce(
     api.check_size(txn.encoded_len())?;
     let caller = api.permit(metadata, &state::Request::Txn(txn)).await?;
     for release in releases.iter().filter(|release| release.answered) {
-        // These followers are the runtimes that watch the wait queue. They have nothing to do with Raft.
-        api.followers.release(&release.key, Revision(release.token));
+        api.queue_watchers.release(&release.key, Revision(release.token));
     }
     Ok(caller)
 }

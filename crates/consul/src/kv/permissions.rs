@@ -24,7 +24,7 @@ pub(crate) enum Permissions {
 impl Permissions {
     /// Reads the permissions from the view that they protect.
     pub(crate) fn load(view: &ReadView, principal: &Principal) -> Result<Self, Error> {
-        let is_auth_enabled = view.guarded;
+        let is_auth_enabled = view.is_auth_enabled;
         if !is_auth_enabled {
             return Ok(Self::All);
         }

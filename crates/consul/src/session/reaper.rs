@@ -242,7 +242,7 @@ mod tests {
         }
 
         let position = Position { revision: Revision(4), compacted: Revision::NEVER };
-        let view = ReadView { applied: LogIndex(3), position, guarded: false, view: store.view() };
+        let view = ReadView { applied: LogIndex(3), position, is_auth_enabled: false, view: store.view() };
         let mut expected = Batch::default();
         expected.require_modified_at(&Table::DeletedKeys.key("old"), 2);
         expected.delete(Table::DeletedKeys.key("old"));

@@ -32,7 +32,10 @@ const NON_VOTER_ALARM_MS: u64 = 1_000;
 /// The command that clears an alarm, and its caller. Only root may clear alarms while authentication is enabled.
 fn clear(alarm: Alarm, view: &ReadView) -> (Kind, Option<Caller>) {
     let root = || Caller { user: "root".into(), auth_revision: auth::status(&view.view).revision };
-    (Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: false }), view.guarded.then(root))
+    (
+        Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: false }),
+        view.is_auth_enabled.then(root),
+    )
 }
 
 impl Shared {

@@ -1,7 +1,7 @@
 //! State that the Raft driver keeps while a follower catches up with its leader.
 //!
 //! - [`SnapshotInstall`], on the follower, tracks a snapshot from when Raft accepts it until it has replaced the state.
-//! - [`Backlog`], on the follower, holds the leader's appends while apply is too far behind.
+//! - [`DeferredAppends`], on the follower, holds the leader's appends while apply is too far behind.
 //! - [`Followers`], on the leader, records which followers are active, so that the log keeps the entries that they
 //!   lack.
 //!
@@ -100,12 +100,12 @@ const MAX_BACKLOG_BYTES: usize = 16 << 20;
 /// Dropping them would force the leader to resend everything after a rejection. The delayed acknowledgements slow it
 /// down instead.
 #[derive(Debug, Default)]
-pub struct Backlog {
+pub struct DeferredAppends {
     messages: VecDeque<Message>,
     bytes: usize,
 }
 
-impl Backlog {
+impl DeferredAppends {
     fn size(message: &Message) -> usize {
         message.entries.iter().map(|entry| entry.data.len()).sum()
     }

@@ -45,7 +45,7 @@ use self::{
 };
 use super::{
     batching::ProposalBatcher,
-    catch_up::{Backlog, Followers, SnapshotDecision, SnapshotInstall},
+    catch_up::{DeferredAppends, Followers, SnapshotDecision, SnapshotInstall},
     conf_changes::Changes,
     core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, RaftStartError, RaftStatus},
     links::Links,
@@ -283,7 +283,7 @@ pub struct Driver<Io: LogIo> {
     term_barrier: TermSyncBarrier,
     /// A commit index that is not worth a sync of its own. It is written with the next batch.
     lazy_hard_state: Option<HardState>,
-    deferred_appends: Backlog,
+    deferred_appends: DeferredAppends,
 
     // Progress of apply.
     deferred_commits: DeferredCommits,
@@ -357,7 +357,7 @@ impl<Io: LogIo> Driver<Io> {
             deferred_commits: DeferredCommits::default(),
             lazy_hard_state: None,
             snapshot_install: SnapshotInstall::default(),
-            deferred_appends: Backlog::default(),
+            deferred_appends: DeferredAppends::default(),
             followers: Followers::default(),
             recoveries: RecoveryRequests::new(timeout_ms),
             batcher: ProposalBatcher::default(),

@@ -419,7 +419,7 @@ impl Group {
         match running.promotion.take() {
             Some(Some(term)) => {
                 let position = Position { revision: Revision(1), compacted: Revision::NEVER };
-                let view = ReadView { applied: LogIndex(0), position, guarded: false, view: leases };
+                let view = ReadView { applied: LogIndex(0), position, is_auth_enabled: false, view: leases };
                 running.lessor.promote(term, &view, now_ms);
             }
             Some(None) => running.lessor.demote(),

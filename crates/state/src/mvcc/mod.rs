@@ -140,7 +140,7 @@ pub struct ReadView {
     pub applied: LogIndex,
     pub position: Position,
     /// Whether reads require authorization.
-    pub guarded: bool,
+    pub is_auth_enabled: bool,
     pub view: View,
 }
 

@@ -378,7 +378,7 @@ fn a_read_overtaken_by_compaction_returns_compacted() {
     let view = |world: &World| ReadView {
         applied: LogIndex(1),
         position: world.at,
-        guarded: false,
+        is_auth_enabled: false,
         view: world.engine.view(),
     };
     let old = view(&world);
@@ -415,7 +415,7 @@ fn history_that_is_missing_without_a_compaction_stops_the_member() {
     let mut batch = Batch::new(world.engine.view());
     batch.delete(&Key::Log { revision: Revision(3), sub: Sub(0) });
     world.engine.write(batch);
-    let view = ReadView { applied: LogIndex(1), position: world.at, guarded: false, view: world.engine.view() };
+    let view = ReadView { applied: LogIndex(1), position: world.at, is_auth_enabled: false, view: world.engine.view() };
     let published: Published = Arc::new(ArcSwap::from_pointee(view.clone()));
     let stops = |read: &dyn Fn()| conclave_storage::engine::error::catch_stop(read).is_none();
     assert!(stops(&|| {

@@ -61,7 +61,7 @@ pub struct State {
     /// The active alarms, cached to avoid a read per entry.
     pub(super) alarms: ActiveAlarms,
     /// Whether authentication is enabled (cached).
-    pub(super) guarded: bool,
+    pub(super) is_auth_enabled: bool,
     /// The prefixes that have a quota (cached).
     pub(super) prefixes: Arc<Prefixes>,
     pub(super) published: Published,
@@ -100,18 +100,18 @@ impl State {
         // Planted defect for tests: a restart loses the active alarms.
         let alarms =
             if mutants::is(Mutant::AlarmForgotten) { ActiveAlarms::default() } else { ActiveAlarms::read(&view) };
-        let guarded = auth::status(&view).enabled;
+        let is_auth_enabled = auth::status(&view).enabled;
         let prefixes = Arc::new(Prefixes::read(&view));
         let applied = last_applied.index;
         let position = last_applied.position;
-        let published = Arc::new(ArcSwap::from_pointee(ReadView { applied, position, guarded, view }));
+        let published = Arc::new(ArcSwap::from_pointee(ReadView { applied, position, is_auth_enabled, view }));
         Self {
             engine,
             limits,
             last_applied,
             resume_point,
             alarms,
-            guarded,
+            is_auth_enabled,
             prefixes,
             published,
             backfill: Backfill::default(),
@@ -238,7 +238,7 @@ impl State {
         self.published.store(Arc::new(ReadView {
             applied: self.last_applied.index,
             position: self.last_applied.position,
-            guarded: self.guarded,
+            is_auth_enabled: self.is_auth_enabled,
             view: writer.view(),
         }));
     }
@@ -319,7 +319,7 @@ impl State {
         let resume_point = self.resume_point.take();
         // Authorize before the idempotency lookup, which could leak another caller's response. A partially written
         // entry was authorized before its first write.
-        if self.guarded
+        if self.is_auth_enabled
             && resume_point.is_none()
             && let Err(error) = authorize_entry(&writer.batch, header, kind)
         {
@@ -373,7 +373,7 @@ impl State {
     fn refresh_cached_tables(&mut self, read: &impl Read, kind: &Kind) {
         match kind {
             Kind::Alarm(_) => self.alarms = ActiveAlarms::read(read),
-            Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.guarded = auth::status(read).enabled,
+            Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.is_auth_enabled = auth::status(read).enabled,
             Kind::QuotaSet(_) => self.prefixes = Arc::new(Prefixes::read(read)),
             _ => {}
         }

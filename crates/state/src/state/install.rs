@@ -141,11 +141,11 @@ impl State {
         let view = self.engine.view();
         self.alarms = ActiveAlarms::read(&view);
         // `AuthForgotten` is a planted defect for tests, which turns the permission checks off.
-        self.guarded = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
+        self.is_auth_enabled = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
         self.prefixes = Arc::new(Prefixes::read(&view));
         let applied = self.last_applied.index;
         let position = self.last_applied.position;
-        self.published.store(Arc::new(ReadView { applied, position, guarded: self.guarded, view }));
+        self.published.store(Arc::new(ReadView { applied, position, is_auth_enabled: self.is_auth_enabled, view }));
         self.read_view()
     }
 }

@@ -142,7 +142,7 @@ impl State {
         self.published.store(Arc::new(ReadView {
             applied: self.last_applied.index,
             position,
-            guarded: self.guarded,
+            is_auth_enabled: self.is_auth_enabled,
             view,
         }));
     }

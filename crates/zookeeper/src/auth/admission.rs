@@ -1,6 +1,4 @@
 //! Applies the cluster's authentication state and users to a connection. Both can change while it is open.
-//!
-//! The `guarded` flag of the member's published state means that the cluster's authentication is on.
 
 use conclave_state::auth;
 use conclave_storage::types::LogIndex;
@@ -14,7 +12,7 @@ pub(crate) fn must_wait_for_auth(worker: &Worker, peer: &Peer) -> bool {
         BeforeAuth::NeedsCertificate => peer.is_tls && peer.common_name.is_none(),
         BeforeAuth::Closed => true,
     };
-    needs_auth && !worker.handle.published().load().guarded
+    needs_auth && !worker.handle.published().load().is_auth_enabled
 }
 
 /// Returns whether the client's certificate is rejected, and the member offers no other way to be served.
@@ -42,7 +40,7 @@ impl CertificateCheck {
     pub(crate) fn rejects(&mut self, worker: &Worker, peer: &Peer) -> bool {
         let (Some(role), Some(_)) = (&worker.options().certificate_role, &peer.subject) else { return false };
         let state = worker.handle.published().load();
-        if !state.guarded || self.accepted_at == Some(state.applied) {
+        if !state.is_auth_enabled || self.accepted_at == Some(state.applied) {
             return false;
         }
 

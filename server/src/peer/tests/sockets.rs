@@ -31,7 +31,9 @@ use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::net::TcpSocket;
 
 use crate::peer::{
-    Peers, PeersConfig, Timing, accept::STALLED_AFTER, connect_tcp,
+    Peers, PeersConfig, Timing,
+    accept::STALLED_AFTER,
+    connect_tcp,
     wire::{self, MAGIC},
 };
 

@@ -68,7 +68,7 @@ impl conclave_zookeeper::Admission for ZooKeeperAdmission {
     fn admit(&self, user: Option<&str>) -> Option<Permit> {
         if let Some(user) = user {
             // This charges one request to the user's rate. It never waits.
-            self.admission.take_turn(PROTOCOL, user).ok()?;
+            self.admission.charge_user_rate(PROTOCOL, user).ok()?;
         }
         Some(Permit { issued: Some(self.started.elapsed()) })
     }

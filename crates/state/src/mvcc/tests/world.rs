@@ -199,7 +199,8 @@ impl World {
     }
 
     fn check_first_change(&self, range: &KeyRange, from: i64) {
-        let view = ReadView { applied: LogIndex(0), position: self.at, guarded: false, view: self.engine.view() };
+        let view =
+            ReadView { applied: LogIndex(0), position: self.at, is_auth_enabled: false, view: self.engine.view() };
         let Some(found) = first_change(&view, &[range], Revision(from)) else {
             return assert!(from == self.at.compacted.0 || !matches!(range, KeyRange::One(_)));
         };

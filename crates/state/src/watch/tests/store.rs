@@ -31,7 +31,7 @@ impl Member {
         let memory = MemoryEngine::new(0);
         let engine = Engine::from(memory.clone());
         let position = Position { revision: Revision::FIRST, compacted: Revision::NEVER };
-        let view = ReadView { applied: LogIndex(0), position, guarded: false, view: engine.view() };
+        let view = ReadView { applied: LogIndex(0), position, is_auth_enabled: false, view: engine.view() };
         // With no ring and small batches, everything is read from the store in many steps.
         let hub = Hub::new(HubOptions { ring_bytes: 0, catch_up_bytes: 300, ..options() }, &view);
         Self { memory, engine, position, delivered: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
@@ -93,8 +93,14 @@ impl Member {
 
     fn settle(&mut self) {
         let Self { engine, position, hub, inbox, .. } = self;
-        let view =
-            || Arc::new(ReadView { applied: LogIndex(0), position: *position, guarded: false, view: engine.view() });
+        let view = || {
+            Arc::new(ReadView {
+                applied: LogIndex(0),
+                position: *position,
+                is_auth_enabled: false,
+                view: engine.view(),
+            })
+        };
         for _ in 0..100_000 {
             if !hub.step(inbox, &view, 0) {
                 return;

@@ -42,7 +42,12 @@ fn store(watchers: usize) -> mvcc::Published {
         engine.write(batch);
     }
     let position = Position { revision: Revision(3), compacted: Revision::NEVER };
-    Arc::new(ArcSwap::from_pointee(ReadView { applied: LogIndex(0), position, guarded: false, view: engine.view() }))
+    Arc::new(ArcSwap::from_pointee(ReadView {
+        applied: LogIndex(0),
+        position,
+        is_auth_enabled: false,
+        view: engine.view(),
+    }))
 }
 
 struct Replay {
