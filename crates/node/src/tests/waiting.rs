@@ -7,7 +7,7 @@ use conclave_replica::{
     lease::lessor::Lessor,
     log::{EntryKind, LogEntry},
     raft::{
-        catch_up::{Backlog, Followers},
+        catch_up::{DeferredAppends, Followers},
         conf_changes::Changes,
         core::RaftStatus,
         driver::{ConfirmedReads, Proposal},
@@ -114,7 +114,7 @@ fn draining_appends_frees_backlog_capacity() {
     let entry = LogEntry { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data: vec![0; 4 << 20].into() };
     let append =
         Message { entries: vec![entry], ..Message::new(MessageKind::Append, MemberId(1), MemberId(2), Term(1)) };
-    let mut backlog = Backlog::default();
+    let mut backlog = DeferredAppends::default();
     for _ in 0..2 {
         (0..6).for_each(|_| backlog.put(append.clone()));
         assert_eq!(std::iter::from_fn(|| backlog.pop()).count(), 4);

@@ -180,11 +180,11 @@ mod tests {
 
     #[test]
     fn the_largest_maximum_age_keeps_every_file() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().expect("a directory");
         let old = "etcd-1970-01-01T00-00-00.000.log";
-        fs::write(dir.path().join(old), "").unwrap();
+        fs::write(dir.path().join(old), "").expect("an old file");
         let rotation = Rotation { maxage: u32::MAX, ..Rotation::default() };
-        RotatedFiles { path: dir.path().join("etcd.log"), rotation }.clean_up().unwrap();
+        RotatedFiles { path: dir.path().join("etcd.log"), rotation }.clean_up().expect("the clean-up");
         assert_eq!(names(dir.path()), [old]);
     }
 
