@@ -33,7 +33,7 @@ use super::{
 /// Holds the input of a restore while it runs.
 const DOWNLOADS: &str = "restore-downloads";
 /// Name prefix of the old log after a rebootstrap. An operator may delete it.
-pub(super) const LOG_QUARANTINED: &str = "log.aside-";
+const LOG_QUARANTINED: &str = "log.aside-";
 /// Name of the replacement log until it is complete.
 const LOG_NEW: &str = "log.new";
 /// The known-peers file, which a rebootstrap renames.

@@ -125,7 +125,7 @@ fn move_dir(from: &Path, partial: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_dir() {
         DirBuilder::new().mode(super::MODE).create(to)?;
         for name in names(from)?.iter().filter(|name| *name != super::IGNORED) {
@@ -137,7 +137,7 @@ pub(super) fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     sync(to)
 }
 
-pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
+fn names(dir: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 

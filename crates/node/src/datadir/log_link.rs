@@ -12,9 +12,9 @@
 //! [`LockedDir::lock_log`], which changes nothing.
 
 use std::{
-    fs::{self, DirBuilder, File},
+    fs::{self, File},
     io,
-    os::unix::fs::{DirBuilderExt, MetadataExt, symlink},
+    os::unix::fs::{MetadataExt, symlink},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -22,17 +22,10 @@ use std::{
 use conclave_storage::fs::RealIo;
 use rustix::fs::FlockOperation;
 
-use super::{
-    DataDir, DataDirError, LOG, LockedDir, MODE,
-    building::{LOG_QUARANTINED, remove},
-    etcd::{copy_durably, names, resolve, sync},
-    identity, sync_ancestors,
-};
+use super::{DataDir, DataDirError, LOG, LockedDir, etcd::{resolve, sync}, identity};
 
 /// The link from a log directory to its owner's identity file. A link to the owner itself would form a cycle.
 const OWNER: &str = ".owner";
-/// The log in the data directory, between its replacement by a copy under `--wal-dir` and its deletion.
-const LOG_REPLACED: &str = "log.aside-moved";
 
 /// The exclusive lock on a log directory.
 #[derive(Debug)]
@@ -123,33 +116,20 @@ impl DataDir {
     pub(super) fn follow_wal_dir(&mut self) -> Result<(), DataDirError> {
         let Some(wal_dir) = self.dir.log_at.clone() else { return Ok(()) };
         let current = self.log_dir();
-        // After a restore or recovery, `--wal-dir` may still hold the previous log, so the new one gets a subdirectory.
-        let subdirectory = wal_dir.join(format!("log-{:x}", self.identity.incarnation));
-        let places = [subdirectory.as_path(), wal_dir.as_path()];
-
         let is_in_data_dir = current.is_dir() && !current.is_symlink();
-        if is_in_data_dir {
-            if resolve(&wal_dir).starts_with(resolve(&current)) {
-                return Ok(());
-            }
-            // A directory with an origin comes from an offline command, which does not know the member's flags.
-            if self.identity.origin.is_some() {
-                return self.move_log(&wal_dir, &subdirectory);
-            }
-        } else if places.into_iter().any(|place| is_same_dir(place, &current)) {
-            return self.dir.adopt_log(&current);
-        } else if let Some(found) = places.into_iter().find(|place| self.is_own_log(place)) {
-            // Either log may be an outdated copy, with which the member would forget votes and entries.
-            if self.dir.other_owner(&current).is_none() && holds_a_log(&current) {
-                return Err(DataDirError::TwoLogs {
-                    linked: resolve(&current),
-                    link: current,
-                    found: found.to_owned(),
-                });
-            }
-            return self.dir.adopt_log(found);
+        if is_same_dir(&wal_dir, &current) {
+            return if is_in_data_dir { Ok(()) } else { self.dir.adopt_log(&current) };
         }
 
+        if !is_in_data_dir && self.is_own_log(&wal_dir) {
+            // Either log may be an outdated copy, with which the member would forget votes and entries.
+            if self.dir.other_owner(&current).is_none() && holds_a_log(&current) {
+                return Err(DataDirError::TwoLogs { linked: resolve(&current), link: current, found: wal_dir });
+            }
+            return self.dir.adopt_log(&wal_dir);
+        }
+
+        // Start-up does not move the log. The member may have ignored the flag for years, and its path may not be durable.
         if current.is_dir() {
             self.dir.lock_log()?;
             tracing::warn!(target: "conclave", is = %resolve(&current).display(), wanted = %wal_dir.display(), "ignoring --wal-dir; the member's log is in another directory");
@@ -161,49 +141,6 @@ impl DataDir {
     fn is_own_log(&self, path: &Path) -> bool {
         let io = Arc::new(RealIo::read_only(path));
         holds_a_log(path) && conclave_replica::log::inspect(&io, self.identity.incarnation).is_ok()
-    }
-
-    /// Moves the log from the data directory to `target`, a new subdirectory of `wal_dir`.
-    ///
-    /// A crash may leave the data directory without `log`. The next start then finds the log at `target`.
-    fn move_log(&mut self, wal_dir: &Path, target: &Path) -> Result<(), DataDirError> {
-        remove(&self.dir, LOG_REPLACED)?;
-        if let Err(error) = self.replace_log_with_copy(wal_dir, target) {
-            tracing::warn!(target: "conclave", wanted = %target.display(), %error, "ignoring --wal-dir; cannot move the log there");
-            return Ok(());
-        }
-        self.dir.adopt_log(target)?;
-
-        // A recovery keeps its link to the previous log, and invites the user to delete that log. If the link leads to
-        // `wal_dir`, `rm -r LINK/` would now delete the new log too.
-        for name in names(self.path()).map_err(|error| self.dir.failed("list it", error))? {
-            let path = self.path().join(&name);
-            if name.starts_with(LOG_QUARANTINED) && path.is_symlink() && is_same_dir(&path, wal_dir) {
-                remove(&self.dir, &name)?;
-            }
-        }
-        remove(&self.dir, LOG_REPLACED)
-    }
-
-    /// Durably copies the log to `target`, and renames the original. After an error, the original is still in place.
-    fn replace_log_with_copy(&self, wal_dir: &Path, target: &Path) -> io::Result<()> {
-        // A copy of this data directory may have moved its log there, and written to it since.
-        if target.exists() {
-            return Err(io::ErrorKind::AlreadyExists.into());
-        }
-        DirBuilder::new().recursive(true).mode(MODE).create(wal_dir)?;
-        let partial = target.with_extension("partial");
-        let _ = fs::remove_dir_all(&partial);
-
-        let replaced = copy_durably(&self.log_dir(), &partial)
-            .and_then(|()| fs::rename(&partial, target))
-            .and_then(|()| sync_ancestors(&resolve(target)))
-            .and_then(|()| fs::rename(self.log_dir(), self.path().join(LOG_REPLACED)));
-        if replaced.is_err() {
-            let _ = fs::remove_dir_all(&partial);
-            let _ = fs::remove_dir_all(target);
-        }
-        replaced
     }
 }
 

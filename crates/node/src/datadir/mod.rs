@@ -240,7 +240,7 @@ impl DataDir {
     }
 
     /// Like [`DataDir::open`], but a new log is created at `log_at` and linked from the directory. An existing
-    /// member switches to `log_at` if its log was moved or copied there, and a restored member moves its log there.
+    /// member switches to `log_at` if its log was moved or copied there.
     ///
     /// # Errors
     /// See [`DataDirError`].

@@ -329,7 +329,7 @@ fn a_data_directory_and_its_log_can_move() {
 }
 
 #[test]
-fn a_restored_member_moves_its_log_next_to_the_previous_one() {
+fn a_restored_member_uses_its_wal_dir_once_the_log_is_moved_there() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().canonicalize().unwrap().join(name);
     found_with_log(&at("previous"), &at("wal"));
@@ -339,11 +339,9 @@ fn a_restored_member_moves_its_log_next_to_the_previous_one() {
     create_log(&building.log_dir(), &restored);
     building.finish(&restored).unwrap();
 
-    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal/log-7"));
-    assert_eq!(names(&at("data")), ["archive", "identity", "identity.copy", "kv", "log"]);
-    assert!(at("wal/hard-state").is_file());
+    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("data/log"));
 
-    // A crash during the move can leave no link.
-    fs::remove_file(at("data/log")).unwrap();
-    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal/log-7"));
+    fs::rename(at("wal"), at("wal-previous")).unwrap();
+    fs::rename(at("data/log"), at("wal")).unwrap();
+    assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal"));
 }
