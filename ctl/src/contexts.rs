@@ -4,6 +4,8 @@
 //!
 //! - Flags override the environment, which overrides the context ([`File::fill`]; `tests::flags_override_the_context`).
 //! - Credentials go only to the endpoints that they were saved for (`tests::credentials_stay_with_their_endpoints`).
+//! - Credentials in `ETCDCTL_` variables are dropped if a context may lead to another cluster than they were set for
+//!   ([`drop_etcdctl_credentials`]).
 //! - The file stores a password's source, never the password.
 //! - An invalid file is never written ([`write`]).
 
@@ -214,7 +216,10 @@ impl File {
                 drop_etcdctl_credentials(globals, &name);
             }
             globals.endpoints = context_endpoints;
-        } else if !is_explicit && !is_subset(&globals.endpoints, &context_endpoints) {
+        } else if is_explicit {
+            // The command line names the cluster in full, and `ETCDCTL_` variables may have been set for another.
+            drop_etcdctl_credentials(globals, &name);
+        } else if !is_subset(&globals.endpoints, &context_endpoints) {
             // The user chose other endpoints, so nothing of the context applies.
             if user.is_some() || cert.is_some() || cacert.is_some() {
                 warn(format_args!(
@@ -379,6 +384,27 @@ endpoints = ["https://m1:2379"]
         }
         assert_eq!(filled("", &[("ETCDCTL_USER", "bob:secret")]).unwrap().user, "alice");
         assert_eq!(filled("", &[("CONCLAVECTL_USER", "bob:secret")]).unwrap().user, "bob:secret");
+    }
+
+    #[test]
+    fn an_explicit_context_replaces_the_credentials_of_etcdctl() {
+        let exported = [
+            ("ETCDCTL_ENDPOINTS", "m1:2379"),
+            ("ETCDCTL_USER", "bob"),
+            ("ETCDCTL_PASSWORD", "exported"),
+            ("ETCDCTL_AUTH_JWT_TOKEN", "token"),
+            ("ETCDCTL_CERT", "/bob.crt"),
+            ("ETCDCTL_KEY", "/bob.key"),
+        ];
+        for endpoints in ["--endpoints=a:1", "--endpoints=c:3"] {
+            let globals = filled(&format!("--context=lab {endpoints}"), &exported).unwrap();
+            assert_eq!(globals.secret, Some(Secret::PasswordFile("/secret".into())), "{endpoints}");
+            assert_eq!([globals.user, globals.cert, globals.key], ["alice", "/c", "/k"], "{endpoints}");
+            assert_eq!([globals.password, globals.auth_jwt_token], ["", ""], "{endpoints}");
+
+            let without_context = filled(endpoints, &exported).unwrap();
+            assert_eq!([without_context.user, without_context.password], ["bob", "exported"], "{endpoints}");
+        }
     }
 
     #[test]

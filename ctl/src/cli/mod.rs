@@ -14,7 +14,7 @@
 //!
 //! - Every etcdctl flag exists with its default, or is listed as missing in `docs/conclavectl.md`
 //!   (`parse::tests::every_etcdctl_flag_exists`).
-//! - An environment variable applies only if its flag is absent. Setting both is an error
+//! - An environment variable applies only if its flag is absent. Unlike in etcdctl, both may be set
 //!   (`parse::tests::environment_variables_set_flags`).
 
 mod value;

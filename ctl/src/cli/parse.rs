@@ -13,7 +13,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, globals::FlagSource, help, value};
+use super::{Cli, Globals, globals::FlagSource, help, value};
 use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
@@ -43,6 +43,7 @@ pub(crate) fn read(
     match Cli::from_arg_matches_mut(&mut matches) {
         Ok(mut cli) => {
             cli.globals.sources = sources;
+            drop_password_of_overridden_user(&mut cli.globals, environment);
             Ok(Read::Run(Box::new(cli)))
         }
         Err(error) => explain(&error),
@@ -152,6 +153,18 @@ fn flag_sources(
         }
     }
     sources
+}
+
+/// Drops the environment's password if `--user` overrides the environment's user, to whom that password belongs.
+///
+/// A password that is exported without a user applies to `--user`, as in etcdctl.
+fn drop_password_of_overridden_user(globals: &mut Globals, environment: &[(OsString, OsString)]) {
+    let is_on_command_line = |flag: &str| globals.sources.get(flag) == Some(&FlagSource::CommandLine);
+    let is_user_overridden = is_on_command_line("user") && lookup(environment, "USER").is_some();
+    if is_user_overridden && !is_on_command_line("password") {
+        globals.password.clear();
+        globals.sources.remove("password");
+    }
 }
 
 /// Translates a clap error to etcdctl's message and exit code. clap also reports a request for help as an error.
@@ -305,6 +318,27 @@ mod tests {
         }
         assert!(cli_in("get a", &[("ETCDCTL_HEX", "perhaps")]).is_err());
         assert!(cli_in("get a", &[("ETCDCTL_HEX", "true")]).unwrap().globals.hex);
+    }
+
+    #[test]
+    fn overriding_the_exported_user_drops_the_exported_password() {
+        for prefix in PREFIXES {
+            let user = format!("{prefix}USER");
+            let password = format!("{prefix}PASSWORD");
+            let both = [(user.as_str(), "alice"), (password.as_str(), "exported")];
+            let password_only = &both[1..];
+            for (line, environment, expected) in [
+                ("get a", &both[..], ("alice", "exported")),
+                ("get a --user root:secret", &both[..], ("root:secret", "")),
+                ("--user root get a", &both[..], ("root", "")),
+                ("get a --user root --password typed", &both[..], ("root", "typed")),
+                ("get a --password typed", &both[..], ("alice", "typed")),
+                ("get a --user root", password_only, ("root", "exported")),
+            ] {
+                let globals = cli_in(line, environment).unwrap().globals;
+                assert_eq!((globals.user.as_str(), globals.password.as_str()), expected, "{prefix} {line}");
+            }
+        }
     }
 
     #[test]
