@@ -5,7 +5,7 @@
 //!
 //! The rules apply to each history (the backups of one Raft log) separately. A chain of increments is *live* if a
 //! schedule may still be extending it. It can be restored only on top of a full backup, so the newest backup that names
-//! a live chain always stays: it is the *base* of that chain.
+//! a live chain always stays ([`KeepReason::ChainBase`]). Every undamaged backup is listed as a [`Base`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
 use super::{
-    BackupError, Increment, Inventory,
+    BackupError, Increment, Inventory, Manifest,
     chain::INCREMENTS_DIR,
     inventory::{Base, History},
     location::Location,
@@ -24,7 +24,10 @@ use super::{
 const ABANDONED_AFTER: TimeDelta = TimeDelta::days(1);
 /// A chain that was extended this recently may still catch up with a newer full backup.
 const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
-/// Values of a chain's first needed Raft index that keep all of its increments, or none.
+
+/// For each chain, identified by its last increment, the lowest Raft index that must stay.
+type FirstNeeded = BTreeMap<Increment, u64>;
+/// The first needed indexes that keep all of a chain's increments, and none of them.
 const KEEP_ALL: u64 = 0;
 const KEEP_NONE: u64 = u64::MAX;
 
@@ -107,35 +110,21 @@ pub struct Plan {
 /// - A chain of a history outside `scope` stays whole.
 pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
-    // For each chain, identified by its last increment, the lowest Raft index that must stay.
-    let mut first_needed_by_chain = BTreeMap::new();
+    let mut first_needed_by_chain = FirstNeeded::new();
     for history in &inventory.histories {
         let is_in_scope = scope.includes(inventory, history);
         let mut seen_chains = BTreeSet::new();
-        // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
-        let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
-
-        // Visit the newest backup first. `bases` holds all good backups of the history, not only those of live chains.
         for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_newest_of_chain = seen_chains.insert(&backup.chain);
-            let is_chain_base = is_newest_of_chain && chain_end.is_some_and(is_live);
-            // The mutant is a defect planted for tests; it is off in a normal build.
-            let reason = if !is_in_scope {
-                KeepReason::OutOfScope
-            } else if newer_backups == 0 {
-                KeepReason::Newest
-            } else if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) {
-                KeepReason::ChainBase
-            } else if newer_backups < rules.last {
-                KeepReason::Last
-            } else if now - backup.created < TimeDelta::days(rules.days.into()) {
-                KeepReason::Recent
-            } else if history.boundary.as_ref() == Some(&backup.name) {
-                KeepReason::Boundary
-            } else {
+            let is_chain_base = is_newest_of_chain && chain_end.is_some_and(|end| is_live(end, history, now));
+            let candidate = Candidate { backup, newer_backups, is_chain_base };
+            let reason =
+                if is_in_scope { candidate.keep_reason(history, rules, now) } else { Some(KeepReason::OutOfScope) };
+            let Some(reason) = reason else {
                 plan.delete.push(backup.parsed_name());
                 continue;
             };
+
             plan.keep.push((backup.parsed_name(), reason));
             if let Some(end) = chain_end {
                 // Each older backup of the chain overwrites this entry, so the oldest kept one decides. The index is
@@ -149,12 +138,7 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
     plan.keep.extend(damaged.map(|entry| (entry.name.clone(), KeepReason::Damaged)));
     // Delete no increment while a backup is damaged: it may be repaired, and its chain is unknown.
     if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
-        for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
-            // A recent chain without a backup stays, because a chain starts before its first backup is stored.
-            let without_backup = if now - end.time >= ABANDONED_AFTER { KEEP_NONE } else { KEEP_ALL };
-            let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(without_backup);
-            plan.increments.extend(chain.iter().take_while(|increment| increment.last < first_needed));
-        }
+        plan.increments = unneeded_increments(inventory, &first_needed_by_chain, now);
     }
 
     plan.keep.sort_by(|a, b| a.0.cmp(&b.0));
@@ -162,6 +146,57 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
     let abandoned = inventory.catalog.unfinished.iter().filter(|(_, changed)| now - changed >= ABANDONED_AFTER);
     plan.unfinished = abandoned.map(|(name, _)| name.clone()).collect();
     plan
+}
+
+/// Whether a schedule may still be extending the chain whose last increment is `end`.
+fn is_live(end: Increment, history: &History, now: DateTime<Utc>) -> bool {
+    // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
+    let is_up_to_date = end.last >= history.newest().index;
+    is_up_to_date || now - end.time < CHAIN_ACTIVE
+}
+
+/// An undamaged backup, and its place in its history.
+struct Candidate<'b> {
+    backup: &'b Manifest,
+    newer_backups: usize,
+    /// Whether it is the newest backup that names a live chain.
+    is_chain_base: bool,
+}
+
+impl Candidate<'_> {
+    /// Returns the first reason to keep the backup, or `None` if it can be deleted.
+    fn keep_reason(&self, history: &History, rules: Rules, now: DateTime<Utc>) -> Option<KeepReason> {
+        // The mutant is a defect planted for tests; it is off in a normal build.
+        if self.newer_backups == 0 {
+            Some(KeepReason::Newest)
+        } else if self.is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) {
+            Some(KeepReason::ChainBase)
+        } else if self.newer_backups < rules.last {
+            Some(KeepReason::Last)
+        } else if now - self.backup.created < TimeDelta::days(rules.days.into()) {
+            Some(KeepReason::Recent)
+        } else if history.boundary.as_ref() == Some(&self.backup.name) {
+            Some(KeepReason::Boundary)
+        } else {
+            None
+        }
+    }
+}
+
+/// Returns the increments at the front of each chain that no kept backup needs.
+fn unneeded_increments(
+    inventory: &Inventory,
+    first_needed_by_chain: &FirstNeeded,
+    now: DateTime<Utc>,
+) -> Vec<Increment> {
+    let mut unneeded: Vec<Increment> = Vec::new();
+    for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
+        // A recent chain without a backup stays, because a chain starts before its first backup is stored.
+        let without_backup = if now - end.time >= ABANDONED_AFTER { KEEP_NONE } else { KEEP_ALL };
+        let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(without_backup);
+        unneeded.extend(chain.iter().take_while(|increment| increment.last < first_needed));
+    }
+    unneeded
 }
 
 /// Carries out a plan and reports each deletion. Manifests go before snapshots and increments, so that every backup that

@@ -82,7 +82,7 @@ pub struct DeepInspection {
     pub now: i64,
     pub probes: Vec<EndpointProbe>,
     /// The user disabled certificate verification.
-    pub unchecked: bool,
+    pub skips_tls_verification: bool,
     /// An old revision that can still be read.
     pub old_revision: Option<i64>,
     pub users: Option<Users>,
@@ -178,7 +178,7 @@ impl ClusterReport {
     }
 
     /// The Raft index of the newest entry that is known to be committed.
-    pub fn newest(&self) -> u64 {
+    pub fn highest_commit_index(&self) -> u64 {
         self.responding().map(|(_, status)| status.raft_index).max().unwrap_or_default()
     }
 

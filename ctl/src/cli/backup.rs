@@ -25,7 +25,7 @@ acknowledged before the command started, unless you pass --consistency=s.")]
         #[command(flatten)]
         to: DestinationArgs,
         #[command(flatten)]
-        taken: SnapshotArgs,
+        snapshot_args: SnapshotArgs,
         /// Also write the backup's manifest (JSON) to this file, such as /dev/termination-log in a Pod
         #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
         manifest: String,
@@ -44,7 +44,7 @@ It exits with code 1 if its first backup fails, or after --max-missed consecutiv
         #[command(flatten)]
         to: DestinationArgs,
         #[command(flatten)]
-        taken: SnapshotArgs,
+        snapshot_args: SnapshotArgs,
         #[command(flatten)]
         schedule: Schedule,
         #[command(flatten)]

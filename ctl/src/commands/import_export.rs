@@ -5,7 +5,7 @@ use std::path::Path;
 use conclave_node::{datadir::RestoreDir, startup::InitialMember};
 use conclave_offline::{inspect::StoppedMember, restore::Restore};
 
-use super::{restore, snapshot::Part};
+use super::{restore, snapshot::AtomicFile};
 use crate::{
     cli::{Export, Globals, Import},
     failure::{Failure, code},
@@ -66,17 +66,17 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
     let (last_index, _) = stopped.log().map_err(|error| failed(&error))?.last;
     // The empty path leaves the directory of RocksDB's info log at its default.
     let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
-    // `point` is the store's applied position. Only the store is exported, so it must have applied the whole log.
-    let point = state.point().filter(|point| point.index == last_index).ok_or_else(|| {
+    // Only the store is exported, so it must have applied the whole log.
+    let applied = state.point().filter(|applied| applied.index == last_index).ok_or_else(|| {
         failed(&"the member's log has unapplied entries that may have been acknowledged")
             .hint("Start it, and use `conclavectl snapshot save FILE`.")
     })?;
 
-    let revision = point.revision;
+    let revision = applied.revision;
     // A large state is sorted in temporary files beside the output. The output is named `FILE.part` until `finish`.
     let temp_dir = file.with_file_name(".");
-    let export = state.export(point, &temp_dir);
-    let mut part = Part::begin(file)?;
+    let export = state.export(applied, &temp_dir);
+    let mut part = AtomicFile::begin(file)?;
     let bytes = export.bytes();
     export.write(&mut part.file).map_err(|error| failed(&format_args!("{}: {error}", file.display())))?;
     part.finish()?;

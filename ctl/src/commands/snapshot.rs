@@ -49,13 +49,13 @@ fn failed(text: String) -> Failure {
 }
 
 /// `FILE.part`, renamed once complete and synced, and deleted otherwise.
-pub(super) struct Part<'p> {
+pub(super) struct AtomicFile<'p> {
     pub(super) file: File,
     part: PathBuf,
     path: &'p Path,
 }
 
-impl<'p> Part<'p> {
+impl<'p> AtomicFile<'p> {
     pub(super) fn begin(path: &'p Path) -> Result<Self, Failure> {
         let part = PathBuf::from(format!("{}.part", path.display()));
         let open = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part);
@@ -75,7 +75,7 @@ impl<'p> Part<'p> {
     }
 }
 
-impl Drop for Part<'_> {
+impl Drop for AtomicFile<'_> {
     fn drop(&mut self) {
         // After the rename in `finish`, there is nothing to remove.
         let _ = fs::remove_file(&self.part);
@@ -91,7 +91,7 @@ async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Fa
             .hint("Pass one member in --endpoints, preferably a follower to avoid loading the leader."));
     }
 
-    let mut part = Part::begin(path)?;
+    let mut part = AtomicFile::begin(path)?;
     // Yield the CPU: this often runs next to a member, and hashing uses a full core.
     lower_priority();
     let version = fetch(&session, as_archive, &mut part.file).await?;

@@ -66,7 +66,7 @@ fn row(report: &ClusterReport, member_report: &MemberReport, release: Option<&St
             status.raft_term.to_string(),
             status.raft_applied_index.to_string(),
             // The lag is measured from the highest commit index that any member reports.
-            report.newest().saturating_sub(status.raft_applied_index).to_string(),
+            report.highest_commit_index().saturating_sub(status.raft_applied_index).to_string(),
             size(status.db_size),
             size(status.db_size_in_use),
         ],

@@ -29,7 +29,7 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
         let session = Session::new(globals)?;
         let (commands, queue) = mpsc::channel(QUEUED_COMMANDS);
         thread::spawn(move || read_commands(&environment, &commands));
-        return watcher::follow(&session, queue).await;
+        return watcher::run_until_cancelled(&session, queue).await;
     }
 
     // etcdctl rejects a `--` with no command after it, which the parsed arguments do not show.
@@ -39,8 +39,7 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     let (commands, queue) = mpsc::channel(1);
     commands.send(WatchCommand::Watch(Box::new(options))).await.expect("the queue has capacity for one request");
     drop(commands);
-    watcher::follow(&session, queue).await?;
-    // `follow` succeeds only once the server has cancelled the watch.
+    watcher::run_until_cancelled(&session, queue).await?;
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))
 }
 

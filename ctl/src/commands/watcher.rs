@@ -3,9 +3,9 @@
 //! The library's `Watcher` cannot serve here. As in etcdctl, all watches share one stream, and the output includes each
 //! response's header, compaction revision and cancel reason.
 //!
-//! `watch` calls `follow` with a channel of commands. Watches are created one at a time, because a create response does
-//! not say which request it belongs to. If the stream breaks, `follow` opens another, and creates every watch again
-//! from its `next_revision`.
+//! `watch` calls [`run_until_cancelled`] with a channel of commands. Watches are created one at a time, because a
+//! create response does not say which request it belongs to. If the stream breaks, every watch is created again on a
+//! new stream, from its `next_revision`.
 
 use std::{
     collections::VecDeque,
@@ -55,7 +55,10 @@ pub(super) enum WatchCommand {
 }
 
 /// Runs until all watches have ended and no more can be requested.
-pub(super) async fn follow(session: &Session, mut commands: mpsc::Receiver<WatchCommand>) -> Result<(), Failure> {
+pub(super) async fn run_until_cancelled(
+    session: &Session,
+    mut commands: mpsc::Receiver<WatchCommand>,
+) -> Result<(), Failure> {
     let mut state = WatchSession {
         session,
         client: session.client(),
@@ -115,7 +118,7 @@ struct Stream {
     responses: Streaming<pb::WatchResponse>,
     /// Indices into `watches` of those that await creation. Only the first has been requested, so the next create
     /// response belongs to it.
-    waiting: VecDeque<usize>,
+    pending_creates: VecDeque<usize>,
 }
 
 impl Watch {
@@ -147,8 +150,8 @@ impl WatchSession<'_> {
             let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
             match self.client.with_failover(stub.watch(request)).await {
                 Ok(responses) => {
-                    let waiting = (0..self.watches.len()).collect();
-                    self.stream = Some(Stream { requests, responses: responses.into_inner(), waiting });
+                    let pending_creates = (0..self.watches.len()).collect();
+                    self.stream = Some(Stream { requests, responses: responses.into_inner(), pending_creates });
                     return Ok(());
                 }
                 Err(status) => {
@@ -169,8 +172,8 @@ impl WatchSession<'_> {
         let index = self.watches.len() - 1;
         // Without a stream, `open` creates this watch with the others.
         let Some(stream) = &mut self.stream else { return };
-        stream.waiting.push_back(index);
-        if stream.waiting.len() == 1 {
+        stream.pending_creates.push_back(index);
+        if stream.pending_creates.len() == 1 {
             // A closed stream is reported on the response side.
             let _ = stream.requests.send(self.watches[index].request()).await;
         }
@@ -221,7 +224,7 @@ impl WatchSession<'_> {
                 cancel_reason: response.cancel_reason.clone(),
             };
             if response.canceled {
-                self.remove_cancelled(index, &reason(&response), &watched)?;
+                self.remove_cancelled(index, &cancel_reason(&response), &watched)?;
             } else {
                 self.session.print(&Printable::Watch(watched))?;
                 for event in &response.events {
@@ -235,8 +238,8 @@ impl WatchSession<'_> {
     /// Handles the create response for the first pending watch.
     async fn on_created(&mut self, response: &pb::WatchResponse) -> Result<(), Failure> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
-        let Some(index) = stream.waiting.pop_front() else { return Ok(()) };
-        if let Some(next) = stream.waiting.front() {
+        let Some(index) = stream.pending_creates.pop_front() else { return Ok(()) };
+        if let Some(next) = stream.pending_creates.front() {
             let _ = stream.requests.send(self.watches[*next].request()).await;
         }
 
@@ -258,7 +261,7 @@ impl WatchSession<'_> {
         eprintln!("watch was canceled ({reason})");
         self.watches.remove(index);
         if let Some(stream) = &mut self.stream {
-            stream.waiting.iter_mut().filter(|waiting| **waiting > index).for_each(|waiting| *waiting -= 1);
+            stream.pending_creates.iter_mut().filter(|later| **later > index).for_each(|later| *later -= 1);
         }
         self.session.print(&Printable::Watch(watched.clone()))
     }
@@ -281,7 +284,7 @@ impl WatchSession<'_> {
 }
 
 /// Returns the cancellation reason in the wording of etcd's client.
-fn reason(response: &pb::WatchResponse) -> String {
+fn cancel_reason(response: &pb::WatchResponse) -> String {
     if response.compact_revision != 0 {
         "etcdserver: mvcc: required revision has been compacted".to_owned()
     } else if response.cancel_reason.is_empty() {

@@ -86,8 +86,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
 /// Reports lagging members, and learners that can be promoted. A read replica is a learner that is never promoted.
 pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
     per_member(report, |member, member_name| {
-        // `newest` is the highest commit index that any member reported.
-        let lag = report.newest().saturating_sub(member.status.as_ref().ok()?.raft_applied_index);
+        let lag = report.highest_commit_index().saturating_sub(member.status.as_ref().ok()?.raft_applied_index);
         let awaits_promotion = member.member.is_learner && !report.read_replicas.contains(&member.member.id);
         if lag > MAX_LAG {
             return Some(finding(

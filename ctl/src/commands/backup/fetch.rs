@@ -10,7 +10,7 @@ use conclave_backup::{Inventory, LIST_HINT, Location, Manifest, Name, named, rea
 use conclave_offline::restore::Until;
 
 use crate::{
-    commands::snapshot::Part,
+    commands::snapshot::AtomicFile,
     failure::{Failure, code},
     print::{Progress, quote, warn},
 };
@@ -30,12 +30,11 @@ pub(super) async fn choose_backup(
     let selection = inventory.select(Until::End)?;
     selection.confirm(allow_incomplete)?.iter().for_each(warn);
 
-    // `end` is the point that a restore would reach with the increments.
     let newest = selection.history.newest();
-    let end = selection.base.end();
-    if end.index > newest.index {
+    let increments_end = selection.base.end();
+    if increments_end.index > newest.index {
         warn(format_args!(
-            "this full backup ends at index {}; `backup restore` also applies the increments up to {end}",
+            "this full backup ends at index {}; `backup restore` also applies the increments up to {increments_end}",
             newest.index
         ));
     }
@@ -62,7 +61,7 @@ pub(super) async fn fetch(location: &Location, manifest: &Manifest, file: &Path)
         return Err(Failure::new(code::ERROR, format!("{} exists", file.display())).hint("Choose another file name."));
     }
 
-    let mut part = Part::begin(file)?;
+    let mut part = AtomicFile::begin(file)?;
     let mut progress = Progress::new();
     let total = manifest.archive.bytes;
     let downloaded = read(location, manifest, |bytes, remaining| {

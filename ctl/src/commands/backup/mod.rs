@@ -5,6 +5,7 @@ mod fetch;
 mod list;
 mod prune;
 mod restore;
+mod resume;
 mod run;
 mod ship;
 mod verify;
@@ -28,25 +29,23 @@ use crate::{
 
 pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failure> {
     match command {
-        Backup::Create { args, to, taken, manifest } => {
+        Backup::Create { args, to, snapshot_args, manifest } => {
             require_no_args("create", &args)?;
             let location = open_location("create", "--to", &to.to, &to.store)?;
             let session = Session::new(globals)?;
             // Create the file first, so that a bad path cannot fail a backup that is already stored.
             let manifest_file = if manifest.is_empty() { None } else { Some(File::create(&manifest)?) };
-            // `taken` holds the flags for taking the snapshot. A single backup has no chain of increments, hence
-            // `None`. `Stop` aborts it cleanly on SIGINT or SIGTERM.
-            let created = create(&session, &location, &taken, None, &mut Stop::new()?).await?;
+            let created = create(&session, &location, &snapshot_args, /* chain */ None, &mut Stop::new()?).await?;
             if let Some(mut manifest_file) = manifest_file {
                 manifest_file.write_all(&created.manifest.encode())?;
             }
             emit(created.text(&location).as_bytes())
         }
-        Backup::Run { args, to, taken, schedule, keep } => {
+        Backup::Run { args, to, snapshot_args, schedule, keep } => {
             require_no_args("run", &args)?;
             let rules = rules(&keep)?;
             let location = open_location("run", "--to", &to.to, &to.store)?;
-            run::run(&Session::new(globals)?, &location, &taken, &schedule, rules).await
+            run::run(&Session::new(globals)?, &location, &snapshot_args, &schedule, rules).await
         }
         Backup::List { args, from } => {
             require_no_args("list", &args)?;

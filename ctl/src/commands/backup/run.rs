@@ -20,11 +20,12 @@ use super::{
     create::{CompletedBackup, Stop, create},
     prune::plan_prune,
     restore::test_restore,
+    resume::resume_point,
     ship::Shipper,
 };
 use crate::{
     cli::{Schedule, SnapshotArgs},
-    commands::{Session, endpoint, serializable},
+    commands::{Session, serializable},
     failure::{Failure, code},
     print::emit,
 };
@@ -44,7 +45,15 @@ fn one_line(failure: &Failure) -> String {
     failure.to_string().trim_end().replace('\n', "  ")
 }
 
-/// State shared by the concurrent backup and increment loops.
+/// State shared by the concurrent backup and increment loops. Both run in one task, so they interleave only at an
+/// `await`.
+///
+/// The increment loop can request a full backup in two ways, and both wake `wait_until_due`:
+///
+/// - `ship` puts a new ID in `chain`.
+/// - `detect_lost_base` clears `base` and sets `base_lost`. The backup loop resets that flag when it starts a backup,
+///   so that a failed backup is not repeated at once. `record_backup` resets it again, because the old base may have
+///   been lost while the new one was being stored.
 struct Runner<'r> {
     session: &'r Session,
     location: &'r Location,
@@ -57,15 +66,15 @@ struct Runner<'r> {
     /// The oldest base and the last increment, between which a restore is possible. Served
     /// over HTTP for the Kubernetes operator.
     progress: watch::Sender<Progress>,
-    /// The ID of the chain being written, or `None` without increments. A new ID wakes `wait_until_due`.
+    /// The ID of the chain being written, or `None` without increments.
     chain: watch::Sender<Option<String>>,
     /// The full backup that new increments build on.
     base: RefCell<Option<Name>>,
-    /// Set when that backup has been deleted or damaged, which also wakes `wait_until_due`.
+    /// Set when that backup has been deleted or damaged.
     base_lost: watch::Sender<bool>,
 }
 
-fn check(snapshot_args: &SnapshotArgs, schedule: &Schedule) -> Result<(), Failure> {
+fn check_flags(snapshot_args: &SnapshotArgs, schedule: &Schedule) -> Result<(), Failure> {
     let problem = match schedule {
         Schedule { retries: ..0, .. } => "--retries must not be negative",
         Schedule { max_missed: ..0, .. } => "--max-missed must not be negative",
@@ -89,15 +98,14 @@ pub(super) async fn run(
     schedule: &Schedule,
     rules: Option<Rules>,
 ) -> Result<(), Failure> {
-    check(snapshot_args, schedule)?;
+    check_flags(snapshot_args, schedule)?;
     let mut stop = Stop::new()?;
     let progress = Progress::publish().await?;
 
     // Full backups also work with credentials that may not list the location. The first backup is then due at once.
     let inventory = Inventory::read(location).await.map_err(Failure::from);
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", one_line(reason))));
-    let with_increments = schedule.increments_every.is_some();
-    let resumed = if let Ok(found) = inventory { resume_point(session, &found, with_increments).await } else { None };
+    let resumed = if let Ok(found) = inventory { resume_point(session, &found, schedule).await } else { None };
     let (newest, chain_end) = match resumed {
         Some((backup, chain_end)) if is_readable(location, &backup, chain_end).await => (Some(backup), chain_end),
         _ => (None, None),
@@ -130,7 +138,7 @@ pub(super) async fn run(
     runner.chain.send_replace(chain_end.map(|end| end.chain()));
     runner.progress.send_modify(|progress| progress.end = chain_end);
     if let Some(backup) = &newest {
-        runner.publish_base(backup).await;
+        runner.publish_oldest_base(backup).await;
     }
     let mut shipper = Shipper::new(session, location, chain_end);
     runner.ship(&mut shipper).await?;
@@ -143,53 +151,12 @@ pub(super) async fn run(
             }
         }
     };
-    let ended = tokio::select! {
-        ended = runner.take_backups(newest, &mut stop) => ended,
-        ended = increments => ended,
+    let backups_result = tokio::select! {
+        result = runner.take_backups(newest, &mut stop) => result,
+        never = increments => never,
     };
-    // The increment loop never ends, so `ended` is the result of `take_backups`. Always store a final increment.
-    ended.and(runner.ship(&mut shipper).await)
-}
-
-/// Returns the stored backup that this run continues from, and the last increment of its chain.
-///
-/// A location can hold several *histories*, each with the backups of one Raft log. For example, a cluster that is wiped
-/// and bootstrapped again keeps its ID, but starts a new log. If this run continued from a recent backup of the old
-/// log, the new cluster would have no backup until `--every` had passed. So this uses the last history that has the
-/// cluster's ID and is not ahead of the cluster. If no member responds, it uses the last history.
-async fn resume_point(
-    session: &Session,
-    inventory: &Inventory,
-    with_increments: bool,
-) -> Option<(Manifest, Option<Increment>)> {
-    if inventory.histories.is_empty() {
-        return None;
-    }
-
-    // The first member that responds supplies the cluster's ID, revision and commit index.
-    let mut position = None;
-    for target in &session.config.targets {
-        let mut client = endpoint::member_client(session, target.clone());
-        let deadline = client.deadline();
-        if let Ok(status) = endpoint::status(&mut client, deadline).await {
-            position = status.header.map(|header| (header, status.raft_index));
-            break;
-        }
-    }
-
-    let history = inventory.histories.iter().rfind(|history| {
-        let Manifest { cluster, revision, index, .. } = history.newest();
-        position.is_none_or(|(header, committed)| {
-            *cluster == format!("{:016x}", header.cluster_id) && *revision <= header.revision && *index <= committed
-        })
-    })?;
-    let base = if with_increments {
-        // Take the backup whose increments reach the highest index. On a tie, `max_by_key` returns the newest backup.
-        history.bases.iter().max_by_key(|base| base.chain_end.map(|end| end.last))?
-    } else {
-        history.bases.last()?
-    };
-    Some((base.backup.clone(), base.chain_end.filter(|_| with_increments)))
+    // Store a final increment even if the backups have failed.
+    backups_result.and(runner.ship(&mut shipper).await)
 }
 
 /// Returns whether this run can read `backup` and the end of its chain, and logs the reason if not. For example, the
@@ -253,13 +220,13 @@ impl Runner<'_> {
         });
 
         if shipper.end.map(|end| end.last) != previous_index {
-            self.check_base().await;
+            self.detect_lost_base().await;
         }
         Ok(())
     }
 
     /// Publishes the oldest backup in the chain of `newest`, or `newest` itself if the location cannot be listed.
-    async fn publish_base(&self, newest: &Manifest) {
+    async fn publish_oldest_base(&self, newest: &Manifest) {
         // Without a status port, nothing reads the progress.
         if self.progress.is_closed() {
             return;
@@ -271,7 +238,7 @@ impl Runner<'_> {
     }
 
     /// Requests a full backup if the one that the increments need is gone, for example through a lifecycle rule.
-    async fn check_base(&self) {
+    async fn detect_lost_base(&self) {
         let Some(base) = self.base.borrow().clone() else { return };
         // The manifest is missing or damaged. A failed request to the store proves nothing.
         let is_lost = matches!(named(self.location, &base).await, Ok(None | Some(Err(_))));
@@ -314,7 +281,7 @@ impl Runner<'_> {
                         Scope::HistoryOf(&created.manifest.name),
                     )
                     .await;
-                    self.publish_base(&created.manifest).await;
+                    self.publish_oldest_base(&created.manifest).await;
                 }
                 Err(failure) if failure.code == code::INTERRUPTED && stop.was_requested() => {
                     log(&one_line(&failure));

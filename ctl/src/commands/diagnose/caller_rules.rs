@@ -129,7 +129,7 @@ fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
 }
 
 fn unverified_certificates(report: &ClusterReport) -> Vec<Finding> {
-    if !report.inspection.unchecked {
+    if !report.inspection.skips_tls_verification {
         return Vec::new();
     }
     vec![finding(

@@ -60,8 +60,7 @@ pub(in crate::commands) async fn inspect_deeply(
     );
 
     report.inspection.now = chrono::Utc::now().timestamp();
-    // `unchecked` refers to the servers' TLS certificates. Checks that failed are listed in `unseen`.
-    report.inspection.unchecked = globals.insecure_skip_tls_verify;
+    report.inspection.skips_tls_verification = globals.insecure_skip_tls_verify;
     report.inspection.probes = probes;
     attach_pages(report, metrics_pages);
     let unseen = &mut report.inspection.unseen;

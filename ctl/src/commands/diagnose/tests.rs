@@ -250,7 +250,7 @@ fn client_setting_problems_are_reported() {
         send(with(EndpointProbe { ignores_certificates: true, ..endpoint_probe("http://m3:2379", Ok((0xc1, 3))) })),
         [("certificates-unused", Severity::Note)]
     );
-    assert_eq!(after(|report| report.inspection.unchecked = true), [("unchecked", Severity::Note)]);
+    assert_eq!(after(|report| report.inspection.skips_tls_verification = true), [("unchecked", Severity::Note)]);
 }
 
 /// A member that is down is reported once, even if it is also an endpoint.

@@ -64,7 +64,7 @@ impl Checkpoint {
 
     /// Returns this checkpoint at the revision of the `stored` one. Returns `None` if that is invalid, belongs to
     /// another source or prefix, or is ahead of the source.
-    pub(super) fn resumed(&self, stored: &[u8], source_revision: i64) -> Option<Self> {
+    pub(super) fn try_resume_from(&self, stored: &[u8], source_revision: i64) -> Option<Self> {
         let stored: Self = serde_json::from_slice(stored).ok()?;
         let is_same_mirror = stored.version == self.version
             && stored.cluster == self.cluster
@@ -247,9 +247,9 @@ mod tests {
         let golden =
             r#"{"version":1,"cluster":"c1","prefix":"a\\xff","dest_prefix":"b","revision":7,"run":5,"writes":0}"#;
         let fresh = Checkpoint { run: 5, ..Checkpoint::new(0xc1, b"a\xff", b"b") };
-        assert_eq!(fresh.resumed(golden.as_bytes(), 7).map(|found| found.encode()), Some(golden.into()));
+        assert_eq!(fresh.try_resume_from(golden.as_bytes(), 7).map(|found| found.encode()), Some(golden.into()));
         for (is, other) in [("c1", "c2"), (":1", ":2"), (":7", ":8"), ("\"b\"", "\"\""), ("}", "")] {
-            assert_eq!(fresh.resumed(golden.replace(is, other).as_bytes(), 7), None, "{other}");
+            assert_eq!(fresh.try_resume_from(golden.replace(is, other).as_bytes(), 7), None, "{other}");
         }
     }
 }

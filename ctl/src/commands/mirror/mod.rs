@@ -126,11 +126,11 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
 /// - Otherwise the destination holds other data, and starting at revision 0 needs `overwrite`.
 async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, and
-    // `resumed` rejects a checkpoint that is ahead of the source.
+    // the source would seem to have gone back to an earlier state.
     let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
     let (source, destination_has_keys) = mirror.read_both_sides().await.map_err(failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
-    let resumed = stored.as_ref().and_then(|stored| fresh.resumed(&stored.value, source.revision));
+    let resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
     if resumed.is_none() && (destination_has_keys || stored.is_some()) && !overwrite {
         let prefix = quote(&mirror.dest_prefix);
         return Err(Failure::new(
@@ -161,13 +161,12 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
     let mut backoff = Backoff::default();
     let mut is_compacted = false;
     loop {
-        // `resume` runs until it fails, so every round ends with an error.
         let Err(error) = match mirror.read_both_sides().await {
             Ok((source, _)) => {
                 if let Some(text) = mirror.destination.detect_replaced_source(&source) {
                     return Err(Failure::new(code::ERROR, text).hint(REPLACED_SOURCE_HINT));
                 }
-                resume(mirror, &mut is_compacted).await
+                compare_and_follow(mirror, &mut is_compacted).await
             }
             Err(error) => Err(error),
         };
@@ -187,7 +186,7 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
 ///
 /// The comparison is at the checkpoint's revision. If there is none or the source has compacted it, a full copy at the
 /// current revision takes its place, and clears `is_compacted`.
-async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
+async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
     let can_resume = !*is_compacted && mirror.destination.revision() > 0;
     if !can_resume {
         mirror.copy(CURRENT_REVISION, /* leases */ None).await?;

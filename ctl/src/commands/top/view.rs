@@ -336,7 +336,13 @@ fn row(report: &ClusterReport, member_report: &MemberReport, before: Option<&Mem
     if let Ok(status) = &member_report.status {
         row.answers = true;
         let before = before.and_then(|member_report| member_report.page.as_ref());
-        let interval = Interval { status, newest: report.newest(), page: member_report.page.as_ref(), before, seconds };
+        let interval = Interval {
+            status,
+            newest: report.highest_commit_index(),
+            page: member_report.page.as_ref(),
+            before,
+            seconds,
+        };
         for column in COLUMNS {
             if let Some(value) = (column.measure)(&interval) {
                 // Three decimals keep the JSON short. Latencies lose nothing, because they are whole milliseconds.

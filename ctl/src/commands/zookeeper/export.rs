@@ -19,7 +19,7 @@ use serde_json::json;
 use super::json_line;
 use crate::{
     client::{Deadline, Repeat, status_text},
-    commands::{Session, rpc, snapshot::Part},
+    commands::{Session, rpc, snapshot::AtomicFile},
     failure::{Failure, code},
     print::{Format, emit, warn},
     zookeeper::{files::VERSION_DIR, snapshot},
@@ -43,8 +43,7 @@ pub(super) async fn run(session: &Session, data_dir: &Path) -> Result<(), Failur
     let path = dir.join(format!("snapshot.{zxid:x}"));
     let unwritable = |error| failed(format_args!("cannot write {}: {error}", path.display()));
     fs::create_dir_all(&dir).map_err(unwritable)?;
-    // `Part` writes to a temporary file, which `finish` syncs and renames.
-    let mut part = Part::begin(&path)?;
+    let mut part = AtomicFile::begin(&path)?;
     part.file.write_all(&snapshot::encode(&records)).map_err(unwritable)?;
     part.finish()?;
 

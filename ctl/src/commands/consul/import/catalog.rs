@@ -3,9 +3,10 @@
 //! Consul's API shows the status of a health check, but only the node's agent knows how to run it. A check is therefore
 //! copied as a fixed status, which holds until the next import or until the instance registers itself.
 //!
-//! The *source* is Consul, and the *cluster* is Conclave. Every write goes through `Import::apply`, which skips a
-//! `Change::Replace` without `--overwrite`, and a `Change::Delete` without `--prune`. `Change::Withdraw` deletes an
-//! earlier copy, and does not need `--prune`.
+//! The *source* is Consul, and the *cluster* is Conclave.
+//!
+//! Every write goes through `Import::apply_if_allowed`, which skips a `Change::Replace` without `--overwrite`, and a
+//! `Change::Delete` without `--prune`. `Change::Withdraw` deletes an earlier copy, and does not need `--prune`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -148,7 +149,7 @@ impl NodeCopy<'_> {
             self.copy_instance(id).await?;
         }
         if in_source.record.is_null() && !self.is_in_use().await? {
-            import.apply(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
+            import.apply_if_allowed(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
         }
         Ok(())
     }
@@ -183,7 +184,7 @@ impl NodeCopy<'_> {
             is_accepted = registered.is_ok();
             registered
         };
-        import.apply(Item::Node, name, change, write).await?;
+        import.apply_if_allowed(Item::Node, name, change, write).await?;
         Ok(is_accepted)
     }
 
@@ -209,7 +210,7 @@ impl NodeCopy<'_> {
             let is_withdrawn =
                 in_cluster.has_imported_copy(id) && import.args.overwrite && import.sees_whole_source.get();
             let change = if is_withdrawn { Change::Withdraw } else { Change::Delete };
-            return import.apply(Item::Instance, &label, change, self.deregister("ServiceID", id)).await;
+            return import.apply_if_allowed(Item::Instance, &label, change, self.deregister("ServiceID", id)).await;
         };
 
         let reason = if present.is_some() && !in_cluster.has_imported_copy(id) {
@@ -218,7 +219,9 @@ impl NodeCopy<'_> {
             NO_MESH
         } else if in_source.has_failed {
             if present.is_some() {
-                import.apply(Item::Instance, &label, Change::Withdraw, self.deregister("ServiceID", id)).await?;
+                import
+                    .apply_if_allowed(Item::Instance, &label, Change::Withdraw, self.deregister("ServiceID", id))
+                    .await?;
             }
             "its agent has failed"
         } else {
@@ -227,7 +230,7 @@ impl NodeCopy<'_> {
             wanted[IMPORTED] = true.into();
             wanted["Locality"] = service["Locality"].clone();
             let body = json!({ "SkipNodeUpdate": true, "Service": wanted });
-            return import.apply(Item::Instance, &label, change, self.register(id, body)).await;
+            return import.apply_if_allowed(Item::Instance, &label, change, self.register(id, body)).await;
         };
         import.leave_out("instance", &label, reason);
         Ok(())
@@ -259,7 +262,9 @@ impl NodeCopy<'_> {
 
     /// Registers an instance or the node together with its checks, and then removes the checks that it has lost.
     ///
-    /// Checks that run in the cluster are left alone. Returns true, which tells `Import::apply` that no race was lost.
+    /// Checks that run in the cluster are left alone.
+    ///
+    /// Returns true, which tells `Import::apply_if_allowed` that no race was lost.
     async fn register(&self, id: &str, mut body: Value) -> Result<bool, ApiError> {
         let copies_health = !self.in_cluster.runs_checks_of(id);
         body["Node"] = self.name.into();

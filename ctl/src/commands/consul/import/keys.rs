@@ -127,8 +127,7 @@ impl Import<'_> {
         };
         // A compare-and-swap with index 0 requires that the key does not exist.
         let index = present.map_or(0, |present| present.modify_index);
-        // `apply` awaits the write, and so sends it, only if the flags allow this change. It records the outcome.
-        self.apply(Item::Key, name, change, write(&self.cluster, name, wanted, index)).await
+        self.apply_if_allowed(Item::Key, name, change, write(&self.cluster, name, wanted, index)).await
     }
 }
 

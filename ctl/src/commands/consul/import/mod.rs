@@ -158,7 +158,7 @@ impl Import<'_> {
     /// Makes a change if the flags allow it, and records the outcome. `write` returns false if it lost a race.
     ///
     /// `write` is awaited, and so sends its request, only if the change is made.
-    async fn apply(
+    async fn apply_if_allowed(
         &self,
         item: Item,
         name: &str,
