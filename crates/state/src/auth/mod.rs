@@ -37,6 +37,7 @@ mod tokens;
 pub use account::{Account, account};
 pub use change::*;
 pub use fixed_token::FixedToken;
+pub(crate) use permissions::RangeEnd;
 pub use permissions::{Access, PermittedRanges};
 pub use table::{Status, User, put_role, put_status, put_user, role, roles, status, user, users};
 pub use tokens::{Issued, TokenHash, Tokens};

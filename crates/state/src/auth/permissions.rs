@@ -17,23 +17,22 @@ pub enum Access {
 #[derive(Clone, Debug, Default)]
 pub struct PermittedRanges {
     /// The end of each span, by its first key.
-    spans: BTreeMap<Vec<u8>, End>,
+    spans: BTreeMap<Vec<u8>, RangeEnd>,
 }
 
 /// Where a span ends, exclusive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+pub(crate) enum RangeEnd {
     Before(Vec<u8>),
-    /// No upper bound.
-    Open,
+    Unbounded,
 }
 
-impl End {
+impl RangeEnd {
     /// Parses a `range_end`: empty means a single key, and a zero byte means no upper bound.
     fn parse(key: &[u8], range_end: &[u8]) -> Self {
         match range_end {
             [] => Self::Before([key, &[0]].concat()),
-            [0] => Self::Open,
+            [0] => Self::Unbounded,
             end => Self::Before(end.to_vec()),
         }
     }
@@ -41,7 +40,7 @@ impl End {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => end.as_slice() > key,
-            Self::Open => true,
+            Self::Unbounded => true,
         }
     }
 }
@@ -59,15 +58,15 @@ impl PermittedRanges {
 
     /// Its approximate size in memory.
     pub(super) fn bytes(&self) -> usize {
-        let end_bytes = |end: &End| if let End::Before(key) = end { key.len() } else { 0 };
+        let end_bytes = |end: &RangeEnd| if let RangeEnd::Before(key) = end { key.len() } else { 0 };
         // Each entry counts twice, because the nodes of a B-tree may be half empty.
-        self.spans.iter().map(|(start, end)| 2 * size_of::<(Vec<u8>, End)>() + start.len() + end_bytes(end)).sum()
+        self.spans.iter().map(|(start, end)| 2 * size_of::<(Vec<u8>, RangeEnd)>() + start.len() + end_bytes(end)).sum()
     }
 
     /// Permits every key.
     #[must_use]
     pub fn all() -> Self {
-        Self { spans: [(Vec::new(), End::Open)].into() }
+        Self { spans: [(Vec::new(), RangeEnd::Unbounded)].into() }
     }
 
     /// Returns the permitted parts of a range in order, each as its start and its exclusive end. `None` means no upper bound.
@@ -79,8 +78,8 @@ impl PermittedRanges {
         self.spans.iter().filter_map(move |(start, end)| {
             let start = from.max(start.as_slice());
             let end = match end {
-                End::Before(end) => Some(to.map_or(end.as_slice(), |to| to.min(end.as_slice()))),
-                End::Open => to,
+                RangeEnd::Before(end) => Some(to.map_or(end.as_slice(), |to| to.min(end.as_slice()))),
+                RangeEnd::Unbounded => to,
             };
             end.is_none_or(|end| start < end).then_some((start, end))
         })
@@ -94,19 +93,19 @@ impl PermittedRanges {
             Err(_) => false,
         };
         if grants_access {
-            self.insert(permission.key.to_vec(), End::parse(&permission.key, &permission.range_end));
+            self.insert(permission.key.to_vec(), RangeEnd::parse(&permission.key, &permission.range_end));
         }
     }
 
     /// Joins the span with those that it overlaps or touches.
-    fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
+    fn insert(&mut self, mut from: Vec<u8>, mut to: RangeEnd) {
         loop {
             // Spans are disjoint, so if the last one that starts at or before `to` does not reach `from`, none does.
             let below = match &to {
-                End::Before(to) => self.spans.range::<Vec<u8>, _>(..=to).next_back(),
-                End::Open => self.spans.last_key_value(),
+                RangeEnd::Before(to) => self.spans.range::<Vec<u8>, _>(..=to).next_back(),
+                RangeEnd::Unbounded => self.spans.last_key_value(),
             };
-            let touching = below.filter(|(_, end)| **end >= End::Before(from.clone()));
+            let touching = below.filter(|(_, end)| **end >= RangeEnd::Before(from.clone()));
             let Some(start) = touching.map(|(start, _)| start.clone()) else { break };
             let end = self.spans.remove(&start).expect("it was just found");
             from = from.min(start);
@@ -120,21 +119,21 @@ impl PermittedRanges {
     /// As in etcd, an empty range (its end at or below its key) is permitted if its key is.
     #[must_use]
     pub fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.span_end(key).is_some_and(|end| *end >= End::parse(key, range_end))
+        self.end_of_range_containing(key).is_some_and(|end| *end >= RangeEnd::parse(key, range_end))
     }
 
     /// Returns the exclusive end of the permitted span containing `key`. `Some(None)` means no upper bound, and `None`
     /// that `key` is not permitted.
     #[must_use]
     pub fn reach(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.span_end(key).map(|end| match end {
-            End::Before(end) => Some(end.as_slice()),
-            End::Open => None,
+        self.end_of_range_containing(key).map(|end| match end {
+            RangeEnd::Before(end) => Some(end.as_slice()),
+            RangeEnd::Unbounded => None,
         })
     }
 
-    /// The end of the span that a key is in.
-    fn span_end(&self, key: &[u8]) -> Option<&End> {
+    /// Returns `None` if `key` is not permitted.
+    pub(crate) fn end_of_range_containing(&self, key: &[u8]) -> Option<&RangeEnd> {
         let mut below = self.spans.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         below.next_back().map(|(_, end)| end).filter(|end| end.is_after(key))
     }

@@ -123,7 +123,7 @@ pub(super) fn encode_status(status: Status) -> Bytes {
 }
 
 pub(super) fn decode_status(value: &[u8]) -> Option<Status> {
-    let mut rest = after_version(value)?;
+    let mut rest = strip_version_byte(value)?;
     let enabled = take_bool(&mut rest)?;
     let revision = decode_varint(&mut rest).ok()?;
     let tokens_since = decode_varint(&mut rest).ok()?;
@@ -142,7 +142,7 @@ pub(super) fn encode_user(user: &User) -> Bytes {
 }
 
 pub(super) fn decode_user(value: &[u8]) -> Option<User> {
-    let mut rest = after_version(value)?;
+    let mut rest = strip_version_byte(value)?;
     let no_password = take_bool(&mut rest)?;
     let since = decode_varint(&mut rest).ok()?;
     let password_hash = take_bytes(&mut rest)?;
@@ -165,7 +165,7 @@ pub(super) fn encode_role(permissions: &[Permission]) -> Bytes {
 }
 
 pub(super) fn decode_role(value: &[u8]) -> Option<Vec<Permission>> {
-    let mut rest = after_version(value)?;
+    let mut rest = strip_version_byte(value)?;
     let count = decode_varint(&mut rest).ok()?;
     let mut permission = || {
         let perm_type = i32::from(rest.try_get_u8().ok()?);
@@ -176,7 +176,7 @@ pub(super) fn decode_role(value: &[u8]) -> Option<Vec<Permission>> {
     rest.is_empty().then_some(permissions)
 }
 
-fn after_version(value: &[u8]) -> Option<&[u8]> {
+fn strip_version_byte(value: &[u8]) -> Option<&[u8]> {
     value.split_first().filter(|(version, _)| **version == VERSION).map(|(_, rest)| rest)
 }
 

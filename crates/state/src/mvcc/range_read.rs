@@ -87,7 +87,7 @@ pub struct RangeRead {
     /// `c\0`, or from any other key up to `f`, so only the first key found leads to the cached count.
     from_first_key: Option<KeyRange>,
     /// The rows of a sorted result so far.
-    best: TopN,
+    sorted_rows: TopN,
 }
 
 #[derive(Clone, Debug)]
@@ -110,9 +110,9 @@ struct Source<'r, R> {
 
 /// Why a walk ended before the end of its range.
 enum Interruption {
-    Effort,
-    Sink,
-    Limit,
+    EffortSpent,
+    SinkDeclined,
+    LimitReached,
 }
 
 /// `None` if the read goes on with its next phase.
@@ -129,7 +129,7 @@ impl RangeRead {
             walked: 0,
             matched: 0,
             from_first_key: None,
-            best: TopN::default(),
+            sorted_rows: TopN::default(),
         }
     }
 
@@ -141,7 +141,7 @@ impl RangeRead {
     /// The memory that a sort holds.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.best.bytes()
+        self.sorted_rows.bytes()
     }
 
     /// Names the revision that has been read so far, so that later steps may use newer views.
@@ -167,14 +167,14 @@ impl RangeRead {
                     None
                 }
                 Phase::Walk => match self.query.sort {
-                    Some(sort) => self.select(&source, sort, sink, effort)?,
-                    None => self.list(&source, sink, effort)?,
+                    Some(sort) => self.walk_sorted(&source, sort, sink, effort)?,
+                    None => self.walk_unsorted(&source, sink, effort)?,
                 },
                 Phase::Count(counter) => {
                     let Some(unwalked) = counter.step(read, at, source.revision, effort)? else {
                         return Ok(Progress::Paused);
                     };
-                    self.totals(&source).insert(self.counted_range(), self.walked + unwalked);
+                    self.count_cache(&source).insert(self.counted_range(), self.walked + unwalked);
                     self.finish_count(&source, self.walked + unwalked);
                     None
                 }
@@ -209,10 +209,15 @@ impl RangeRead {
     }
 
     /// Sends the keys within the revision bounds to the sink, up to the limit.
-    fn list(&mut self, source: &Source<'_, impl Read>, sink: &mut impl Sink, effort: &mut Effort) -> PhaseResult {
+    fn walk_unsorted(
+        &mut self,
+        source: &Source<'_, impl Read>,
+        sink: &mut impl Sink,
+        effort: &mut Effort,
+    ) -> PhaseResult {
         let is_page = self.is_page();
         let query = &self.query;
-        let mut interruption = Interruption::Effort;
+        let mut interruption = Interruption::EffortSpent;
         let next = source.revision.walk_part(source.read, &self.rest, query.fields(), effort, &mut |key, stored| {
             // Test `walked`, not whether `from_first_key` is unset: `pin` can turn a read into a page halfway through,
             // and the key at that point is not the first.
@@ -223,11 +228,11 @@ impl RangeRead {
                 if query.limit > 0 && self.matched == query.limit {
                     // One match beyond the limit sets `more` in the summary.
                     self.matched += 1;
-                    interruption = Interruption::Limit;
+                    interruption = Interruption::LimitReached;
                     return ControlFlow::Break(());
                 }
                 if send(source.read, query, key, stored, sink).is_break() {
-                    interruption = Interruption::Sink;
+                    interruption = Interruption::SinkDeclined;
                     return ControlFlow::Break(());
                 }
                 self.matched += 1;
@@ -239,7 +244,7 @@ impl RangeRead {
     }
 
     /// Offers the keys within the revision bounds to the sort.
-    fn select(
+    fn walk_sorted(
         &mut self,
         source: &Source<'_, impl Read>,
         sort: Sort,
@@ -251,10 +256,10 @@ impl RangeRead {
         let stops_early = sort.after_limit && !query.is_filtered() && query.limit > 0;
         let fields = query.fields_for_sorting(sort);
 
-        let mut interruption = Interruption::Effort;
+        let mut interruption = Interruption::EffortSpent;
         let next = source.revision.walk_part(source.read, &self.rest, fields, effort, &mut |key, stored| {
             if stops_early && self.matched > query.limit {
-                interruption = Interruption::Limit;
+                interruption = Interruption::LimitReached;
                 return ControlFlow::Break(());
             }
             self.walked += 1;
@@ -270,12 +275,12 @@ impl RangeRead {
             let is_later_version = matches!(source.revision, ReadRevision::Past(past) if stored.modified > past);
             let is_complete = (has_value || query.keys_only) && !is_later_version;
             let value = stored.value.load_if(has_value, source.read);
-            self.best.offer(project(query, key, stored, &value), is_complete, sort, query.limit);
+            self.sorted_rows.offer(project(query, key, stored, &value), is_complete, sort, query.limit);
             self.matched += 1;
 
-            let flow = sink.reserve(self.best.bytes());
+            let flow = sink.reserve(self.sorted_rows.bytes());
             if flow.is_break() {
-                interruption = Interruption::Sink;
+                interruption = Interruption::SinkDeclined;
             }
             flow
         })?;
@@ -295,9 +300,9 @@ impl RangeRead {
         if let Some(next) = next {
             self.rest = self.rest.at_or_above(next);
             match interruption {
-                Interruption::Effort => return Some(Progress::Paused),
-                Interruption::Sink => return Some(Progress::Declined),
-                Interruption::Limit => self.start_count(source),
+                Interruption::EffortSpent => return Some(Progress::Paused),
+                Interruption::SinkDeclined => return Some(Progress::Declined),
+                Interruption::LimitReached => self.start_count(source),
             }
             return None;
         }
@@ -315,8 +320,7 @@ impl RangeRead {
         None
     }
 
-    /// Returns the cache of earlier reads' counts.
-    fn totals<'r, R: Read>(&self, source: &Source<'r, R>) -> Totals<'r> {
+    fn count_cache<'r, R: Read>(&self, source: &Source<'r, R>) -> Totals<'r> {
         Totals::new(source.read, source.at, self.query.revision)
     }
 
@@ -325,7 +329,7 @@ impl RangeRead {
     }
 
     fn start_count(&mut self, source: &Source<'_, impl Read>) {
-        match self.totals(source).get(self.counted_range()) {
+        match self.count_cache(source).get(self.counted_range()) {
             Some(keys) => self.finish_count(source, keys),
             None => self.phase = Phase::Count(Counter::new(self.rest.clone())),
         }
@@ -337,7 +341,7 @@ impl RangeRead {
             //
             // If a compaction drops history during the read, `keys` can be wrong, even below `walked`. Caching a wrong
             // count is harmless, because every later read of that revision fails with `Compacted`.
-            self.totals(source).insert(&self.rest, keys.saturating_sub(self.walked));
+            self.count_cache(source).insert(&self.rest, keys.saturating_sub(self.walked));
         }
         self.phase = Phase::Emit { keys };
     }
@@ -350,13 +354,13 @@ impl RangeRead {
         effort: &mut Effort,
     ) -> Result<Progress, MissingHistory> {
         while !effort.is_spent()
-            && let Some(row) = self.best.pop_first()
+            && let Some(row) = self.sorted_rows.pop_first()
         {
             if self.emit_row(source, &row, sink, effort)?.is_break() {
                 return Ok(Progress::Declined);
             }
         }
-        if !self.best.is_empty() {
+        if !self.sorted_rows.is_empty() {
             return Ok(Progress::Paused);
         }
 

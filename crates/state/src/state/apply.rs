@@ -37,7 +37,8 @@ use super::{
     properties,
     query::header,
     reply::{Recipients, ReplyBudget},
-    work::{FinishedEntry, Limits, Work, Writer},
+    work::{FinishedEntry, Work},
+    writer::{Limits, Writer},
 };
 use crate::{
     alarm::ActiveAlarms,
@@ -247,7 +248,7 @@ impl State {
         let Committed { index, term, entry, membership: is_conf_change } = committed;
         let before = self.last_applied.position.revision;
         // An entry that resumes after a crash repeats only some of its writes, so it gets no digest.
-        let starts_here = self.resume_point.is_none();
+        let is_resumed = self.resume_point.is_some();
         let digest_before = writer.digest();
         let mut applied = Applied {
             index,
@@ -264,20 +265,19 @@ impl State {
             // Some commands are valid only if they commit in the term in which they were proposed.
             let terms = EntryTerms { proposed: Term(header.proposer_term), committed: term };
             writer.level = header.required_level;
-            // Sets the size limit of this entry's response. `reply_bytes` is the memory that earlier responses hold.
-            writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
+            writer.reply_budget = self.recipients.budget(header.request_id, writer.earlier_reply_bytes);
             self.run_command(writer, &mut applied, &command, terms, &header, is_conf_change);
 
             // An exceeded reply limit replaces the response only now, after `run_command` has stored the outcome for
             // retries. The limit is this member's own and must not reach the state.
-            match writer.reply.take().map_or(Ok(0), ReplyBudget::finish) {
-                Ok(bytes) => writer.reply_bytes += bytes,
+            match writer.reply_budget.take().map_or(Ok(0), ReplyBudget::finish) {
+                Ok(bytes) => writer.earlier_reply_bytes += bytes,
                 Err(error) => applied.reply = Err(error),
             }
         } else if is_conf_change {
             // Raft's own empty change ends a joint configuration.
             let mut work = Work::begin(writer, &self.last_applied, index).with_conf_change(true);
-            membership::leave(&mut work);
+            membership::leave_joint_configuration(&mut work);
             applied.effects = work.finish().effects;
         }
 
@@ -290,12 +290,12 @@ impl State {
         self.last_applied.index = index;
         self.last_applied.term = term;
 
-        // The digest is a checksum of the entry's writes and the new position. Members that disagree on it have diverged.
-        // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
-        let written = if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(digest_before) };
-        let at = self.last_applied.position;
-        let position = [index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
-        applied.digest = starts_here.then(|| crc32c::crc32c_append(written, position.as_flattened()));
+        if !is_resumed {
+            // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
+            let is_compaction = applied.effects.compacted.is_some();
+            let writes_digest = if is_compaction { 0 } else { writer.digest().wrapping_sub(digest_before) };
+            applied.digest = Some(entry_digest(writes_digest, &self.last_applied));
+        }
         Ok(applied)
     }
 
@@ -352,7 +352,7 @@ impl State {
         };
         work.no_space = self.alarms.no_space;
         applied.reply = command::apply(&mut work, kind, terms);
-        assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
+        assert!(applied.reply.is_ok() || !work.has_tracked_changes(), "a failed command changes nothing");
         let FinishedEntry { position, effects, outcome } = work.finish();
 
         self.refresh_cached_tables(&writer.batch, kind);
@@ -378,6 +378,13 @@ impl State {
             _ => {}
         }
     }
+}
+
+/// Returns a checksum of an entry's writes and the position after it. Members that disagree on it have diverged.
+fn entry_digest(writes_digest: u32, after: &LastApplied) -> u32 {
+    let at = after.position;
+    let position = [after.index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
+    crc32c::crc32c_append(writes_digest, position.as_flattened())
 }
 
 /// Checks that the entry's caller is authorized in the current state.

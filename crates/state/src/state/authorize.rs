@@ -25,7 +25,7 @@ use conclave_wire::{
 
 use super::query::prefix_end;
 use crate::{
-    auth::{self, Access, Account, PermittedRanges},
+    auth::{self, Access, Account, PermittedRanges, RangeEnd},
     error::Error,
     lease,
 };
@@ -108,14 +108,14 @@ impl<R: Read> Authorizer<'_, R> {
         match *request {
             Request::Open | Request::AnyUser => Ok(()),
             Request::Root | Request::MemberOrRoot => self.require_root(),
-            Request::Range { key, range_end } => self.range(key, range_end, Access::Read),
-            Request::Put(request) => self.put(request),
-            Request::PutBelow(request) => self.put_below(request),
-            Request::DeleteRange(request) => self.delete_range(request),
-            Request::Txn(request) => self.txn(request),
-            Request::WriteLease(id) => self.lease(id, Access::Write),
-            Request::ReadLease(id) => self.lease(id, Access::Read),
-            Request::ReadLeases => self.leases(),
+            Request::Range { key, range_end } => self.check_range(key, range_end, Access::Read),
+            Request::Put(request) => self.check_put(request),
+            Request::PutBelow(request) => self.check_put_below(request),
+            Request::DeleteRange(request) => self.check_delete_range(request),
+            Request::Txn(request) => self.check_txn(request),
+            Request::WriteLease(id) => self.check_lease(id, Access::Write),
+            Request::ReadLease(id) => self.check_lease(id, Access::Read),
+            Request::ReadLeases => self.check_leases(),
             Request::User(name) => {
                 self.require_root().or_else(|reason| self.allow_own(name == self.caller.user, reason))
             }
@@ -155,7 +155,7 @@ impl<R: Read> Authorizer<'_, R> {
         Ok(self.account.permitted(access))
     }
 
-    fn range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
+    fn check_range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
         let permitted = self.permissions(access)?;
         if self.account.is_root || permitted.cover(key, range_end) {
             return Ok(());
@@ -164,52 +164,54 @@ impl<R: Read> Authorizer<'_, R> {
     }
 
     /// Attaching a key to a lease requires write access to the lease's other keys, as revoking it does.
-    fn put(&self, request: &pb::PutRequest) -> Decision {
-        self.range(&request.key, &[], Access::Write)?;
-        // Many puts of a transaction may name the same lease. `insert` is true only for the first of them.
-        if request.lease != 0 && self.checked_leases.borrow_mut().insert(request.lease) {
-            self.lease(LeaseId(request.lease), Access::Write)?;
+    fn check_put(&self, request: &pb::PutRequest) -> Decision {
+        self.check_range(&request.key, &[], Access::Write)?;
+        if request.lease != 0 {
+            let is_first_put_with_lease = self.checked_leases.borrow_mut().insert(request.lease);
+            if is_first_put_with_lease {
+                self.check_lease(LeaseId(request.lease), Access::Write)?;
+            }
         }
         // `PrevKvUnasked` is a planted defect for tests, which skips this check.
         if request.prev_kv && !mutants::is(Mutant::PrevKvUnasked) {
-            self.range(&request.key, &[], Access::Read)
+            self.check_range(&request.key, &[], Access::Read)
         } else {
             Ok(())
         }
     }
 
-    fn put_below(&self, request: &pb::PutRequest) -> Decision {
-        self.range(&request.key, &prefix_end(&request.key), Access::Write)?;
-        if request.lease == 0 { Ok(()) } else { self.lease(LeaseId(request.lease), Access::Write) }
+    fn check_put_below(&self, request: &pb::PutRequest) -> Decision {
+        self.check_range(&request.key, &prefix_end(&request.key), Access::Write)?;
+        if request.lease == 0 { Ok(()) } else { self.check_lease(LeaseId(request.lease), Access::Write) }
     }
 
-    fn delete_range(&self, request: &pb::DeleteRangeRequest) -> Decision {
-        self.range(&request.key, &request.range_end, Access::Write)?;
-        if request.prev_kv { self.range(&request.key, &request.range_end, Access::Read) } else { Ok(()) }
+    fn check_delete_range(&self, request: &pb::DeleteRangeRequest) -> Decision {
+        self.check_range(&request.key, &request.range_end, Access::Write)?;
+        if request.prev_kv { self.check_range(&request.key, &request.range_end, Access::Read) } else { Ok(()) }
     }
 
     /// Checks both branches, because checking only the one taken would leak the comparison results.
-    fn txn(&self, request: &pb::TxnRequest) -> Decision {
+    fn check_txn(&self, request: &pb::TxnRequest) -> Decision {
         for compare in &request.compare {
-            self.range(&compare.key, &compare.range_end, Access::Read)?;
+            self.check_range(&compare.key, &compare.range_end, Access::Read)?;
         }
         for op in request.success.iter().chain(&request.failure) {
             match &op.request {
                 Some(request_op::Request::RequestRange(request)) => {
-                    self.range(&request.key, &request.range_end, Access::Read)?
+                    self.check_range(&request.key, &request.range_end, Access::Read)?
                 }
-                Some(request_op::Request::RequestPut(request)) => self.put(request)?,
-                Some(request_op::Request::RequestDeleteRange(request)) => self.delete_range(request)?,
+                Some(request_op::Request::RequestPut(request)) => self.check_put(request)?,
+                Some(request_op::Request::RequestDeleteRange(request)) => self.check_delete_range(request)?,
                 // Planted defect for tests: nested transactions are not checked.
                 Some(request_op::Request::RequestTxn(_)) if mutants::is(Mutant::NestedUnasked) => {}
-                Some(request_op::Request::RequestTxn(request)) => self.txn(request)?,
+                Some(request_op::Request::RequestTxn(request)) => self.check_txn(request)?,
                 None => {}
             }
         }
         Ok(())
     }
 
-    fn lease(&self, id: LeaseId, access: Access) -> Decision {
+    fn check_lease(&self, id: LeaseId, access: Access) -> Decision {
         if self.require_root().is_ok() || self.may_access_lease_keys(id, access)? {
             Ok(())
         } else {
@@ -222,23 +224,21 @@ impl<R: Read> Authorizer<'_, R> {
         let mut from = Vec::new();
         // Take the lease's first key from `from` on, and skip to the end of the permitted range that contains it.
         while let Some((_, key)) = lease::attached_keys(self.read, &[id], &from, 1).pop() {
-            // `reach` returns `None` if no permitted range contains the key.
-            let Some(permitted_until) = self.permissions(access)?.reach(&key) else { return Ok(false) };
-            match permitted_until {
-                Some(end) => from = end.to_vec(),
-                // The permitted range has no upper bound.
-                None => return Ok(true),
+            match self.permissions(access)?.end_of_range_containing(&key) {
+                Some(RangeEnd::Before(end)) => from.clone_from(end),
+                Some(RangeEnd::Unbounded) => return Ok(true),
+                None => return Ok(false),
             }
         }
         Ok(true)
     }
 
-    fn leases(&self) -> Decision {
+    fn check_leases(&self) -> Decision {
         if self.require_root().is_ok() {
             return Ok(());
         }
         for (id, _) in lease::all(self.read) {
-            self.lease(id, Access::Read)?;
+            self.check_lease(id, Access::Read)?;
         }
         Ok(())
     }

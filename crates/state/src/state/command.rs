@@ -1,10 +1,10 @@
 //! Applies each command to the state. All checks run before any change.
 //!
-//! A [`Work`] is the entry that is being applied: its batch of writes, its position (`at`) and its side effects.
+//! A [`Work`] is the entry that is being applied: its batch of writes, its position and its side effects.
 //!
 //! A command may run again: to finish an entry that a crash left partly written, or to rebuild the response for a
-//! retried request. Each operation therefore lies between [`Work::begin_op`] and [`Work::end_op`]. The former returns
-//! false if the operation has already taken effect, and then only the response is built.
+//! retried request. Each operation therefore lies between [`Work::begin_op`] and [`Work::end_op`]. If it is no longer
+//! *due*, because it has already taken effect, only its response is built.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -61,7 +61,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         Kind::QuotaSet(r) => set_quota(work, r),
         Kind::StorageQuotaSet(r) => Ok(set_storage_quota(work, r.bytes)),
         Kind::QuotaCount(r) => {
-            if work.begin_op() {
+            if work.begin_op().is_due() {
                 // Count the next batch of the keys that existed before the prefix got its quota.
                 quotas::count(work.batch(), &r.prefix);
             }
@@ -84,7 +84,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         Kind::MemberPublish(r) => membership::publish(work, r),
         Kind::MemberUpdate(r) => membership::update(work, r),
         // A learner is already in Raft's configuration. A voter gets its vote when it joins, which changes that.
-        Kind::MemberJoin(r) if !r.voter => membership::join(work, r),
+        Kind::MemberJoin(r) if !r.voter => membership::join_as_learner(work, r),
         Kind::MemberJoin(_)
         | Kind::MemberAdd(_)
         | Kind::MemberRemove(_)
@@ -112,7 +112,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
 }
 
 fn zookeeper(work: &mut Work<'_>, r: &entry::ZkCommand, terms: EntryTerms) -> Result<Reply, Error> {
-    if !work.begin_op() {
+    if !work.begin_op().is_due() {
         return Ok(Reply::Done);
     }
     let context = znode::Context { index: work.index(), in_own_term: !terms.differ(), no_space: work.no_space };
@@ -126,7 +126,7 @@ fn zookeeper(work: &mut Work<'_>, r: &entry::ZkCommand, terms: EntryTerms) -> Re
 /// Raises or clears an alarm. As in etcd, the response lists the affected alarm.
 fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
     let mut alarms = Vec::new();
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         let alarm = Alarm { kind: alarm::Kind(r.r#type), member: MemberId(r.member) };
         let is_affected = if !r.raised {
             alarm::lower(work.batch(), alarm)
@@ -143,7 +143,7 @@ fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
         }
     }
     work.end_op();
-    Ok(Reply::Alarm(pb::AlarmResponse { header: header(work.at().revision), alarms }))
+    Ok(Reply::Alarm(pb::AlarmResponse { header: header(work.position().revision), alarms }))
 }
 
 /// Validates a put against the current state.
@@ -191,7 +191,7 @@ pub fn numbered(key: &[u8], revision: Revision) -> Bytes {
 }
 
 fn set_storage_quota(work: &mut Work<'_>, bytes: i64) -> Reply {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         quotas::storage::set(work.batch(), bytes);
         work.storage_quota_changed = true;
     }
@@ -200,7 +200,7 @@ fn set_storage_quota(work: &mut Work<'_>, bytes: i64) -> Reply {
 }
 
 fn set_quota(work: &mut Work<'_>, r: &entry::QuotaSet) -> Result<Reply, Error> {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         if r.remove {
             quotas::remove(work.batch(), &r.prefix);
         } else {
@@ -215,7 +215,7 @@ fn set_quota(work: &mut Work<'_>, r: &entry::QuotaSet) -> Result<Reply, Error> {
 /// Cannot fail: [`check_put`] has been passed.
 pub(super) fn put(work: &mut Work<'_>, r: &pb::PutRequest) -> pb::PutResponse {
     let mut prev_kv = None;
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         prev_kv = if r.ignore_value || r.ignore_lease {
             let kept = mvcc::get(work.read(), &r.key).expect("it was checked that the key exists");
             let value = if r.ignore_value { &kept.value } else { &r.value };
@@ -226,23 +226,23 @@ pub(super) fn put(work: &mut Work<'_>, r: &pb::PutRequest) -> pb::PutResponse {
         };
     }
     work.end_op();
-    pb::PutResponse { header: header(work.at().revision), prev_kv }
+    pb::PutResponse { header: header(work.position().revision), prev_kv }
 }
 
 pub(super) fn delete_range(work: &mut Work<'_>, r: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-    let (deleted, prev_kvs) = if work.begin_op() {
+    let result = if work.begin_op().is_due() {
         work.delete(&KeyRange::parse(&r.key, &r.range_end), r.prev_kv)
     } else {
-        (work.recorded_delete_count(), Vec::new())
+        work.skip_done_delete()
     };
     work.end_op();
-    let deleted = i64::try_from(deleted).expect("fewer keys than an i64 can count");
-    pb::DeleteRangeResponse { header: header(work.at().revision), deleted, prev_kvs }
+    let deleted = i64::try_from(result.count).expect("fewer keys than an i64 can count");
+    pb::DeleteRangeResponse { header: header(work.position().revision), deleted, prev_kvs: result.prev_kvs }
 }
 
 fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
-    if work.begin_op() {
-        let compacted = mvcc::compact(work.at(), revision)?.compacted;
+    if work.begin_op().is_due() {
+        let compacted = mvcc::compact(work.position(), revision)?.compacted;
         // Strip the replaced versions from the compacted revision's changes, a chunk at a time.
         let mut next = Some(Sub(0));
         while let Some(first) = next {
@@ -254,13 +254,13 @@ fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
         work.compacted = Some(compacted);
     }
     work.end_op();
-    Ok(Reply::Compact(pb::CompactionResponse { header: header(work.at().revision) }))
+    Ok(Reply::Compact(pb::CompactionResponse { header: header(work.position().revision) }))
 }
 
 /// Deletes more of the large values that compactions have made unreachable. Each entry deletes only a bounded number.
 fn release_values(work: &mut Work<'_>) -> Reply {
-    if work.begin_op() {
-        work.release_values(work.at().compacted);
+    if work.begin_op().is_due() {
+        work.release_values(work.position().compacted);
     }
     work.end_op();
     Reply::Done
@@ -268,7 +268,7 @@ fn release_values(work: &mut Work<'_>) -> Reply {
 
 fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: EntryTerms) -> Result<Reply, Error> {
     let id = LeaseId(r.id);
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         if id == LeaseId::NONE {
             return Err(Error::LeaseNotFound);
         }
@@ -287,7 +287,7 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: EntryTerms) ->
     }
     work.end_op();
     Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
-        header: header(work.at().revision),
+        header: header(work.position().revision),
         id: r.id,
         ttl: r.ttl_ms.max(MIN_TTL_MS) / 1_000,
         error: String::new(),
@@ -295,14 +295,14 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: EntryTerms) ->
 }
 
 fn lease_revoke(work: &mut Work<'_>, r: &entry::LeaseRevoke) -> Result<Reply, Error> {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         if lease::get(work.read(), LeaseId(r.id)).is_none() {
             return Err(Error::LeaseNotFound);
         }
         end_leases(work, &[LeaseId(r.id)]);
     }
     work.end_op();
-    Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(work.at().revision) }))
+    Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(work.position().revision) }))
 }
 
 /// Revokes the leases that the leader found expired, all in one revision.
@@ -317,7 +317,7 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) 
     }
 
     let mut ended = Vec::new();
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         let ids: Vec<_> = r.leases.iter().map(|end| LeaseId(end.id)).collect();
         let stored = lease::get_each_stored(work.read(), &ids);
         for (expired, lease) in r.leases.iter().zip(stored) {
@@ -364,7 +364,7 @@ fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: Entr
     if terms.differ() {
         return Reply::Done;
     }
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         let ids: Vec<_> = r.leases.iter().map(|remaining| LeaseId(remaining.id)).collect();
         let stored = lease::get_each_stored(work.read(), &ids);
         for ((remaining, id), lease) in r.leases.iter().zip(ids).zip(stored) {

@@ -10,7 +10,7 @@ use conclave_wire::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 
 use super::{
     Committed, MAX_TXN_DEPTH, Recipients, State, changes_membership, check_delete_range, check_nesting, check_put,
-    check_txn, decode_entry, hash, work::Limits,
+    check_txn, decode_entry, hash, writer::Limits,
 };
 use crate::members::{Configuration, Joined, Member};
 

@@ -33,7 +33,7 @@ use ring::digest::{SHA256, digest};
 
 use super::{
     compare::branch,
-    meta::{Outcome, after_version},
+    meta::{Outcome, strip_version_byte},
 };
 use crate::error::Error;
 
@@ -50,9 +50,9 @@ const OUTCOME_MAX_BYTES: usize = 4_096;
 /// older releases may apply it too, and all members must store the same bytes.
 pub const SHA256_LEVEL: u32 = 2;
 
-// The first byte of a stored value, which `after_version` strips. A `Remembered` with a SHA-256 fingerprint starts with
-// `VERSION_SHA256`, and every other value with `VERSION`.
+/// The first byte of every stored value, except those with [`VERSION_SHA256`].
 const VERSION: u8 = 1;
+/// The first byte of a stored `Remembered` with a SHA-256 fingerprint.
 const VERSION_SHA256: u8 = 2;
 
 // The kinds of stored result.
@@ -232,7 +232,7 @@ impl Window {
     /// Stores an outcome, and evicts the oldest if the window is full. The key must not be in the window.
     pub(super) fn remember(&mut self, batch: &mut Batch, key: &[u8], remembered: &Remembered, max_keys: u64) {
         while self.next - self.oldest >= max_keys {
-            let Some(oldest) = batch.get(&Key::RequestAge(self.oldest)).as_ref().and_then(after_version) else {
+            let Some(oldest) = batch.get(&Key::RequestAge(self.oldest)).as_ref().and_then(strip_version_byte) else {
                 engine::fatal("reading the idempotency table", format!("age {} has no key", self.oldest))
             };
             batch.delete(&Key::Request(&oldest));

@@ -11,7 +11,7 @@
 //! has not caught up.
 //!
 //! [`Work`] is the entry that is being applied. Each command here is one operation, between `begin_op` and `end_op`.
-//! `begin_op` returns false if the store already holds the operation's writes from before a crash.
+//! It is not *due* if an earlier attempt has executed it, as when a client retries a request.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -29,7 +29,7 @@ use crate::{
 
 /// Validates and applies a command that changes Raft's configuration.
 pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         // Reject the command outside a conf change entry, where Raft would not see it.
         if !work.is_conf_change() {
             return Err(Error::NotCapable);
@@ -170,7 +170,7 @@ fn apply_change(work: &mut Work<'_>, members: &Members, kind: &Kind, change: Cha
 }
 
 /// Leaves the joint configuration and removes the outgoing voters.
-pub(super) fn leave(work: &mut Work<'_>) {
+pub(super) fn leave_joint_configuration(work: &mut Work<'_>) {
     let before = configuration(work);
     let Some(after) = before.after(Change::Leave) else { return };
     for gone in before.members().difference(&after.members()) {
@@ -182,7 +182,7 @@ pub(super) fn leave(work: &mut Work<'_>) {
 
 /// Updates a member's peer URLs. Raft is not involved.
 pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Reply, Error> {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         let members = members::all(work.read());
         let member = find(&members, r.id)?;
         if members::is_url_in_use(members.iter(), member.id, &r.peer_urls) {
@@ -226,8 +226,8 @@ fn record_join(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
 
 /// Records that a learner has joined. Raft's configuration has included it since it was added. A voter's join changes
 /// that configuration, so [`reconfigure`] handles it instead.
-pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, Error> {
-    if work.begin_op() {
+pub(super) fn join_as_learner(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, Error> {
+    if work.begin_op().is_due() {
         let members = members::all(work.read());
         if check_claim(&members, r)? == Claim::First {
             record_join(work, &members, r);
@@ -239,7 +239,7 @@ pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, 
 
 /// Records the name and client URLs that a member announces for itself.
 pub(super) fn publish(work: &mut Work<'_>, r: &entry::MemberPublish) -> Result<Reply, Error> {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         let mut member = members::get(work.read(), MemberId(r.id)).ok_or(Error::MemberNotFound)?;
         member.name.clone_from(&r.name);
         member.client_urls.clone_from(&r.client_urls);

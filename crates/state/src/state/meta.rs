@@ -58,7 +58,7 @@ impl LastApplied {
     }
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
-        let mut rest = after_version(value)?;
+        let mut rest = strip_version_byte(value)?;
         let mut number = || decode_varint(&mut rest).ok();
         let index = LogIndex(number()?);
         let term = Term(number()?);
@@ -101,7 +101,7 @@ impl ResumePoint {
     }
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
-        let mut rest = after_version(value)?;
+        let mut rest = strip_version_byte(value)?;
         let mut number = || decode_varint(&mut rest).ok();
         let index = LogIndex(number()?);
         let revision = Revision(i64::try_from(number()?).ok()?);
@@ -149,7 +149,7 @@ fn take_bool(value: &mut Bytes) -> Option<bool> {
     }
 }
 
-pub(super) fn after_version(value: &Bytes) -> Option<Bytes> {
+pub(super) fn strip_version_byte(value: &Bytes) -> Option<Bytes> {
     (value.first() == Some(&VERSION)).then(|| value.slice(1..))
 }
 

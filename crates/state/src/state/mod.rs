@@ -60,6 +60,7 @@ mod authorize;
 mod command;
 mod compare;
 mod decode;
+mod event_buffer;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod guard;
@@ -80,6 +81,7 @@ mod txn;
 mod users;
 mod versions;
 mod work;
+mod writer;
 
 use std::sync::Arc;
 
@@ -188,7 +190,8 @@ pub enum Events {
     #[default]
     None,
     Changes(Arc<[mvcc::Change]>),
-    /// Too many to keep in memory. Watchers read them from the change log.
+    /// The changes were not kept in memory: they were too many, began before a crash, or had no watcher. Watchers read
+    /// them from the change log.
     TooMany,
 }
 

@@ -1,8 +1,12 @@
-//! Converts a state into the initial state of a new cluster. Keys, leases and the recorded outcomes of idempotent
-//! requests are kept, and the members change. If the revision is bumped, history is dropped so that old clients cannot
-//! resume from it.
+//! Converts a state into the initial state of a new cluster, with other members.
 //!
-//! [`record_action`] classifies every record exhaustively, so a new kind of record does not compile until it is classified.
+//! [`record_action`] decides which tables the new cluster inherits. Its match is exhaustive, so a new table does not
+//! compile until it is classified. [`State::rebootstrap`] also makes three changes within the inherited tables:
+//!
+//! - Every lease restarts with its full TTL.
+//! - ZooKeeper sessions end, which deletes their ephemeral znodes, and the zxid moves to a later epoch.
+//! - If the revision is *bumped* (increased), all history is compacted, so that old clients cannot resume from it. The
+//!   large values that only this history refers to are then deleted, as after any compaction.
 
 use std::sync::Arc;
 
@@ -31,8 +35,9 @@ const BATCH_RECORDS: usize = 10_000;
 /// How a record is treated when a new cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordAction {
+    /// Inherited by the new cluster.
     Kept,
-    /// History, which is kept only on request.
+    /// History, which is kept unless the revision is bumped.
     History,
     /// Dropped because it concerns the old members.
     Dropped,
@@ -44,8 +49,7 @@ pub enum RecordAction {
 #[must_use]
 pub fn record_action(key: &Key<'_>) -> RecordAction {
     match Table::of(key) {
-        // The new cluster releases the large values that only history refers to.
-        Table::Keys => RecordAction::Kept,
+        Table::Keys | Table::Leases | Table::Znodes => RecordAction::Kept,
         Table::History => RecordAction::History,
         // Retried requests still get their recorded outcome.
         Table::Outcomes => RecordAction::Kept,
@@ -53,10 +57,6 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         Table::AuthStatus | Table::Users | Table::Roles | Table::PrefixQuotas | Table::StorageQuota => {
             RecordAction::Kept
         }
-        // The TTL restarts, because clients could not renew in the meantime.
-        Table::Leases => RecordAction::Kept,
-        // Sessions end, which deletes their ephemeral znodes, and the zxid moves to a later epoch.
-        Table::Znodes => RecordAction::Kept,
         // Removed IDs are dropped too, because the new IDs derive from new inputs.
         Table::Members | Table::Position => RecordAction::Replaced,
         // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.

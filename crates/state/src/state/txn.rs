@@ -135,8 +135,8 @@ pub(super) fn apply(work: &mut Work<'_>, request: &pb::TxnRequest, quotas: Quota
     // A transaction comes here again if a crash left it partly written, or to rebuild the response for a client's
     // retry. The state that its compares saw is gone by then, so `work` supplies the path stored by the first attempt.
     if work.is_first_attempt() {
-        work.outcome.path = compare::path(work.read(), work.at(), request);
-        let puts = check(work.read(), work.at(), request, &work.outcome.path)?;
+        work.outcome.path = compare::path(work.read(), work.position(), request);
+        let puts = check(work.read(), work.position(), request, &work.outcome.path)?;
         if quotas == Quotas::Enforced {
             command::check_prefix_quotas(work, puts)?;
         }
@@ -144,7 +144,7 @@ pub(super) fn apply(work: &mut Work<'_>, request: &pb::TxnRequest, quotas: Quota
 
     let path = work.outcome.path.clone();
     let mut reply = run(work, request, &mut path.iter());
-    reply.header = header(work.at().revision);
+    reply.header = header(work.position().revision);
     Ok(reply)
 }
 
@@ -170,11 +170,11 @@ fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> 
 }
 
 /// Executes a range within a writing transaction. Returns an empty response if an earlier attempt already passed this
-/// operation (`begin_op` is false), if no client waits on this member, or if the response exceeds its budget.
+/// operation, if no client waits on this member, or if the response exceeds its budget.
 fn range(work: &mut Work<'_>, request: &pb::RangeRequest) -> pb::RangeResponse {
-    let reply = if work.begin_op() { work.range(request) } else { None };
+    let reply = if work.begin_op().is_due() { work.range(request) } else { None };
     work.end_op();
-    reply.unwrap_or_else(|| pb::RangeResponse { header: header(work.at().revision), ..Default::default() })
+    reply.unwrap_or_else(|| pb::RangeResponse { header: header(work.position().revision), ..Default::default() })
 }
 
 /// Validates the chosen branches in order against the prior state. Returns their puts.

@@ -10,7 +10,7 @@ use crate::{
 
 /// Applies a command to the auth table.
 pub(super) fn change(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
-    if work.begin_op() {
+    if work.begin_op().is_due() {
         let batch = work.batch();
         match kind {
             Kind::AuthEnable(_) => auth::enable(batch)?,

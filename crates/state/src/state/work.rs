@@ -12,21 +12,19 @@
 //! The command runs the same code in all three cases. It asks [`Work::begin_op`] whether each operation is still *due*,
 //! that is, has yet to be executed.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Batch, Engine, Key, MetaKey, View},
-    mutants::{self, Mutant},
+    engine::{Batch, Key, MetaKey},
     types::{LeaseId, LogIndex, Revision, Sub},
 };
 use conclave_wire::{etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::{
     Effects, Events, LeaseEffect, Reconfigured,
+    event_buffer::EventBuffer,
     meta::{LastApplied, Outcome, ResumePoint},
-    reply::ReplyBudget,
     spans::Spans,
+    writer::Writer,
 };
 use crate::{
     auth::Issued,
@@ -36,140 +34,54 @@ use crate::{
     znode,
 };
 
-/// Limits the watch events that one call to `State::apply` keeps in memory. Once the limit is reached, the remaining
-/// entries keep no events, and watchers read their changes from the change log.
-const MAX_CALL_EVENT_BYTES: usize = 32 << 20;
-
-/// Memory limits. Only tests override the defaults.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
-    /// Size at which a batch is written. 16 MiB is ten maximum-size requests, or 0.1 s of disk time.
-    pub(super) batch_bytes: usize,
-    /// Maximum event bytes held per revision. Beyond it, watchers read the change log.
-    pub(super) events_bytes: usize,
-    /// How many idempotency keys are remembered to recognize retries. Must be equal on all members.
-    pub(super) window_keys: u64,
-    /// How many large values one entry may delete after a compaction. Must be equal on all members.
-    pub(super) released_values: usize,
-    /// Writes per `apply` call before a simulated crash.
-    #[cfg(test)]
-    pub(super) dies_after: Option<u32>,
+/// Why an entry's command runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    /// A crash interrupted the entry. The operations before `interrupted_op` are fully written.
+    AfterCrash {
+        interrupted_op: u64,
+    },
+    /// A client repeated a request whose operations are all done. Only the response is built.
+    Retry,
 }
 
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            batch_bytes: 16 << 20,
-            events_bytes: 16 << 20,
-            window_keys: super::WINDOW_KEYS,
-            released_values: 10_000,
-            #[cfg(test)]
-            dies_after: None,
-        }
+/// Whether an operation has yet to be executed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OpStatus {
+    Due,
+    /// An earlier attempt executed it. It writes nothing now, and its response carries no key-values.
+    AlreadyDone,
+}
+
+impl OpStatus {
+    pub(super) fn is_due(self) -> bool {
+        self == Self::Due
     }
 }
 
-/// Fills one batch after another.
-pub(super) struct Writer {
-    engine: Engine,
-    pub(super) batch: Batch,
-    /// The view underlying `batch`.
-    view: View,
-    limits: Limits,
-    watched: bool,
-    /// A checksum of the batches already written. Members compare checksums to detect that they have diverged.
-    digest: u32,
-    /// The prefixes that have a quota, as of the last entry.
-    pub(super) prefixes: Arc<Prefixes>,
-    /// The feature level that the current entry requires.
-    pub(super) level: u32,
-    /// For the response to the current entry. None: no client of this member waits for it.
-    pub(super) reply: Option<ReplyBudget>,
-    /// The memory held by the responses to the earlier entries of this call to `State::apply`.
-    pub(super) reply_bytes: usize,
-    /// The memory held by the watch events of those entries.
-    event_bytes: usize,
-}
-
-impl Writer {
-    /// `view` must be the latest view. `watched` means that watchers may need events.
-    pub(super) fn new(engine: Engine, view: View, limits: Limits, watched: bool, prefixes: Arc<Prefixes>) -> Self {
-        Self {
-            batch: Batch::new(view.clone()),
-            engine,
-            view,
-            limits,
-            watched,
-            digest: 0,
-            prefixes,
-            level: 1,
-            reply: None,
-            reply_bytes: 0,
-            event_bytes: 0,
-        }
-    }
-
-    /// Returns the digest of all writes so far.
-    pub(super) fn digest(&self) -> u32 {
-        self.digest.wrapping_add(self.batch.digest())
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.batch.bytes() >= self.limits.batch_bytes
-    }
-
-    /// Writes the batch with the state's position, and starts a new batch.
-    pub(super) fn write(&mut self, last_applied: &LastApplied) {
-        #[cfg(test)]
-        self.die_on_request();
-        self.digest = self.digest();
-        // Planted defect for tests: the changes are written before the applied index.
-        if mutants::is(Mutant::AppliedOutsideBatch) {
-            self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
-        }
-
-        self.batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
-        let full = std::mem::replace(&mut self.batch, Batch::new(self.view.clone()));
-        self.engine.write(full);
-
-        // The empty batch that replaced `full` reads from the view before the write. Start again on a current view.
-        self.view = self.engine.view();
-        self.batch = Batch::new(self.view.clone());
-    }
-
-    #[cfg(test)]
-    fn die_on_request(&mut self) {
-        if let Some(remaining) = &mut self.limits.dies_after {
-            assert!(*remaining > 0, "the process dies here");
-            *remaining -= 1;
-        }
-    }
-
-    /// The store after the last write.
-    pub(super) fn view(&self) -> View {
-        self.view.clone()
-    }
+/// The result of one delete operation.
+pub(super) struct DeleteResult {
+    pub(super) count: u64,
+    /// If the request asked for them, the deleted key-values that fit the response's budget.
+    pub(super) prev_kvs: Vec<KeyValue>,
 }
 
 /// An entry being applied.
 ///
-/// An entry is a list of operations: a transaction's in execution order, or a single one for other commands. Operations
-/// before `first_due_op` are already done, either before a crash or, for a retry, by the original request. They write nothing,
-/// and their responses carry no key-values.
+/// An entry is a list of operations: a transaction's in execution order, or a single one for other commands.
 pub(super) struct Work<'w> {
     writer: &'w mut Writer,
     /// The position after the previous entry, which partial batches store.
     last_applied: &'w LastApplied,
     index: LogIndex,
-    /// The revision that the first change makes.
+    attempt: Attempt,
+    /// The revision that the entry's changes belong to. For a retry, the revision of the original response.
     revision: Revision,
     /// The next sub-revision, which is also the number of changes so far.
     sub: Sub,
     /// The index of the current operation.
     op: u64,
-    first_due_op: u64,
-    /// The index of the next delete operation in `outcome.deleted`.
-    next_delete: usize,
     /// Ranges that this entry has emptied. Later deletes skip them instead of stepping over their tombstones again.
     emptied: Spans,
     /// Whether the store has a part of this entry, and a resume point.
@@ -177,7 +89,13 @@ pub(super) struct Work<'w> {
     /// The branch that each transaction took and the number of keys that each delete removed. This is stored with a
     /// resume point or an idempotency key, because it cannot be computed again once the keys have changed.
     pub(super) outcome: Outcome,
-    events: RevisionChanges,
+    /// The index of the next delete operation's count in `outcome.deleted`. Every delete advances it:
+    ///
+    /// - A new delete appends a count.
+    /// - A delete that a crash interrupted adds to its stored count, which is the last one.
+    /// - A delete that is already done only reads its count ([`Work::skip_done_delete`]).
+    next_delete: usize,
+    events: EventBuffer,
     pub(super) leases: Vec<LeaseEffect>,
     pub(super) compacted: Option<Revision>,
     /// Whether this is a Raft conf change entry.
@@ -198,7 +116,7 @@ pub(super) struct Work<'w> {
 impl<'w> Work<'w> {
     /// An entry that is applied for the first time.
     pub(super) fn begin(writer: &'w mut Writer, last_applied: &'w LastApplied, index: LogIndex) -> Self {
-        let events = RevisionChanges::when_watched(writer.watched && writer.event_bytes < MAX_CALL_EVENT_BYTES);
+        let events = writer.new_event_buffer();
         Self {
             writer,
             last_applied,
@@ -206,7 +124,7 @@ impl<'w> Work<'w> {
             revision: last_applied.position.revision.next(),
             sub: Sub(0),
             op: 0,
-            first_due_op: 0,
+            attempt: Attempt::First,
             next_delete: 0,
             emptied: Spans::default(),
             is_partly_written: false,
@@ -233,10 +151,11 @@ impl<'w> Work<'w> {
             "an entry applied in chunks creates the next revision"
         );
         // Events from before the crash are no longer in memory.
-        let events = RevisionChanges::when_watched(writer.watched && resume_point.sub.0 == 0);
+        let events =
+            if writer.watched && resume_point.sub.0 == 0 { EventBuffer::empty() } else { EventBuffer::Disabled };
         Self {
             sub: resume_point.sub,
-            first_due_op: resume_point.op,
+            attempt: Attempt::AfterCrash { interrupted_op: resume_point.op },
             is_partly_written: true,
             outcome: resume_point.outcome,
             events,
@@ -252,9 +171,7 @@ impl<'w> Work<'w> {
         revision: Revision,
         outcome: Outcome,
     ) -> Self {
-        // The response must carry the original `revision`, which `at` reports only after a change. So pretend that one
-        // change was made. With the highest `first_due_op`, no operation is executed.
-        Self { revision, sub: Sub(1), first_due_op: u64::MAX, outcome, ..Self::begin(writer, last_applied, index) }
+        Self { attempt: Attempt::Retry, revision, outcome, ..Self::begin(writer, last_applied, index) }
     }
 
     pub(super) fn with_conf_change(self, is_conf_change: bool) -> Self {
@@ -292,24 +209,29 @@ impl<'w> Work<'w> {
     }
 
     /// Returns the position that the next operation sees, including earlier operations' changes.
-    pub(super) fn at(&self) -> Position {
-        let revision = if self.sub.0 > 0 { self.revision } else { self.last_applied.position.revision };
+    pub(super) fn position(&self) -> Position {
+        let has_own_revision = self.has_changed_keys() || self.attempt == Attempt::Retry;
+        let revision = if has_own_revision { self.revision } else { self.last_applied.position.revision };
         Position { revision, ..self.last_applied.position }
     }
 
     /// Returns whether no part of this entry was applied before.
     pub(super) fn is_first_attempt(&self) -> bool {
-        self.first_due_op == 0 && !self.is_partly_written
+        self.attempt == Attempt::First && !self.is_partly_written
     }
 
-    /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
-    pub(super) fn begin_op(&mut self) -> bool {
-        let due = self.op >= self.first_due_op;
+    /// Starts the next operation. [`Work::end_op`] must follow before another starts, even if this one is already done.
+    pub(super) fn begin_op(&mut self) -> OpStatus {
+        let status = match self.attempt {
+            Attempt::Retry => OpStatus::AlreadyDone,
+            Attempt::AfterCrash { interrupted_op } if self.op < interrupted_op => OpStatus::AlreadyDone,
+            Attempt::First | Attempt::AfterCrash { .. } => OpStatus::Due,
+        };
         // The first operation needs no check, because `State::apply` writes the batch between entries if it is full.
-        if due && self.op > 0 {
+        if status.is_due() && self.op > 0 {
             self.write_if_full();
         }
-        due
+        status
     }
 
     pub(super) fn end_op(&mut self) {
@@ -318,13 +240,13 @@ impl<'w> Work<'w> {
 
     /// Charges a key-value to the response. Returns false if it does not fit, or if no client waits for the response.
     pub(super) fn charge_reply(&mut self, kv: &KeyValue) -> bool {
-        self.writer.reply.as_mut().is_some_and(|budget| budget.charge(kv_bytes(kv)))
+        self.writer.reply_budget.as_mut().is_some_and(|budget| budget.charge(kv_bytes(kv)))
     }
 
     /// Reads a range for the response. None: no client waits for it, or it is over its budget.
     pub(super) fn range(&mut self, r: &pb::RangeRequest) -> Option<pb::RangeResponse> {
-        let at = self.at();
-        let reply = self.writer.reply.as_mut()?.range(&self.writer.batch, at, r);
+        let at = self.position();
+        let reply = self.writer.reply_budget.as_mut()?.range(&self.writer.batch, at, r);
         reply.expect("options and revision were checked before the first write")
     }
 
@@ -340,9 +262,9 @@ impl<'w> Work<'w> {
     /// client that asked for `prev_kv`, or for prefix quotas, which need the old size.
     fn changes(&mut self, prev_kv: bool) -> Changes<'_> {
         Changes::new(&mut self.writer.batch, self.revision, self.sub)
-            .collecting(matches!(self.events, RevisionChanges::Held { .. }))
+            .collecting(self.events.is_collecting())
             .separating_large_values(self.writer.level >= mvcc::LARGE_VALUE_LEVEL)
-            .returning_values((prev_kv && self.writer.reply.is_some()) || !self.writer.prefixes.is_empty())
+            .returning_values((prev_kv && self.writer.reply_budget.is_some()) || !self.writer.prefixes.is_empty())
     }
 
     /// Advances the sub-revision past the changes that were just written, and keeps their events.
@@ -384,43 +306,37 @@ impl<'w> Work<'w> {
         if prev_kv { before.filter(|kv| self.charge_reply(kv)) } else { None }
     }
 
-    /// One delete operation: all keys of the range, with the count kept in the outcome. Returns the count, and with
-    /// `prev_kv` the deleted key-values that the response has a budget for.
-    pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> (u64, Vec<KeyValue>) {
-        let mut prev_kvs = Vec::new();
-        self.begin_delete_count();
+    /// Executes a delete operation, and records its count in the outcome.
+    pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> DeleteResult {
+        let this_delete = self.next_delete;
+        self.next_delete += 1;
+        let was_interrupted = this_delete < self.outcome.deleted.len();
+        if !was_interrupted {
+            self.outcome.deleted.push(0);
+        }
+        assert_eq!(self.next_delete, self.outcome.deleted.len(), "only the last delete can be half done");
 
+        let mut prev_kvs = Vec::new();
         let mut step = self.delete_step(range, prev_kv);
         loop {
-            let count = self.outcome.deleted.last_mut().expect("this delete is counted");
-            *count += step.kvs.len() as u64;
-            let so_far = *count;
+            // Count each step at once, so that a resume point includes it.
+            self.outcome.deleted[this_delete] += step.kvs.len() as u64;
             prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.charge_reply(kv)));
 
             let Some(rest) = step.rest else {
                 self.emptied.insert_unless_single_key(range);
-                return (so_far, prev_kvs);
+                return DeleteResult { count: self.outcome.deleted[this_delete], prev_kvs };
             };
             self.write_if_full();
             step = self.delete_step(&rest, prev_kv);
         }
     }
 
-    /// Returns the recorded count of the next delete, which was already executed.
-    pub(super) fn recorded_delete_count(&mut self) -> u64 {
-        let deleted =
-            self.outcome.deleted.get(self.next_delete).copied().expect("each delete that was done was counted");
+    /// Passes over a delete that an earlier attempt executed, and returns its recorded count.
+    pub(super) fn skip_done_delete(&mut self) -> DeleteResult {
+        let count = *self.outcome.deleted.get(self.next_delete).expect("each delete that was done was counted");
         self.next_delete += 1;
-        deleted
-    }
-
-    /// Adds a count for the current delete, unless it has one from before a crash.
-    fn begin_delete_count(&mut self) {
-        if self.next_delete == self.outcome.deleted.len() {
-            self.outcome.deleted.push(0);
-        }
-        self.next_delete += 1;
-        assert_eq!(self.next_delete, self.outcome.deleted.len(), "only the last delete can be half done");
+        DeleteResult { count, prev_kvs: Vec::new() }
     }
 
     /// Deletes one step's worth of keys from the range and detaches them from their leases.
@@ -435,7 +351,7 @@ impl<'w> Work<'w> {
 
         self.written.deletes += next_sub.0 - self.sub.0;
         self.record_changes(next_sub, events);
-        self.detach(&step.kvs);
+        self.remove_from_leases_and_quotas(&step.kvs);
         step
     }
 
@@ -452,7 +368,7 @@ impl<'w> Work<'w> {
             let events = changes.take();
             self.written.deletes += next_sub.0 - self.sub.0;
             self.record_changes(next_sub, events);
-            self.detach(&kvs);
+            self.remove_from_leases_and_quotas(&kvs);
 
             for ((id, _), kv) in rest.iter().zip(&kvs) {
                 assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");
@@ -462,8 +378,7 @@ impl<'w> Work<'w> {
         }
     }
 
-    /// Removes deleted keys from their leases and quotas.
-    fn detach(&mut self, deleted: &[KeyValue]) {
+    fn remove_from_leases_and_quotas(&mut self, deleted: &[KeyValue]) {
         for kv in deleted {
             self.writer.prefixes.changed(&mut self.writer.batch, &kv.key, Some(kv_bytes(kv)), None);
         }
@@ -498,14 +413,12 @@ impl<'w> Work<'w> {
         if self.is_partly_written {
             self.writer.batch.delete(&Key::Meta(MetaKey::Resume));
         }
-        if let RevisionChanges::Held { bytes, .. } = self.events {
-            self.writer.event_bytes += bytes;
-        }
+        self.writer.event_bytes += self.events.bytes();
 
         let position =
-            Position { compacted: self.compacted.unwrap_or(self.last_applied.position.compacted), ..self.at() };
+            Position { compacted: self.compacted.unwrap_or(self.last_applied.position.compacted), ..self.position() };
         let effects = Effects {
-            events: if self.sub.0 > 0 { self.events.into() } else { Events::None },
+            events: if self.has_changed_keys() { self.events.into_events() } else { Events::None },
             leases: self.leases,
             compacted: self.compacted,
             members_changed: self.members_changed,
@@ -518,9 +431,16 @@ impl<'w> Work<'w> {
         FinishedEntry { position, effects, outcome: self.outcome }
     }
 
-    /// Whether anything was changed.
-    pub(super) fn has_changed(&self) -> bool {
+    fn has_changed_keys(&self) -> bool {
         self.sub.0 > 0
+    }
+
+    /// Whether the entry is known to have changed the state, for the assertion that a failed command has not.
+    ///
+    /// Direct writes to [`Work::batch`] are not tracked. `znodes` and `issued` need no check, because a command sets
+    /// them only when it can no longer fail.
+    pub(super) fn has_tracked_changes(&self) -> bool {
+        self.has_changed_keys()
             || self.is_partly_written
             || self.compacted.is_some()
             || !self.leases.is_empty()
@@ -546,51 +466,6 @@ pub(super) struct FinishedEntry {
     pub(super) outcome: Outcome,
 }
 
-/// The changes of one revision, kept only while they fit and may be watched.
-enum RevisionChanges {
-    Held {
-        changes: Vec<Change>,
-        bytes: usize,
-    },
-    /// The changes exceed a memory limit, were partly made before a crash, or had no watcher. A watcher that needs them
-    /// reads the change log.
-    NotHeld,
-}
-
-impl RevisionChanges {
-    fn when_watched(watched: bool) -> Self {
-        if watched { Self::Held { changes: Vec::new(), bytes: 0 } } else { Self::NotHeld }
-    }
-
-    fn add(&mut self, more: Vec<Change>, max_bytes: usize) {
-        let Self::Held { changes, bytes } = self else { return };
-        *bytes += more.iter().map(change_bytes).sum::<usize>();
-        if *bytes > max_bytes {
-            *self = Self::NotHeld;
-        } else if changes.is_empty() {
-            *changes = more;
-        } else {
-            changes.extend(more);
-        }
-    }
-}
-
-impl From<RevisionChanges> for Events {
-    fn from(buffered: RevisionChanges) -> Self {
-        match buffered {
-            RevisionChanges::Held { changes, .. } if changes.is_empty() => Self::None,
-            RevisionChanges::Held { changes, .. } => Self::Changes(changes.into()),
-            RevisionChanges::NotHeld => Self::TooMany,
-        }
-    }
-}
-
 fn kv_bytes(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len()
-}
-
-/// Returns a change's approximate size in memory.
-fn change_bytes(change: &Change) -> usize {
-    let held_bytes = |kv: &KeyValue| size_of::<KeyValue>() + kv_bytes(kv);
-    held_bytes(&change.kv) + change.prev.as_ref().map_or(0, held_bytes)
 }

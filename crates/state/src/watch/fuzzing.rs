@@ -19,7 +19,7 @@ pub fn watched(input: &[u8]) {
             }
         }
         let (key, mut found) = (key(step[2]), Vec::new());
-        map.stab(&key, &mut |range| found.push(range.clone()));
+        map.for_each_containing(&key, &mut |range| found.push(range.clone()));
         let holds = |range: &&Interval| range.from <= key && range.to.as_ref().is_none_or(|to| key < *to);
         assert_eq!(found, list.iter().filter(holds).cloned().collect::<Vec<_>>());
     }

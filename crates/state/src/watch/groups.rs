@@ -20,9 +20,9 @@ use crate::mvcc::{Change, KeyRange, Kind, Needs};
 /// A group's slab index, reused after the group is removed.
 pub(super) type GroupId = usize;
 
-/// Capacity of `hits` that a group retains. A revision rarely changes more keys in one range, and there may be 100,000
-/// groups.
-const RETAINED_HITS: usize = 16;
+/// Capacity of `matched_changes` that a group retains. A revision rarely changes more keys in one range, and there may
+/// be 100,000 groups.
+const RETAINED_MATCHES: usize = 16;
 
 /// The request shared by all watchers of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,8 +79,16 @@ pub(super) struct Group {
     /// Watchers in any state. The group is removed at zero.
     watchers: usize,
     pub(super) synced: BTreeMap<StreamId, StreamMembers>,
-    /// Indexes of the changes that matched in the current `match_all`. Empty between uses.
-    pub(super) hits: Vec<u32>,
+    /// The indexes of the changes that concern this group. [`Groups::match_all`] fills it, the caller builds responses
+    /// from it, and [`Groups::clear_matches`] empties it again. It is a field only to reuse the allocation.
+    pub(super) matched_changes: Vec<u32>,
+}
+
+impl Group {
+    /// Returns this group's part of `changes`, which must be in the order given to [`Groups::match_all`].
+    pub(super) fn matched_in<'a, T>(&self, changes: &'a [T]) -> impl Iterator<Item = &'a T> {
+        self.matched_changes.iter().map(move |index| &changes[*index as usize])
+    }
 }
 
 /// All groups, indexed by their watched keys.
@@ -115,7 +123,13 @@ impl Groups {
 
         let ranges = options.ranges.clone();
         self.last_serial += 1;
-        let group = Group { options, serial: self.last_serial, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
+        let group = Group {
+            options,
+            serial: self.last_serial,
+            watchers: 1,
+            synced: BTreeMap::new(),
+            matched_changes: Vec::new(),
+        };
         let id = match self.free.pop() {
             Some(id) => {
                 self.slab[id] = Some(group);
@@ -234,38 +248,37 @@ impl Groups {
         self.synced
     }
 
-    /// Records the matching `changes` in each group's `hits`, and adds matched groups to `touched`. Considers only
-    /// groups that `is_affected` accepts. The caller must pass `touched` to [`Self::clear_hits`] afterwards.
+    /// Fills the `matched_changes` of each group that `is_affected` accepts, and lists the groups with a match in
+    /// `matched_groups`. The caller must pass that list to [`Self::clear_matches`] afterwards.
     pub(super) fn match_all<'a>(
         &mut self,
         changes: impl Iterator<Item = &'a Change>,
         is_affected: impl Fn(GroupId, &Group) -> bool,
-        touched: &mut Vec<GroupId>,
+        matched_groups: &mut Vec<GroupId>,
     ) {
         let Self { slab, keys, ranges, .. } = self;
         for (position, change) in changes.enumerate() {
-            let mut record_hit = |ids: &Vec<GroupId>| {
+            let mut record_match = |ids: &Vec<GroupId>| {
                 for &id in ids {
                     let group = slab[id].as_mut().expect("a listed group exists");
                     if !group.options.wants(change.kind) || !is_affected(id, group) {
                         continue;
                     }
-                    if group.hits.is_empty() {
-                        touched.push(id);
+                    if group.matched_changes.is_empty() {
+                        matched_groups.push(id);
                     }
                     let position = u32::try_from(position).expect("a chunk holds fewer than 2^32 changes");
                     // A change may match several of the group's ranges.
-                    if group.hits.last() != Some(&position) {
-                        group.hits.push(position);
+                    if group.matched_changes.last() != Some(&position) {
+                        group.matched_changes.push(position);
                     }
                 }
             };
 
             if let Some(ids) = keys.get(change.kv.key.as_ref()) {
-                record_hit(ids);
+                record_match(ids);
             }
-            // `stab` visits every interval that contains the key.
-            ranges.stab(&change.kv.key, &mut record_hit);
+            ranges.for_each_containing(&change.kv.key, &mut record_match);
         }
     }
 
@@ -284,15 +297,19 @@ impl Groups {
         if let Some(ids) = self.keys.get(key) {
             add(ids);
         }
-        self.ranges.stab(key, &mut add);
+        self.ranges.for_each_containing(key, &mut add);
         needs
     }
 
-    /// Clears the hits of the touched groups and frees large buffers.
-    pub(super) fn clear_hits(&mut self, touched: &mut Vec<GroupId>) {
-        for id in touched.drain(..) {
-            let hits = &mut self.group_mut(id).hits;
-            if hits.capacity() > RETAINED_HITS { *hits = Vec::new() } else { hits.clear() }
+    /// Forgets the results of [`Self::match_all`], and frees large buffers.
+    pub(super) fn clear_matches(&mut self, matched_groups: &mut Vec<GroupId>) {
+        for id in matched_groups.drain(..) {
+            let matched_changes = &mut self.group_mut(id).matched_changes;
+            if matched_changes.capacity() > RETAINED_MATCHES {
+                *matched_changes = Vec::new()
+            } else {
+                matched_changes.clear()
+            }
         }
     }
 

@@ -134,7 +134,7 @@ pub struct Hub {
     pub(super) pending_wakes: Vec<Arc<Outbox>>,
     pub(super) stats: Arc<HubStats>,
     /// Scratch buffer for the groups that a revision matches.
-    pub(super) touched: Vec<GroupId>,
+    pub(super) matched_groups: Vec<GroupId>,
     arrivals: Vec<Arrival>,
     watchers: usize,
     lagging: usize,
@@ -162,7 +162,7 @@ impl Hub {
             wide: WideRevisions::default(),
             pending_wakes: Vec::new(),
             stats: Arc::default(),
-            touched: Vec::new(),
+            matched_groups: Vec::new(),
             arrivals: Vec::new(),
             watchers: 0,
             lagging: 0,
@@ -422,7 +422,7 @@ impl Hub {
                 }
                 if offered.served == 0 {
                     // The outbox is full and did not take the frame.
-                    self.hold(id, VecDeque::from([frame]));
+                    self.hold_with_responses(id, VecDeque::from([frame]));
                 }
             }
             Flow::Held { responses } if responses.len() < MAX_HELD_RESPONSES => responses.push_back(frame),
@@ -431,8 +431,12 @@ impl Hub {
     }
 
     /// Pauses a stream with a full outbox until it has drained.
-    /// `responses` are the control responses that the outbox rejected.
-    pub(super) fn hold(&mut self, id: StreamId, responses: VecDeque<Frame>) {
+    pub(super) fn hold(&mut self, id: StreamId) {
+        self.hold_with_responses(id, VecDeque::new());
+    }
+
+    /// Like [`Self::hold`], and buffers the control responses that the outbox rejected.
+    fn hold_with_responses(&mut self, id: StreamId, responses: VecDeque<Frame>) {
         let stream = self.streams.get_mut(&id).expect("only an open stream is offered frames");
         if !stream.is_free() {
             assert!(responses.is_empty(), "pending frames would be lost");

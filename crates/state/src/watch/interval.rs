@@ -104,11 +104,11 @@ impl<T> IntervalMap<T> {
     }
 
     /// Calls `visit` for each range that holds `key`, in order of ranges.
-    pub(super) fn stab(&self, key: &[u8], visit: &mut impl FnMut(&T)) {
-        self.stab_at(self.root, key, visit);
+    pub(super) fn for_each_containing(&self, key: &[u8], visit: &mut impl FnMut(&T)) {
+        self.for_each_containing_in_subtree(self.root, key, visit);
     }
 
-    fn stab_at(&self, at: NodeIndex, key: &[u8], visit: &mut impl FnMut(&T)) {
+    fn for_each_containing_in_subtree(&self, at: NodeIndex, key: &[u8], visit: &mut impl FnMut(&T)) {
         if at == NIL {
             return;
         }
@@ -117,7 +117,7 @@ impl<T> IntervalMap<T> {
         if !ends_after(&self.node(node.furthest).interval, key) {
             return;
         }
-        self.stab_at(node.left, key, visit);
+        self.for_each_containing_in_subtree(node.left, key, visit);
         // Ranges in the right subtree also start after the key.
         if node.interval.from.as_ref() > key {
             return;
@@ -125,7 +125,7 @@ impl<T> IntervalMap<T> {
         if ends_after(&node.interval, key) {
             visit(&node.value);
         }
-        self.stab_at(node.right, key, visit);
+        self.for_each_containing_in_subtree(node.right, key, visit);
     }
 
     /// Splits the tree at `at` into the ranges less than `interval` and the rest.
@@ -274,7 +274,7 @@ mod tests {
             }
             let key = key(&mut rng);
             let mut found = Vec::new();
-            map.stab(&key, &mut |value| found.push(*value));
+            map.for_each_containing(&key, &mut |value| found.push(*value));
             let expected: Vec<_> = naive
                 .iter()
                 .filter(|(at, _)| at.from <= key && at.to.as_ref().is_none_or(|to| key < *to))

@@ -82,14 +82,14 @@ impl History {
 /// The changes that the watchers of one step need.
 struct RevisionBatch {
     /// The changes by revision. Revisions that concern none of the watchers may be missing.
-    runs: Vec<RevisionChanges>,
+    revisions: Vec<RevisionChanges>,
     /// The first revision after the batch. If the first revision is too large to be read whole, the batch ends there.
     end: Revision,
 }
 
 /// The stream and watch ID of each watcher that a batch serves, by its group and next revision. The watchers of one
 /// entry get the same response.
-type Served = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
+type Recipients = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
 
 struct LaggingWatcher {
     group: GroupId,
@@ -108,33 +108,33 @@ impl Hub {
         let history = open_history();
         assert!(history.position.revision >= self.revision, "apply publishes the view before its changes");
         let compacted = history.position.compacted;
-        self.end_compacted(compacted);
+        self.cancel_compacted_watchers(compacted);
 
         let Some(from) = self.turns.take(&self.lagging_by_revision) else { return };
         if from < compacted {
-            // `end_compacted` has reached its limit. A later step cancels these watchers.
+            // More watchers need compacted revisions than one step may cancel. A later step cancels the rest.
             return;
         }
         // `from` may already be known as too large for memory. Then use its finished scan, or advance the running one.
-        if self.serve_scanned(from, compacted) {
+        if self.try_serve_scanned(from, compacted) {
             return;
         }
         if self.wide.waits_for_scan(from) {
             return self.continue_scan(&history, open_history);
         }
 
-        let Some(batch) = self.read(from, &history, open_history) else { return };
+        let Some(batch) = self.read_batch(from, &history, open_history) else { return };
         self.stats.add_catch_up_chunk();
         let is_too_large = batch.end == from;
         if is_too_large {
             return self.request_scan(from, compacted);
         }
-        let served = self.choose(from..batch.end);
-        self.serve(&batch, served);
+        let recipients = self.recipients_of(from..batch.end);
+        self.serve(&batch, recipients);
     }
 
     /// Cancels watchers that need a compacted revision.
-    fn end_compacted(&mut self, compacted: Revision) {
+    fn cancel_compacted_watchers(&mut self, compacted: Revision) {
         for _ in 0..WATCHERS_PER_STEP {
             let Some(&(next, stream, watch_id)) = self.lagging_by_revision.first() else { return };
             if next >= compacted {
@@ -147,14 +147,19 @@ impl Hub {
     }
 
     /// Reads a batch. Returns `None` if a concurrent compaction invalidated it; the next step handles that.
-    fn read(&self, from: Revision, history: &History, open_history: &dyn Fn() -> History) -> Option<RevisionBatch> {
+    fn read_batch(
+        &self,
+        from: Revision,
+        history: &History,
+        open_history: &dyn Fn() -> History,
+    ) -> Option<RevisionBatch> {
         // Read the compacted revision itself from the store, which omits its previous values.
         if from > history.position.compacted
-            && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
+            && let Some(revisions) = self.ring.since(from, self.options.catch_up_bytes)
         {
-            let (last_revision, _) = runs.last().expect("the ring gives at least one revision");
+            let (last_revision, _) = revisions.last().expect("the ring gives at least one revision");
             let end = last_revision.next();
-            return Some(RevisionBatch { runs, end });
+            return Some(RevisionBatch { revisions, end });
         }
 
         // Watchers of a few keys jump to their next event, without reading the changes of other keys.
@@ -166,7 +171,7 @@ impl Hub {
             if open_history().position.compacted >= from {
                 return None;
             }
-            return Some(RevisionBatch { runs: Vec::new(), end });
+            return Some(RevisionBatch { revisions: Vec::new(), end });
         }
 
         let interest = |key: &[u8]| self.groups.needs(key, |id, _| groups.contains(&id));
@@ -182,8 +187,11 @@ impl Hub {
 
         // The store may be ahead of the hub. Later revisions arrive through `publish`.
         let end = chunk.next.min(self.revision.next());
-        let runs = chunk.changes.into_iter().filter(|(revision, changes)| *revision < end && !changes.is_empty());
-        Some(RevisionBatch { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
+        let revisions = chunk.changes.into_iter().filter(|(revision, changes)| *revision < end && !changes.is_empty());
+        Some(RevisionBatch {
+            revisions: revisions.map(|(revision, changes)| (revision, changes.into())).collect(),
+            end,
+        })
     }
 
     /// Returns up to [`WATCHERS_PER_STEP`] watchers whose next revision lies in `revisions`.
@@ -206,44 +214,47 @@ impl Hub {
     }
 
     /// The watchers that a batch of `revisions` serves.
-    pub(super) fn choose(&self, revisions: Range<Revision>) -> Served {
-        let mut served = Served::new();
+    pub(super) fn recipients_of(&self, revisions: Range<Revision>) -> Recipients {
+        let mut recipients = Recipients::new();
         for LaggingWatcher { group, next, stream, watch_id } in self.lagging_in(revisions) {
-            served.entry((group, next)).or_default().push((stream, watch_id));
+            recipients.entry((group, next)).or_default().push((stream, watch_id));
         }
-        served
+        recipients
     }
 
     /// Sends each group its events of the batch, until the step's budget of bytes is spent.
-    fn serve(&mut self, batch: &RevisionBatch, served: Served) {
+    fn serve(&mut self, batch: &RevisionBatch, recipients: Recipients) {
         let changes: Vec<(Revision, &Change)> = batch
-            .runs
+            .revisions
             .iter()
             .flat_map(|(revision, changes)| changes.iter().map(|change| (*revision, change)))
             .collect();
-        let wanted: BTreeSet<GroupId> = served.keys().map(|(group, _)| *group).collect();
+        let wanted: BTreeSet<GroupId> = recipients.keys().map(|(group, _)| *group).collect();
 
-        // `match_all` fills each group's `hits` with the indexes of its events in `changes`. It lists the groups with
-        // hits in `touched`, a reused buffer, so that `clear_hits` can reset them at the end.
-        let mut touched = std::mem::take(&mut self.touched);
-        self.groups.match_all(changes.iter().map(|(_, change)| *change), |id, _| wanted.contains(&id), &mut touched);
+        let mut matched_groups = std::mem::take(&mut self.matched_groups);
+        self.groups.match_all(
+            changes.iter().map(|(_, change)| *change),
+            |id, _| wanted.contains(&id),
+            &mut matched_groups,
+        );
 
         let mut budget = self.options.catch_up_bytes.saturating_mul(BATCHES_PER_STEP);
-        for ((id, next), watchers) in served {
+        for ((id, next), watchers) in recipients {
             if budget == 0 {
                 break;
             }
             // This step may itself have filled an outbox. Do not encode events that no stream can take. Without events
             // there is nothing to send, so even a held stream's watchers advance.
             let all_streams_held = !watchers.iter().any(|(stream, _)| self.streams[stream].is_free());
-            if all_streams_held && !self.groups.group(id).hits.is_empty() {
+            if all_streams_held && !self.groups.group(id).matched_changes.is_empty() {
                 continue;
             }
 
             let group = self.groups.group(id);
-            let hits = group.hits.iter().map(|hit| changes[*hit as usize]);
             // The batch may start before `next`. `EventTwice` is a planted defect for tests, which resends those events.
-            let events: Vec<&Change> = hits
+            let events: Vec<&Change> = group
+                .matched_in(&changes)
+                .copied()
                 .skip_while(|(revision, _)| *revision < next && !mutants::is(Mutant::EventTwice))
                 .map(|(_, change)| change)
                 .collect();
@@ -254,8 +265,8 @@ impl Hub {
             }
         }
 
-        self.groups.clear_hits(&mut touched);
-        self.touched = touched;
+        self.groups.clear_matches(&mut matched_groups);
+        self.matched_groups = matched_groups;
     }
 
     /// Hands a watcher the whole response, and makes `end` its next revision. If the outbox is full, holds the stream and
@@ -271,8 +282,7 @@ impl Hub {
                 self.pending_wakes.push(stream.outbox.clone());
             }
             if offered.served == 0 {
-                let no_pending_control_responses = [].into();
-                return self.hold(id, no_pending_control_responses);
+                return self.hold(id);
             }
             self.stats.add_events(response.events);
         }

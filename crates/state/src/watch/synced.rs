@@ -91,25 +91,22 @@ impl Hub {
 
     /// Delivers the current revision's changes to all matching synced watchers.
     fn deliver(&mut self, changes: &[Change]) {
-        // `match_all` lists the groups that match any change in `touched`, a reused buffer. It sets the `hits` of each
-        // to the positions in `changes` that the group matches.
-        let mut touched = std::mem::take(&mut self.touched);
-        self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
+        let mut matched_groups = std::mem::take(&mut self.matched_groups);
+        self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut matched_groups);
 
         // Groups that match all changes of the revision get the same events. That is common, because most revisions
         // have one change. If they also have the same encoding options (`Shape`), they share one response.
         let mut shared_responses: Vec<(Shape, Response)> = Vec::new();
-        for &id in &touched {
+        for &id in &matched_groups {
             let group = self.groups.group(id);
-            let hits = &group.hits;
             let shape = group.options.shape;
-            let matches_all = hits.len() == changes.len();
+            let matches_all = group.matched_changes.len() == changes.len();
             if matches_all && let Some((_, response)) = shared_responses.iter().find(|(other, _)| *other == shape) {
                 self.deliver_to_group(id, response);
                 continue;
             }
 
-            let events: Vec<&Change> = hits.iter().map(|hit| &changes[*hit as usize]).collect();
+            let events: Vec<&Change> = group.matched_in(changes).collect();
             let response = self.response(&events, &group.options);
             self.deliver_to_group(id, &response);
             if matches_all {
@@ -117,8 +114,8 @@ impl Hub {
             }
         }
 
-        self.groups.clear_hits(&mut touched);
-        self.touched = touched;
+        self.groups.clear_matches(&mut matched_groups);
+        self.matched_groups = matched_groups;
     }
 
     /// Offers the response to the group's synced watchers. Those whose outbox is full start to lag.
@@ -144,8 +141,7 @@ impl Hub {
 
         // Pause each full stream until it has drained. Its watchers that got nothing read this revision from history.
         for (stream, first_unserved) in full_streams {
-            let unsent_control_responses = [].into();
-            self.hold(stream, unsent_control_responses);
+            self.hold(stream);
             for member in self.groups.unsync_rest(id, stream, first_unserved) {
                 self.mark_lagging(stream, id, self.revision, member);
             }

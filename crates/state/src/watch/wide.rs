@@ -10,7 +10,7 @@
 //!
 //! 1. [`Hub::request_scan`], when it finds the revision too large. Only one scan runs at a time.
 //! 2. [`Hub::continue_scan`], until the scan has produced an [`EventIndex`].
-//! 3. [`Hub::serve_scanned`], which gives the watchers the positions of their events and moves them past the revision.
+//! 3. [`Hub::try_serve_scanned`], which tells the watchers where their events are and moves them past the revision.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -27,12 +27,18 @@ const MAX_INDEXES: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct WideRevisions {
-    /// The scan in progress, and its next change.
-    scan: Option<(EventIndex<Box<StoredEvents>>, Sub)>,
+    scan: Option<RunningScan>,
     /// The revision being scanned, and others that were found too large meanwhile. A turn for any of them advances the
     /// running scan. When that has finished, the others request their own again.
     waiting: BTreeSet<Revision>,
     finished: VecDeque<EventIndex<Arc<StoredEvents>>>,
+}
+
+#[derive(Debug)]
+struct RunningScan {
+    /// The events found so far.
+    index: EventIndex<Box<StoredEvents>>,
+    next_change: Sub,
 }
 
 impl WideRevisions {
@@ -75,17 +81,18 @@ impl Hub {
             Watcher::Lagging { group, next, .. } if next <= revision => Some((self.groups.group(group).serial, None)),
             _ => None,
         });
-        self.wide.scan = Some((EventIndex { revision, compacted, groups: groups.collect() }, Sub(0)));
+        let index = EventIndex { revision, compacted, groups: groups.collect() };
+        self.wide.scan = Some(RunningScan { index, next_change: Sub(0) });
     }
 
     /// Scans the next slice of the revision from `history`. Then calls `open_history` for the store's latest state, to
     /// detect a compaction during the read.
     pub(super) fn continue_scan(&mut self, history: &History, open_history: &dyn Fn() -> History) {
-        let Some((mut index, from)) = self.wide.scan.take() else { return };
+        let Some(RunningScan { mut index, next_change }) = self.wide.scan.take() else { return };
         let interest = |key: &[u8]| self.groups.needs(key, |_, group| index.groups.contains_key(&group.serial));
         let mut changes = Vec::new();
         let mut bytes = 0;
-        let read_result = (history.changes)(index.revision, from, &interest, &mut |change| {
+        let read_result = (history.changes)(index.revision, next_change, &interest, &mut |change| {
             if bytes > self.options.catch_up_bytes {
                 return ControlFlow::Break(());
             }
@@ -105,38 +112,40 @@ impl Hub {
             .unwrap_or_else(|error| panic!("revision {revision} is not compacted and cannot be read: {error}"));
         self.stats.add_catch_up_chunk();
 
-        // `match_all` fills each group's `hits` with the indexes of its events in `changes`, and lists the groups that
-        // have any in `touched`.
-        self.groups.match_all(changes.iter(), |_, group| index.groups.contains_key(&group.serial), &mut self.touched);
-        for group in self.touched.iter().map(|id| self.groups.group(*id)) {
+        self.groups.match_all(
+            changes.iter(),
+            |_, group| index.groups.contains_key(&group.serial),
+            &mut self.matched_groups,
+        );
+        for group in self.matched_groups.iter().map(|id| self.groups.group(*id)) {
             let events = index.groups.entry(group.serial).or_default().get_or_insert_with(|| {
                 let options = group.options.clone();
                 Box::new(StoredEvents::new(options, self.options.max_fragment_bytes, &self.options.memory))
             });
-            group.hits.iter().for_each(|hit| events.push(&changes[*hit as usize]));
+            group.matched_in(&changes).for_each(|change| events.push(change));
         }
-        self.groups.clear_hits(&mut self.touched);
+        self.groups.clear_matches(&mut self.matched_groups);
 
         if let Some(resume_at) = resume_at {
-            self.wide.scan = Some((index, resume_at));
+            self.wide.scan = Some(RunningScan { index, next_change: resume_at });
         } else {
             let groups = index.groups.into_iter().map(|(serial, events)| (serial, events.map(Arc::from))).collect();
             self.wide.finished.push_front(EventIndex { revision, compacted, groups });
             self.wide.finished.truncate(MAX_INDEXES);
             // Other scans could evict this one before its watchers have another turn.
-            self.serve_scanned(revision, compacted_now);
+            self.try_serve_scanned(revision, compacted_now);
         }
     }
 
     /// Serves watchers that need `revision` from a finished scan. Returns false if no scan covers any of them.
-    pub(super) fn serve_scanned(&mut self, revision: Revision, compacted: Revision) -> bool {
+    pub(super) fn try_serve_scanned(&mut self, revision: Revision, compacted: Revision) -> bool {
         self.wide.finished.retain(|index| index.is_valid(compacted));
         if self.wide.finished.iter().all(|index| index.revision != revision) {
             return false;
         }
 
         let mut served = false;
-        for ((group, _), watchers) in self.choose(revision..revision.next()) {
+        for ((group, _), watchers) in self.recipients_of(revision..revision.next()) {
             let serial = self.groups.group(group).serial;
             let mut indexes = self.wide.finished.iter().filter(|index| index.revision == revision);
             let Some(events) = indexes.find_map(|index| index.groups.get(&serial)) else { continue };

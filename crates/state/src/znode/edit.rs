@@ -50,7 +50,7 @@ impl<'b> Edit<'b> {
     }
 
     /// Begins further changes at the tree's last zxid.
-    pub(super) fn amend(batch: &'b mut Batch) -> Self {
+    pub(super) fn begin_at_last_zxid(batch: &'b mut Batch) -> Self {
         let edit = Self::begin(batch);
         Self { zxid: edit.summary.zxid, ..edit }
     }
@@ -89,7 +89,7 @@ impl<'b> Edit<'b> {
     }
 
     /// Adds a znode without events, quota accounting or a change to its parent's Stat, apart from the child count.
-    pub(super) fn insert(&mut self, path: &str, node: Node) {
+    pub(super) fn insert_silently(&mut self, path: &str, node: Node) {
         self.slot(path).after = Some(node);
         // The root has no parent.
         let Some((parent, name)) = split_path(path).filter(|(_, name)| !name.is_empty()) else { return };
@@ -105,7 +105,7 @@ impl<'b> Edit<'b> {
     pub(super) fn create(&mut self, path: &str, node: Node) {
         let usage = Usage::of(&node);
         let zxid = self.zxid;
-        self.insert(path, node);
+        self.insert_silently(path, node);
 
         let (parent, _) = split_path(path).expect("the path is valid");
         let fields = &mut self.existing(parent).fields;
@@ -172,9 +172,9 @@ impl<'b> Edit<'b> {
 
 impl Slot {
     fn update_totals(&self, summary: &mut Summary, path: &str) {
-        // `share` is what one znode contributes to the total.
-        let update = |total: &mut u64, share: &dyn Fn(&Node) -> u64| {
-            *total = *total + self.after.as_ref().map_or(0, share) - self.before.as_ref().map_or(0, share);
+        let update = |total: &mut u64, amount_per_node: &dyn Fn(&Node) -> u64| {
+            *total = *total + self.after.as_ref().map_or(0, amount_per_node)
+                - self.before.as_ref().map_or(0, amount_per_node);
         };
         update(&mut summary.nodes, &|_| 1);
         update(&mut summary.ephemerals, &|node| (node.fields.owner != 0).into());

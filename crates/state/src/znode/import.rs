@@ -120,7 +120,7 @@ pub(crate) fn add_records(batch: &mut Batch, records: &[Record]) -> Result<(), E
     for record in records {
         check_record(record, |path| edit.node(path).is_some())?;
         edit.summary.zxid = edit.summary.zxid.max(last_zxid(record));
-        edit.insert(&record.path, to_node(record.clone()));
+        edit.insert_silently(&record.path, to_node(record.clone()));
     }
     edit.commit(&mut Changes::default());
     Ok(())
@@ -146,7 +146,10 @@ pub(super) fn add_built_in(edit: &mut Edit<'_>) {
     for path in BUILT_IN {
         if edit.node(path).is_none() {
             let (acl, aversion) = if path == CONFIG { (vec![acl::anyone(perms::READ)], -1) } else { (Vec::new(), 0) };
-            edit.insert(path, to_node(Record { data: Some(Bytes::new()), acl, aversion, ..Record::default() }));
+            edit.insert_silently(
+                path,
+                to_node(Record { data: Some(Bytes::new()), acl, aversion, ..Record::default() }),
+            );
         }
     }
 }

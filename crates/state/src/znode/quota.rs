@@ -119,8 +119,7 @@ pub(super) fn measure(batch: &mut Batch, path: &str, changes: &mut Changes) {
     let below = table::descendants(batch, quota_path, |key, value| Usage::of(&table::decode_node(key, value)));
     let used = below.fold(top, Usage::plus);
 
-    // `amend` writes at the tree's last zxid, so a measurement does not use up a new zxid.
-    let mut edit = Edit::amend(batch);
+    let mut edit = Edit::begin_at_last_zxid(batch);
     used.write(&mut edit, quota_path);
     edit.commit(changes);
 }

@@ -12,7 +12,7 @@ use super::{
     epoch::start_epoch,
     import::{add_built_in, to_node},
     is_valid_path,
-    path::{QUOTAS, ROOT, stem},
+    path::{QUOTAS, ROOT},
     table,
 };
 use crate::error::Error;
@@ -57,19 +57,20 @@ pub(super) fn begin(batch: &mut Batch, source_zxid: Zxid, changes: &mut Changes)
 
 /// Adds the source's next znodes. The caller measures the quotas afterwards.
 pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes: &mut Changes) {
-    // `amend` takes no new zxid, so all batches share the one that `begin` chose.
-    let mut edit = Edit::amend(batch);
+    // All batches of the import share one zxid.
+    let mut edit = Edit::begin_at_last_zxid(batch);
     for record in records {
         if record.path != ROOT && BUILT_IN.contains(&record.path.as_str()) {
             continue;
         }
 
-        // `/` moves to `CHROOT`, because its stem is empty. `/a` moves to `CHROOT/a`, and its quota from
+        // `/` moves to `CHROOT`. `/a` moves to `CHROOT/a`, and its quota from
         // `/zookeeper/quota/a` to `/zookeeper/quota/CHROOT/a`.
         let limited_path = record.path.strip_prefix(QUOTAS).filter(|rest| rest.starts_with('/'));
         let path = match limited_path {
             Some(limited) => [QUOTAS, chroot, limited].concat(),
-            None => [chroot, stem(&record.path)].concat(),
+            None if record.path == ROOT => chroot.to_owned(),
+            None => [chroot, record.path.as_str()].concat(),
         };
         // Most imported znodes have an imported parent, whose metadata (its Stat) already reflects them. The imported
         // root and the quota znodes can instead get a parent from this cluster, whose Stat must be updated.
@@ -88,8 +89,7 @@ pub(super) fn add(batch: &mut Batch, chroot: &str, records: Vec<Record>, changes
         if may_have_old_parent {
             edit.create(&path, to_node(record));
         } else {
-            // Unlike `create`, `insert` keeps the parent's `pzxid` and `children_created`, and notifies no watcher.
-            edit.insert(&path, to_node(record));
+            edit.insert_silently(&path, to_node(record));
             edit.notify(EventKind::Created, &path);
         }
     }

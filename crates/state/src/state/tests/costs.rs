@@ -8,7 +8,7 @@ use prost::Message;
 use super::world::{World, parse};
 use crate::{
     error::Error,
-    state::{Recipients, Request, State, add_keys_to_prefetch, authorize, work::Limits},
+    state::{Recipients, Request, State, add_keys_to_prefetch, authorize, writer::Limits},
 };
 
 fn repeat(size: usize, separator: &str, each: impl Fn(usize) -> String) -> String {

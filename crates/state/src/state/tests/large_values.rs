@@ -20,7 +20,7 @@ use super::{
 use crate::{
     members::Member,
     mvcc::{self, LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
-    state::{Applied, BootstrapParams, Committed, Events, State, work::Limits},
+    state::{Applied, BootstrapParams, Committed, Events, State, writer::Limits},
 };
 
 const RELEASE: Kind = Kind::ReleaseValues(entry::ReleaseValues {});

@@ -11,7 +11,7 @@ use super::world::{World, all_keys, parse};
 use crate::{
     lease,
     mvcc::{self, Query},
-    state::{State, query, range_reply, read_txn, work::Limits},
+    state::{State, query, range_reply, read_txn, writer::Limits},
 };
 
 /// `read` gets a store with `size` keys on lease 1, and a past revision that has them all. It returns how many it found.

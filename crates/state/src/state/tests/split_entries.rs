@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     mvcc,
-    state::{Applied, Committed, Events, Reply, State, Stop, work::Limits},
+    state::{Applied, Committed, Events, Reply, State, Stop, writer::Limits},
 };
 
 /// Limits that put every operation in its own batch.

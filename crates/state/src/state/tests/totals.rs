@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use super::world::World;
 use crate::{
     mvcc::{KeyRange, Query, ReadView},
-    state::{range_reply, work::Limits},
+    state::{range_reply, writer::Limits},
 };
 
 fn read(view: &ReadView, query: &Query) -> pb::RangeResponse {

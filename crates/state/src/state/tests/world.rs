@@ -9,7 +9,7 @@ use conclave_storage::{
 };
 use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
-use super::super::{Applied, Committed, State, work::Limits};
+use super::super::{Applied, Committed, State, writer::Limits};
 use crate::{
     lease,
     mvcc::{self, KeyRange, ReadView},

@@ -22,7 +22,7 @@ use super::world::{World, dump, parse};
 use crate::{
     error::Error,
     lease,
-    state::{self, State, work::Limits},
+    state::{self, State, writer::Limits},
     znode::{
         Acl, Code, Create, Delete, Identity, Op, OpResult, Order, Record, Reply, SetAcl, SetData, Tree, WriteOutcome,
         child_path, permits, perms,
